@@ -3,18 +3,14 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let files = [
-        "backup.proto",
-        "command.proto",
         "credentials.proto",
         "identity.proto",
         "join.proto",
         "log.proto",
         "seed.proto",
         "sled.proto",
-        "snapshot.proto",
         "snapshot_file.proto",
         "transport.proto",
-        "users.proto",
         "wal.proto",
     ];
     let descriptors = protox::compile(files, ["proto"])?;

@@ -1,7 +1,7 @@
 //! Faults that a test build can inject, one at a time, to check that the tests detect them.
 //!
 //! Requires the feature `mutants`; `PONTOON_MUTANT` selects a fault by number. Without the feature, `is_injected` is false at
-//! compile time and the faults are not in the binary. `testbed/src/tools/mutants.rs` lists the test that must detect
+//! compile time and the faults are not in the binary. `testbed/src/mutants.rs` lists the test that must detect
 //! each one.
 
 /// Whether this build contains the mutants.

@@ -10,13 +10,13 @@ use crypto::Secret;
 use ipsec::esp::replay::Window;
 use ipsec::radius::StatusType;
 use ipsec::types::{EspSeq, Millis};
+use node_config::url::HttpUrl;
+use node_config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swanctl};
+use node_control::Call;
+use node_datapath::relay::frame::{self, Header};
 use prost::Message;
 
 use crate::cluster::stats;
-use crate::config::url::HttpUrl;
-use crate::config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swanctl};
-use crate::control::Call;
-use crate::datapath::relay::frame::{self, Header};
 use crate::failover::heartbeat::Probe;
 use crate::failover::replay_checkpoint;
 use crate::failover::replay_checkpoint::mirrored;
@@ -181,7 +181,7 @@ mod samples;
 #[cfg(test)]
 #[test]
 fn stored_corpus_passes() {
-    let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
+    let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz");
     if std::env::var_os("PONTOON_WRITE_CORPUS").is_some() {
         samples::write(&fuzz);
     }

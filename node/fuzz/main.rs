@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 static CHOSEN: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     let wanted = std::env::var("PONTOON_FUZZ").expect("PONTOON_FUZZ names a target");
-    let mut all = entry::ALL.into_iter().chain(raft::entry::ALL).chain(node::entry::ALL);
+    let mut all = entry::ALL.into_iter().chain(raft::entry::ALL).chain(node_daemon::entry::ALL);
     all.find(|(name, _)| *name == wanted).expect("a target of this name").1
 });
 

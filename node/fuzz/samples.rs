@@ -8,13 +8,13 @@ use crypto::Secret;
 use ipsec::esp::MigratedChild;
 use ipsec::esp::replay::Window;
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Segment, Spi};
+use node_control::Call;
+use node_datapath::held::Forwarded;
+use node_datapath::relay::frame::{self, HOPS_MAX, Header, RelayPayload};
+use node_datapath::{ClosedSegment, PortKind};
 use prost::Message;
 use raft::state::{Cause, NodeId, VotersAt};
 
-use crate::control::Call;
-use crate::datapath::held::Forwarded;
-use crate::datapath::relay::frame::{self, HOPS_MAX, Header, RelayPayload};
-use crate::datapath::{ClosedSegment, PortKind};
 use crate::failover::fencing::{FenceTarget, ProbeClaim};
 use crate::failover::heartbeat::Probe;
 use crate::failover::replay_checkpoint::mirrored;

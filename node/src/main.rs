@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use node::cli::{EntryPoints, main as run};
+use node_cli::{EntryPoints, main as run};
 
 // `--all-features` enables fault injection. The libraries may have it in a release build, for the simulation; this binary may not.
 const _: () = assert!(
-    cfg!(debug_assertions) || !node::daemon::fault_injection::COMPILED_IN,
+    cfg!(debug_assertions) || !node_daemon::daemon::fault_injection::COMPILED_IN,
     "a release build of pontoon must not contain fault injection: build without --all-features and --features"
 );
 
@@ -16,5 +16,10 @@ const _: () = assert!(
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    run(EntryPoints { daemon: node::daemon::run, demo: node::demo::run, bench: node::bench::run })
+    run(EntryPoints {
+        commit: env!("PONTOON_COMMIT"),
+        daemon: node_daemon::daemon::run,
+        demo: node_demo::run,
+        bench: node_demo::bench::run,
+    })
 }

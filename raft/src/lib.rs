@@ -27,7 +27,6 @@
 extern crate self as raft;
 
 mod adapter;
-pub mod blocking;
 pub mod cluster;
 pub mod continuity;
 #[cfg(any(test, fuzzing))]
@@ -42,11 +41,9 @@ pub mod pki;
 mod progress;
 mod proto;
 #[cfg(test)]
-#[path = "../tests/common/standalone.rs"]
+#[path = "../tests/it/common/standalone.rs"]
 mod standalone;
-pub mod state;
 pub mod store;
-pub mod timing;
 pub mod transport;
 mod types;
 
@@ -55,7 +52,6 @@ pub use cluster::bootstrap::Admission;
 pub use cluster::successor::Successor;
 pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};
 pub use progress::SnapshotProgress;
+pub use raft_base::{blocking, timing};
+pub use raft_state as state;
 pub use types::{ProposeError, RaftStatus, Role};
-
-/// Whether this build supports the unreleased next cluster version: see [`state::supported_version`].
-pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");

@@ -7,7 +7,7 @@ use rcgen::{
 
 use super::*;
 
-#[path = "../../../testbed/src/support/ca.rs"]
+#[path = "../../../testbed/net/src/ca.rs"]
 pub(crate) mod ca;
 
 use ca::{Ca, Issued, Key};

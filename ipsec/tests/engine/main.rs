@@ -4,7 +4,7 @@
 
 mod admission;
 #[allow(dead_code, reason = "each crate uses a part of it")]
-#[path = "../../../testbed/src/support/ca.rs"]
+#[path = "../../../testbed/net/src/ca.rs"]
 mod ca;
 mod certificates;
 mod children;

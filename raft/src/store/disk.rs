@@ -1,7 +1,7 @@
 //! The file operations of the write-ahead log and the high-water mark.
 //!
 //! Tests substitute a disk that loses unsynced data on power loss, tears writes in progress, and fails on demand
-//! (`raft/tests/crash_points.rs`). In production, the cost is one indirect call per system call.
+//! (`raft/tests/it/crash_points.rs`). In production, the cost is one indirect call per system call.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};

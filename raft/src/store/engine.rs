@@ -14,33 +14,23 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use raft_base::Engine;
+
 use super::disk::Disk;
 use super::error::StoreError;
 use super::{Bounds, Entry, LogId, Vote, sled, wal};
 
-/// A storage engine. It is chosen when a log is created and never changes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Engine {
-    /// This crate's segmented write-ahead log.
-    #[default]
-    Wal,
-    /// sled 0.34.7. Its file may be corrupt after a power loss.
-    Sled,
-}
-
-impl Engine {
-    /// Returns the engine whose files are in `folder`.
-    pub(super) fn detect(disk: &dyn Disk, folder: &Path) -> Result<Option<Engine>, StoreError> {
-        let names = match disk.list(folder) {
-            Ok(names) => names,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(StoreError::io("list", folder)(error)),
-        };
-        if names.iter().any(|name| name == sled::FILE) {
-            return Ok(Some(Engine::Sled));
-        }
-        Ok(names.iter().any(|name| wal::is_segment(name)).then_some(Engine::Wal))
+/// Returns the engine whose files are in `folder`.
+pub(super) fn detect(disk: &dyn Disk, folder: &Path) -> Result<Option<Engine>, StoreError> {
+    let names = match disk.list(folder) {
+        Ok(names) => names,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(StoreError::io("list", folder)(error)),
+    };
+    if names.iter().any(|name| name == sled::FILE) {
+        return Ok(Some(Engine::Sled));
     }
+    Ok(names.iter().any(|name| wal::is_segment(name)).then_some(Engine::Wal))
 }
 
 /// An opened log that was read and found internally consistent.

@@ -73,7 +73,7 @@ impl DiskLog {
     ) -> Result<DiskLog, StoreError> {
         let may_create = identity.phase != Phase::Member;
         let folder = dir.file("log");
-        let existing = Engine::detect(&*disk, &folder)?;
+        let existing = super::engine::detect(&*disk, &folder)?;
         if existing.is_none() && !may_create {
             return Err(StoreError::damaged(dir.path(), "the log is missing"));
         }

@@ -12,7 +12,7 @@
 //! 9. `disk_bytes` reports the size.
 //!
 //! One risk remains: after a power loss, sled's file may be corrupt, and the node must rejoin under a new id
-//! (`raft/tests/power_cut.rs`).
+//! (`raft/tests/it/power_cut.rs`).
 
 mod open;
 pub(super) mod pieces;

@@ -1,0 +1,185 @@
+//! Printing of results and errors.
+//!
+//! Tables have no borders and use colour only on a terminal without NO_COLOR. Scripts can use JSON with `"schema": 1`,
+//! or tab-separated values with a header. A closed pipe counts as success.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+use serde::Serialize;
+
+use crate::Document;
+use crate::error::{Exit, UserError};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Format {
+    Table,
+    Json,
+    Tsv,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Output {
+    pub format: Format,
+    /// Suppresses informational output.
+    pub quiet: bool,
+    /// Colour on stdout.
+    pub colour: bool,
+    /// Colour on stderr.
+    pub colour_errors: bool,
+}
+
+/// Rows with named columns. A name ending in `>` marks a numeric column, which tables align right.
+#[derive(Clone, Debug)]
+pub struct Rows {
+    columns: Vec<&'static str>,
+    rows: Vec<Vec<String>>,
+}
+
+impl Output {
+    pub fn new(format: Format, quiet: bool) -> Output {
+        let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+            || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        Output {
+            format,
+            quiet,
+            colour: !plain && io::stdout().is_terminal(),
+            colour_errors: !plain && io::stderr().is_terminal(),
+        }
+    }
+
+    /// Prints a document in the selected format. `human` and `rows` are called only if that format needs them.
+    pub fn document<T: Serialize>(
+        &self,
+        body: &T,
+        human: impl FnOnce(&T) -> String,
+        rows: impl FnOnce(&T) -> Rows,
+    ) -> Result<(), UserError> {
+        self.print(&self.render(body, human, rows)?)
+    }
+
+    /// Renders a document in the selected format.
+    pub fn render<T: Serialize>(
+        &self,
+        body: &T,
+        human: impl FnOnce(&T) -> String,
+        rows: impl FnOnce(&T) -> Rows,
+    ) -> Result<String, UserError> {
+        Ok(match self.format {
+            Format::Table => human(body),
+            Format::Json => json(body)?,
+            Format::Tsv => rows(body).tsv(),
+        })
+    }
+
+    /// Prints text, adding a final newline if it is missing. Exits successfully if the pipe is closed.
+    pub fn print(&self, text: &str) -> Result<(), UserError> {
+        match self.write(text) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                std::process::exit(i32::from(Exit::Done.code()))
+            }
+            Err(error) => Err(UserError::failed("cannot write to stdout").why(error)),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    /// Like `print`, but returns all errors, for callers that must clean up before exiting.
+    pub fn write(&self, text: &str) -> io::Result<()> {
+        let mut out = io::stdout().lock();
+        let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+        out.write_all(text.as_bytes())?;
+        out.write_all(end.as_bytes())?;
+        out.flush()
+    }
+
+    /// Prints an error on stderr.
+    pub fn print_error(&self, error: &UserError) {
+        let text = error.to_string();
+        let text = match text.split_once('\n') {
+            _ if !self.colour_errors => text,
+            Some((what, rest)) => format!("\u{1b}[1;31m{what}\u{1b}[0m\n{rest}"),
+            None => format!("\u{1b}[1;31m{text}\u{1b}[0m"),
+        };
+        self.warn(&text);
+    }
+
+    /// Prints a warning on stderr.
+    pub fn warn(&self, text: &str) {
+        // A failure to write to stderr cannot be reported.
+        let _ = writeln!(io::stderr().lock(), "{}", text.trim_end());
+    }
+}
+
+impl Rows {
+    pub fn new(columns: &[&'static str]) -> Rows {
+        Rows { columns: columns.to_vec(), rows: Vec::new() }
+    }
+
+    pub fn push(&mut self, row: Vec<String>) {
+        debug_assert_eq!(row.len(), self.columns.len());
+        self.rows.push(row);
+    }
+
+    /// Creates a single row, for documents that are not lists.
+    pub fn pairs(pairs: Vec<(&'static str, String)>) -> Rows {
+        let (columns, row) = pairs.into_iter().unzip();
+        Rows { columns, rows: vec![row] }
+    }
+
+    /// Renders a table: upper-case headings, no borders, two spaces between columns.
+    pub fn table(&self) -> String {
+        let mut table = Table::new();
+        table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+        table.set_header(self.columns.iter().map(|name| name.trim_end_matches('>').to_uppercase()));
+        table.add_rows(self.rows.iter().cloned());
+        for (at, name) in self.columns.iter().enumerate() {
+            if let Some(column) = table.column_mut(at) {
+                column.set_padding((0, 2));
+                if name.ends_with('>') {
+                    column.set_cell_alignment(CellAlignment::Right);
+                }
+            }
+        }
+        let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned() + "\n").collect();
+        lines.concat()
+    }
+
+    /// Renders tab-separated values. A tab or line break within a value becomes a space.
+    pub fn tsv(&self) -> String {
+        let header: Vec<&str> = self.columns.iter().map(|name| name.trim_end_matches('>')).collect();
+        let mut text = header.join("\t") + "\n";
+        for row in &self.rows {
+            let row: Vec<String> = row.iter().map(|value| value.replace(['\t', '\n', '\r'], " ")).collect();
+            text.push_str(&row.join("\t"));
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// Renders a document as pretty-printed JSON.
+pub fn json<T: Serialize>(body: &T) -> Result<String, UserError> {
+    serde_json::to_string_pretty(&Document::new(body))
+        .map_err(|error| UserError::failed("cannot serialize the result as JSON").why(error))
+}
+
+/// Formats a value, or a dash for `None`.
+pub fn or_dash<T: ToString>(value: &Option<T>) -> String {
+    value.as_ref().map_or_else(|| "-".to_owned(), T::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_render_as_table_and_tsv() {
+        let mut rows = Rows::new(&["node", "ike_sas>"]);
+        rows.push(vec!["edge-1".into(), "4,181".into()]);
+        rows.push(vec!["a\tb\nc".into(), "7".into()]);
+        assert_eq!(rows.tsv(), "node\tike_sas\nedge-1\t4,181\na b c\t7\n");
+        rows.rows.pop();
+        rows.push(vec!["e".into(), "7".into()]);
+        assert_eq!(rows.table(), "NODE    IKE_SAS\nedge-1    4,181\ne             7\n");
+    }
+}

@@ -1,0 +1,209 @@
+//! The backup file: an encoded backup in the age format (<https://age-encryption.org/v1>), under a passphrase.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use age::secrecy::SecretString;
+use age::{DecryptError, scrypt};
+use crypto::Secret;
+use node_api::error::{UserError, describe_io_error};
+use raft_state::BACKUP_LEN_MAX;
+
+/// The base-2 logarithm of scrypt's cost: 256 MiB and about a second. It is fixed, so that a file from a fast machine
+/// opens on a slow one.
+pub const WORK_FACTOR: u8 = 18;
+
+/// The highest cost that is accepted: 1 GiB.
+const WORK_FACTOR_MAX: u8 = 20;
+
+const PASSPHRASE_LEN_MAX: usize = 4096;
+
+/// The first bytes of every age file.
+const AGE_MAGIC: &[u8] = b"age-encryption.org/";
+
+/// Reads a passphrase, without the line ending that an editor adds.
+pub fn read_passphrase(path: &Path) -> Result<SecretString, UserError> {
+    let unusable =
+        |why| UserError::usage(format!("cannot use the passphrase file {}", path.display())).why(why);
+    let bytes =
+        read_prefix(path, PASSPHRASE_LEN_MAX + 1).map_err(|error| unusable(describe_io_error(&error)))?;
+    if bytes.len() > PASSPHRASE_LEN_MAX {
+        return Err(unusable(format!("it is longer than {PASSPHRASE_LEN_MAX} bytes")));
+    }
+    let text = str::from_utf8(bytes.as_bytes()).map_err(|_| unusable("it is not UTF-8 text".into()))?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err(unusable("it is empty".into())),
+        passphrase => Ok(passphrase.into()),
+    }
+}
+
+/// Refuses a path that exists and is not a backup, such as the passphrase file given twice.
+pub fn check_replaceable(path: &Path) -> Result<(), UserError> {
+    let is_backup =
+        || read_prefix(path, AGE_MAGIC.len()).is_ok_and(|it| AGE_MAGIC.starts_with(it.as_bytes()));
+    match fs::symlink_metadata(path) {
+        Ok(found) if !found.is_file() || !is_backup() => Err(UserError::usage(format!(
+            "{} exists and is not a backup; it was not replaced",
+            path.display()
+        ))
+        .hint("choose another file name")),
+        _ => Ok(()),
+    }
+}
+
+/// Encrypts `content` into `path`, which is replaced atomically and readable only by its owner. Returns its size.
+pub fn write(
+    path: &Path,
+    content: &Secret,
+    passphrase: SecretString,
+    work_factor: u8,
+) -> Result<u64, UserError> {
+    let failed = |why: String| UserError::failed(format!("cannot write {}", path.display())).why(why);
+    let mut recipient = scrypt::Recipient::new(passphrase);
+    recipient.set_work_factor(work_factor);
+    let encrypted =
+        age::encrypt(&recipient, content.as_bytes()).map_err(|error| failed(error.to_string()))?;
+    let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
+    let mut out = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&unfinished)
+        .map_err(|error| failed(describe_io_error(&error)))?;
+    let written = (|| {
+        out.write_all(&encrypted)?;
+        out.sync_all()?;
+        fs::rename(&unfinished, path)?;
+        File::open(path.with_file_name("."))?.sync_all()
+    })();
+    written.map(|()| encrypted.len() as u64).map_err(|error| {
+        // The file is gone if the rename has succeeded.
+        let _ = fs::remove_file(&unfinished);
+        failed(describe_io_error(&error))
+    })
+}
+
+/// Decrypts the whole file, so that a truncated or modified one is refused before any of it is used.
+pub fn read(path: &Path, passphrase: SecretString) -> Result<Secret, UserError> {
+    let unusable = |why: &str| {
+        UserError::usage(format!("cannot read the backup {}; nothing was changed", path.display())).why(why)
+    };
+    let encrypted =
+        read_prefix(path, BACKUP_LEN_MAX + 1).map_err(|error| unusable(&describe_io_error(&error)))?;
+    let encrypted = encrypted.as_bytes();
+    if encrypted.len() > BACKUP_LEN_MAX
+        || !encrypted.iter().zip(AGE_MAGIC).all(|(found, magic)| found == magic)
+    {
+        return Err(unusable("it is not a file of `pontoon backup`"));
+    }
+    let mut identity = scrypt::Identity::new(passphrase);
+    identity.set_max_work_factor(WORK_FACTOR_MAX);
+    age::decrypt(&identity, encrypted).map(Secret::from).map_err(|error| match error {
+        DecryptError::DecryptionFailed | DecryptError::KeyDecryptionFailed => {
+            unusable("the passphrase is wrong")
+                .hint("the --passphrase-file with which the backup was written")
+        }
+        DecryptError::NoMatchingKeys => unusable("it is not encrypted with a passphrase"),
+        DecryptError::ExcessiveWork { .. } => unusable("its key derivation needs more than 1 GiB of memory"),
+        DecryptError::UnknownFormat if !is_truncated_version_line(encrypted) => {
+            unusable("it has a newer version of the age format").hint("install a later release")
+        }
+        _ => unusable("the file is truncated or damaged").hint("another copy of the backup"),
+    })
+}
+
+fn is_truncated_version_line(encrypted: &[u8]) -> bool {
+    !encrypted.contains(&b'\n')
+}
+
+fn read_prefix(path: &Path, len: usize) -> io::Result<Secret> {
+    let mut bytes = Vec::with_capacity(len.min(PASSPHRASE_LEN_MAX + 1));
+    File::open(path)?.take(len as u64).read_to_end(&mut bytes)?;
+    Ok(Secret::from(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use raft_state::Backup;
+
+    use super::*;
+    use crate::golden;
+
+    const PASSPHRASE: &str = "correct horse battery staple";
+    const FAST: u8 = 2;
+
+    fn why(path: &Path, passphrase: &str) -> String {
+        read(path, passphrase.into()).unwrap_err().why.unwrap()
+    }
+
+    #[test]
+    fn golden_backup_file_opens() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        let plain = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft/state/tests/golden/backup.v1.bin");
+        let content = Secret::from(fs::read(plain).unwrap());
+        write(&path, &content, PASSPHRASE.into(), FAST).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(read(&path, PASSPHRASE.into()).unwrap(), content);
+        fs::write(&path, golden::then("backup.v1.age", &fs::read(&path).unwrap())).unwrap();
+        let old = read(&path, PASSPHRASE.into()).unwrap();
+        assert_eq!(Backup::decode(old.as_bytes()).unwrap().configurations.revision(), 3);
+    }
+
+    #[test]
+    fn wrong_passphrase_truncation_and_damage_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        // Two chunks of age's payload.
+        write(&path, &Secret::from(vec![7; 65_536 + 9]), PASSPHRASE.into(), FAST).unwrap();
+        assert_eq!(why(&path, "another"), "the passphrase is wrong");
+        let good = fs::read(&path).unwrap();
+        let after_first_chunk = good.len() - 9 - 16;
+        for len in [0, 10, 21, 22, 60, 148, 155, 165, 200, after_first_chunk, good.len() - 1] {
+            fs::write(&path, &good[..len]).unwrap();
+            assert_eq!(why(&path, PASSPHRASE), "the file is truncated or damaged", "{len} bytes");
+        }
+        let mut flipped = good.clone();
+        flipped[1_000] ^= 1;
+        let version_2 = [&good[..20], b"2", &good[21..]].concat();
+        for (bytes, expected) in [
+            (flipped, "the file is truncated or damaged"),
+            (version_2, "it has a newer version of the age format"),
+            (b"version = 1\n".to_vec(), "it is not a file of `pontoon backup`"),
+        ] {
+            fs::write(&path, bytes).unwrap();
+            assert_eq!(why(&path, PASSPHRASE), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_backup_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        check_replaceable(&path).unwrap();
+        write(&path, &Secret::default(), PASSPHRASE.into(), FAST).unwrap();
+        check_replaceable(&path).unwrap();
+        fs::write(&path, PASSPHRASE).unwrap();
+        assert!(check_replaceable(&path).is_err() && check_replaceable(dir.path()).is_err());
+    }
+
+    #[test]
+    fn passphrase_excludes_line_ending_and_is_not_empty() {
+        use age::secrecy::ExposeSecret as _;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("passphrase");
+        for (bytes, expected) in [
+            (&b" a b \r\n"[..], Some(" a b ")),
+            (&b"a"[..], Some("a")),
+            (&b"\n"[..], None),
+            (&b"\xff"[..], None),
+        ] {
+            fs::write(&path, bytes).unwrap();
+            assert_eq!(read_passphrase(&path).ok().as_ref().map(|it| it.expose_secret()), expected);
+        }
+    }
+}

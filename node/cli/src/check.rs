@@ -1,0 +1,136 @@
+//! `pontoon check FILE`: reports all errors in a node.toml, gateway.toml or swanctl.conf. Changes nothing and needs no
+//! daemon.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use node_api::error::{Exit, UserError};
+use node_api::output::Rows;
+use node_api::variant_name;
+use node_config::{GatewaySource, Report};
+use serde::Serialize;
+
+use super::Context;
+
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// A node.toml, a gateway.toml, a swanctl.conf or an ipsec.conf
+    pub file: PathBuf,
+    /// The file type, if it cannot be detected
+    #[arg(long, value_enum)]
+    pub kind: Option<Kind>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// node.toml
+    Node,
+    /// gateway.toml
+    Gateway,
+}
+
+#[derive(Debug, Serialize)]
+pub struct CheckReport {
+    pub file: String,
+    pub kind: Kind,
+    pub errors: usize,
+    pub warnings: usize,
+    pub diagnostics: Vec<CheckDiagnostic>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct CheckDiagnostic {
+    /// Set if the diagnostic is in an included file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file: Option<String>,
+    pub level: String,
+    pub code: String,
+    pub line: usize,
+    pub column: usize,
+    pub text: String,
+    pub help: Option<String>,
+}
+
+pub fn execute(args: &CheckArgs, context: &Context) -> Result<Exit, UserError> {
+    let (kind, report) = examine(&args.file, args.kind)?;
+    let colour = context.out.colour;
+    context.out.document(&checked(kind, &report), |_| render_report(&report, colour), rows)?;
+    Ok(if report.has_errors() { Exit::Usage } else { Exit::Done })
+}
+
+pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report), UserError> {
+    let kind = match kind {
+        Some(kind) => kind,
+        None => guess(path, &node_config::read_text(path)?),
+    };
+    match kind {
+        Kind::Node => super::run::read(path).map(|(_, report)| (kind, report)),
+        Kind::Gateway => GatewaySource::load(path).map(|loaded| (kind, loaded.report)),
+    }
+}
+
+/// Detects the file type by keys that only one type has, then by the file name.
+fn guess(path: &Path, text: &str) -> Kind {
+    const NODE: [&str; 7] =
+        ["[outside", "[inside", "[control", "[storage", "[timing", "advertise", "data_dir"];
+    const GATEWAY: [&str; 5] = ["[connections", "[pools", "[secrets", "[authorities", "version"];
+    let count = |words: &[&str]| {
+        text.lines().filter(|line| words.iter().any(|word| line.trim_start().starts_with(word))).count()
+    };
+    match count(&NODE).cmp(&count(&GATEWAY)) {
+        std::cmp::Ordering::Greater => Kind::Node,
+        std::cmp::Ordering::Less => Kind::Gateway,
+        std::cmp::Ordering::Equal => {
+            let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+            if name.contains("node") { Kind::Node } else { Kind::Gateway }
+        }
+    }
+}
+
+pub fn render_report(report: &Report, colour: bool) -> String {
+    let end = if report.has_errors() { ". Nothing was changed." } else { "" };
+    format!("{}{}: {}{end}\n", report.render(colour), report.name, report.summary())
+}
+
+pub fn checked(kind: Kind, report: &Report) -> CheckReport {
+    let diagnostics = report
+        .diagnostics
+        .iter()
+        .map(|diagnostic| {
+            let (line, column) = report.position(diagnostic);
+            let file = report.file(diagnostic);
+            CheckDiagnostic {
+                file: (file != report.name).then(|| file.to_owned()),
+                level: variant_name(&diagnostic.level),
+                code: diagnostic.code.name().to_owned(),
+                line,
+                column,
+                text: diagnostic.text.clone(),
+                help: diagnostic.help.clone(),
+            }
+        })
+        .collect();
+    CheckReport {
+        file: report.name.clone(),
+        kind,
+        errors: report.errors(),
+        warnings: report.warnings(),
+        diagnostics,
+    }
+}
+
+fn rows(checked: &CheckReport) -> Rows {
+    let mut rows = Rows::new(&["level", "code", "line", "column", "text", "help"]);
+    for found in &checked.diagnostics {
+        rows.push(vec![
+            found.level.clone(),
+            found.code.clone(),
+            found.line.to_string(),
+            found.column.to_string(),
+            found.text.clone(),
+            found.help.clone().unwrap_or_default(),
+        ]);
+    }
+    rows
+}

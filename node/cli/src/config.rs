@@ -1,0 +1,303 @@
+//! `pontoon config`: the replicated gateway configuration. `apply` and `diff` read the file and the files that it
+//! references in the CLI process; the daemon receives only their contents.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use ipsec::policy::Dialect;
+use node_api::error::{Exit, UserError};
+use node_api::output::{Rows, or_dash};
+use node_api::{
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown, Status,
+};
+use node_config::GatewaySource;
+use node_control::Call;
+use node_control::wire::WireSource;
+use serde::de::DeserializeOwned;
+
+use super::{Context, config_files};
+
+/// The default timeout of `diff`, `apply` and `rollback`: long enough for the daemon to name the nodes that do not
+/// confirm the largest configuration.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Changes that `apply` and `rollback` list in their text output.
+const CHANGES_LISTED_MAX: usize = 100;
+
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Show the current configuration, with secrets as fingerprints
+    Show {
+        /// Show this revision instead
+        #[arg(long, value_name = "REV")]
+        revision: Option<u64>,
+    },
+    /// Show what applying a file would change
+    Diff {
+        /// A gateway.toml, a swanctl.conf or an ipsec.conf
+        file: PathBuf,
+    },
+    /// Apply a file on all nodes
+    Apply {
+        /// A gateway.toml, a swanctl.conf or an ipsec.conf
+        file: PathBuf,
+        /// Comment to store with the revision
+        #[arg(long, value_name = "TEXT")]
+        comment: Option<String>,
+        /// Apply only if this is the current revision
+        #[arg(long, value_name = "REV")]
+        if_revision: Option<u64>,
+    },
+    /// List revisions, newest first
+    History,
+    /// Reapply an older revision as a new one
+    Rollback {
+        /// The revision number, as listed by `config history`
+        revision: u64,
+    },
+    /// Translate a swanctl.conf or an ipsec.conf to a gateway.toml; needs no daemon
+    Import {
+        /// A swanctl.conf or an ipsec.conf
+        file: PathBuf,
+        /// The directory for gateway.toml and its files; no existing file is replaced
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Write the current configuration with its files and secrets, ready for `config apply`
+    Export {
+        /// The directory for gateway.toml and its files; no existing file is replaced
+        dir: PathBuf,
+    },
+}
+
+pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserError> {
+    match command {
+        ConfigCommand::Show { revision } => {
+            let shown: ConfigShown = context.call(Call::ConfigShow { revision })?;
+            context.out.document(&shown, show, show_rows)?;
+        }
+        ConfigCommand::Diff { file } => {
+            let (source, _) = load(&file, context)?;
+            let diff: ConfigDiff = slow_call(Call::ConfigDiff { source }, context)?;
+            context.out.document(&diff, diff_text, |diff| change_rows(&diff.changes))?;
+        }
+        ConfigCommand::Apply { file, comment, if_revision } => {
+            let (source, ca_dir) = load(&file, context)?;
+            // First, so that a certificate that was revoked in the directory is never accepted.
+            if let Some(dir) = ca_dir {
+                super::pki::import(&node_pki::directory::records(&dir)?, context)?;
+            }
+            let applied: ConfigApplied =
+                slow_call(Call::ConfigApply { source, comment, if_revision }, context)?;
+            context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
+        }
+        ConfigCommand::Import { file, out } => config_files::import(&file, &out, context)?,
+        ConfigCommand::Export { dir } => config_files::export(&dir, context)?,
+        ConfigCommand::History => {
+            let history: ConfigHistory = context.call(Call::ConfigHistory)?;
+            context.out.document(&history, history_text, |history| history_rows(&history.revisions))?;
+        }
+        ConfigCommand::Rollback { revision } => {
+            let applied: ConfigApplied = slow_call(Call::ConfigRollback { revision }, context)?;
+            context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn slow_call<T: DeserializeOwned>(call: Call, context: &Context) -> Result<T, UserError> {
+    context.client()?.call(call, context.global.timeout.unwrap_or(CHANGE_TIMEOUT))
+}
+
+/// Returns the dialect in which the cluster stores new revisions.
+fn dialect(context: &Context) -> Dialect {
+    match context.call(Call::ClusterVersion) {
+        Ok(version) => Dialect::of_cluster_version(version),
+        // A daemon of an older release does not know the call.
+        Err(error) if error.exit == Exit::Usage => Dialect::V1,
+        // Errors in the file are reported first. The next call reports this one.
+        Err(_) => Dialect::LATEST,
+    }
+}
+
+/// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error. Also returns the
+/// directory with the key of the issuing CA.
+fn load(path: &Path, context: &Context) -> Result<(WireSource, Option<PathBuf>), UserError> {
+    let dialect = dialect(context);
+    // Without a daemon, the next call reports the error.
+    let service = || context.call::<Status>(Call::Status).map(|it| it.service_addresses).unwrap_or_default();
+    let loaded = GatewaySource::load_for(path, dialect, service)?;
+    let report = &loaded.report;
+    if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
+        context.out.warn(&report.render(context.out.colour_errors));
+    }
+    if report.has_errors() {
+        let error = UserError::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary()));
+        if dialect < Dialect::LATEST
+            && GatewaySource::load_for(path, Dialect::LATEST, service)?.gateway.is_some()
+        {
+            return Err(error.why("the file needs a newer cluster version").hint("pontoon upgrade"));
+        }
+        return Err(error);
+    }
+    let ca = loaded.gateway.as_ref().and_then(|gateway| gateway.issuing_ca.as_ref());
+    let ca_dir = ca.and_then(|ca| Some(path.parent()?.join(&ca.key_file).parent()?.to_owned()));
+    Ok((loaded.source.into(), ca_dir))
+}
+
+pub fn show(shown: &ConfigShown) -> String {
+    let timing = &shown.timing;
+    let mut text = match &shown.current {
+        None => "# nothing has been applied yet:  pontoon config apply gateway.toml\n".to_owned(),
+        Some(about) => format!("# {}\n", about_line(about)),
+    };
+    if !shown.confirmed {
+        text.push_str("# possibly out of date: not confirmed by a majority\n");
+    }
+    for file in &shown.files {
+        text.push_str(&format!(
+            "# file {:?}: {} bytes, fingerprint {}\n",
+            file.name, file.octets, file.fingerprint
+        ));
+    }
+    text.push_str(&format!(
+        "# timing of this node, profile {}: heartbeat {} ms, election {}-{} ms, probe {} ms, suspect {} ms, lease {} ms\n",
+        timing.profile,
+        timing.heartbeat_ms,
+        timing.election_ms[0],
+        timing.election_ms[1],
+        timing.probe_ms,
+        timing.suspect_ms,
+        timing.lease_ms
+    ));
+    if shown.current.is_some() {
+        text.push('\n');
+        text.push_str(&shown.toml);
+    }
+    text
+}
+
+pub fn diff_text(diff: &ConfigDiff) -> String {
+    let against = match diff.revision {
+        0 => "nothing has been applied yet".to_owned(),
+        revision => format!("against revision {revision}"),
+    };
+    let refused: String = diff.conflicts.iter().map(|text| format!("cannot be enforced {text}\n")).collect();
+    let impact = impact_text(diff.impact);
+    format!("{}{}: {against}\n{impact}{refused}", changes(&diff.changes), counted(diff.changes.len()))
+}
+
+pub fn applied_text(applied: &ConfigApplied) -> String {
+    let revision = &applied.revision;
+    let origin = revision.rollback_of.map(|old| format!(", a copy of revision {old}")).unwrap_or_default();
+    let undo = match applied.previous {
+        0 => "undo:  apply another file\n".to_owned(),
+        previous => format!("undo:  pontoon config rollback {previous}\n"),
+    };
+    let notices: String = applied.notices.iter().map(|notice| format!("note:  {notice}\n")).collect();
+    let (listed, rest) = applied.changes.split_at(applied.changes.len().min(CHANGES_LISTED_MAX));
+    let more = match rest.len() {
+        0 => String::new(),
+        n => format!("... and {n} more, which -o json and -o tsv list\n"),
+    };
+    format!(
+        "{}{more}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
+        changes(listed),
+        counted(applied.changes.len()),
+        revision.revision,
+        impact_text(applied.impact)
+    )
+}
+
+fn impact_text(impact: Option<ConfigImpact>) -> String {
+    let Some(impact) = impact else { return String::new() };
+    let count = |n: u64, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
+    let children = match impact.children_ended {
+        0 => String::new(),
+        n => format!(" and {} of other tunnels", count(n, "Child SA")),
+    };
+    let fixed = match impact.fixed_addresses_lost {
+        0 => String::new(),
+        n => format!("fixed addresses that their users can no longer lease: {n}; see pontoon user list\n"),
+    };
+    format!(
+        "closes {}{children}; keeps {} authenticated with a replaced secret\n{fixed}",
+        count(impact.tunnels_ended, "tunnel"),
+        count(impact.tunnels_with_replaced_secret, "tunnel")
+    )
+}
+
+pub fn history_text(history: &ConfigHistory) -> String {
+    if history.revisions.is_empty() {
+        return "nothing has been applied yet\n".to_owned();
+    }
+    let mut table = Rows::new(&["revision>", "applied", "by", "comment"]);
+    for about in &history.revisions {
+        let comment = match (about.rollback_of, &about.comment) {
+            (Some(old), _) => format!("rollback to {old}"),
+            (None, comment) => comment.as_deref().unwrap_or_default().escape_debug().to_string(),
+        };
+        table.push(vec![about.revision.to_string(), about.applied_at.clone(), about.node.clone(), comment]);
+    }
+    table.table()
+}
+
+fn about_line(about: &ConfigRevision) -> String {
+    let mut line = format!("revision {}, applied {} on {}", about.revision, about.applied_at, about.node);
+    match (about.rollback_of, &about.comment) {
+        (Some(old), _) => line.push_str(&format!(", a copy of revision {old}")),
+        (None, Some(comment)) => line.push_str(&format!(": {}", comment.escape_debug())),
+        (None, None) => {}
+    }
+    line
+}
+
+fn changes(changes: &[ConfigChange]) -> String {
+    changes
+        .iter()
+        .map(|change| match (&change.old, &change.new) {
+            (None, Some(new)) => format!("+ {} = {new}\n", change.key),
+            (Some(old), None) => format!("- {} = {old}\n", change.key),
+            (old, new) => format!("~ {} = {} -> {}\n", change.key, or_dash(old), or_dash(new)),
+        })
+        .collect()
+}
+
+fn counted(changes: usize) -> String {
+    match changes {
+        0 => "no change".to_owned(),
+        1 => "1 change".to_owned(),
+        n => format!("{n} changes"),
+    }
+}
+
+fn change_rows(changes: &[ConfigChange]) -> Rows {
+    let mut rows = Rows::new(&["key", "old", "new"]);
+    for change in changes {
+        rows.push(vec![change.key.clone(), or_dash(&change.old), or_dash(&change.new)]);
+    }
+    rows
+}
+
+fn history_rows(revisions: &[ConfigRevision]) -> Rows {
+    let mut rows = Rows::new(&["revision", "applied_at", "node", "rollback_of", "comment"]);
+    for about in revisions {
+        rows.push(vec![
+            about.revision.to_string(),
+            about.applied_at.clone(),
+            about.node.clone(),
+            or_dash(&about.rollback_of),
+            about.comment.clone().unwrap_or_default(),
+        ]);
+    }
+    rows
+}
+
+fn show_rows(shown: &ConfigShown) -> Rows {
+    let mut rows = Rows::new(&["file", "octets", "fingerprint"]);
+    for file in &shown.files {
+        rows.push(vec![file.name.clone(), file.octets.to_string(), file.fingerprint.clone()]);
+    }
+    rows
+}

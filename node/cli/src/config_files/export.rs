@@ -1,0 +1,41 @@
+//! `pontoon config export DIR`: writes the current revision with its files and secrets, ready for `config apply`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use node_api::ConfigExported;
+use node_api::error::UserError;
+use node_api::output::Rows;
+use node_control::Call;
+use node_control::wire::ExportContent;
+
+use super::directory;
+use crate::Context;
+
+/// The default time limit of the reply, which carries every file.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub fn export(dir: &Path, context: &Context) -> Result<(), UserError> {
+    let ExportContent { revision, confirmed, source } =
+        context.client()?.call(Call::ConfigExport, context.global.timeout.unwrap_or(TIMEOUT))?;
+    let (main, files) = directory::write(&source.into(), dir)?;
+    let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
+    context.out.document(&done, text, |done| {
+        Rows::pairs(vec![
+            ("revision", revision.to_string()),
+            ("confirmed", confirmed.to_string()),
+            ("file", done.file.clone()),
+            ("files", done.files.len().to_string()),
+        ])
+    })
+}
+
+fn text(done: &ConfigExported) -> String {
+    let ConfigExported { revision, confirmed, file, files } = done;
+    let caveat = if *confirmed { "" } else { "No majority has confirmed it: a newer revision may exist.\n" };
+    format!(
+        "wrote revision {revision} to {}; secrets are not encrypted\n{caveat}\
+         after editing:  pontoon config apply {file} --if-revision {revision}\n",
+        directory::describe(file, files)
+    )
+}

@@ -1,0 +1,38 @@
+//! `pontoon console`: prints the URL of this node's web console, with the token if it requires one.
+
+use node_api::ConsoleLink;
+use node_api::error::{Exit, UserError};
+use node_api::output::{Format, Rows};
+use node_control::Call;
+
+use super::Context;
+
+pub fn execute(context: &Context) -> Result<Exit, UserError> {
+    let link: ConsoleLink = context.call(Call::Console)?;
+    let rows = |it: &ConsoleLink| Rows::pairs(vec![("url", it.url.clone()), ("token", it.token.clone())]);
+    context.out.document(&link, |it| it.url.clone(), rows)?;
+    // On stderr, so that a script can pass the URL to a browser.
+    if context.out.format == Format::Table && !context.out.quiet {
+        context.out.warn(&advice(&link));
+    }
+    Ok(Exit::Done)
+}
+
+fn advice(link: &ConsoleLink) -> String {
+    match (&link.token_file, link.token_required) {
+        (Some(file), _) => {
+            format!("The URL contains the token from {file}. To change it, rewrite that file.")
+        }
+        (None, true) => "The URL contains the token, which is valid on every node of the cluster.\n\
+                         To change it, set token_file under [control] in node.toml."
+            .to_owned(),
+        (None, false) => {
+            let address = link.url.split('/').nth(2).unwrap_or_default();
+            format!(
+                "The console listens on loopback and needs no token. From another machine, run\n  \
+                 ssh -L 9477:{address} {}\nand open http://127.0.0.1:9477/console/",
+                link.node
+            )
+        }
+    }
+}

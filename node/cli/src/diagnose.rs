@@ -1,0 +1,139 @@
+//! `pontoon diagnose`: shows the recent attempts of one peer with their remedies, or lists the failures of all peers.
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use node_api::diagnose::{Attempt, Attempts};
+use node_api::error::{Exit, UserError};
+use node_api::output::{Rows, or_dash};
+use node_control::Call;
+
+use super::Context;
+
+#[derive(Debug, Args)]
+pub struct DiagnoseArgs {
+    /// An identity or a part of it, an outer address, or a connection [default: list the failures of all peers]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub peer: Option<String>,
+}
+
+pub fn execute(args: DiagnoseArgs, context: &Context) -> Result<Exit, UserError> {
+    let found: Attempts = context.call(Call::Attempts { peer: args.peer })?;
+    context.out.document(&found, text, rows)?;
+    for missing in &found.missing_nodes {
+        context.out.warn(&format!("warning: the attempts of {} are missing: {}", missing.node, missing.why));
+    }
+    Ok(if found.peer.is_some() && found.attempts.is_empty() { Exit::NotFound } else { Exit::Done })
+}
+
+fn text(found: &Attempts) -> String {
+    let mut text = match (&found.peer, found.attempts.is_empty()) {
+        (Some(peer), true) => checklist(peer),
+        (Some(_), false) => found.attempts.iter().map(paragraph).collect::<Vec<_>>().join("\n"),
+        (None, true) => "no failed attempts since the nodes started\n".to_owned(),
+        (None, false) => {
+            table(found).table() + "\nfor details and remedies: pontoon diagnose PEER-OR-ADDRESS\n"
+        }
+    };
+    if found.omitted > 0 {
+        text += &format!("{} older attempts are not shown\n", found.omitted);
+    }
+    if found.unrecorded > 0 && (found.peer.is_none() || found.attempts.is_empty()) {
+        text += &format!(
+            "{} refused packets from unverified addresses exceeded the rate limit and were only counted\n",
+            found.unrecorded
+        );
+    }
+    text
+}
+
+fn checklist(peer: &str) -> String {
+    format!(
+        "no recent attempt of {peer:?} is known
+check:
+  - the peer may fail before it sends its identity: run pontoon diagnose with its outer address, or with no argument
+  - a peer that goes silent appears after 30 s
+  - the peer must connect to a service address (pontoon status), and UDP 500 and 4500 must reach the nodes
+  - it may have connected long ago (pontoon sas); a node forgets its attempts when it restarts
+"
+    )
+}
+
+fn paragraph(attempt: &Attempt) -> String {
+    let mut peer = attempt.peer_id.clone().unwrap_or_else(|| "no identity yet".to_owned());
+    peer.extend(attempt.ike_id.iter().map(|id| format!(" (IKE identity {id})")));
+    peer.extend(attempt.peer_address.map(|address| format!(" at {address}")));
+    peer.extend(attempt.connection.iter().map(|name| format!(", connection {name}")));
+    let mut text = format!("{}  {}  {peer}\n", seconds(&attempt.at), result(attempt));
+    let why =
+        attempt.notify.as_ref().map_or(attempt.why.clone(), |notify| format!("{} ({notify})", attempt.why));
+    let mut seen = format!("on {}", attempt.node);
+    if attempt.count > 1 {
+        seen = format!("{} times since {}, last {seen}", attempt.count, seconds(&attempt.first_at));
+    }
+    if attempt.initiator == "us" {
+        seen += ", initiated by the gateway";
+    }
+    let lines = [
+        ("what", Some(&why)),
+        ("peer", attempt.offered.as_ref()),
+        ("gateway", attempt.accepted.as_ref()),
+        ("fix", attempt.fix.as_ref()),
+        ("seen", Some(&seen)),
+    ];
+    text.extend(lines.into_iter().filter_map(|(label, line)| Some(format!("  {label:<8} {}\n", line?))));
+    text
+}
+
+fn table(found: &Attempts) -> Rows {
+    let mut rows = Rows::new(&["last", "count>", "peer", "address", "connection", "cause", "why"]);
+    for it in &found.attempts {
+        let (peer, address, connection) =
+            (or_dash(&it.peer_id), or_dash(&it.peer_address), or_dash(&it.connection));
+        rows.push(vec![
+            seconds(&it.at),
+            it.count.to_string(),
+            peer,
+            address,
+            connection,
+            result(it),
+            it.why.clone(),
+        ]);
+    }
+    rows
+}
+
+fn rows(found: &Attempts) -> Rows {
+    let mut rows = Rows::new(&[
+        "at",
+        "first_at",
+        "count",
+        "node",
+        "peer_id",
+        "peer_address",
+        "connection",
+        "initiator",
+        "cause",
+        "why",
+        "notify",
+        "offered",
+        "accepted",
+        "fix",
+    ]);
+    for it in &found.attempts {
+        let mut row = vec![it.at.clone(), it.first_at.clone(), it.count.to_string(), it.node.clone()];
+        row.extend([or_dash(&it.peer_id), or_dash(&it.peer_address), or_dash(&it.connection)]);
+        row.extend([it.initiator.clone(), or_dash(&it.cause), it.why.clone()]);
+        row.extend([&it.notify, &it.offered, &it.accepted, &it.fix].map(or_dash));
+        rows.push(row);
+    }
+    rows
+}
+
+fn result(attempt: &Attempt) -> String {
+    attempt.cause.clone().unwrap_or_else(|| "connected".to_owned())
+}
+
+/// Removes the fraction of a second from an RFC 3339 time.
+fn seconds(time: &str) -> String {
+    time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
+}

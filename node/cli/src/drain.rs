@@ -1,0 +1,85 @@
+//! `pontoon drain` and `pontoon undrain`: move all segments off a node without packet loss, and allow them back.
+
+use std::time::Duration;
+
+use clap::Args;
+use node_api::error::{Exit, UserError};
+use node_api::output::Rows;
+use node_api::{Drained, Undrained};
+use node_config::units::grouped;
+use node_control::Call;
+
+use super::{Context, duration};
+
+/// Extra time allowed for the reply after the deadline.
+const MARGIN: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// Node name or id [default: this node]
+    pub node: Option<String>,
+    /// Time to wait; afterwards the drain continues in the background
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+    pub deadline: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct UndrainArgs {
+    /// Node name or id [default: this node]
+    pub node: Option<String>,
+}
+
+pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, UserError> {
+    let deadline_ms = u64::try_from(args.deadline.as_millis()).unwrap_or(u64::MAX);
+    let call = Call::Drain { node: args.node, deadline_ms };
+    let drained: Drained = context.client()?.call(call, args.deadline + MARGIN)?;
+    context.out.document(&drained, drained_text, drained_rows)?;
+    Ok(Exit::Done)
+}
+
+pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> {
+    let undrained: Undrained = context.call(Call::Undrain { node: args.node })?;
+    context.out.document(&undrained, undrained_text, |it| {
+        Rows::pairs(vec![("node", it.node.clone()), ("drained", it.drained.to_string())])
+    })?;
+    Ok(Exit::Done)
+}
+
+pub fn drained_text(drained: &Drained) -> String {
+    let Drained { node, segments, took_ms, owners, safe_to_stop, spare_without } = drained;
+    let shares: Vec<String> =
+        owners.iter().map(|share| format!("{} has {}", share.node, grouped(share.segments.into()))).collect();
+    let moved = match segments {
+        0 => format!("{node} owned no segments"),
+        1 => format!("1 segment moved in {:.1} s", *took_ms as f64 / 1e3),
+        n => format!("{} segments moved in {:.1} s", grouped((*n).into()), *took_ms as f64 / 1e3),
+    };
+    let after = match (safe_to_stop, spare_without) {
+        (false, _) => "Do not stop it: the cluster would lose its quorum".to_owned(),
+        (true, 0) => "Safe to stop it: the cluster then tolerates no further failure".to_owned(),
+        (true, 1) => "Safe to stop it: the cluster then tolerates one more failure".to_owned(),
+        (true, n) => format!("Safe to stop it: the cluster then tolerates {n} more failures"),
+    };
+    format!(
+        "{moved}; {}\n{node} owns no segments and still votes. {after}.\nundo:  pontoon undrain {node}\n",
+        shares.join(", ")
+    )
+}
+
+fn drained_rows(drained: &Drained) -> Rows {
+    Rows::pairs(vec![
+        ("node", drained.node.clone()),
+        ("segments", drained.segments.to_string()),
+        ("took_ms", drained.took_ms.to_string()),
+        ("safe_to_stop", drained.safe_to_stop.to_string()),
+        ("spare_without", drained.spare_without.to_string()),
+    ])
+}
+
+pub fn undrained_text(undrained: &Undrained) -> String {
+    let node = &undrained.node;
+    match undrained.drained {
+        true => format!("{node} will own segments again\nundo:  pontoon drain {node}\n"),
+        false => format!("{node} was not drained; nothing was done\n"),
+    }
+}

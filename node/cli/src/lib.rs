@@ -1,0 +1,292 @@
+//! The command line. Help, completions and the manual page are generated from one definition. Each command has its own
+//! file.
+//!
+//! ```text
+//!   args ──> Command ──> file of that name ──> Client ──> daemon
+//!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/commands.md)
+//! ```
+
+mod backup;
+mod capture;
+mod check;
+mod completions;
+mod config;
+mod config_files;
+mod console;
+mod diagnose;
+mod doctor;
+#[cfg(test)]
+#[path = "../../control/src/tests/documents.rs"]
+mod documents;
+mod drain;
+mod events;
+mod events_all;
+#[cfg(test)]
+#[path = "../../../crypto/tests/common/golden.rs"]
+mod golden;
+mod init;
+mod initiate;
+mod join;
+mod leave;
+mod log;
+mod man;
+mod members;
+mod pki;
+mod profile;
+mod recover;
+#[cfg(test)]
+mod reference;
+mod run;
+mod sa;
+mod sas;
+mod segments;
+mod sessions;
+mod setup;
+mod status;
+#[cfg(test)]
+mod tests;
+mod upgrade;
+mod user;
+mod version;
+mod wait;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand};
+use node_api::error::{Exit, UserError};
+use node_api::output::{Format, Output};
+use node_config::units::duration;
+use node_config::{NodeConfig, node_toml};
+use node_control::{Call, Client};
+use node_demo::DemoArgs;
+use node_demo::bench::BenchArgs;
+use node_observe::Observe;
+
+/// Entry points of the commands that run in-process. `main` supplies them, so that this module does not depend on
+/// actors.
+#[derive(Clone, Copy, Debug)]
+pub struct EntryPoints {
+    /// The commit of the build. The binary supplies it, so that a new commit recompiles no library.
+    pub commit: &'static str,
+    /// Runs the node until it is asked to stop.
+    pub daemon: fn(NodeConfig, Observe) -> Result<(), UserError>,
+    /// Runs the demo, printing through `Output`.
+    pub demo: fn(&DemoArgs, &Output) -> Result<(), UserError>,
+    /// Runs the benchmarks.
+    pub bench: fn(&BenchArgs, &Output) -> Result<(), UserError>,
+}
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "pontoon",
+    version,
+    about = "A highly available IPsec gateway: many nodes, one tunnel endpoint",
+    disable_help_subcommand = true,
+    subcommand_required = true,
+    arg_required_else_help = true
+)]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// The daemon's control socket [env: PONTOON_SOCKET] [default: /run/pontoon/control.sock]
+    #[arg(long, global = true, env = "PONTOON_SOCKET", value_name = "PATH", default_value = node_toml::CONTROL_SOCKET)]
+    #[arg(hide_env = true, hide_default_value = true)]
+    pub socket: PathBuf,
+    /// Output format: table, json (with "schema": 1), or tsv (with a header line)
+    #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
+    #[arg(hide_possible_values = true)]
+    pub output: Format,
+    /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
+    /// 30s; recover, backup, restore, config export, terminate without an SPI: 60s]
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    pub timeout: Option<Duration>,
+    /// Print only results
+    #[arg(short, long, global = true)]
+    pub quiet: bool,
+    /// Increase verbosity; repeat for more
+    #[arg(short, long, global = true, action = clap::ArgAction::Count)]
+    pub verbose: u8,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Write node.toml and a first gateway.toml for this host
+    Setup(Box<setup::SetupArgs>),
+    /// Run the daemon as a cluster node
+    Run(run::RunArgs),
+    /// Create a cluster with this node as its first member
+    Init(init::InitArgs),
+    /// Manage join tokens
+    #[command(subcommand)]
+    Token(join::Token),
+    /// Add this node to a cluster
+    Join(join::JoinArgs),
+    /// Drain, demote and remove this node
+    Leave(leave::LeaveArgs),
+    /// Move all segments off a node without packet loss
+    Drain(drain::DrainArgs),
+    /// Let a drained node own segments again
+    Undrain(drain::UndrainArgs),
+    /// Show members with their votes, Raft progress and state digests
+    Members(members::MembersArgs),
+    /// Finish a rolling upgrade: enable the version that all nodes now run
+    Upgrade,
+    /// Show the owner of each segment
+    Segments(segments::SegmentsArgs),
+    /// Show the status of this node and the cluster
+    Status(status::StatusArgs),
+    /// Print the URL of the web console, with its token
+    Console,
+    /// List the IKE SAs and Child SAs of the whole cluster
+    Sas(sas::SasArgs),
+    /// List open and past sessions: which identity had which address, and when
+    Sessions(sessions::SessionsArgs),
+    /// Delete one SA, or all SAs of a peer or a connection
+    Terminate(sa::TerminateArgs),
+    /// Rekey one SA
+    Rekey(sa::SaArgs),
+    /// Initiate a connection to a peer
+    Initiate(initiate::InitiateArgs),
+    /// Show why a peer cannot connect, and the change that would fix it
+    Diagnose(diagnose::DiagnoseArgs),
+    /// Show recent events; -f follows new ones
+    Events(events::EventsArgs),
+    /// Show or change the log level of running nodes
+    Log(log::LogArgs),
+    /// Write one peer's IKE and ESP packets to a pcapng file
+    Capture(capture::CaptureArgs),
+    /// Validate a configuration file and report all errors
+    Check(check::CheckArgs),
+    /// Manage the replicated gateway configuration
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Manage the users who log in with a password
+    #[command(subcommand)]
+    User(user::UserCommand),
+    /// Create a CA, and issue, renew and revoke certificates
+    Pki(pki::PkiArgs),
+    /// Write the file that configures a user's VPN client
+    Profile(profile::ProfileArgs),
+    /// Make this node a cluster of one, after the majority is lost for good
+    Recover(recover::RecoverArgs),
+    /// Write the configuration history, secrets and address leases to an encrypted file
+    Backup(backup::BackupArgs),
+    /// Create a cluster from a backup, with this node as its first member
+    Restore(backup::RestoreArgs),
+    /// Wait until a condition holds
+    Wait(wait::WaitArgs),
+    /// Check that this host meets the requirements
+    Doctor(doctor::DoctorArgs),
+    /// Demonstrate a failover with a gateway and a client on this machine
+    Demo(DemoArgs),
+    /// Run benchmarks on this machine
+    Bench(BenchArgs),
+    /// Print the version
+    Version,
+    /// Print a shell completion script
+    Completions(completions::CompletionsArgs),
+    /// Print the manual page, or write the pages of all commands
+    Man(man::ManArgs),
+}
+
+/// The options and output shared by all commands.
+#[derive(Debug)]
+pub struct Context {
+    pub global: Global,
+    pub out: Output,
+    pub entries: EntryPoints,
+}
+
+impl Context {
+    /// Returns the timeout for one reply from the daemon.
+    pub fn timeout(&self) -> Duration {
+        self.global.timeout.unwrap_or(Duration::from_secs(5))
+    }
+
+    /// Makes one call to the daemon, within the timeout.
+    pub fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, UserError> {
+        self.client()?.call(call, self.timeout())
+    }
+
+    pub fn client(&self) -> Result<Client, UserError> {
+        Client::connect(&self.global.socket)
+    }
+}
+
+/// Runs the CLI with the process arguments.
+pub fn main(entries: EntryPoints) -> ExitCode {
+    ExitCode::from(main_with(std::env::args_os(), entries).code())
+}
+
+/// Like `main`, with explicit arguments.
+pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints) -> Exit {
+    let cli = match Cli::try_parse_from(args) {
+        Ok(cli) => cli,
+        Err(error) => {
+            // Help and version output are not errors, and neither is a closed pipe.
+            let _ = error.print();
+            return if error.use_stderr() { Exit::Usage } else { Exit::Done };
+        }
+    };
+    let out = Output::new(cli.global.output, cli.global.quiet);
+    let context = Context { global: cli.global, out, entries };
+    match execute(cli.command, &context) {
+        Ok(exit) => exit,
+        Err(user_error) => {
+            context.out.print_error(&user_error);
+            user_error.exit
+        }
+    }
+}
+
+fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
+    match command {
+        Command::Setup(args) => setup::execute(&args, context),
+        Command::Run(args) => run::execute(&args, context),
+        Command::Init(args) => init::execute(args, context),
+        Command::Members(args) => members::execute(args, context),
+        Command::Upgrade => upgrade::execute(context),
+        Command::Segments(args) => segments::execute(args, context),
+        Command::Status(args) => status::execute(&args, context),
+        Command::Console => console::execute(context),
+        Command::Sas(args) => sas::execute(args, context),
+        Command::Sessions(args) => sessions::execute(args, context),
+        Command::Terminate(args) => sa::terminate(args, context),
+        Command::Rekey(args) => sa::rekey(&args, context),
+        Command::Events(args) => events::execute(&args, context),
+        Command::Log(args) => log::execute(&args, context),
+        Command::Capture(args) => capture::execute(&args, context),
+        Command::Check(args) => check::execute(&args, context),
+        Command::Config(command) => config::execute(command, context),
+        Command::User(command) => user::execute(command, context),
+        Command::Pki(args) => pki::execute(args, context),
+        Command::Profile(args) => profile::execute(&args, context),
+        Command::Recover(args) => recover::execute(args, context),
+        Command::Backup(args) => backup::backup(args, context),
+        Command::Restore(args) => backup::restore(&args, context),
+        Command::Wait(args) => wait::execute(&args, context),
+        Command::Doctor(args) => doctor::execute(&args, context),
+        Command::Demo(args) => (context.entries.demo)(&args, &context.out).map(|()| Exit::Done),
+        Command::Version => version::execute(context),
+        Command::Completions(args) => completions::execute(&args, context),
+        Command::Man(args) => man::execute(&args, context),
+        Command::Token(command) => join::token(command, context),
+        Command::Join(args) => join::join(args, context),
+        Command::Leave(args) => leave::execute(args, context),
+        Command::Drain(args) => drain::drain(args, context),
+        Command::Undrain(args) => drain::undrain(args, context),
+        Command::Initiate(args) => initiate::execute(args, context),
+        Command::Diagnose(args) => diagnose::execute(args, context),
+        Command::Bench(args) => (context.entries.bench)(&args, &context.out).map(|()| Exit::Done),
+    }
+}

@@ -1,0 +1,207 @@
+//! `pontoon members`: votes, Raft progress and state digests, from this node's own state.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use node_api::error::{Exit, UserError};
+use node_api::output::{Rows, or_dash};
+use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, variant_name};
+use node_control::Call;
+use node_daemon::cluster::replication::Lag;
+
+use super::Context;
+
+/// Minimum timeout for a removal or a promotion.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Number of digest digits shown in the table.
+const DIGEST_SHOWN: usize = 6;
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct MembersArgs {
+    #[command(subcommand)]
+    command: Option<MembersCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum MembersCommand {
+    /// Make a learner a voter
+    Promote {
+        /// Node name or id
+        node: String,
+    },
+    /// Remove a node that is permanently gone
+    Remove {
+        /// Node name or id
+        node: String,
+        /// Proceed despite the named risk
+        #[arg(long, value_name = "NAME")]
+        accept_risk: Vec<String>,
+    },
+}
+
+pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> {
+    // The Raft membership change follows, which may require an election.
+    let limit = context.timeout().max(CHANGE_TIMEOUT);
+    match args.command {
+        Some(MembersCommand::Promote { node }) => {
+            let promoted: Promoted = context.client()?.call(Call::PromoteMember { node }, limit)?;
+            context.out.document(&promoted, promoted_text, promoted_rows)?;
+        }
+        Some(MembersCommand::Remove { node, accept_risk }) => {
+            let removed: Removed = context.client()?.call(Call::RemoveMember { node, accept_risk }, limit)?;
+            context.out.document(&removed, removed_text, |it| {
+                Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
+            })?;
+        }
+        None => {
+            let members: Members = context.call(Call::Members)?;
+            context.out.document(&members, text, rows)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn promoted_text(result: &Promoted) -> String {
+    let Promoted { node, id, promoted, voters, spare } = result;
+    let tolerated = match spare {
+        0 => "no failure".to_owned(),
+        1 => "one failure".to_owned(),
+        spare => format!("{spare} failures"),
+    };
+    match promoted {
+        true => {
+            format!("{node} (id {id}) is now one of {voters} voters: the cluster tolerates {tolerated}\n")
+        }
+        false => format!("{node} is already a voter; nothing was done\n"),
+    }
+}
+
+fn promoted_rows(result: &Promoted) -> Rows {
+    Rows::pairs(vec![
+        ("node", result.node.clone()),
+        ("id", result.id.to_string()),
+        ("promoted", result.promoted.to_string()),
+        ("voters", result.voters.to_string()),
+        ("spare", result.spare.to_string()),
+    ])
+}
+
+pub fn removed_text(removed: &Removed) -> String {
+    let Removed { node, id } = removed;
+    format!(
+        "{node} (id {id}) is no longer a member; its certificate is no longer accepted\nundo:  join it \
+         again, under a new id\n"
+    )
+}
+
+pub fn text(members: &Members) -> String {
+    let newest = members.members.iter().filter_map(|member| member.applied).max();
+    let mut table = Rows::new(&[
+        "node",
+        "id>",
+        "address",
+        "state",
+        "vote",
+        "raft",
+        "term>",
+        "committed>",
+        "applied>",
+        "behind>",
+        "digest",
+        "version",
+    ]);
+    for member in &members.members {
+        let behind = match (newest, member.applied) {
+            (Some(newest), Some(applied)) if newest > applied => (newest - applied).to_string(),
+            _ => "-".to_owned(),
+        };
+        let digest = match (&member.digest, member.applied) {
+            (Some(digest), Some(applied)) => {
+                format!("{} @{applied}", digest.chars().take(DIGEST_SHOWN).collect::<String>())
+            }
+            _ => "-".to_owned(),
+        };
+        table.push([leading_cells(member), vec![behind, digest, or_dash(&member.version)]].concat());
+    }
+    let notes: String = members.members.iter().filter_map(replication_note).collect();
+    let witnesses = members.members.iter().filter(|member| member.witness);
+    let witnesses: String = witnesses.map(|member| format!("{} is a witness\n", member.name)).collect();
+    let paths: String = members.members.iter().filter_map(paths_note).collect();
+    table.table() + &witnesses + &paths + &notes + &summary(members)
+}
+
+/// Lists the addresses of a member that has several, with the state of each.
+fn paths_note(member: &Member) -> Option<String> {
+    let describe = |path: &MemberPath| match &path.down_for[..] {
+        [] => path.address.clone(),
+        members => format!("{} (DOWN for {})", path.address, members.join(", ")),
+    };
+    let paths: Vec<String> = member.paths.iter().map(describe).collect();
+    (paths.len() > 1).then(|| format!("paths to {}: {}\n", member.name, paths.join(", ")))
+}
+
+/// Returns the cells that the table and the TSV output have in common.
+fn leading_cells(member: &Member) -> Vec<String> {
+    vec![
+        member.name.clone(),
+        member.id.to_string(),
+        member.address.clone(),
+        variant_name(&member.state),
+        variant_name(&member.vote),
+        variant_name(&member.role),
+        or_dash(&member.term),
+        or_dash(&member.committed),
+        or_dash(&member.applied),
+    ]
+}
+
+fn replication_note(member: &Member) -> Option<String> {
+    match member.snapshot {
+        Some(snapshot) => Some(format!("{} {}\n", member.name, Lag::Snapshot(snapshot))),
+        None => (member.replicating == Some(false)).then(|| format!("{} is not replicating\n", member.name)),
+    }
+}
+
+/// Summarizes the quorum and digests. Digests are comparable only at the same applied index.
+fn summary(members: &Members) -> String {
+    let voters = members.members.iter().filter(|member| member.vote == Vote::Voter).count();
+    if voters == 0 {
+        return "the other members are not known until the cluster state has arrived\n".to_owned();
+    }
+    let states: BTreeSet<(u64, &str)> = members
+        .members
+        .iter()
+        .filter_map(|member| Some((member.applied?, member.digest.as_deref()?)))
+        .collect();
+    let indexes: BTreeSet<u64> = states.iter().map(|(index, _)| *index).collect();
+    let agreement = match (states.len() == indexes.len(), indexes.len()) {
+        (false, _) => "DIGESTS DIFFER at the same index",
+        (true, 0) => "no digest known",
+        (true, _) => "digests agree",
+    };
+    let warning = if voters == 2 { "with 2 voters the cluster tolerates no failure\n" } else { "" };
+    format!("{warning}quorum {} of {voters}; {agreement}\n", voters / 2 + 1)
+}
+
+fn rows(members: &Members) -> Rows {
+    let mut rows = Rows::new(&[
+        "name",
+        "id",
+        "address",
+        "state",
+        "vote",
+        "role",
+        "term",
+        "committed",
+        "applied",
+        "digest",
+        "version",
+    ]);
+    for member in &members.members {
+        rows.push([leading_cells(member), vec![or_dash(&member.digest), or_dash(&member.version)]].concat());
+    }
+    rows
+}

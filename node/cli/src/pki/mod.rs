@@ -1,0 +1,309 @@
+//! `pontoon pki`: creates a CA, and issues, renews, lists and revokes certificates.
+
+pub(super) mod outputs;
+mod store;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use crypto::certificate::name_text;
+use crypto::rng::{OsRng, Rng as _};
+use node_api::error::{Exit, UserError};
+use node_api::output::{Rows, or_dash};
+use node_api::{CertificateKind, CertificateRecord, CertificateRequest, variant_name};
+use node_io::clock::{Clock as _, SystemClock};
+use node_pki::directory::{CERTIFICATE, CRL, Directory, KEY};
+use node_pki::{CA_DAYS, DAYS, check_request, record};
+use outputs::Outputs;
+use raft_state::IssuedCertificate;
+use serde::Serialize;
+pub(super) use store::import;
+use store::{DEFAULT_DIR, Source, Store};
+
+use super::Context;
+
+#[derive(Debug, Args)]
+pub struct PkiArgs {
+    /// The directory of the CA [default: the cluster's authority that has a key, or else ./pki]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    #[command(subcommand)]
+    pub command: PkiCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum PkiCommand {
+    /// Create a CA in a directory; needs no daemon
+    Init {
+        /// The name that devices show for the CA [default: "pontoon CA" and a random suffix]
+        #[arg(long)]
+        name: Option<String>,
+        /// The lifetime of the CA
+        #[arg(long, default_value_t = CA_DAYS, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+        days: u32,
+    },
+    /// Issue a certificate for a user or a gateway
+    Issue {
+        /// The identity, such as alice@example.org; for a gateway, the name or address to which clients connect
+        name: String,
+        /// Issue a gateway's certificate instead of a user's
+        #[arg(long)]
+        gateway: bool,
+        /// A further name or address; repeat for more
+        #[arg(long, value_name = "NAME")]
+        san: Vec<String>,
+        #[command(flatten)]
+        options: IssueOptions,
+    },
+    /// Issue a new key and certificate with the same names, and replace the files; the old certificate stays valid
+    Renew {
+        /// The name, as listed by `pki list`
+        name: String,
+        #[command(flatten)]
+        options: IssueOptions,
+    },
+    /// Revoke the certificates of a name, and close their tunnels
+    Revoke {
+        /// The name, as listed by `pki list`
+        name: String,
+        /// Revoke only the certificate with this serial number
+        #[arg(long, value_name = "HEX")]
+        serial: Option<String>,
+        /// Keep the newest certificate that is not revoked
+        #[arg(long, conflicts_with = "serial")]
+        superseded: bool,
+    },
+    /// List the issued certificates, oldest first
+    List {
+        /// List only the certificates of this name
+        name: Option<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct IssueOptions {
+    /// The lifetime; at most 824 for a gateway, and 3650 for a user
+    #[arg(long, default_value_t = DAYS)]
+    pub days: u32,
+    /// The directory for the new files [default: that of the CA, or else the working directory]
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+    /// A file whose first line protects a user's PKCS #12 file [default: a random passphrase, written to NAME.pass]
+    #[arg(long, value_name = "F")]
+    pub passphrase_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Serialize)]
+struct Created {
+    subject: String,
+    certificate: String,
+    key: String,
+    crl: String,
+    expires_at: String,
+}
+
+#[derive(Debug, Serialize)]
+struct Written {
+    #[serde(flatten)]
+    source: Source,
+    #[serde(flatten)]
+    certificate: CertificateRecord,
+    files: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    source: Source,
+    certificates: Vec<Entry>,
+}
+
+#[derive(Debug, Serialize)]
+struct Entry {
+    #[serde(flatten)]
+    record: CertificateRecord,
+    state: &'static str,
+}
+
+pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<Exit, UserError> {
+    let dir = dir.as_deref();
+    match command {
+        PkiCommand::Init { name, days } => init(dir.unwrap_or(Path::new(DEFAULT_DIR)), name, days, context)?,
+        PkiCommand::Issue { name, gateway, san, options } => {
+            let kind = if gateway { CertificateKind::Gateway } else { CertificateKind::User };
+            let request = CertificateRequest { name, kind, alternative_names: san, days: options.days };
+            check_request(&request)?;
+            issue(Store::open(dir, Some(&request.name), true, context)?, &request, &options, false, context)?;
+        }
+        PkiCommand::Renew { name, options } => {
+            let store = Store::open(dir, Some(&name), true, context)?;
+            let newest = store.named(&name)?.iter().rfind(|it| it.revoked_at.is_none()).ok_or_else(|| {
+                UserError::failed(format!("every certificate of {name} is revoked"))
+                    .hint(format!("pontoon pki issue {name}   (admits the name again)"))
+            })?;
+            let request = CertificateRequest { days: options.days, ..record::renewal(newest) };
+            issue(store, &request, &options, true, context)?;
+        }
+        PkiCommand::Revoke { name, serial, superseded } => {
+            revoke(Store::open(dir, Some(&name), true, context)?, &name, serial, superseded, context)?;
+        }
+        PkiCommand::List { name } => {
+            let store = Store::open(dir, name.as_deref(), false, context)?;
+            let records = name.as_ref().map_or(Ok(store.records.as_slice()), |name| store.named(name))?;
+            let text = |listed: &Listed| format!("{}issued by {}\n", rows(listed).table(), listed.source);
+            context.out.document(&listed(store.source(), records), text, rows)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+pub(super) fn now_s() -> u64 {
+    SystemClock.utc().0 / 1_000
+}
+
+/// Returns a name that tells this CA from others in a device's trust store.
+pub(super) fn default_ca_name() -> String {
+    format!("pontoon CA {:08x}", OsRng.u32())
+}
+
+fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Result<(), UserError> {
+    let directory = Directory::create(dir, &name.unwrap_or_else(default_ca_name), days, now_s())?;
+    let (ca, path) = (directory.authority.certificate(), |file: &str| dir.join(file).display().to_string());
+    let created = Created {
+        subject: name_text(&ca.subject).unwrap_or_default(),
+        certificate: path(CERTIFICATE),
+        key: path(KEY),
+        crl: path(CRL),
+        expires_at: record::format_time(u64::try_from(ca.valid.1).unwrap_or(0)),
+    };
+    let flag =
+        if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) };
+    let text = |Created { subject, certificate, key, expires_at, .. }: &Created| {
+        format!(
+            "created the CA {subject}, valid until {expires_at}\n\
+             To issue and revoke on any node, add this to gateway.toml and apply it:\n\
+             \x20 [authorities.vpn]\n  file = {certificate:?}\n  key  = {key:?}\n\
+             next:  pontoon pki issue vpn.example.org --gateway{flag}\n\
+             \x20      pontoon pki issue alice@example.org{flag}\n\
+             undo:  remove the files in {}\n",
+            dir.display()
+        )
+    };
+    context.out.document(&created, text, |it| {
+        Rows::pairs(vec![
+            ("subject", it.subject.clone()),
+            ("certificate", it.certificate.clone()),
+            ("key", it.key.clone()),
+            ("crl", it.crl.clone()),
+            ("expires_at", it.expires_at.clone()),
+        ])
+    })
+}
+
+fn issue(
+    mut store: Store,
+    request: &CertificateRequest,
+    options: &IssueOptions,
+    is_renewal: bool,
+    context: &Context,
+) -> Result<(), UserError> {
+    let out = options.out.clone().unwrap_or_else(|| store.out_dir());
+    let outputs = Outputs::prepare(&out, request, options.passphrase_file.as_deref(), is_renewal)?;
+    let issued = store.issue(request, context)?;
+    let certificate = record::to_json(&issued.record);
+    let undo = format!("pontoon pki revoke {} --serial {}", certificate.name, certificate.serial);
+    let files =
+        outputs.write(&issued.contents).map_err(|error| error.hint(format!("{undo}   (it was issued)")))?;
+    let text = |Written { source, certificate, files }: &Written| {
+        let CertificateRecord { name, kind, serial, expires_at, .. } = certificate;
+        let next = match (kind, is_renewal) {
+            (CertificateKind::Gateway, true) => "pontoon config apply, with the new files".to_owned(),
+            (CertificateKind::Gateway, false) => {
+                "set local.cert and local.key in gateway.toml, and apply it".to_owned()
+            }
+            (CertificateKind::User, true) => {
+                format!("install the new certificate, then: pontoon pki revoke {name} --superseded")
+            }
+            (CertificateKind::User, false) => {
+                format!("import {name}.p12 on the device (for a gateway's certificate, use --gateway)")
+            }
+        };
+        format!(
+            "issued a {} certificate for {name} from {source}\nserial {serial}, valid until {expires_at}\n\
+             wrote {}\nnext:  {next}\nundo:  {undo}\n",
+            variant_name(kind),
+            files.join(", ")
+        )
+    };
+    let written = Written { source: store.source(), certificate, files };
+    context
+        .out
+        .document(&written, text, |_| rows(&listed(store.source(), std::slice::from_ref(&issued.record))))
+}
+
+fn revoke(
+    mut store: Store,
+    name: &str,
+    serial: Option<String>,
+    superseded: bool,
+    context: &Context,
+) -> Result<(), UserError> {
+    let mut chosen = store.named(name)?.to_vec();
+    if let Some(serial) = serial {
+        chosen.retain(|it| hex::encode(&it.serial).eq_ignore_ascii_case(&serial.replace(':', "")));
+        if chosen.is_empty() {
+            return Err(UserError::not_found(format!(
+                "{name} has no certificate with the serial number {serial:?}"
+            ))
+            .hint(format!("pontoon pki list {name}")));
+        }
+    }
+    chosen.retain(|it| it.revoked_at.is_none());
+    if superseded {
+        chosen.pop();
+    }
+    let at = now_s();
+    chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
+    store.revoke(&chosen, context)?;
+    let text = |revoked: &Listed| {
+        let effect = match revoked.source.directory {
+            _ if revoked.certificates.is_empty() => return format!("{name} has nothing left to revoke\n"),
+            Some(_) => "next:  pontoon config apply   (no gateway knows of the revocation yet)",
+            None => "Their tunnels close within seconds.",
+        };
+        let table = rows(revoked).table();
+        format!(
+            "{table}revoked by {}\n{effect}\nundo:  not possible; issue a new certificate\n",
+            revoked.source
+        )
+    };
+    context.out.document(&listed(store.source(), &chosen), text, rows)
+}
+
+fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
+    let now_s = now_s();
+    let entry = |it: &IssuedCertificate| Entry {
+        record: record::to_json(it),
+        state: match it.revoked_at {
+            Some(_) => "revoked",
+            None if it.expires_at < now_s => "expired",
+            None => "valid",
+        },
+    };
+    Listed { source, certificates: records.iter().map(entry).collect() }
+}
+
+fn rows(listed: &Listed) -> Rows {
+    let mut rows = Rows::new(&["name", "kind", "serial", "state", "expires_at", "revoked_at"]);
+    for Entry { record, state } in &listed.certificates {
+        rows.push(vec![
+            record.name.clone(),
+            variant_name(&record.kind),
+            record.serial.clone(),
+            (*state).to_owned(),
+            record.expires_at.clone(),
+            or_dash(&record.revoked_at),
+        ]);
+    }
+    rows
+}

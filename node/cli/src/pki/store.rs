@@ -1,0 +1,203 @@
+//! Chooses where `pontoon pki` issues and keeps its records: in the cluster or in a directory.
+//!
+//! | directory | the cluster issues from | choice |
+//! |---|---|---|
+//! | has a CA | the same CA | the cluster, which first gets the directory's records |
+//! | has a CA | nothing, or is not reachable | the directory |
+//! | has a CA | another CA | the directory if `--dir` names it, or else the cluster |
+//! | none | | the cluster |
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crypto::container::Contents;
+use node_api::error::{Exit, UserError};
+use node_api::{CertificateRequest, ClusterCertificates};
+use node_control::Call;
+use node_control::wire::{HexSecret, PkiCall, PkiReply};
+use node_pki::directory::Directory;
+use node_pki::{Issued, record};
+use raft_state::IssuedCertificate;
+use serde::Serialize;
+
+use super::now_s;
+use crate::Context;
+
+pub const DEFAULT_DIR: &str = "pki";
+
+/// The default time limit of a reply, which may have to wait for a new RSA key.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub struct Store {
+    backing: Backing,
+    /// The records of the name given to `open`, or else all. Oldest first.
+    pub records: Vec<IssuedCertificate>,
+}
+
+#[derive(Debug)]
+enum Backing {
+    Directory(Box<Directory>),
+    /// `dir` is a directory with the same CA.
+    Cluster {
+        authority: Option<String>,
+        dir: Option<PathBuf>,
+    },
+}
+
+/// Says in a document which CA was used.
+#[derive(Debug, Serialize)]
+pub struct Source {
+    pub directory: Option<String>,
+    /// The cluster's entry in `[authorities]`.
+    pub authority: Option<String>,
+}
+
+impl Store {
+    /// With `confirmed`, a cluster's records include every committed change.
+    pub fn open(
+        dir: Option<&Path>,
+        name: Option<&str>,
+        confirmed: bool,
+        context: &Context,
+    ) -> Result<Store, UserError> {
+        let path = dir.unwrap_or(Path::new(DEFAULT_DIR));
+        let directory =
+            (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
+        let mut same_dir = None;
+        if let Some(directory) = directory {
+            let issuer = match list(name, false, context) {
+                Ok(listed) => listed.issuer,
+                // A daemon of an older release does not know the call.
+                Err(error) if matches!(error.exit, Exit::Unreachable | Exit::Usage) => None,
+                Err(error) => return Err(error),
+            };
+            if issuer == Some(hex::encode(directory.authority.id().0)) {
+                import(&directory.records, context)?;
+                same_dir = Some(directory.path);
+            } else if issuer.is_some() && dir.is_none() {
+                context.out.warn(&format!(
+                    "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
+                ));
+            } else {
+                let is_wanted =
+                    |it: &&IssuedCertificate| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name));
+                let records = directory.records.iter().filter(is_wanted).cloned().collect();
+                return Ok(Store { backing: Backing::Directory(Box::new(directory)), records });
+            }
+        }
+        let with_hint =
+            |error: UserError| error.hint("pontoon pki init   (creates a CA in a directory), or --dir DIR");
+        let listed = list(name, confirmed, context)
+            .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
+        if listed.authority.is_none() && listed.certificates.is_empty() {
+            let why =
+                format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
+            return Err(with_hint(UserError::not_found("there is no CA").why(why)));
+        }
+        let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
+        let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
+        Ok(Store { backing, records: records.map_err(UserError::failed)? })
+    }
+
+    pub fn source(&self) -> Source {
+        match &self.backing {
+            Backing::Directory(it) => {
+                Source { directory: Some(it.path.display().to_string()), authority: None }
+            }
+            Backing::Cluster { authority, .. } => Source { directory: None, authority: authority.clone() },
+        }
+    }
+
+    /// Returns the default directory for new files.
+    pub fn out_dir(&self) -> PathBuf {
+        match &self.backing {
+            Backing::Directory(directory) => directory.path.clone(),
+            Backing::Cluster { dir, .. } => dir.clone().unwrap_or_else(|| PathBuf::from(".")),
+        }
+    }
+
+    /// Returns the records of the name given to `open`. Fails if there is none.
+    pub fn named(&self, name: &str) -> Result<&[IssuedCertificate], UserError> {
+        if self.records.is_empty() {
+            return Err(UserError::not_found(format!(
+                "{} has issued no certificate for {name:?}",
+                self.source()
+            ))
+            .hint("pontoon pki list"));
+        }
+        Ok(&self.records)
+    }
+
+    pub fn issue(&mut self, request: &CertificateRequest, context: &Context) -> Result<Issued, UserError> {
+        if let Backing::Directory(directory) = &mut self.backing {
+            return directory.issue(request, now_s());
+        }
+        let PkiReply::Issued { record, pem: HexSecret(pem) } =
+            call(PkiCall::Issue { request: request.clone() }, context)?
+        else {
+            return Err(unexpected_reply());
+        };
+        Ok(Issued {
+            record: record::from_json(&record).map_err(UserError::failed)?,
+            contents: Contents::open(pem.as_bytes(), None).map_err(|why| unexpected_reply().why(why))?,
+        })
+    }
+
+    /// Stores records that have a `revoked_at`.
+    pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
+        match &mut self.backing {
+            Backing::Directory(directory) => directory.revoke(revoked, now_s()),
+            Backing::Cluster { .. } => {
+                call(PkiCall::Record { certificates: revoked.iter().map(record::to_json).collect() }, context)
+                    .map(drop)
+            }
+        }
+    }
+}
+
+/// Gives the cluster the records and revocations of a directory that it lacks.
+pub fn import(records: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
+    let known = list(None, false, context)?.certificates;
+    let is_revoked: BTreeMap<&str, bool> =
+        known.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
+    let certificates: Vec<_> = records
+        .iter()
+        .map(record::to_json)
+        .filter(|it| is_revoked.get(it.serial.as_str()).is_none_or(|known| !known && it.revoked_at.is_some()))
+        .collect();
+    if !certificates.is_empty() {
+        call(PkiCall::Record { certificates }, context)?;
+    }
+    Ok(())
+}
+
+fn list(name: Option<&str>, confirmed: bool, context: &Context) -> Result<ClusterCertificates, UserError> {
+    match call(PkiCall::List { name: name.map(str::to_owned), confirmed }, context)? {
+        PkiReply::Listed(listed) => Ok(listed),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+fn call(call: PkiCall, context: &Context) -> Result<PkiReply, UserError> {
+    context.client()?.call(Call::Pki(call), context.global.timeout.unwrap_or(TIMEOUT))
+}
+
+fn unexpected_reply() -> UserError {
+    UserError::failed("the daemon sent an unexpected reply")
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.directory {
+            Some(directory) => write!(f, "the CA in the directory {directory}"),
+            None => write!(
+                f,
+                "the cluster's authority {}",
+                self.authority.as_deref().unwrap_or("of an earlier revision")
+            ),
+        }
+    }
+}

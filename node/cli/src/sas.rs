@@ -1,0 +1,281 @@
+//! `pontoon sas`: lists the IKE SAs of the whole cluster, one per line, or in full detail with `--long`.
+
+use clap::Args;
+use node_api::error::{Exit, UserError};
+use node_api::output::{Format, Rows, json, or_dash};
+use node_api::{ChildSa, Encap, IkeSa, Sas, Side, variant_name};
+use node_config::units::{format_bytes, format_duration, grouped};
+use node_control::Client;
+
+use super::Context;
+
+#[derive(Debug, Args)]
+pub struct SasArgs {
+    /// Show all details of each SA
+    #[arg(long)]
+    pub long: bool,
+    /// Show only SAs of peers whose identity contains this text
+    #[arg(long, value_name = "ID")]
+    pub peer: Option<String>,
+}
+
+pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, UserError> {
+    let mut listing = Listing::new(context.out.format, args.long);
+    Client::sas(&context.global.socket, args.peer, context.timeout(), |page| {
+        context.out.print(&listing.add(page)?)
+    })?;
+    context.out.print(&listing.finish()?)?;
+    Ok(Exit::Done)
+}
+
+/// Renders the pages as they arrive, as whole lines. Together they equal the rendering of one document.
+struct Listing {
+    format: Format,
+    long: bool,
+    started: bool,
+    /// The SAs that cannot be rendered yet: all of them for the table, whose column widths depend on every row, and
+    /// the last one for JSON, where a comma may follow.
+    held: Vec<IkeSa>,
+}
+
+/// The end of a JSON document that has SAs.
+const JSON_END: &str = "\n  ]\n}";
+
+impl Listing {
+    fn new(format: Format, long: bool) -> Listing {
+        Listing { format, long, started: false, held: Vec::new() }
+    }
+
+    fn add(&mut self, page: Sas) -> Result<String, UserError> {
+        self.held.extend(page.sas);
+        let ready = match self.format {
+            Format::Table if !self.long => 0,
+            Format::Json => self.held.len().saturating_sub(1),
+            Format::Table | Format::Tsv => self.held.len(),
+        };
+        if ready == 0 {
+            return Ok(String::new());
+        }
+        let text = self.render(ready)?;
+        Ok(match text.strip_suffix(JSON_END).filter(|_| self.format == Format::Json) {
+            Some(sas) => format!("{sas},\n"),
+            None => text,
+        })
+    }
+
+    fn finish(mut self) -> Result<String, UserError> {
+        if self.started && self.held.is_empty() { Ok(String::new()) } else { self.render(self.held.len()) }
+    }
+
+    /// Renders the first `count` held SAs as a document, without its header if that was already printed.
+    fn render(&mut self, count: usize) -> Result<String, UserError> {
+        let sas = Sas { sas: self.held.drain(..count).collect() };
+        let started = std::mem::replace(&mut self.started, true);
+        let (text, end_of_header) = match self.format {
+            Format::Table if !self.long => return Ok(short(&sas)),
+            Format::Table => return Ok(format!("{}{}", if started { "\n" } else { "" }, long(&sas))),
+            Format::Json => (json(&sas)?, "[\n"),
+            Format::Tsv => (rows(&sas).tsv(), "\n"),
+        };
+        Ok(match text.split_once(end_of_header).filter(|_| started) {
+            Some((_, body)) => body.to_owned(),
+            None => text,
+        })
+    }
+}
+
+pub fn short(sas: &Sas) -> String {
+    if sas.sas.is_empty() {
+        return "no SA\n".to_owned();
+    }
+    let mut table =
+        Rows::new(&["ike", "peer", "address", "owner", "state", "age>", "rekey>", "children>", "in / out>"]);
+    for sa in &sas.sas {
+        let octets_in = sa.children.iter().map(|child| child.bytes_in).sum();
+        let octets_out = sa.children.iter().map(|child| child.bytes_out).sum();
+        table.push(vec![
+            sa.spi_i.to_string(),
+            sa.peer_id.clone(),
+            sa.peer_address.to_string(),
+            or_dash(&sa.owner),
+            variant_name(&sa.state),
+            format_duration(sa.age_s),
+            rekey(sa.rekey_in_s),
+            sa.children.len().to_string(),
+            format!("{} / {}", format_bytes(octets_in), format_bytes(octets_out)),
+        ]);
+    }
+    table.table()
+}
+
+pub fn long(sas: &Sas) -> String {
+    if sas.sas.is_empty() {
+        return "no SA\n".to_owned();
+    }
+    sas.sas.iter().map(block).collect::<Vec<_>>().join("\n")
+}
+
+fn block(sa: &IkeSa) -> String {
+    let owner = sa.owner.as_deref().unwrap_or("no node");
+    let mut text = format!(
+        "{}: {}, segment {} on {owner} (epoch {})\n",
+        sa.connection,
+        variant_name(&sa.state),
+        sa.segment,
+        sa.epoch
+    );
+    text.push_str(&format!("  peer    {} @ {}\n", sa.peer_id, sa.peer_address));
+    let (initiator, responder) = match sa.initiator {
+        Side::Us => (" (us)", ""),
+        Side::Peer => ("", " (us)"),
+    };
+    text.push_str(&format!(
+        "  spis    {} initiator{initiator}, {} responder{responder}\n",
+        sa.spi_i, sa.spi_r
+    ));
+    text.push_str(&format!("  suite   {}\n", sa.suite));
+    text.push_str(&format!("  age     {}, rekey {}\n", format_duration(sa.age_s), rekey(sa.rekey_in_s)));
+    text.push_str(&format!(
+        "  next message ids: ours {}, theirs {}\n",
+        sa.message_ids.ours, sa.message_ids.theirs
+    ));
+    if !sa.inner_addresses.is_empty() {
+        let addresses: Vec<String> = sa.inner_addresses.iter().map(ToString::to_string).collect();
+        text.push_str(&format!("  inner   {}\n", addresses.join(", ")));
+    }
+    sa.children.iter().for_each(|child| text.push_str(&child_block(child)));
+    text
+}
+
+fn child_block(child: &ChildSa) -> String {
+    let encap = match child.encap {
+        Encap::Udp => "tunnel in UDP",
+        Encap::Esp => "tunnel in ESP",
+    };
+    let dropped: Vec<String> = child
+        .drops
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(reason, count)| format!("{} {reason}", grouped(*count)))
+        .collect();
+    let dropped = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
+    let mut text =
+        format!("  {}: child, {}, {}, {encap}\n", child.name, variant_name(&child.state), child.suite);
+    text.push_str(&format!(
+        "    in   {}  {}, {} packets; dropped: {dropped}\n",
+        child.spi_in,
+        format_bytes(child.bytes_in),
+        grouped(child.packets_in)
+    ));
+    text.push_str(&format!(
+        "    out  {}  {}, {} packets; next number {} of {} reserved\n",
+        child.spi_out,
+        format_bytes(child.bytes_out),
+        grouped(child.packets_out),
+        grouped(child.next_number),
+        grouped(child.reserved)
+    ));
+    text.push_str(&format!("    {}  <->  {}\n", child.local_ts.join(" "), child.remote_ts.join(" ")));
+    text
+}
+
+fn rekey(seconds: Option<i64>) -> String {
+    match seconds.map(u64::try_from) {
+        None => "never".to_owned(),
+        Some(Ok(seconds)) => format!("in {}", format_duration(seconds)),
+        Some(Err(_)) => "due".to_owned(),
+    }
+}
+
+/// Returns one row per Child SA. An IKE SA without any gets one row with dashes.
+fn rows(sas: &Sas) -> Rows {
+    const CHILD_COLUMNS: usize = 11;
+    let mut rows = Rows::new(&[
+        "spi_i",
+        "spi_r",
+        "connection",
+        "peer_id",
+        "peer_address",
+        "segment",
+        "owner",
+        "epoch",
+        "state",
+        "suite",
+        "age_s",
+        "child",
+        "spi_in",
+        "spi_out",
+        "child_suite",
+        "child_state",
+        "packets_in",
+        "packets_out",
+        "bytes_in",
+        "bytes_out",
+        "next_number",
+        "reserved",
+        "initiator",
+    ]);
+    for sa in &sas.sas {
+        let ike = vec![
+            sa.spi_i.to_string(),
+            sa.spi_r.to_string(),
+            sa.connection.clone(),
+            sa.peer_id.clone(),
+            sa.peer_address.to_string(),
+            sa.segment.to_string(),
+            or_dash(&sa.owner),
+            sa.epoch.to_string(),
+            variant_name(&sa.state),
+            sa.suite.clone(),
+            sa.age_s.to_string(),
+        ];
+        if sa.children.is_empty() {
+            let none = std::iter::repeat_n("-".to_owned(), CHILD_COLUMNS);
+            rows.push(ike.into_iter().chain(none).chain([variant_name(&sa.initiator)]).collect());
+            continue;
+        }
+        for child in &sa.children {
+            let columns: [String; CHILD_COLUMNS] = [
+                child.name.clone(),
+                child.spi_in.to_string(),
+                child.spi_out.to_string(),
+                child.suite.clone(),
+                variant_name(&child.state),
+                child.packets_in.to_string(),
+                child.packets_out.to_string(),
+                child.bytes_in.to_string(),
+                child.bytes_out.to_string(),
+                child.next_number.to_string(),
+                child.reserved.to_string(),
+            ];
+            rows.push(ike.iter().cloned().chain(columns).chain([variant_name(&sa.initiator)]).collect());
+        }
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use node_api::output::Output;
+
+    use super::*;
+    use crate::documents::sa;
+
+    #[test]
+    fn pages_render_like_one_document() {
+        let sas = |count: usize| Sas { sas: vec![sa(); count] };
+        for (format, is_long) in
+            [(Format::Table, false), (Format::Table, true), (Format::Json, false), (Format::Tsv, false)]
+        {
+            for pages in [&[0][..], &[0, 0], &[1], &[0, 2, 0, 1, 3, 0]] {
+                let mut listing = Listing::new(format, is_long);
+                let parts: Vec<String> =
+                    pages.iter().map(|&count| listing.add(sas(count)).unwrap()).collect();
+                assert!(parts.iter().all(|part| part.is_empty() || part.ends_with('\n')));
+                let human = if is_long { long } else { short };
+                let whole = Output::new(format, false).render(&sas(pages.iter().sum()), human, rows).unwrap();
+                assert_eq!(parts.concat() + &listing.finish().unwrap(), whole, "{format:?}, {pages:?}");
+            }
+        }
+    }
+}

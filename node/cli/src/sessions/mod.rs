@@ -1,0 +1,183 @@
+//! `pontoon sessions`: lists open and past sessions from the history, and says what the list may lack.
+
+mod time;
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use clap::Args;
+use node_api::error::{Exit, UserError};
+use node_api::output::{Format, Rows, or_dash};
+use node_api::sessions::{Session, SessionQuery, Sessions, SessionsPage};
+use node_config::units::{format_bytes, format_duration};
+use node_control::Call;
+
+use super::Context;
+
+#[derive(Debug, Args)]
+pub struct SessionsArgs {
+    /// Show only sessions of this identity, written in full
+    #[arg(long, value_name = "ID")]
+    pub peer: Option<String>,
+    /// Show only sessions with this inner or outer address
+    #[arg(long, value_name = "IP")]
+    pub address: Option<IpAddr>,
+    /// Show only sessions that were open on this day, in this minute or in this second, such as "2026-12-24 14:00";
+    /// local time unless it has an offset
+    #[arg(long, value_name = "TIME", value_parser = time::period)]
+    pub at: Option<(u64, u64)>,
+    /// Show at most this many sessions, latest start first
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: u32,
+}
+
+pub fn execute(args: SessionsArgs, context: &Context) -> Result<Exit, UserError> {
+    let found = fetch(args, context)?;
+    context.out.document(&found, table, rows)?;
+    if context.out.format != Format::Json {
+        notes(&found).iter().for_each(|note| context.out.warn(note));
+    }
+    Ok(Exit::Done)
+}
+
+/// Reads pages until the limit is reached.
+fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
+    let SessionsArgs { peer, address, at, limit } = args;
+    let mut query = SessionQuery { peer, address, during_ms: at, limit, before: None };
+    let (mut all, mut seen) = (Sessions::default(), HashSet::new());
+    loop {
+        let SessionsPage { found, next } = context.call(Call::Sessions { query: query.clone() })?;
+        all.sessions.extend(found.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
+        add_new(&mut all.gaps, found.gaps);
+        add_new(&mut all.unanswered, found.unanswered);
+        (all.more, all.at, all.copying) = (found.more, found.at, found.copying);
+        (query.before, query.limit) = (next, limit.saturating_sub(all.sessions.len() as u32));
+        if next.is_none() || query.limit == 0 {
+            return Ok(all);
+        }
+    }
+}
+
+fn add_new<T: PartialEq>(list: &mut Vec<T>, mut items: Vec<T>) {
+    items.retain(|item| !list.contains(item));
+    list.append(&mut items);
+}
+
+fn table(found: &Sessions) -> String {
+    let period = found.at.as_ref().map_or(String::new(), |at| {
+        format!(" between {} and {}", or_dash(&at.from.as_deref().map(time::local)), time::local(&at.to))
+    });
+    if found.sessions.is_empty() {
+        return format!("no session{period}\n");
+    }
+    let columns =
+        ["peer", "connection", "inner", "outer", "start", "end", "duration>", "in / out>", "nodes", "reason"];
+    let mut table = Rows::new(&columns);
+    for session in &found.sessions {
+        let latest =
+            |time: &str, exact: bool| format!("{}{}", if exact { "" } else { "<=" }, time::local(time));
+        let bytes = session.bytes_in.zip(session.bytes_out).map(|(received, sent)| {
+            let bound = if has_lower_bound(session) { ">=" } else { "" };
+            format!("{bound}{} / {bound}{}", format_bytes(received), format_bytes(sent))
+        });
+        let omitted = if session.outer_addresses_omitted { ",..." } else { "" };
+        table.push(vec![
+            session.peer_id.clone(),
+            session.connection.clone(),
+            list(&session.inner_addresses),
+            list(session.outer_addresses.iter().map(|address| address.ip())) + omitted,
+            latest(&session.start, session.start_exact),
+            session.end.as_ref().map_or("open".to_owned(), |end| latest(end, session.end_exact)),
+            format_duration(session.duration_s),
+            or_dash(&bytes),
+            list(&session.nodes),
+            or_dash(&session.reason),
+        ]);
+    }
+    let heading = if period.is_empty() { period } else { format!("open{period}:\n") };
+    heading + &table.table()
+}
+
+/// Returns whether the session is still open, or some of its bytes were not reported.
+fn has_lower_bound(session: &Session) -> bool {
+    session.bytes_in.is_some() && !session.bytes_exact
+}
+
+fn rows(found: &Sessions) -> Rows {
+    let mut rows = Rows::new(&[
+        "id",
+        "peer_id",
+        "connection",
+        "inner_addresses",
+        "outer_addresses",
+        "start",
+        "start_exact",
+        "end",
+        "end_exact",
+        "duration_s",
+        "reason",
+        "bytes_in",
+        "bytes_out",
+        "bytes_exact",
+        "nodes",
+    ]);
+    for session in &found.sessions {
+        rows.push(vec![
+            session.id.clone(),
+            session.peer_id.clone(),
+            session.connection.clone(),
+            list(&session.inner_addresses),
+            list(&session.outer_addresses),
+            session.start.clone(),
+            session.start_exact.to_string(),
+            or_dash(&session.end),
+            session.end_exact.to_string(),
+            session.duration_s.to_string(),
+            or_dash(&session.reason),
+            or_dash(&session.bytes_in),
+            or_dash(&session.bytes_out),
+            session.bytes_exact.to_string(),
+            list(&session.nodes),
+        ]);
+    }
+    rows
+}
+
+fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "-".to_owned() } else { items.join(",") }
+}
+
+/// Returns what the list may lack.
+fn notes(found: &Sessions) -> Vec<String> {
+    let mut notes = Vec::new();
+    if found.more {
+        notes.push(format!(
+            "only the latest {} sessions are shown; raise --limit for more",
+            found.sessions.len()
+        ));
+    }
+    if found.sessions.iter().any(|session| session.end.is_some() && has_lower_bound(session)) {
+        notes.push(
+            "some bytes are lower bounds: an owner failed or restarted before it reported them".to_owned(),
+        );
+    }
+    if found
+        .sessions
+        .iter()
+        .any(|session| !session.start_exact || (session.end.is_some() && !session.end_exact))
+    {
+        notes.push("some starts or ends were not recorded: they lie at the time shown or earlier".to_owned());
+    }
+    notes.extend(found.gaps.iter().map(|gap| match &gap.from {
+        Some(from) => {
+            format!("sessions between {} and {} may be missing", time::local(from), time::local(&gap.to))
+        }
+        None => format!("sessions that ended before {} may be missing", time::local(&gap.to)),
+    }));
+    notes.extend(found.unanswered.iter().map(|it| format!("{} was left out: {}", it.node, it.why)));
+    notes.extend(
+        found.copying.iter().map(|node| format!("{node} has not yet copied the history from all gateways")),
+    );
+    notes.into_iter().map(|note| format!("note: {note}")).collect()
+}

@@ -1,0 +1,235 @@
+//! The output of `pontoon setup`: what it chose, what it wrote, what needs attention, and the next commands.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use node_api::output::{Rows, or_dash};
+use node_api::variant_name;
+use node_config::NodeConfig;
+use node_daemon::daemon::steering_config;
+use node_steering::requirements::{self, Requirement};
+use serde::Serialize;
+
+use super::host::Host;
+use super::plan::{Plan, Side};
+use super::{DEFAULT_DIR, Mode};
+
+/// The places of the file that makes the kernel settings permanent (docs/install.md).
+const SYSCTL_FILES: [&str; 2] = ["/usr/lib/sysctl.d/60-pontoon.conf", "/etc/sysctl.d/60-pontoon.conf"];
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    node: String,
+    role: &'static str,
+    advertise: String,
+    outside: Option<Link>,
+    inside: Option<Link>,
+    public_name: Option<String>,
+    pool: Option<String>,
+    networks: Vec<String>,
+    dns: Vec<String>,
+    files: Vec<File>,
+    /// The settings that were changed, as `key=value`.
+    kernel_settings: Vec<String>,
+    started: bool,
+    notes: Vec<String>,
+    next: Vec<String>,
+    /// The command that prepares a further gateway.
+    other_nodes: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Link {
+    device: String,
+    address: Option<String>,
+    steering: Mode,
+}
+
+#[derive(Debug, Serialize)]
+pub struct File {
+    pub path: String,
+    pub action: Action,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    Created,
+    Replaced,
+    Kept,
+}
+
+impl Report {
+    /// `started` has the changed kernel settings if the service was started.
+    pub fn new(
+        plan: &Plan,
+        host: &Host,
+        (config, dir): (&NodeConfig, &Path),
+        files: Vec<File>,
+        started: Option<Vec<String>>,
+    ) -> Report {
+        let mut report = Report {
+            node: plan.name.clone(),
+            role: if plan.sides.is_some() { "gateway" } else { "witness" },
+            advertise: plan.advertise.to_string(),
+            files,
+            started: started.is_some(),
+            kernel_settings: started.unwrap_or_default(),
+            ..Report::default()
+        };
+        report.prepare_host(config, dir);
+        if let Some(sides) = &plan.sides {
+            report.describe_sides(plan, sides, host);
+        }
+        match &plan.access {
+            Some(access) => {
+                report.public_name = Some(access.public_name.clone());
+                report.pool = Some(access.pool.to_string());
+                report.networks = access.networks.iter().map(ToString::to_string).collect();
+                report.dns = access.dns.iter().map(ToString::to_string).collect();
+                report.next.extend([
+                    "pontoon init".to_owned(),
+                    format!("pontoon config apply {}", dir.join("gateway.toml").display()),
+                    "pontoon user add NAME".to_owned(),
+                    "pontoon profile NAME --for apple|windows|android|swanctl".to_owned(),
+                ]);
+            }
+            None => {
+                report.next.push("the join command that `pontoon token create` prints on a member".to_owned())
+            }
+        }
+        report
+    }
+
+    /// Adds the steps that the daemon needs before it runs.
+    fn prepare_host(&mut self, config: &NodeConfig, dir: &Path) {
+        if let Some(steering) = steering_config(config) {
+            for requirement in requirements::sysctls(Some(&steering)) {
+                if let Requirement::Unmet { fix, .. } = requirement
+                    && !self.next.contains(&fix)
+                {
+                    self.next.push(fix);
+                }
+            }
+            if !SYSCTL_FILES.iter().any(|path| Path::new(path).exists()) {
+                self.notes
+                    .push(format!("install {} to keep the kernel settings after a reboot", SYSCTL_FILES[1]));
+            }
+        }
+        if dir != Path::new(DEFAULT_DIR) {
+            self.next.push(format!("pontoon run --config {}", dir.join("node.toml").display()));
+        } else if !self.started {
+            self.next.push("systemctl enable --now pontoon".to_owned());
+        }
+        if self.files.iter().any(|file| file.action == Action::Replaced && file.path.ends_with("node.toml")) {
+            self.notes.push(
+                "a daemon that was already running reads the new node.toml at its next start".to_owned(),
+            );
+        }
+    }
+
+    fn describe_sides(&mut self, plan: &Plan, [outside, inside]: &[Side; 2], host: &Host) {
+        let link = |side: &Side| Link {
+            device: side.device.clone(),
+            address: side.address.map(|(ip, prefix)| format!("{ip}/{prefix}")),
+            steering: side.mode,
+        };
+        (self.outside, self.inside) = (Some(link(outside)), Some(link(inside)));
+        let Some((address, _)) = outside.address else { return };
+        let is_single = host.has_address(address);
+        if is_single {
+            self.notes
+                .push(format!("{address} is this host's own address, so no other node can take it over"));
+        } else if outside.mode == Mode::External {
+            self.notes.push(format!(
+                "a router must send {address} to the nodes; behind a NAT, give the private address as --address \
+                 and the public one as --public-name"
+            ));
+        }
+        let Some(access) = &plan.access else { return };
+        let inside_address = inside.address.map(|(ip, _)| ip);
+        let shared = (inside.device == outside.device && outside.mode != Mode::External).then_some(address);
+        let next_hop = inside_address
+            .or(shared)
+            .map_or(format!("each node's address on {}", inside.device), |ip| ip.to_string());
+        self.notes.push(format!(
+            "the protected hosts, or their router, need a route to {} via {next_hop}",
+            access.pool
+        ));
+        if let Some(route) =
+            host.routes.iter().find(|it| it.contains(access.pool.address) || access.pool.contains(it.address))
+        {
+            self.notes.push(format!("the pool overlaps this host's route to {route}"));
+        }
+        let inside_address = inside_address.map_or("none".to_owned(), |ip| ip.to_string());
+        // The flag applies to both sides, so modes that differ were detected.
+        let mut flags = String::new();
+        if outside.mode != Mode::Announce && (inside.address.is_none() || inside.mode == outside.mode) {
+            flags += &format!(" --steering {}", variant_name(&outside.mode));
+        }
+        flags.extend(plan.timing.iter().map(|profile| format!(" --timing {profile}")));
+        self.other_nodes = (!is_single).then(|| {
+            format!(
+                "pontoon setup --join --address {address} --inside-address {inside_address}{flags} --start"
+            )
+        });
+    }
+
+    pub fn text(&self) -> String {
+        let mut text = String::new();
+        let mut line = |label: &str, value: &str| _ = writeln!(text, "{label:<10}{value}");
+        line(self.role, &format!("{}, which other nodes reach at {}", self.node, self.advertise));
+        for (label, link) in [("outside", &self.outside), ("inside", &self.inside)] {
+            if let Some(Link { device, address, steering }) = link {
+                let address = address.as_deref().unwrap_or("none");
+                line(
+                    label,
+                    &format!("{device}, service address {address}, steering {}", variant_name(steering)),
+                );
+            }
+        }
+        if let Some((name, pool)) = self.public_name.as_ref().zip(self.pool.as_ref()) {
+            line(
+                "clients",
+                &format!(
+                    "connect to {name}, get addresses from {pool}, and reach {}",
+                    self.networks.join(", ")
+                ),
+            );
+        }
+        if !self.dns.is_empty() {
+            line("dns", &self.dns.join(", "));
+        }
+        self.files.iter().for_each(|file| line(&variant_name(&file.action), &file.path));
+        if !self.kernel_settings.is_empty() {
+            line("set", &self.kernel_settings.join(" "));
+        }
+        if self.started {
+            line("started", "pontoon.service, which also starts at boot");
+        }
+        self.notes.iter().for_each(|note| line("note:", note));
+        for (at, command) in self.next.iter().enumerate() {
+            line(if at == 0 { "next:" } else { "" }, command);
+        }
+        if let Some(command) = &self.other_nodes {
+            line("others:", command);
+        }
+        let stop = if self.started { "systemctl disable --now pontoon, then " } else { "" };
+        line("undo:", &format!("{stop}remove the created files; a replaced one is kept as FILE.old"));
+        text
+    }
+
+    pub fn rows(&self) -> Rows {
+        let address = |link: &Option<Link>| or_dash(&link.as_ref().and_then(|link| link.address.clone()));
+        Rows::pairs(vec![
+            ("node", self.node.clone()),
+            ("role", self.role.to_owned()),
+            ("advertise", self.advertise.clone()),
+            ("address", address(&self.outside)),
+            ("inside_address", address(&self.inside)),
+            ("public_name", or_dash(&self.public_name)),
+            ("pool", or_dash(&self.pool)),
+            ("started", self.started.to_string()),
+        ])
+    }
+}

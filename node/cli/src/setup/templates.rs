@@ -1,0 +1,85 @@
+//! The text of the files that `pontoon setup` writes.
+
+use node_api::variant_name;
+
+use super::plan::{Access, Plan, Side};
+
+pub fn node_toml(plan: &Plan) -> String {
+    let mut text = format!(
+        "# This machine's settings. After a change:  pontoon check node.toml; systemctl restart pontoon\n\
+         name      = {}\n\
+         advertise = \"{}\"    # where the other nodes reach this one, over TCP and UDP\n",
+        quoted(&plan.name),
+        plan.advertise
+    );
+    let timing =
+        plan.timing.as_ref().map(|it| format!("\n[timing]\nprofile = {}\n", quoted(it))).unwrap_or_default();
+    let Some([outside, inside]) = &plan.sides else { return text + "role      = \"witness\"\n" + &timing };
+    for (header, Side { device, address, mode }) in [
+        ("[outside]    # towards the clients", outside),
+        ("[inside]    # towards the protected networks", inside),
+    ] {
+        text += &format!("\n{header}\ndevice   = {}\n", quoted(device));
+        if let Some((ip, prefix)) = address {
+            text += &format!("address  = [\"{ip}/{prefix}\"]    # the same on every node\n");
+        }
+        text += &format!("steering = \"{}\"\n", variant_name(mode));
+    }
+    text + &timing
+}
+
+pub fn gateway_toml(Access { public_name, pool, networks, dns }: &Access) -> String {
+    let networks = list(networks);
+    let dns = match dns.is_empty() {
+        true => "# dns     = [\"10.0.0.53\"]".to_owned(),
+        false => format!("dns       = {}", list(dns)),
+    };
+    let local = format!(
+        "{{ id = \"{public_name}\", auth = \"cert\", cert = \"pki/{public_name}.pem\", key = \"pki/{public_name}.key\" }}"
+    );
+    format!(
+        r#"# The cluster's settings. After a change:  pontoon config apply gateway.toml
+version = 1
+
+[pools.clients]
+addresses = "{pool}"
+{dns}
+
+# With the key, `pontoon pki` issues and revokes certificates on any node.
+[authorities.vpn]
+file = "pki/ca.pem"
+key  = "pki/ca.key"
+
+# Users with passwords, from `pontoon user add`. Apple and Android devices and strongSwan use the "modern" algorithms by
+# default. Windows does so with the script of `pontoon profile`.
+[connections.users]
+local  = {local}
+remote = {{ id = "*", auth = "eap-mschapv2" }}
+ike    = "modern"
+pool   = "clients"
+unique = "never"    # a user may connect several devices
+[connections.users.children.net]
+local_ts = {networks}
+esp      = "modern"
+
+# Users with certificates, from `pontoon pki issue`.
+# [connections.certificates]
+# local  = {local}
+# remote = {{ id = "*", auth = "cert", authority = "vpn" }}
+# pool   = "clients"
+# unique = "never"
+# [connections.certificates.children.net]
+# local_ts = {networks}
+"#
+    )
+}
+
+fn list<T: ToString>(items: &[T]) -> String {
+    let items: Vec<String> = items.iter().map(|item| quoted(&item.to_string())).collect();
+    format!("[{}]", items.join(", "))
+}
+
+/// A JSON string is also a TOML string.
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}

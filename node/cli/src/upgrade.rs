@@ -1,0 +1,29 @@
+//! `pontoon upgrade`: finishes a rolling upgrade. Until then, any node can return to the previous version.
+
+use node_api::Upgraded;
+use node_api::error::{Exit, UserError};
+use node_api::output::Rows;
+use node_control::Call;
+
+use super::Context;
+
+pub fn execute(context: &Context) -> Result<Exit, UserError> {
+    let upgraded: Upgraded = context.call(Call::Upgrade)?;
+    context.out.document(&upgraded, text, |it| {
+        Rows::pairs(vec![("from", it.from.to_string()), ("to", it.to.to_string())])
+    })?;
+    Ok(Exit::Done)
+}
+
+pub fn text(upgraded: &Upgraded) -> String {
+    let Upgraded { from, to } = upgraded;
+    match from == to {
+        true => {
+            format!("cluster version {to} is active, and no node supports a later one; nothing was done\n")
+        }
+        false => format!(
+            "cluster version raised from {from} to {to}: its new features are now enabled\n\
+             undo:  not possible; nodes with an older pontoon are no longer admitted\n"
+        ),
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds the reasons why a machine cannot enforce a gateway configuration.
+//!
+//! Pools and the destinations of children are routed into the TUN device, and the kernel prefers the longest prefix:
+//!
+//! | routed network | result | fatal |
+//! |---|---|---|
+//! | a default route, or of a family that is not forwarded | nothing works | yes |
+//! | part of a connected network, with an address of the node or of another member | the node is cut off | yes |
+//! | wider than a connected network | that part bypasses the tunnel | no |
+//! | contains a service or `advertise` address that is not on a connected network | depends on other routes | no |
+//!
+//! `config apply` refuses all conflicts. A node skips a committed revision only for a fatal one, because earlier
+//! releases accepted and served the others.
+
+use std::net::IpAddr;
+
+use ipsec::policy::{Dialect, Gateway, Network, PeerAddress, Selector};
+use raft_state::State;
+
+use super::host::{Host, is_host_address};
+use crate::networks::{cover, masked};
+
+/// Earlier releases truncate a Child SA's selectors to this number per side.
+const RELEASED_SELECTORS_MAX: usize = 32;
+
+/// The name and `advertise` address of a member.
+pub type Advertised = (String, IpAddr);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Conflict {
+    pub fatal: bool,
+    pub text: String,
+}
+
+/// A network that is routed into the TUN device.
+struct Routed<'a> {
+    network: Network,
+    /// The configuration key that names it.
+    key: String,
+    /// The local networks of the same Child SA.
+    local_ts: &'a [Selector],
+}
+
+/// Returns the conflicts between `gateway` and a machine in a cluster whose members have these `advertise` addresses.
+pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<Conflict> {
+    let mut found = Vec::new();
+    // Since version 2, packets to a member bypass the routes. Only its link must stay reachable.
+    let is_connected = |ip| host.connected.iter().any(|&(own, prefix)| masked(own, prefix).contains(ip));
+    let members = members.iter().filter(|(_, ip)| gateway.dialect < Dialect::V2 || is_connected(*ip));
+    let members: Vec<Advertised> = members.cloned().collect();
+    for routed in routed(gateway) {
+        found.extend(conflict(&routed, host, &members).map(|(fatal, problem)| Conflict {
+            fatal,
+            text: format!("{}: {} {problem}", routed.key, routed.network),
+        }));
+    }
+    for connection in &gateway.connections {
+        let entries = &connection.remote_address.0;
+        let Some(peer) = entries.first().filter(|_| !host.outside.is_empty()) else { continue };
+        let is_reachable = |entry: &PeerAddress| match entry {
+            PeerAddress::Host(peer) | PeerAddress::Range(peer, _) => {
+                host.outside.iter().any(|(ip, _)| ip.is_ipv4() == peer.is_ipv4())
+            }
+            PeerAddress::Name(_) => true,
+        };
+        if !entries.iter().any(is_reachable) {
+            let name = &connection.name;
+            let text =
+                format!("connections.{name}.remote.address: no outside address has the family of {peer}");
+            found.push(Conflict { fatal: false, text });
+        }
+    }
+    found
+}
+
+/// Returns the settings that a node of a release without this check would accept but not enforce.
+pub fn conflicts_of_older_release(gateway: &Gateway) -> Vec<Conflict> {
+    let mut found = Vec::new();
+    for connection in &gateway.connections {
+        for child in &connection.children {
+            let mut add = |problem: String| {
+                let text = format!("connections.{}.children.{}: {problem}", connection.name, child.name);
+                found.push(Conflict { fatal: false, text });
+            };
+            if child.local_ts.len().max(child.remote_ts.len()) > RELEASED_SELECTORS_MAX {
+                add(format!(
+                    "its release supports at most {RELEASED_SELECTORS_MAX} selectors; upgrade it first"
+                ));
+            }
+            for range in child.remote_ts.iter().filter(|it| prefixes(it).len() > 1) {
+                add(format!("its release does not route the range {range}; upgrade it first"));
+            }
+        }
+    }
+    found
+}
+
+/// Returns each `advertise` address of each member, with the member's name.
+pub fn members(state: &State) -> Vec<Advertised> {
+    let of_member = |member: &raft_state::Member| -> Vec<Advertised> {
+        let addresses = raft_state::addresses::parse(&member.address);
+        addresses.iter().map(|address| (member.name.clone(), address.ip())).collect()
+    };
+    state.members().iter().flat_map(of_member).collect()
+}
+
+/// Returns the first problem of one network, and whether it is fatal.
+fn conflict(routed: &Routed<'_>, host: &Host, members: &[Advertised]) -> Option<(bool, String)> {
+    let network = routed.network;
+    if network.prefix == 0 {
+        return Some((true, "would replace the default route".to_owned()));
+    }
+    if let Some(why) = if network.address.is_ipv4() { &host.no_ipv4 } else { &host.no_ipv6 } {
+        return Some((true, format!("cannot be forwarded: {why}")));
+    }
+    let service = || host.outside.iter().chain(&host.inside);
+    let links = || service().chain(&host.connected).filter(|own| !is_host_address(own));
+    let links = || links().map(|&(ip, prefix)| masked(ip, prefix));
+    let named = service().map(|(ip, _)| (*ip, "the service address".to_owned()));
+    let named = named.chain(members.iter().map(|(name, ip)| (*ip, format!("{name}'s advertise address"))));
+    let named = named.chain(host.connected.iter().map(|(ip, _)| (*ip, "the node's address".to_owned())));
+    let mut lesser = None;
+    for (ip, what) in named.filter(|(ip, _)| network.contains(*ip)) {
+        let on = || links().filter(|link| link.contains(ip));
+        if on().any(|link| link.prefix <= network.prefix) {
+            return Some((true, format!("contains {what} {ip}")));
+        }
+        match on().next() {
+            // A hub whose own network lies within the range of its spokes.
+            Some(link) if routed.local_ts.iter().any(|local| local.covers(&Selector::network(link))) => {}
+            Some(link) => {
+                lesser = lesser.or(Some(format!("covers the connected network {link}, with {what} {ip}")))
+            }
+            None => lesser = lesser.or(Some(format!("contains {what} {ip}"))),
+        }
+    }
+    lesser.map(|problem| (false, problem))
+}
+
+fn routed(gateway: &Gateway) -> Vec<Routed<'_>> {
+    let mut all = Vec::new();
+    for pool in &gateway.pools {
+        let key = format!("pools.{}.addresses", pool.name);
+        all.extend(pool.addresses.iter().map(|&network| Routed { network, key: key.clone(), local_ts: &[] }));
+    }
+    for connection in &gateway.connections {
+        for child in &connection.children {
+            let key = if child.routing.routes.is_some() { "routes" } else { "remote_ts" };
+            let key = format!("connections.{}.children.{}.{key}", connection.name, child.name);
+            let routed = |network| Routed { network, key: key.clone(), local_ts: &child.local_ts };
+            all.extend(connection.destinations(child, gateway.dialect).iter().flat_map(prefixes).map(routed));
+        }
+    }
+    all
+}
+
+fn prefixes(selector: &Selector) -> Vec<Network> {
+    cover(selector.start, selector.end).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::networks::link_address;
+    use crate::{GatewaySource, compile_committed};
+
+    fn site(local_ts: &str, remote_ts: &str) -> Gateway {
+        let toml = format!(
+            "version = 1\n[connections.site]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\nremote = {{ auth = \"psk\" }}\n\
+             [connections.site.children.net]\nlocal_ts = \"{local_ts}\"\nremote_ts = \"{remote_ts}\"\n"
+        );
+        compile_committed(&GatewaySource { toml, ..GatewaySource::default() }, 1).unwrap().0
+    }
+
+    #[test]
+    fn routed_networks_are_checked_against_the_host() {
+        let on_link = |all: &[&str]| all.iter().map(|text| link_address(text).unwrap()).collect();
+        let host = Host {
+            outside: on_link(&["192.0.2.1/24", "203.0.113.1/32"]),
+            inside: on_link(&["10.10.0.1/24"]),
+            connected: on_link(&["192.0.2.11/24", "10.10.0.11/24", "172.16.0.11/24"]),
+            no_ipv4: None,
+            no_ipv6: Some("net.ipv6.conf.all.forwarding = 0".into()),
+        };
+        let members =
+            [("b", "172.16.0.200"), ("c", "198.18.0.3")].map(|(name, ip)| (name.into(), ip.parse().unwrap()));
+        for (local_ts, remote_ts, expected) in [
+            ("10.10.0.0/24", "10.20.0.0/16", None),
+            ("10.10.0.0/24", "10.10.0.128/25", None),
+            ("10.10.0.0/24", "10.0.0.0/8", None),
+            ("10.10.0.0/25", "10.0.0.0/8", Some((false, "covers the connected network 10.10.0.0/24"))),
+            ("10.10.0.0/24", "0.0.0.0/0", Some((true, "default route"))),
+            ("10.10.0.0/24", "0.0.0.0-255.255.255.255", Some((true, "default route"))),
+            ("10.10.0.0/24", "192.0.2.0/30", Some((true, "service address 192.0.2.1"))),
+            ("10.10.0.0/24", "10.10.0.9-10.10.0.12", Some((true, "node's address 10.10.0.11"))),
+            ("10.10.0.0/24", "172.16.0.128/25", Some((true, "b's advertise address"))),
+            ("10.10.0.0/24", "198.18.0.0/15", Some((false, "c's advertise address"))),
+            ("10.10.0.0/24", "203.0.113.0/24", Some((false, "service address 203.0.113.1"))),
+            ("10.10.0.0/24", "2001:db8::/32", Some((true, "forwarding = 0"))),
+        ] {
+            match (&conflicts(&site(local_ts, remote_ts), &host, &members)[..], expected) {
+                ([], None) => {}
+                ([found], Some((fatal, text))) if found.fatal == fatal && found.text.contains(text) => {}
+                (found, _) => panic!("{remote_ts}: {found:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn older_releases_do_not_route_ranges() {
+        assert_eq!(conflicts_of_older_release(&site("10.10.0.0/24", "10.20.0.0-10.20.0.255")), []);
+        assert_eq!(conflicts_of_older_release(&site("10.10.0.0/24", "10.20.0.10-10.20.0.20")).len(), 1);
+    }
+}

@@ -1,0 +1,57 @@
+//! Passes the policy that `config apply` has compiled for validation to the selection of the committed revision.
+//! Compiling a large configuration again would take seconds and hundreds of megabytes.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use ipsec::policy::Gateway;
+
+use crate::GatewaySource;
+
+/// A source and its policy. Dropping it withdraws the offer.
+#[derive(Debug)]
+pub struct Offer {
+    source: GatewaySource,
+    gateway: Mutex<Option<Gateway>>,
+}
+
+/// The newest offer.
+#[derive(Debug, Default)]
+pub(super) struct OfferSlot(Mutex<Weak<Offer>>);
+
+impl OfferSlot {
+    pub fn offer(&self, source: GatewaySource, gateway: Gateway) -> Arc<Offer> {
+        let offer = Arc::new(Offer { source, gateway: Mutex::new(Some(gateway)) });
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&offer);
+        offer
+    }
+
+    /// Returns the offered policy once, if it was compiled from `source`.
+    pub fn take(&self, source: &GatewaySource) -> Option<Gateway> {
+        let offer = self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        let offer = offer.filter(|offer| offer.source == *source)?;
+        offer.gateway.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crypto::Secret;
+
+    use super::*;
+
+    #[test]
+    fn offer_is_taken_once_for_its_own_source_while_it_is_held() {
+        let source = |secret: &[u8]| GatewaySource {
+            toml: "version = 1".to_owned(),
+            files: [("a.psk".to_owned(), Secret::from_slice(secret))].into(),
+        };
+        let slot = OfferSlot::default();
+        drop(slot.offer(source(b"one"), Gateway::default()));
+        assert!(slot.take(&source(b"one")).is_none());
+
+        let _offer = slot.offer(source(b"one"), Gateway::default());
+        assert!(slot.take(&source(b"two")).is_none());
+        assert!(slot.take(&source(b"one")).is_some());
+        assert!(slot.take(&source(b"one")).is_none());
+    }
+}

@@ -1,0 +1,285 @@
+//! Caches fetched CRLs by URL, in memory and in the data directory so that they survive a restart. Also holds
+//! the OCSP statuses, of which only the responders are stored.
+//!
+//! Cached files are untrusted input: only the CA's signature makes them valid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crypto::certificate::{Certificate, CrlError, IssuerId, MissingCrl, RevocationList, Statuses};
+use crypto::hash::sha256;
+use ipsec::policy::{CrlSource, Gateway};
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::crl_points::{LearnedPoints, WAIT_MAX};
+use crate::proto::{CrlResponse, DistributionPoint};
+use crate::read_bounded;
+
+/// The largest CRL that is downloaded or read from the cache.
+pub const CRL_LEN_MAX: usize = 16 << 20;
+
+/// The subdirectory of the data directory.
+const FOLDER: &str = "revocations";
+/// The extension of the file that holds the learned source of a CRL.
+const POINT_EXTENSION: &str = "point";
+/// The file with the learned OCSP responders. It has a folder of its own, which `retain` leaves alone.
+const RESPONDERS_FILE: &str = "ocsp/responders";
+/// The part of `WAIT_MAX` that OCSP may take: two responders that time out, and the other nodes.
+const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
+
+/// The newest CRL for each URL. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub struct CrlCache(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    /// `None` disables persistence.
+    dir: Option<PathBuf>,
+    entries: Mutex<BTreeMap<String, CachedCrl>>,
+    learned: LearnedPoints,
+    responders: LearnedPoints,
+    statuses: Statuses,
+}
+
+impl Default for Inner {
+    fn default() -> Inner {
+        Inner {
+            dir: None,
+            entries: Mutex::default(),
+            learned: LearnedPoints::default(),
+            responders: LearnedPoints::of_responders(),
+            statuses: Statuses::default(),
+        }
+    }
+}
+
+/// The newest CRL from one URL.
+#[derive(Clone, Debug)]
+pub struct CachedCrl {
+    pub list: Arc<RevocationList>,
+    /// SHA-256 of the DER encoding.
+    pub hash: [u8; 32],
+    /// When any node last confirmed that this is the newest CRL. `None` if that is unknown to this process.
+    pub confirmed_at: Option<Instant>,
+}
+
+/// The result of storing a valid CRL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreOutcome {
+    New,
+    /// The CRL is already cached.
+    Same,
+}
+
+/// The reason why a CRL is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CrlRejection {
+    #[error("{}", .0.text())]
+    Bad(CrlError),
+    #[error("the file contains more than one CRL")]
+    Several,
+    #[error("it is older than the CRL in force")]
+    Older,
+}
+
+impl CrlCache {
+    pub fn open(data_dir: &Path) -> CrlCache {
+        CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), ..Inner::default() }))
+    }
+
+    /// Removes the CRLs in `data_dir` after this node has left its cluster.
+    pub fn remove(data_dir: &Path) {
+        match std::fs::remove_dir_all(data_dir.join(FOLDER)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                tracing::warn!(%error, "cannot remove the CRLs of a previous membership");
+            }
+            _ => {}
+        }
+    }
+
+    pub fn get(&self, url: &str) -> Option<CachedCrl> {
+        self.entries().get(url).cloned()
+    }
+
+    pub fn all(&self) -> Vec<(String, CachedCrl)> {
+        self.entries().iter().map(|(url, cached)| (url.clone(), cached.clone())).collect()
+    }
+
+    pub fn learned(&self) -> &LearnedPoints {
+        &self.0.learned
+    }
+
+    pub fn responders(&self) -> &LearnedPoints {
+        &self.0.responders
+    }
+
+    pub fn statuses(&self) -> &Statuses {
+        &self.0.statuses
+    }
+
+    /// Gets what an authentication waits for: OCSP statuses, and then CRLs for the certificates that have none. Returns
+    /// after `WAIT_MAX` at the latest.
+    pub async fn fetch(&self, missing: &[MissingCrl]) {
+        let has_responder = |it: &MissingCrl| !it.responders.is_empty();
+        let asked: Vec<MissingCrl> = missing.iter().filter(|it| has_responder(it)).cloned().collect();
+        let deadline = Instant::now() + WAIT_MAX;
+        // The revocation policy decides about what is still missing.
+        let _ = tokio::time::timeout(OCSP_WAIT_MAX, self.0.responders.fetch(&asked)).await;
+        let has_status = |it: &MissingCrl| has_responder(it) && self.0.statuses.is_answered(&it.link());
+        let rest: Vec<MissingCrl> =
+            missing.iter().filter(|it| !it.urls.is_empty() && !has_status(it)).cloned().collect();
+        let _ = tokio::time::timeout_at(deadline, self.0.learned.fetch(&rest)).await;
+    }
+
+    /// Stores the learned OCSP responders if they differ from `saved`, the content of the previous call.
+    pub fn save_responders(&self, gateway: &Gateway, saved: &mut Vec<u8>) {
+        let list = CrlResponse { responders: self.0.responders.export_all(), ..CrlResponse::default() };
+        let (bytes, Some(dir)) = (list.encode_to_vec(), &self.0.dir) else { return };
+        // Without a configuration, the stored ones have not been loaded yet.
+        if gateway.revision > 0 && bytes != *saved {
+            if let Err(error) = write(&dir.join(RESPONDERS_FILE), &bytes) {
+                tracing::warn!(%error, "cannot save the OCSP responders to disk");
+            }
+            *saved = bytes;
+        }
+    }
+
+    /// Returns the configured sources, followed by the learned ones.
+    pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
+        [gateway.crl_sources.clone(), self.0.learned.sources(gateway)].concat()
+    }
+
+    /// Loads the distribution points that earlier processes have learned, as far as they apply under `gateway`.
+    pub fn restore_points(&self, gateway: &Gateway) {
+        let files = self.stored().filter(|file| file.extension().is_some_and(|it| it == POINT_EXTENSION));
+        for bytes in files.filter_map(|file| read_bounded(&file, CRL_LEN_MAX).ok()) {
+            // A damaged file is learned again from another node or from the next peer.
+            if let Ok(point) = DistributionPoint::decode(&bytes[..]) {
+                self.0.learned.import(&point, gateway);
+            }
+        }
+        let stored =
+            self.0.dir.as_ref().and_then(|dir| read_bounded(&dir.join(RESPONDERS_FILE), CRL_LEN_MAX).ok());
+        let list = stored.and_then(|bytes| CrlResponse::decode(&bytes[..]).ok()).unwrap_or_default();
+        list.responders.iter().for_each(|point| self.0.responders.import(point, gateway));
+    }
+
+    /// Loads the cached CRLs into `gateway`, so that it need not wait for a download.
+    pub fn fill(&self, gateway: &Gateway) {
+        gateway.revocations.set_statuses(self.0.statuses.clone());
+        for source in self.sources(gateway) {
+            for url in &source.urls {
+                if let Some(list) = self.verified(url, &source.certificates) {
+                    gateway.revocations.put(list);
+                }
+            }
+        }
+    }
+
+    /// Returns the CRL for `url`, if one of `cas` has signed it.
+    fn verified(&self, url: &str, cas: &[Certificate]) -> Option<Arc<RevocationList>> {
+        let cached = self.get(url).map(|cached| cached.list);
+        let is_from_cas = |list: &Arc<RevocationList>| cas.iter().any(|it| IssuerId::of(it) == list.issuer());
+        if cached.as_ref().is_none_or(|list| !is_from_cas(list)) {
+            let bytes = match cached {
+                // The CA certificates have changed.
+                Some(list) => list.as_der().to_vec(),
+                None => read_bounded(&self.file(url)?, CRL_LEN_MAX).ok()?,
+            };
+            self.entries().remove(url);
+            self.verify_and_insert(url, &bytes, cas).ok()?;
+        }
+        self.get(url).map(|cached| cached.list)
+    }
+
+    /// Verifies a CRL received for `url`, and stores it unless a newer one is cached. Blocks, noticeably so for a large
+    /// CRL.
+    pub fn store(&self, url: &str, bytes: &[u8], cas: &[Certificate]) -> Result<StoreOutcome, CrlRejection> {
+        let outcome = self.verify_and_insert(url, bytes, cas)?;
+        if outcome == StoreOutcome::New
+            && let Some((file, cached)) = self.file(url).zip(self.get(url))
+            && let Err(error) = write(&file, cached.list.as_der()).and_then(|()| self.save_point(url, &file))
+        {
+            // Not fatal: the other nodes also have the CRL.
+            tracing::warn!(%error, file = %file.display(), "cannot save CRL to disk");
+        }
+        Ok(outcome)
+    }
+
+    fn save_point(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
+        let Some(point) = self.0.learned.export(url) else { return Ok(()) };
+        write(&crl_file.with_extension(POINT_EXTENSION), &point.encode_to_vec())
+    }
+
+    fn verify_and_insert(
+        &self,
+        url: &str,
+        bytes: &[u8],
+        cas: &[Certificate],
+    ) -> Result<StoreOutcome, CrlRejection> {
+        if self.get(url).is_some_and(|cached| cached.list.as_der() == bytes) {
+            return Ok(StoreOutcome::Same);
+        }
+        let mut lists = RevocationList::parse_all(bytes, cas).map_err(CrlRejection::Bad)?;
+        let list = Arc::new(lists.pop().filter(|_| lists.is_empty()).ok_or(CrlRejection::Several)?);
+        let hash = sha256(&[list.as_der()]);
+        let mut all = self.entries();
+        match all.get(url) {
+            Some(cached) if cached.hash == hash => return Ok(StoreOutcome::Same),
+            Some(cached) if !list.is_newer_than(&cached.list) => return Err(CrlRejection::Older),
+            _ => {}
+        }
+        all.insert(url.to_owned(), CachedCrl { list, hash, confirmed_at: None });
+        Ok(StoreOutcome::New)
+    }
+
+    /// Records that a node found no newer CRL at time `seen`.
+    pub fn confirm(&self, url: &str, seen: Instant) {
+        if let Some(cached) = self.entries().get_mut(url) {
+            cached.confirmed_at = cached.confirmed_at.max(Some(seen));
+        }
+    }
+
+    /// Clears all confirmations, so that every CRL is fetched again.
+    pub fn mark_unconfirmed(&self) {
+        self.entries().values_mut().for_each(|cached| cached.confirmed_at = None);
+    }
+
+    /// Removes the CRLs of all URLs not in `urls`.
+    pub fn retain(&self, urls: &BTreeSet<&str>) {
+        self.entries().retain(|url, _| urls.contains(url.as_str()));
+        let files: Vec<PathBuf> = urls.iter().filter_map(|url| self.file(url)).collect();
+        for file in self.stored().filter(|file| !files.contains(&file.with_extension("crl"))) {
+            // A leftover file only wastes space.
+            let _ = std::fs::remove_file(file);
+        }
+    }
+
+    fn stored(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = self.0.dir.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten();
+        entries.filter_map(|entry| Some(entry.ok()?.path()))
+    }
+
+    fn file(&self, url: &str) -> Option<PathBuf> {
+        let name = hex::encode(&sha256(&[url.as_bytes()])[..16]);
+        self.0.dir.as_ref().map(|dir| dir.join(format!("{name}.crl")))
+    }
+
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, CachedCrl>> {
+        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Writes `file` atomically, so that a process crash leaves no partial file.
+fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    if let Some(folder) = file.parent() {
+        std::fs::create_dir_all(folder)?;
+    }
+    let fresh = file.with_extension("new");
+    std::fs::write(&fresh, bytes)?;
+    std::fs::rename(&fresh, file)
+}

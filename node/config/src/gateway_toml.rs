@@ -1,0 +1,525 @@
+//! Compiles `gateway.toml`, the cluster-wide configuration, and the files it references into an
+//! `ipsec::policy::Gateway`.
+//!
+//! The same function runs in `pontoon check`, in the daemon before a configuration is proposed, and on every node when
+//! it is applied. It is pure, so all nodes derive the same policy. Options that are not implemented yet are rejected by
+//! name.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use certificates::Trust;
+use crypto::certificate::{Credential, TrustStore};
+use ipsec::limits::AUTH_LIFETIME_MS_MIN;
+use ipsec::policy::suites::{modern_esp, modern_ike};
+use ipsec::policy::{
+    Auth, Child, Childless, Connection, Criteria, Dialect, EspProposal, Gateway, IdPattern, Identity,
+    IkeProposal, Index, Matching, Radius, RemoteAddress, Start, Unique,
+};
+use node_api::error::UserError;
+pub(super) use secrets::INLINE_SECRET;
+use secrets::Secrets;
+use selectors::Traffic;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::diagnostic::{Code, Diagnostic};
+use super::reader::{Located, Notes, Parsed, Reader};
+use super::source::GatewaySource;
+use super::suites;
+
+mod certificates;
+mod domains;
+mod enforceable;
+mod identities;
+mod ocsp;
+mod peer_keys;
+mod pools;
+mod ppk;
+mod radius;
+mod remote_address;
+mod secrets;
+mod selectors;
+mod sizing;
+
+/// The file format version.
+const VERSION: &str = "1";
+const DPD_MS: u64 = 30_000;
+const IKE_REKEY_MS: u64 = 4 * 3_600_000;
+const CHILD_REKEY_MS: u64 = 3_600_000;
+const CHILD_REKEY_OCTETS: u64 = 500 << 30;
+/// Shorter lifetimes would keep a node busy with rekeying.
+const REKEY_MS_MIN: u64 = 60_000;
+const REKEY_OCTETS_MIN: u64 = 1 << 20;
+const STARTS: [(&str, Start); 3] = [("none", Start::None), ("trap", Start::Trap), ("always", Start::Always)];
+const CHILDLESS: [(&str, Childless); 3] =
+    [("allow", Childless::Allow), ("force", Childless::Force), ("never", Childless::Never)];
+const DPD_MS_MIN: u64 = 1_000;
+const IDENTITY_OCTETS_MAX: usize = 255;
+
+/// Compiles a source into a policy. Returns the diagnostics if any of them is an error.
+pub fn compile(source: &GatewaySource, revision: u64) -> Result<Gateway, Vec<Diagnostic>> {
+    let (gateway, diagnostics) = examine(source, revision);
+    match gateway {
+        Some(gateway) => Ok(gateway),
+        None => Err(diagnostics),
+    }
+}
+
+/// Compiles a committed revision. Also returns the messages of its [`Code::Unenforceable`] errors, which an earlier
+/// release may have accepted. Fails on any other error.
+pub fn compile_committed(
+    source: &GatewaySource,
+    revision: u64,
+) -> Result<(Gateway, Vec<String>), Vec<Diagnostic>> {
+    let Parsed { table, notes } = Parsed::new(&source.toml);
+    let (gateway, mut errors) = read(source, &table, notes, revision, None);
+    errors.retain(Diagnostic::is_error);
+    if errors.iter().any(|error| error.code != Code::Unenforceable) {
+        return Err(errors);
+    }
+    Ok((gateway, errors.into_iter().map(|error| error.text).collect()))
+}
+
+/// Builds the error with which the daemon rejects a source that has these diagnostics.
+pub fn rejection_error(diagnostics: &[Diagnostic]) -> UserError {
+    let errors: Vec<&str> =
+        diagnostics.iter().filter(|it| it.is_error()).map(|it| it.text.as_str()).collect();
+    UserError::usage("the configuration has errors; nothing was changed")
+        .why(errors.join("\n"))
+        .hint("pontoon check FILE")
+}
+
+/// Returns the policy, unless the source has errors, and all diagnostics.
+pub fn examine(source: &GatewaySource, revision: u64) -> (Option<Gateway>, Vec<Diagnostic>) {
+    examine_at(source, Parsed::new(&source.toml), revision, None)
+}
+
+/// Like `examine`, for the `parsed` text of `source`. Also checks certificate validity at `now_s`, in seconds since 1970.
+pub fn examine_at(
+    source: &GatewaySource,
+    parsed: Parsed<'_>,
+    revision: u64,
+    now_s: Option<i64>,
+) -> (Option<Gateway>, Vec<Diagnostic>) {
+    examine_table(source, &parsed.table, parsed.notes, revision, now_s)
+}
+
+/// Like `examine_at`, for the parts of a `Parsed` whose table another thread reads too.
+pub(super) fn examine_table(
+    source: &GatewaySource,
+    table: &Spanned<DeTable<'_>>,
+    notes: Notes,
+    revision: u64,
+    now_s: Option<i64>,
+) -> (Option<Gateway>, Vec<Diagnostic>) {
+    let (gateway, diagnostics) = read(source, table, notes, revision, now_s);
+    let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
+    (is_valid.then_some(gateway), diagnostics)
+}
+
+fn read(
+    source: &GatewaySource,
+    table: &Spanned<DeTable<'_>>,
+    notes: Notes,
+    revision: u64,
+    now_s: Option<i64>,
+) -> (Gateway, Vec<Diagnostic>) {
+    let (mut file, dialect) = (Reader::root(table, &notes), source.dialect());
+    let matching = identities::matching(&mut file, dialect);
+    let credentials = certificates::Credentials::default();
+    let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s, credentials }.gateway(file);
+    gateway.revision = revision;
+    (gateway, notes.take(&source.toml))
+}
+
+struct Compiler<'a> {
+    source: &'a GatewaySource,
+    dialect: Dialect,
+    matching: Matching,
+    notes: &'a Notes,
+    now_s: Option<i64>,
+    credentials: certificates::Credentials,
+}
+
+impl<'a> Compiler<'a> {
+    fn gateway(&self, mut file: Reader<'a, '_>) -> Gateway {
+        self.version(&mut file);
+        let pools = self.pools(&mut file);
+        let trust = self.authorities(&mut file);
+        let pool_names: BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
+        let Secrets { psks: secrets, ppks, users } = self.secrets(&mut file);
+        let radius = self.radius(&mut file);
+        let connections: Vec<(Range<usize>, Connection)> = file
+            .named_tables("connections")
+            .into_iter()
+            .filter_map(|(name, table)| {
+                let span = table.span.clone();
+                self.connection(name, table, &pool_names, (&trust, &radius))
+                    .map(|connection| (span, connection))
+            })
+            .collect();
+        file.finish();
+        self.enforceable(&connections, &pools);
+        let (spans, connections): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
+        let gateway = Gateway {
+            revision: 0,
+            dialect: self.dialect,
+            matching: self.matching,
+            index: Index::default(),
+            connections,
+            pools,
+            secrets,
+            ppks,
+            users,
+            radius,
+            crl_discovery: trust.crl_discovery(self.dialect),
+            crl_sources: trust.crl_sources,
+            revocations: trust.revocations,
+            issuing_ca: trust.issuing_ca,
+            // Filled in from `node.toml`.
+            addresses: Vec::new(),
+        };
+        let gateway = gateway.indexed();
+        self.check_secrets(&gateway, &spans);
+        self.check_ppks(&gateway, &spans);
+        gateway
+    }
+
+    fn version(&self, file: &mut Reader<'a, '_>) {
+        match file.value("version").map(|value| (value.span(), value.get_ref())) {
+            None => file.missing("version", "version = 1"),
+            Some((_, DeValue::Integer(number))) if number.as_str() == VERSION && number.radix() == 10 => {}
+            Some((span, _)) => self.notes.add(
+                Diagnostic::error(Code::Value, span, "unsupported format version").help("write  version = 1"),
+            ),
+        }
+    }
+
+    fn connection(
+        &self,
+        name: String,
+        mut table: Reader<'a, '_>,
+        pools: &BTreeSet<&str>,
+        known: (&Trust<'a>, &[Arc<Radius>]),
+    ) -> Option<Connection> {
+        let local = self.local(&mut table);
+        let remote = self.remote(&mut table, known);
+        let ike = self.proposals(&mut table, "ike", suites::ike, modern_ike, IkeProposal::is_legacy);
+        let ppk = self.ppk(&mut table);
+        let sizing = self.sizing(&mut table);
+        let criteria = self.criteria(&mut table);
+        let pools = self.pool_names(&mut table, pools);
+        let has_pool = table.has("pool");
+        let words = [("replace", Unique::Replace), ("keep", Unique::Keep), ("never", Unique::Never)];
+        let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
+        let dpd = table.duration_ms("dpd");
+        self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
+        if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
+            let text = format!("connection {name:?} disables dpd: a dead peer is detected only at rekey");
+            self.notes
+                .add(Diagnostic::warning(Code::Advice, zero.span.clone(), text).help("write  dpd = \"30s\""));
+        }
+        let rekey = table.duration_ms("rekey");
+        self.at_least(&rekey, REKEY_MS_MIN, "rekey", "1m");
+        let reauth = if self.dialect >= Dialect::V2 { table.duration_ms("reauth") } else { None };
+        self.at_least(&reauth, AUTH_LIFETIME_MS_MIN, "reauth", "10s");
+        let childless =
+            if self.dialect >= Dialect::V2 { table.word("childless", &CHILDLESS, &[]) } else { None };
+        let start = table.word("start", &STARTS, &[]);
+        let mut starts = Vec::from_iter(start.as_ref().map(|start| (start.value, start.span.clone())));
+
+        let mut children = Vec::new();
+        let named = table.named_tables("children");
+        if named.is_empty() && !table.has("children") {
+            table.missing(
+                "children",
+                &format!("[connections.{name}.children.net]\nlocal_ts = [\"10.10.0.0/24\"]"),
+            );
+        }
+        for (child_name, mut child) in named {
+            let own = if self.dialect >= Dialect::V2 { child.word("start", &STARTS, &[]) } else { None };
+            let start = own.as_ref().map(|own| own.value);
+            starts.extend(own.map(|own| (own.value, own.span)));
+            children.extend(self.child(child_name, child, has_pool).map(|child| Child { start, ..child }));
+        }
+        let local = self.eap_only(&mut table, local, remote.as_ref());
+        if let (Some((_, own)), Some((.., users))) = (&local, &remote)
+            && !matches!(own, Auth::Certificate(own) | Auth::Tls(own) if !own.chain.is_empty())
+            && users.is_eap()
+        {
+            let text = match users {
+                Auth::Tls(_) => "EAP-TLS requires a certificate on both sides",
+                _ if !matches!(own, Auth::Psk) => "passwords require a gateway certificate, not a raw key",
+                _ => {
+                    "passwords require a gateway certificate: any holder of the pre-shared key could \
+                     pose as the gateway"
+                }
+            };
+            self.notes.add(Diagnostic::error(Code::Conflict, table.key_span("local"), text).help(
+                "local = { id = \"gw.example.org\", auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\" }",
+            ));
+        }
+        table.finish();
+
+        let ((local_id, local_auth), (remote_address, remote_id, of_peer, remote_auth)) = (local?, remote?);
+        let connection = Connection {
+            name,
+            local_id,
+            local_auth,
+            remote_address,
+            remote_id,
+            criteria: Criteria { matching: criteria.matching, preference: criteria.preference, ..of_peer },
+            remote_auth,
+            ppk,
+            ike,
+            pools,
+            unique,
+            sizing,
+            dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
+            rekey_ms: rekey.map_or(IKE_REKEY_MS, |rekey| rekey.value),
+            reauth_ms: reauth.map_or(0, |reauth| reauth.value),
+            childless: childless.map_or(Childless::Allow, |word| word.value),
+            start: start.as_ref().map_or(Start::None, |start| start.value),
+            children,
+        };
+        if let Some((_, span)) = starts.into_iter().find(|(start, _)| *start != Start::None)
+            && let Err(why) = connection.initiation_target()
+        {
+            let text = format!("connection {:?} cannot be initiated: {why}", connection.name);
+            self.notes.add(Diagnostic::error(Code::Conflict, span, text).help(
+                "remote = { address = \"198.51.100.40\", id = \"branch1\", auth = \"psk\" }, or remove start",
+            ));
+        }
+        Some(connection)
+    }
+
+    /// Reads the gateway's identity and authentication method.
+    fn local(&self, table: &mut Reader<'a, '_>) -> Option<Local> {
+        if !table.has("local") {
+            table.missing("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
+        }
+        let mut side = table.table("local")?;
+        let id = self.local_id(&mut side);
+        let id = id.as_ref().map(|id| id.as_ref().map(|id| id.0.as_str()));
+        let only: [(_, &[_]); 2] =
+            [("cert", &[CERT]), ("key", if self.dialect >= Dialect::V2 { &[CERT, PUBKEY] } else { &[CERT] })];
+        let local = match self.method(&mut side, &METHODS[..2], &[], &only) {
+            Some(AuthMethod::RawKey) => self.local_raw_key(&mut side, id),
+            None | Some(AuthMethod::Eap | AuthMethod::Radius | AuthMethod::Tls) => None,
+            Some(AuthMethod::Psk) => {
+                id.map(|id| (id.map_or(Identity::ANY, |text| self.identity(text)), Auth::Psk))
+            }
+            Some(AuthMethod::Certificate) => {
+                let credential = self.credential(&mut side, id);
+                credential.map(|(credential, id)| (id, Auth::Certificate(credential)))
+            }
+        };
+        side.finish();
+        local
+    }
+
+    /// Reads `eap_only`: the gateway authenticates through EAP alone. This requires EAP-TLS, which uses the gateway's
+    /// certificate.
+    //= TL-5
+    fn eap_only(
+        &self,
+        table: &mut Reader<'a, '_>,
+        local: Option<Local>,
+        remote: Option<&Remote>,
+    ) -> Option<Local> {
+        let Some(flag) = table.flag("eap_only").filter(|flag| flag.value) else { return local };
+        match (local, remote) {
+            (Some((id, Auth::Certificate(own))), Some((.., Auth::Tls(_)))) => Some((id, Auth::Tls(own))),
+            (local, Some((.., Auth::Tls(_))) | None) => local,
+            (local, Some(_)) => {
+                let text =
+                    "eap_only requires auth = \"eap-tls\": other methods do not authenticate the gateway";
+                self.notes.error(Code::Conflict, flag.span, text);
+                local
+            }
+        }
+    }
+
+    /// Reads the peer's address, identity and authentication method.
+    fn remote(
+        &self,
+        table: &mut Reader<'a, '_>,
+        (trust, radius): (&Trust<'a>, &[Arc<Radius>]),
+    ) -> Option<Remote> {
+        if !table.has("remote") {
+            table.missing("remote", "remote = { id = \"*\", auth = \"psk\" }");
+        }
+        let mut side = table.table("remote")?;
+        let id = self.pattern(&mut side, "id");
+        let address = self.remote_address(&mut side);
+        let only: [(_, &[_]); 3] =
+            [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
+        let since_v2: [(_, &[_]); 2] = [("pubkey", &[CERT, PUBKEY]), ("groups", &[RADIUS])];
+        let only: Vec<_> =
+            only.into_iter().chain(since_v2.into_iter().filter(|_| self.dialect >= Dialect::V2)).collect();
+        let auth = match self.method(&mut side, &METHODS, &["eap-peap", "eap-ttls"], &only) {
+            None => None,
+            Some(AuthMethod::RawKey) => Some(Auth::Certificate(self.only_raw_keys(&mut side, trust))),
+            Some(AuthMethod::Psk) => Some(Auth::Psk),
+            Some(AuthMethod::Eap) => Some(Auth::Eap),
+            Some(AuthMethod::Radius) => self.select_radius(&mut side, radius).map(Auth::Radius),
+            Some(AuthMethod::Certificate) => self.trusted_cas(&mut side, trust).map(Auth::Certificate),
+            Some(AuthMethod::Tls) => self.trusted_cas(&mut side, trust).map(Auth::Tls),
+        };
+        let eap_id = self.eap_id(&mut side, auth.as_ref().map(Auth::is_eap));
+        let roams = self.dialect >= Dialect::V2 && side.flag("roams").is_some_and(|flag| flag.value);
+        let of_peer = Criteria { eap_id, groups: self.groups(&mut side), roams, ..Criteria::default() };
+        side.finish();
+        let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
+        Some((address, id, of_peer, auth?))
+    }
+
+    /// Reads a side's authentication method. `only` lists keys that apply to specific methods; with any other method
+    /// they are rejected rather than ignored.
+    fn method(
+        &self,
+        side: &mut Reader<'a, '_>,
+        words: &[(&str, AuthMethod)],
+        unsupported: &[&str],
+        only: &[(&'static str, &[(&str, AuthMethod)])],
+    ) -> Option<AuthMethod> {
+        if !side.has("auth") {
+            side.missing("auth", "auth = \"psk\"");
+        }
+        let words: Vec<_> =
+            words.iter().copied().chain((self.dialect >= Dialect::V2).then_some(PUBKEY)).collect();
+        let method = side.word("auth", &words, unsupported).map(|word| word.value);
+        for &(key, its) in only {
+            let fits = |method| its.iter().any(|(_, known)| *known == method);
+            if side.value(key).is_some() && method.is_some_and(|method| !fits(method)) {
+                let words: Vec<String> = its.iter().map(|(word, _)| format!("{word:?}")).collect();
+                let text = format!("{key} requires auth = {}", words.join(" or "));
+                self.notes.error(Code::Conflict, side.key_span(key), text);
+            }
+        }
+        method
+    }
+
+    fn child(&self, name: String, mut table: Reader<'a, '_>, has_pool: bool) -> Option<Child> {
+        let Traffic { local_ts, remote_ts, dynamic, routing } = self.traffic(&mut table, has_pool);
+        let esp = self.proposals(&mut table, "esp", suites::esp, modern_esp, EspProposal::is_legacy);
+        let (rekey_after_ms, rekey_bytes) = self.child_rekey(&mut table);
+        let strict = table.word("replay", &[("bounded", false), ("strict", true)], &[]);
+        table.finish();
+        Some(Child {
+            name,
+            local_ts,
+            remote_ts,
+            dynamic,
+            routing,
+            esp,
+            rekey_after_ms,
+            rekey_bytes,
+            strict_replay: strict.is_some_and(|strict| strict.value),
+            start: None,
+        })
+    }
+
+    fn child_rekey(&self, table: &mut Reader<'a, '_>) -> (u64, u64) {
+        let (mut after, mut bytes) = (CHILD_REKEY_MS, CHILD_REKEY_OCTETS);
+        // A bare duration sets the time limit.
+        if matches!(table.value("rekey").map(|value| value.get_ref()), Some(DeValue::String(_))) {
+            let time = table.duration_ms("rekey");
+            self.at_least(&time, REKEY_MS_MIN, "rekey", "1m");
+            return (time.map_or(after, |time| time.value), bytes);
+        }
+        if let Some(mut rekey) = table.table("rekey") {
+            let time = rekey.duration_ms("after");
+            self.at_least(&time, REKEY_MS_MIN, "rekey.after", "1m");
+            let volume = rekey.bytes("bytes");
+            self.at_least(&volume, REKEY_OCTETS_MIN, "rekey.bytes", "1MiB");
+            after = time.map_or(after, |time| time.value);
+            bytes = volume.map_or(bytes, |volume| volume.value);
+            rekey.finish();
+        }
+        (after, bytes)
+    }
+
+    /// Reports a value below `least`. Zero means never and is accepted.
+    fn at_least(&self, given: &Option<Located<u64>>, least: u64, key: &str, least_text: &str) {
+        if let Some(given) = given.as_ref().filter(|given| (1..least).contains(&given.value)) {
+            let text = format!("{key} is too small");
+            let help = format!("at least {least_text}; 0 with a unit means never");
+            self.notes.add(Diagnostic::error(Code::Value, given.span.clone(), text).help(help));
+        }
+    }
+
+    /// Reads the proposals of `key` in the order written, without duplicates. Warns about legacy proposals.
+    //= IN-2
+    fn proposals<T: PartialEq>(
+        &self,
+        table: &mut Reader<'a, '_>,
+        key: &'static str,
+        read: fn(&str, Dialect) -> Result<Vec<T>, suites::InvalidValue>,
+        default: fn() -> Vec<T>,
+        is_legacy: fn(&T) -> bool,
+    ) -> Vec<T> {
+        if table.is_empty_list(key) {
+            let text = format!("{key} is empty, so no proposal can match");
+            self.notes.add(
+                Diagnostic::error(Code::Value, table.key_span(key), text)
+                    .help("write \"modern\", or remove the key"),
+            );
+        }
+        let Some(lists) = table.list(key, |text| read(text, self.dialect)) else { return default() };
+        for weak in lists.iter().filter(|list| list.value.iter().any(is_legacy)) {
+            let text = "this allows SHA-1 or a 1024-bit group: recorded traffic may be decrypted later";
+            self.notes.add(Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
+                "use it only for clients that cannot be reconfigured; see docs/clients.md for Windows",
+            ));
+        }
+        let mut proposals: Vec<T> = Vec::new();
+        for proposal in lists.into_iter().flat_map(|list| list.value) {
+            if !proposals.contains(&proposal) {
+                proposals.push(proposal);
+            }
+        }
+        proposals
+    }
+}
+
+/// The gateway's identity and authentication method.
+type Local = (Identity, Auth<Arc<Credential>>);
+/// The requirements on a peer: its address, its identity, its other criteria, and its authentication method.
+type Remote = (RemoteAddress, IdPattern, Criteria, Auth<Arc<TrustStore>>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AuthMethod {
+    Psk,
+    Certificate,
+    RawKey,
+    Eap,
+    Radius,
+    Tls,
+}
+
+const CERT: (&str, AuthMethod) = ("cert", AuthMethod::Certificate);
+const PUBKEY: (&str, AuthMethod) = ("pubkey", AuthMethod::RawKey);
+const RADIUS: (&str, AuthMethod) = ("eap-radius", AuthMethod::Radius);
+const TLS: (&str, AuthMethod) = ("eap-tls", AuthMethod::Tls);
+
+/// The EAP methods are valid only for the remote side.
+const METHODS: [(&str, AuthMethod); 5] =
+    [("psk", AuthMethod::Psk), CERT, ("eap-mschapv2", AuthMethod::Eap), RADIUS, TLS];
+
+fn id_pattern(text: &str) -> Result<IdPattern, suites::InvalidValue> {
+    let fits = !text.is_empty() && text.len() <= IDENTITY_OCTETS_MAX && !text.chars().any(char::is_control);
+    if fits {
+        Ok(IdPattern(text.to_owned()))
+    } else {
+        Err((
+            format!("{text:?} is not a valid identity"),
+            "a name, user@host, an address, or \"*\" for any".to_owned(),
+        ))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

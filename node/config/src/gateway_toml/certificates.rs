@@ -1,0 +1,414 @@
+//! Certificates in `gateway.toml`: the CAs that issue client certificates, and the gateway's own certificate.
+//!
+//! Errors in a file are reported at the key that references it. Validity periods depend on the date, so only `check`
+//! and `config apply` check them: nodes must derive the same policy whenever they compile it.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crypto::Secret;
+use crypto::certificate::{
+    Certificate, Constraints, Credential, CredentialError, CrlError, IssuerId, PeerRules, RevocationList,
+    RevocationPolicy, Revocations, TrustStore,
+};
+use crypto::signature::{KeyType, PrivateKeyError};
+use ipsec::limits::CERTREQ_CAS_MAX;
+use ipsec::policy::{CrlDiscovery, CrlSource, Dialect, Identity, IssuingCa};
+use node_pki::Authority;
+
+use super::Compiler;
+use super::peer_keys::policy_oid;
+use crate::EXPIRY_WARNING_S;
+use crate::diagnostic::{Code, Diagnostic};
+use crate::reader::{Located, Reader, nearest};
+use crate::signatures;
+use crate::url::{HttpUrl, LdapUrl, is_url};
+
+/// Maximum size in bytes of an encoded chain, which must fit into the fragments of one message.
+const CHAIN_LEN_MAX: usize = 12_000;
+/// The contents of `[authorities]`.
+pub(super) struct Trust<'a> {
+    named: Vec<NamedCa<'a>>,
+    all: TrustStore,
+    pub revocations: Revocations,
+    pub crl_sources: Vec<Arc<CrlSource>>,
+    pub issuing_ca: Option<Arc<IssuingCa>>,
+    known_cas: Arc<Vec<Certificate>>,
+    /// The pinned certificates that a CA has issued.
+    pinned: RefCell<Vec<Certificate>>,
+}
+
+/// The credentials loaded so far, by the names of certificate and key. Loading an RSA key is slow.
+pub(super) type Credentials = RefCell<BTreeMap<(String, String), Result<Arc<Credential>, CredentialError>>>;
+
+impl Trust<'_> {
+    /// Returns the certificates whose distribution points are followed. Call it after reading the connections.
+    pub fn crl_discovery(&self, dialect: Dialect) -> Option<Arc<CrlDiscovery>> {
+        (dialect >= Dialect::V2 && !self.known_cas.is_empty()).then(|| {
+            let rules = PeerRules { known_cas: self.known_cas.clone(), ..PeerRules::default() };
+            Arc::new(CrlDiscovery {
+                authorities: self.all.clone().with_rules(rules),
+                pinned: self.pinned.take(),
+            })
+        })
+    }
+}
+
+struct NamedCa<'a> {
+    name: String,
+    pem: &'a Secret,
+    has_crl: bool,
+}
+
+/// The values of `revocation`, as in swanctl.
+const STRICTNESS: [(&str, RevocationPolicy); 3] = [
+    ("strict", RevocationPolicy::Strict),
+    ("ifuri", RevocationPolicy::IfUri),
+    ("relaxed", RevocationPolicy::Relaxed),
+];
+
+impl<'a> Compiler<'a> {
+    pub(super) fn authorities(&self, file: &mut Reader<'a, '_>) -> Trust<'a> {
+        let revocations = Revocations::default();
+        let (mut named, mut crl_sources) = (Vec::new(), Vec::new());
+        let mut issuing_ca: Option<Arc<IssuingCa>> = None;
+        let mut all = TrustStore::with_revocations(revocations.clone());
+        let mut sources = self.revocation_sources(file);
+        for (name, mut table) in file.named_tables("authorities") {
+            let pem = table.required("file", "file = \"corp-ca.pem\"");
+            let (crl, ocsp) = (table.strings("crl"), self.ocsp(&mut table));
+            let key = if self.dialect >= Dialect::V2 { table.string("key") } else { None };
+            table.finish();
+            let pem = pem.and_then(|at| Some((self.file(&at)?, at)));
+            let Some((pem, at)) = pem else { continue };
+            let Ok(certificates) = all.add(pem.as_bytes()) else {
+                self.notes.error(Code::File, at.span, self.no_certificate());
+                continue;
+            };
+            if certificates.iter().any(|certificate| !certificate.is_ca) {
+                let text = "the file contains a non-CA certificate, which cannot issue certificates";
+                self.notes.add(Diagnostic::warning(Code::Advice, at.span.clone(), text));
+            }
+            certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
+            if let Some(ca) = key.and_then(|key| self.issuing_ca(&name, pem, &key, issuing_ca.as_deref())) {
+                revocations.mark_complete(ca.id);
+                issuing_ca = Some(Arc::new(ca));
+            }
+            ocsp.iter().for_each(|ocsp| ocsp.add_to(&mut sources, certificates));
+            named.push(NamedCa { name: name.clone(), pem, has_crl: crl.is_some() });
+            if let Some(crl) = crl {
+                certificates.iter().for_each(|certificate| revocations.expect(IssuerId::of(certificate)));
+                let urls =
+                    crl.iter().filter_map(|at| self.revocations(at, certificates, &revocations)).collect();
+                let certificates = certificates.to_vec();
+                crl_sources.push(Arc::new(CrlSource { authority: name, certificates, urls }));
+            }
+        }
+        if all.certificates().len() > CERTREQ_CAS_MAX {
+            let text = format!(
+                "more than {CERTREQ_CAS_MAX} CA certificates: they do not fit into a certificate \
+                 request"
+            );
+            self.notes.error(Code::Value, file.key_span("authorities"), text);
+        }
+        revocations.set_sources(sources);
+        let known_cas = Arc::new(all.certificates().to_vec());
+        Trust { named, all, revocations, crl_sources, issuing_ca, known_cas, pinned: RefCell::default() }
+    }
+
+    /// Reads the `key` of an authority. `earlier` is another authority that has one.
+    fn issuing_ca(
+        &self,
+        name: &str,
+        certificates: &Secret,
+        at: &Located<String>,
+        earlier: Option<&IssuingCa>,
+    ) -> Option<IssuingCa> {
+        if let Some(IssuingCa { authority, .. }) = earlier {
+            let text =
+                format!("[authorities.{authority}] also has a key, but the cluster issues from only one CA");
+            self.notes.error(Code::Conflict, at.span.clone(), text);
+            return None;
+        }
+        let key = self.file(at)?;
+        let loaded = Authority::load(certificates.as_bytes(), key.as_bytes());
+        let id = loaded.map_err(|why| self.notes.error(Code::File, at.span.clone(), why)).ok()?.id();
+        Some(IssuingCa {
+            authority: name.to_owned(),
+            id,
+            certificates: certificates.clone(),
+            key: key.clone(),
+            key_file: at.value.clone(),
+        })
+    }
+
+    /// Reads one entry of `crl`. The CRLs in a file take effect immediately; a URL is returned.
+    fn revocations(
+        &self,
+        at: &Located<String>,
+        authorities: &[Certificate],
+        known: &Revocations,
+    ) -> Option<String> {
+        if is_url(&at.value) {
+            let fetched = match self.dialect >= Dialect::V2 && at.value.starts_with(LdapUrl::PREFIX) {
+                true => LdapUrl::parse(&at.value).map(drop),
+                false => HttpUrl::parse(&at.value).map(drop),
+            };
+            if let Err((text, help)) = &fetched {
+                self.notes.add(Diagnostic::error(Code::Value, at.span.clone(), text).help(help));
+            }
+            return fetched.is_ok().then(|| at.value.clone());
+        }
+        match RevocationList::parse_all(self.file(at)?.as_bytes(), authorities) {
+            Ok(lists) if self.dialect < Dialect::V2 && lists.iter().any(RevocationList::is_version_1) => {
+                self.notes.error(Code::File, at.span.clone(), CrlError::Malformed.text());
+            }
+            Ok(lists) => {
+                for list in lists {
+                    if self.now_s.is_some_and(|now_s| list.is_expired(now_s)) {
+                        let text = format!("the CRL expired on {}", day(list.next_update));
+                        let warning = Diagnostic::warning(Code::Expired, at.span.clone(), text);
+                        self.notes.add(warning.help("it lacks later revocations: get a current CRL"));
+                    }
+                    known.put(Arc::new(list));
+                }
+            }
+            Err(why) => self.notes.error(Code::File, at.span.clone(), why.text()),
+        }
+        None
+    }
+
+    /// Returns the CAs that a connection trusts: the one named by `authority`, or else all of them.
+    pub(super) fn trusted_cas(
+        &self,
+        side: &mut Reader<'a, '_>,
+        trust: &Trust<'a>,
+    ) -> Option<Arc<TrustStore>> {
+        let strictness = side.word("revocation", &STRICTNESS, &[]);
+        let rules = (self.dialect >= Dialect::V2).then(|| self.peer_rules(side, trust));
+        let Some(at) = side.string("authority") else {
+            if trust.all.certificates().is_empty()
+                && !(rules.is_some() && (side.has("cert") || side.has("pubkey")))
+            {
+                let text = "no CA is configured to verify peer certificates";
+                self.notes.add(
+                    Diagnostic::error(Code::Reference, side.key_span("auth"), text)
+                        .help("add  [authorities.NAME] with file = \"ca.pem\""),
+                );
+            }
+            return Some(self.with_revocation_policy(
+                (trust.all.clone(), rules),
+                strictness,
+                trust.named.iter(),
+            ));
+        };
+        let Some(named) = trust.named.iter().find(|named| named.name == at.value) else {
+            let text = format!("[authorities.{}] is not defined", at.value);
+            let near = nearest(&at.value, trust.named.iter().map(|named| named.name.as_str()));
+            let help = near.map_or("define it".to_owned(), |near| format!("did you mean {near:?}?"));
+            self.notes.add(Diagnostic::error(Code::Reference, at.span, text).help(help));
+            return None;
+        };
+        let mut own = TrustStore::with_revocations(trust.revocations.clone());
+        own.add(named.pem.as_bytes()).ok()?;
+        Some(self.with_revocation_policy((own, rules), strictness, std::iter::once(named)))
+    }
+
+    /// Reads `cert`, the pinned certificates, and the other rules for a peer's credential.
+    pub(super) fn peer_rules(&self, side: &mut Reader<'a, '_>, trust: &Trust<'a>) -> PeerRules {
+        for key in
+            ["cert", "signatures", "pubkey", "cert_policy"].into_iter().filter(|key| side.is_empty_list(key))
+        {
+            let error = Diagnostic::error(Code::Value, side.key_span(key), format!("{key} is empty"));
+            self.notes.add(error.help("list at least one entry, or remove the key"));
+        }
+        let mut pinned = Vec::new();
+        for at in side.strings("cert").unwrap_or_default() {
+            match self.file(&at).map(|pem| Certificate::from_pem(pem.as_bytes()).map(|mut all| all.remove(0)))
+            {
+                Some(Ok(certificate)) if certificate.key.is_some() => {
+                    self.check_validity(&certificate, &at, false);
+                    pinned.push(certificate);
+                }
+                Some(Ok(_)) => {
+                    self.notes.error(Code::File, at.span, PrivateKeyError::Unsupported.to_string())
+                }
+                Some(Err(_)) => self.notes.error(Code::File, at.span, self.no_certificate()),
+                None => {}
+            }
+        }
+        trust.pinned.borrow_mut().extend(pinned.iter().filter(|it| !it.is_self_issued()).cloned());
+        let mut constraints = Constraints::default();
+        for Located { value, span } in side.list("signatures", signatures::parse).unwrap_or_default() {
+            if value.is_empty() {
+                let text = "a key type without a size or a hash restricts nothing";
+                self.notes
+                    .add(Diagnostic::warning(Code::Advice, span, text).help("as in rsa-3072 or ecdsa-256"));
+            }
+            constraints.keys.extend(value.keys);
+            constraints.signatures.extend(value.signatures);
+            constraints.authentication.extend(value.authentication);
+        }
+        if !constraints.authentication.is_empty()
+            && side.string("auth").is_some_and(|auth| auth.value == "eap-tls")
+        {
+            self.notes.error(Code::Conflict, side.key_span("signatures"), "ike: requires auth = \"cert\"");
+        }
+        let policies = side.list("cert_policy", policy_oid).unwrap_or_default();
+        PeerRules {
+            known_cas: trust.known_cas.clone(),
+            pinned,
+            pinned_needs_ca: side.has("authority"),
+            constraints,
+            ca_name: self.ca_name(side),
+            policies: policies.into_iter().map(|policy| policy.value).collect(),
+            raw_keys: self.raw_keys(side),
+            binds_raw_keys: false,
+        }
+    }
+
+    /// Applies the rules and the revocation policy. In `Dialect::V1`, which follows no distribution points, a policy
+    /// that needs CRLs must have them, or it would reject or admit all peers.
+    fn with_revocation_policy<'t>(
+        &self,
+        (authorities, rules): (TrustStore, Option<PeerRules>),
+        strictness: Option<Located<RevocationPolicy>>,
+        mut from: impl Iterator<Item = &'t NamedCa<'a>>,
+    ) -> Arc<TrustStore>
+    where
+        'a: 't,
+    {
+        let authorities = rules.into_iter().fold(authorities, TrustStore::with_rules);
+        let Some(Located { value: strictness, span }) = strictness else { return Arc::new(authorities) };
+        let without = match strictness {
+            _ if self.dialect >= Dialect::V2 => None,
+            RevocationPolicy::Strict => from.find(|named| !named.has_crl),
+            RevocationPolicy::IfUri => {
+                let all: Vec<&NamedCa<'a>> = from.collect();
+                all.first().copied().filter(|_| all.iter().all(|named| !named.has_crl))
+            }
+            RevocationPolicy::Relaxed => None,
+        };
+        if let Some(NamedCa { name, .. }) = without {
+            let text = format!("revocation cannot be checked: [authorities.{name}] has no crl");
+            let error = Diagnostic::error(Code::Missing, span, text);
+            self.notes.add(error.help("add  crl = \"http://pki.example.org/corp.crl\", or a file"));
+        }
+        Arc::new(authorities.with_policy(strictness))
+    }
+
+    /// Reads the gateway's certificate chain and key, and the identity that they certify. `id` is from `local_id`.
+    pub(super) fn credential(
+        &self,
+        side: &mut Reader<'a, '_>,
+        id: Option<Option<&str>>,
+    ) -> Option<(Arc<Credential>, Identity)> {
+        let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
+        let key = side.required("key", "key = \"gw.key\"");
+        self.passphrase(side);
+        let (cert, key) = (cert?, key?);
+        let (chain, private) = self.file(&cert).zip(self.file(&key))?;
+        let load = || match Credential::from_pem(chain.as_bytes(), private.as_bytes())? {
+            own if own.key.kind() == KeyType::P521 && self.dialect < Dialect::V2 => {
+                Err(CredentialError::Key(PrivateKeyError::Unsupported))
+            }
+            own => Ok(Arc::new(own)),
+        };
+        let names = (cert.value.clone(), key.value.clone());
+        let loaded = self.credentials.borrow_mut().entry(names).or_insert_with(load).clone();
+        let credential = match loaded {
+            Ok(credential) => credential,
+            Err(why) => {
+                let (at, text) = match why {
+                    CredentialError::Certificate => (cert, self.no_certificate().to_owned()),
+                    CredentialError::Key(
+                        why @ (PrivateKeyError::Encrypted | PrivateKeyError::Unsupported),
+                    ) if self.dialect < Dialect::V2 => {
+                        (key, format!("{why}; passphrases and P-521 require cluster version 2"))
+                    }
+                    CredentialError::Key(why) => (key, why.to_string()),
+                    CredentialError::Mismatch => (key, format!("the key does not match {:?}", cert.value)),
+                };
+                self.notes.error(Code::File, at.span, text);
+                return None;
+            }
+        };
+        if credential.chain.iter().map(|certificate| certificate.as_der().len()).sum::<usize>()
+            > CHAIN_LEN_MAX
+        {
+            let text =
+                format!("the certificate chain exceeds {CHAIN_LEN_MAX} bytes, which clients do not accept");
+            self.notes.error(Code::File, cert.span, text);
+            return None;
+        }
+        credential.chain.iter().for_each(|certificate| self.check_validity(certificate, &cert, true));
+        let own = credential.certificate();
+        let (identity, text) = (self.certified_identity(id?, own), id?.unwrap_or_default());
+        if !identity.is_named_by(own) {
+            let text =
+                format!("the certificate does not contain the identity {text:?}, so clients would reject it");
+            let names: Vec<String> = Identity::all_of(own).iter().map(|name| format!("{name:?}")).collect();
+            let help = format!("it contains {}", names.join(", "));
+            self.notes.add(Diagnostic::error(Code::Conflict, cert.span, text).help(help));
+            return None;
+        }
+        Some((credential, identity))
+    }
+
+    /// Checks the form of `passphrase`. The files were decrypted when they were read (`config::containers`).
+    pub(super) fn passphrase(&self, side: &mut Reader<'a, '_>) {
+        if self.dialect >= Dialect::V2
+            && let Some(mut passphrase) = side.table("passphrase")
+        {
+            passphrase.required("file", "passphrase = { file = \"gw.pass\" }");
+            passphrase.finish();
+        }
+    }
+
+    pub(super) fn no_certificate(&self) -> &'static str {
+        match self.dialect {
+            Dialect::V1 => "the file contains no readable PEM certificate",
+            Dialect::V2 => "the file contains no readable certificate (PEM, DER or PKCS #12)",
+        }
+    }
+
+    /// Returns the contents of a referenced file.
+    pub(super) fn file(&self, at: &Located<String>) -> Option<&'a Secret> {
+        let bytes = self.source.files.get(&at.value);
+        if bytes.is_none() {
+            let text = format!("the file {:?} was not supplied", at.value);
+            self.notes.error(Code::File, at.span.clone(), text);
+        }
+        bytes
+    }
+
+    /// Reports a certificate that is expired, not yet valid or about to expire. An invalid gateway certificate
+    /// (`is_local`) is an error, because no client could connect.
+    pub(super) fn check_validity(&self, certificate: &Certificate, at: &Located<String>, is_local: bool) {
+        let Some(now_s) = self.now_s else { return };
+        let (from, until) = certificate.valid;
+        let name = Identity::subject_of(certificate);
+        let (strict, text) = if now_s > until {
+            (is_local, format!("the certificate of {name} expired on {}", day(until)))
+        } else if now_s < from {
+            (is_local, format!("the certificate of {name} is not valid before {}", day(from)))
+        } else if until - now_s < EXPIRY_WARNING_S {
+            (false, format!("the certificate of {name} expires on {}", day(until)))
+        } else {
+            return;
+        };
+        let span = at.span.clone();
+        self.notes.add(match strict {
+            true => Diagnostic::error(Code::Expired, span, text),
+            false => Diagnostic::warning(Code::Expired, span, text),
+        });
+    }
+}
+
+/// `2026-12-31`
+fn day(seconds: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+    humantime::format_rfc3339_seconds(time).to_string().chars().take(10).collect()
+}

@@ -1,0 +1,212 @@
+//! Reads a child's traffic selectors and routes: `local_ts`, `remote_ts`, `routes` and `priority`.
+
+use std::net::Ipv4Addr;
+
+use ipsec::limits::SELECTORS_PER_SIDE;
+use ipsec::policy::{Dialect, Dynamic, Network, Routing, Selector};
+
+use super::Compiler;
+use super::enforceable::reserved_block;
+use crate::diagnostic::{Code, Diagnostic};
+use crate::networks;
+use crate::reader::{Located, Reader};
+use crate::suites::InvalidValue;
+
+/// The fields of `Child` that say which packets it carries.
+pub(super) struct Traffic {
+    pub local_ts: Vec<Selector>,
+    pub remote_ts: Vec<Selector>,
+    pub dynamic: Dynamic,
+    pub routing: Routing,
+}
+
+/// An entry of `local_ts` or `remote_ts`.
+struct Entry {
+    selector: Selector,
+    is_dynamic: bool,
+}
+
+impl<'a> Compiler<'a> {
+    pub(super) fn traffic(&self, table: &mut Reader<'a, '_>, has_pool: bool) -> Traffic {
+        let is_v2 = self.dialect >= Dialect::V2;
+        let has_local = table.has("local_ts");
+        if table.is_empty_list("local_ts") || !has_local && !is_v2 {
+            table.missing("local_ts", "local_ts = [\"10.10.0.0/24\"]");
+        }
+        let (local_ts, mut local) = self.selectors(table, "local_ts");
+        if !has_local && is_v2 {
+            local.push(Selector::host(Ipv4Addr::UNSPECIFIED.into()));
+        }
+        let (remote_ts, remote) = self.selectors(table, "remote_ts");
+        let routing = if is_v2 {
+            self.routing(table, &remote_ts)
+        } else {
+            remote_ts.iter().for_each(|at| self.routable(&at.value, &at.span));
+            if !table.has("remote_ts") && !has_pool {
+                let text = format!("{} has no remote_ts, and its connection has no pool", table.path);
+                self.notes.add(Diagnostic::error(Code::Missing, table.span.clone(), text).help(
+                    "add  remote_ts = [\"10.20.0.0/16\"], or a pool to use the client's assigned address",
+                ));
+            }
+            Routing::default()
+        };
+        let values = |list: Vec<Located<Selector>>| list.into_iter().map(|at| at.value).collect();
+        Traffic {
+            local_ts: values(local_ts),
+            remote_ts: values(remote_ts),
+            dynamic: Dynamic { local, remote },
+            routing,
+        }
+    }
+
+    /// Returns the fixed and the dynamic entries of a key.
+    fn selectors(
+        &self,
+        table: &mut Reader<'a, '_>,
+        key: &'static str,
+    ) -> (Vec<Located<Selector>>, Vec<Selector>) {
+        let read = if self.dialect >= Dialect::V2 { entry } else { fixed_entry };
+        let entries = table.list(key, read).unwrap_or_default();
+        let help = "merge adjacent networks, or split them over several children";
+        self.at_most(&entries, SELECTORS_PER_SIDE, key, help);
+        let (dynamic, fixed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|at| at.value.is_dynamic);
+        (
+            fixed.into_iter().map(|at| Located { value: at.value.selector, span: at.span }).collect(),
+            dynamic.into_iter().map(|at| at.value.selector).collect(),
+        )
+    }
+
+    fn routing(&self, table: &mut Reader<'a, '_>, remote_ts: &[Located<Selector>]) -> Routing {
+        let priority = table.integer("priority", 0..=u32::MAX as usize);
+        let priority = priority.map_or(Routing::DEFAULT_PRIORITY, |priority| priority as u32);
+        let Some(routes) = table.list("routes", networks::network) else {
+            return Routing { routes: self.implied_routes(remote_ts), priority };
+        };
+        for route in &routes {
+            let selector = Selector::network(route.value);
+            self.routable(&selector, &route.span);
+            if remote_ts.iter().all(|remote| remote.value.intersect(&selector).is_none()) {
+                let text = format!("the route {} is outside remote_ts, so no SA can carry it", route.value);
+                let help = "add the network to remote_ts; a route-based tunnel has 0.0.0.0/0 or ::/0 there";
+                self.notes.add(Diagnostic::error(Code::Conflict, route.span.clone(), text).help(help));
+            }
+        }
+        Routing { routes: Some(routes.into_iter().map(|at| at.value).collect()), priority }
+    }
+
+    /// Returns the routes of a child without `routes`: `None` for all of `remote_ts`, or else the entries that are not
+    /// a default route or a piece of one, which would capture the node's own traffic.
+    fn implied_routes(&self, remote_ts: &[Located<Selector>]) -> Option<Vec<Network>> {
+        let (wide, routable): (Vec<_>, Vec<_>) =
+            remote_ts.iter().partition(|at| reserved_block(&at.value).is_some());
+        let first = wide.first()?;
+        let text = format!("{} is not routed: it would capture the default route of every node", first.value);
+        let help = "list the networks to send into this tunnel:  routes = [\"10.20.0.0/16\"]";
+        self.notes.add(Diagnostic::warning(Code::Advice, first.span.clone(), text).help(help));
+        Some(
+            routable
+                .iter()
+                .filter_map(|at| networks::cover(at.value.start, at.value.end))
+                .flatten()
+                .collect(),
+        )
+    }
+}
+
+fn fixed_entry(text: &str) -> Result<Entry, InvalidValue> {
+    Ok(Entry { selector: networks::selector(text)?, is_dynamic: false })
+}
+
+/// Parses a traffic selector, or `dynamic` with an optional protocol and ports.
+fn entry(text: &str) -> Result<Entry, InvalidValue> {
+    match text.strip_prefix("dynamic").filter(|ports| ports.is_empty() || ports.starts_with('[')) {
+        Some(ports) => {
+            let placeholder = Ipv4Addr::UNSPECIFIED.to_string();
+            let in_own_words = |text: String| text.replace(&placeholder, "dynamic");
+            let selector = networks::selector(&format!("{placeholder}{ports}"))
+                .map_err(|(what, help)| (in_own_words(what), in_own_words(help)))?;
+            Ok(Entry { selector, is_dynamic: true })
+        }
+        None => fixed_entry(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use ipsec::policy::Gateway;
+
+    use super::*;
+    use crate::GatewaySource;
+    use crate::gateway_toml::examine;
+
+    /// Compiles one connection to 192.0.2.7. Returns the texts of the diagnostics too.
+    fn site(child: &str, dialect: Dialect) -> (Option<Gateway>, String) {
+        let toml = format!(
+            "version = 1\n[connections.c]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\n\
+             remote = {{ id = \"peer\", address = \"192.0.2.7\", auth = \"psk\" }}\n\
+             [connections.c.children.net]\n{child}\n"
+        );
+        let (gateway, diagnostics) =
+            examine(&GatewaySource { toml, ..GatewaySource::default() }.with_dialect(dialect), 1);
+        (gateway, diagnostics.into_iter().map(|it| it.text + "\n").collect())
+    }
+
+    fn shown(selectors: &[Selector]) -> String {
+        selectors.iter().map(Selector::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn selectors_and_routes_are_compiled() {
+        let service: IpAddr = "198.51.100.1".parse().unwrap();
+        for (child, local, routed, warns) in [
+            ("", "198.51.100.1/32", "192.0.2.7/32", false),
+            (
+                "local_ts = 'dynamic[gre]'\nremote_ts = 'dynamic[gre]'",
+                "198.51.100.1/32[47]",
+                "192.0.2.7/32[47]",
+                false,
+            ),
+            (
+                "remote_ts = ['dynamic', '10.20.0.0/16']",
+                "198.51.100.1/32",
+                "10.20.0.0/16 192.0.2.7/32",
+                false,
+            ),
+            ("remote_ts = '192.0.2.0/24'", "198.51.100.1/32", "192.0.2.0/24", false),
+            (
+                "local_ts = '0.0.0.0/0'\nremote_ts = '0.0.0.0/0'\nroutes = '10.20.0.0/16'",
+                "0.0.0.0/0",
+                "10.20.0.0/16",
+                false,
+            ),
+            ("local_ts = '0.0.0.0/0'\nremote_ts = '0.0.0.0/0'", "0.0.0.0/0", "", true),
+            ("local_ts = '::/0'\nremote_ts = ['::/0', '10.20.0.0/16']", "::/0", "10.20.0.0/16", true),
+            ("local_ts = '::/0'\nremote_ts = '::/0'\nroutes = []", "::/0", "", false),
+        ] {
+            let (gateway, notes) = site(child, Dialect::V2);
+            let connection = &gateway.expect(&notes).connections[0];
+            let policy = &connection.children[0];
+            assert_eq!(shown(&policy.local_selectors(&[service])), local, "{child}");
+            assert_eq!(shown(&connection.destinations(policy, Dialect::V2)), routed, "{child}");
+            assert_eq!(notes.contains("is not routed"), warns, "{child}: {notes}");
+            assert!(site(child, Dialect::V1).0.is_none(), "version 1 refuses {child}");
+        }
+    }
+
+    #[test]
+    fn invalid_routes_are_refused() {
+        for (child, expected) in [
+            ("remote_ts = '0.0.0.0/0'\nroutes = '0.0.0.0/0'", "default route"),
+            ("remote_ts = '0.0.0.0/0'\nroutes = '0.0.0.0/1'", "loopback"),
+            ("remote_ts = '10.20.0.0/16'\nroutes = '10.21.0.0/16'", "outside remote_ts"),
+            ("remote_ts = 'dynamic[tcp'", "\"dynamic[tcp\" has no closing bracket"),
+            ("local_ts = []", "local_ts"),
+            ("priority = -1", "priority"),
+        ] {
+            let (gateway, notes) = site(child, Dialect::V2);
+            assert!(gateway.is_none() && notes.contains(expected), "{child}: {notes}");
+        }
+    }
+}

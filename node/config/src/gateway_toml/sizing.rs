@@ -1,0 +1,20 @@
+//! Reads `mtu` and `copy_df` of a connection.
+
+use ipsec::esp::pmtu::{IPV4_MTU_MIN, PATH_MTU_MAX};
+use ipsec::policy::{Dialect, Sizing};
+
+use super::Compiler;
+use crate::reader::Reader;
+
+impl<'a> Compiler<'a> {
+    pub(super) fn sizing(&self, table: &mut Reader<'a, '_>) -> Sizing {
+        // Without `mtu` as a remedy, DF would break the paths that drop ICMP but pass fragments.
+        if self.dialect < Dialect::V2 {
+            return Sizing::default();
+        }
+        Sizing {
+            mtu: table.integer("mtu", IPV4_MTU_MIN..=PATH_MTU_MAX),
+            copy_df: table.flag("copy_df").is_none_or(|flag| flag.value),
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! Parser for `ipsec.conf` (ipsec.conf(5)): sections that start in the first column, indented `keyword=value` settings,
+//! `#` comments, quoted strings and `include`. Sections inherit through `also` and from `%default`.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
+use std::path::Path;
+
+use super::files::{Files, INVALID};
+use super::keywords::{self, Kind};
+use super::secrets;
+use crate::diagnostic::{Code, Diagnostic};
+
+const DEFAULT: &str = "%default";
+/// Maximum number of sections that one section inherits from, directly or not.
+const ANCESTORS_MAX: usize = 64;
+
+#[derive(Clone, Debug)]
+pub struct Setting {
+    /// As it was written.
+    pub keyword: String,
+    /// Without quotes and escapes. Empty restores the default.
+    pub text: String,
+    pub span: Range<usize>,
+}
+
+struct Section {
+    kind: Kind,
+    name: String,
+    span: Range<usize>,
+    /// By the main spelling of the keyword.
+    settings: BTreeMap<String, Setting>,
+    also: Vec<Setting>,
+}
+
+/// A section with everything that it inherits.
+pub struct Resolved<'a> {
+    pub name: &'a str,
+    pub span: Range<usize>,
+    pub settings: BTreeMap<&'a str, &'a Setting>,
+    /// Another section names it in `also`.
+    pub is_template: bool,
+}
+
+impl<'a> Resolved<'a> {
+    pub fn get(&self, keyword: &str) -> Option<&'a Setting> {
+        self.settings.get(keyword).copied()
+    }
+
+    pub fn text(&self, keyword: &str) -> Option<&'a str> {
+        self.get(keyword).map(|setting| setting.text.as_str())
+    }
+}
+
+/// The sections of all files, in the order of their first appearance. Sections of the same name are one.
+#[derive(Default)]
+pub struct Sections {
+    all: Vec<Section>,
+    by_name: HashMap<(Kind, String), usize>,
+    /// The section that settings are added to. It continues into and out of an included file.
+    current: Option<usize>,
+}
+
+impl Sections {
+    pub fn parse(&mut self, files: &mut Files, path: &Path, text: &str, depth: usize) {
+        let (base, text) = files.add(path, text);
+        let mut lexer = Lexer { text: &text, at: 0, base };
+        while lexer.at < text.len() {
+            let start = lexer.at;
+            let tokens = lexer.line(files);
+            let line = &text[start..lexer.at];
+            // A line of ipsec.secrets that was pasted here must not be shown.
+            if let Some(secret) = secrets::secret_start(line) {
+                files.hide(lexer.base + start + secret..lexer.base + lexer.at);
+            }
+            if let Some(tokens) = tokens {
+                self.statement(files, path, &tokens, line.starts_with([' ', '\t']), depth);
+            }
+        }
+    }
+
+    fn statement(
+        &mut self,
+        files: &mut Files,
+        path: &Path,
+        tokens: &[Token],
+        is_indented: bool,
+        depth: usize,
+    ) {
+        let Some((first, rest)) = tokens.split_first() else { return };
+        let end = tokens.last().map_or(0, |last| last.span.end);
+        let kind = match (first.text.as_str(), rest) {
+            (_, [equals, value @ ..]) if equals.is_equals => {
+                if !is_indented {
+                    files.syntax_error(
+                        first.span.clone(),
+                        "the setting is not indented",
+                        "start the line with a tab",
+                    );
+                }
+                return self.setting(files, first, value);
+            }
+            ("version", _) => return,
+            ("include", [pattern]) => {
+                for included in files.included(path, &pattern.text, &pattern.span, depth) {
+                    if let Some(content) = files.read(&included, &pattern.span) {
+                        self.parse(files, &included, &content, depth + 1);
+                    }
+                }
+                return;
+            }
+            ("config", [name]) if name.text == "setup" => Kind::Setup,
+            ("conn", [_]) => Kind::Conn,
+            ("ca", [_]) => Kind::Ca,
+            ("conn" | "ca", _) => {
+                return files.syntax_error(
+                    first.span.start..end,
+                    "the section needs one name",
+                    "as in  conn office",
+                );
+            }
+            _ => {
+                files.hide(first.span.end..end);
+                let help = "write  conn NAME  or an indented  keyword=value; secrets belong in ipsec.secrets";
+                return files.syntax_error(
+                    first.span.clone(),
+                    "this is neither a section nor a setting",
+                    help,
+                );
+            }
+        };
+        if is_indented {
+            files.syntax_error(first.span.clone(), "the section is indented", "start it in the first column");
+        }
+        let Token { text: name, span, .. } = &rest[0];
+        let index = *self.by_name.entry((kind, name.clone())).or_insert(self.all.len());
+        if index == self.all.len() {
+            let (name, span) = (name.clone(), span.clone());
+            self.all.push(Section { kind, name, span, settings: BTreeMap::new(), also: Vec::new() });
+        }
+        self.current = Some(index);
+    }
+
+    fn setting(&mut self, files: &mut Files, keyword: &Token, value: &[Token]) {
+        let span = value.first().zip(value.last()).map(|(first, last)| first.span.start..last.span.end);
+        let Some(section) = self.current.map(|index| &mut self.all[index]) else {
+            files.hide(span.unwrap_or_default());
+            let help = "start a section above it:  conn NAME";
+            return files.syntax_error(keyword.span.clone(), "the setting is outside any section", help);
+        };
+        let name = keywords::main_spelling(&keyword.text);
+        if let Some(unknown) = keywords::unknown(section.kind, name, &keyword.span) {
+            // Other programs keep secrets in this file.
+            files.hide(span.unwrap_or_default());
+            return files.diagnostics.push(unknown);
+        }
+        let span = span.unwrap_or(keyword.span.clone());
+        if value.iter().any(|token| token.is_equals) {
+            let help = "put the value in double quotes, and each setting on its own line";
+            return files.syntax_error(span, "the value contains an equals sign", help);
+        }
+        let text = value.iter().map(|token| token.text.as_str()).collect::<Vec<_>>().join(" ");
+        if text.contains(INVALID) {
+            return files.syntax_error(span, "the value is not UTF-8", "save the file as UTF-8");
+        }
+        let setting = Setting { keyword: keyword.text.clone(), text, span };
+        match name {
+            "also" if setting.text.is_empty() || setting.text == DEFAULT => {}
+            "also" if section.name == DEFAULT => {
+                let warning = Diagnostic::warning(Code::Advice, setting.span, "also is ignored");
+                files.diagnostics.push(warning.help("as in strongSwan, %default inherits nothing"));
+            }
+            "also" => section.also.push(setting),
+            _ => drop(section.settings.insert(name.to_owned(), setting)),
+        }
+    }
+
+    /// Returns the sections of one kind, without `%default`.
+    pub fn resolve(&self, kind: Kind, notes: &mut Vec<Diagnostic>) -> Vec<Resolved<'_>> {
+        let of_kind = || self.all.iter().enumerate().filter(|(_, section)| section.kind == kind);
+        let templates: HashSet<&str> =
+            of_kind().flat_map(|(_, section)| &section.also).map(|also| also.text.as_str()).collect();
+        let default = self.by_name.get(&(kind, DEFAULT.to_owned())).copied();
+        let mut resolved = Vec::new();
+        for (index, section) in of_kind().filter(|(index, _)| Some(*index) != default) {
+            let mut lineage = Vec::from_iter(default);
+            self.add_lineage(index, &mut Vec::new(), &mut lineage, notes);
+            let all = lineage.iter().flat_map(|&index| &self.all[index].settings);
+            let mut settings = BTreeMap::new();
+            for (keyword, setting) in all {
+                settings.insert(keyword.as_str(), setting);
+            }
+            settings.retain(|_, setting| !setting.text.is_empty());
+            let is_template = templates.contains(section.name.as_str());
+            resolved.push(Resolved {
+                name: &section.name,
+                span: section.span.clone(),
+                settings,
+                is_template,
+            });
+        }
+        resolved
+    }
+
+    /// Appends a section after its ancestors, so that later entries take precedence: a section over its ancestors, and a
+    /// later `also` over an earlier one. `path` holds the sections that led here.
+    fn add_lineage(
+        &self,
+        index: usize,
+        path: &mut Vec<usize>,
+        lineage: &mut Vec<usize>,
+        notes: &mut Vec<Diagnostic>,
+    ) {
+        let section = &self.all[index];
+        path.push(index);
+        for (count, also) in section.also.iter().enumerate() {
+            let mut refuse =
+                |text: String| notes.push(Diagnostic::error(Code::Reference, also.span.clone(), text));
+            match self.by_name.get(&(section.kind, also.text.clone())) {
+                _ if count.max(path.len() + lineage.len()) > ANCESTORS_MAX => {
+                    refuse(format!("a section may inherit from at most {ANCESTORS_MAX} others"));
+                    break;
+                }
+                None => refuse(format!("section {} is not defined", also.text)),
+                Some(parent) if path.contains(parent) => {
+                    refuse(format!("{} inherits from itself", also.text))
+                }
+                Some(parent) if lineage.contains(parent) => {}
+                Some(&parent) => self.add_lineage(parent, path, lineage, notes),
+            }
+        }
+        path.pop();
+        lineage.push(index);
+    }
+}
+
+struct Token {
+    text: String,
+    span: Range<usize>,
+    /// An equals sign outside quotes.
+    is_equals: bool,
+}
+
+struct Lexer<'a> {
+    text: &'a str,
+    at: usize,
+    /// The file's start offset in the concatenated text.
+    base: usize,
+}
+
+impl Lexer<'_> {
+    /// Returns the tokens up to the end of the line, which a quoted string may postpone. `None` follows an error.
+    fn line(&mut self, files: &mut Files) -> Option<Vec<Token>> {
+        let mut tokens = Vec::new();
+        loop {
+            self.skip(|c| c != '\n' && c.is_ascii_whitespace());
+            let start = self.at;
+            let rest = &self.text[start..];
+            let text = match rest.chars().next() {
+                None => return Some(tokens),
+                Some('\n') => {
+                    self.at += 1;
+                    return Some(tokens);
+                }
+                Some('#') => {
+                    self.skip(|c| c != '\n');
+                    continue;
+                }
+                Some('"') => self.quoted(files)?,
+                Some('=') => {
+                    self.at += 1;
+                    "=".to_owned()
+                }
+                Some(_) => {
+                    // `@#` starts a key ID, not a comment.
+                    self.at += if rest.starts_with("@#") { 2 } else { 0 };
+                    self.skip(|c| !matches!(c, '"' | '#' | '=') && !c.is_ascii_whitespace());
+                    self.text[start..self.at].to_owned()
+                }
+            };
+            tokens.push(Token {
+                text,
+                span: self.base + start..self.base + self.at,
+                is_equals: rest.starts_with('='),
+            });
+        }
+    }
+
+    fn quoted(&mut self, files: &mut Files) -> Option<String> {
+        let mut text = String::new();
+        let mut rest = self.text[self.at + 1..].chars();
+        while let Some(c) = rest.next() {
+            match c {
+                '"' => {
+                    self.at = self.text.len() - rest.as_str().len();
+                    return Some(text);
+                }
+                '\\' => match rest.next() {
+                    Some('n') => text.push('\n'),
+                    Some('r') => text.push('\r'),
+                    Some('t') => text.push('\t'),
+                    // Line continuation.
+                    Some('\n') | None => {}
+                    Some(c) => text.push(c),
+                },
+                c => text.push(c),
+            }
+        }
+        let at = self.base + self.at;
+        files.syntax_error(at..at + 1, "unterminated quoted string", "add the closing double quote");
+        self.at = self.text.len();
+        None
+    }
+
+    fn skip(&mut self, of: impl Fn(char) -> bool) {
+        let rest = &self.text[self.at..];
+        self.at += rest.find(|c| !of(c)).unwrap_or(rest.len());
+    }
+}

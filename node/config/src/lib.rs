@@ -1,0 +1,45 @@
+//! Parsing and validation of the node and gateway configurations. All errors are reported in one pass.
+//!
+//! ```text
+//!   node.toml ─────────────────────────> NodeConfig       local to this node
+//!   gateway.toml + referenced files ───> GatewaySource ── replicated ──> compile ──> ipsec::policy::Gateway
+//!   swanctl.conf or ipsec.conf ──────────────^
+//! ```
+//!
+//! A `Diagnostic` has a location, a message and a hint. One error never hides another, and a file with an error changes
+//! nothing.
+
+pub mod active;
+mod advertise;
+mod containers;
+pub mod crl_cache;
+pub mod crl_points;
+pub mod diagnostic;
+mod diff;
+mod gateway_toml;
+pub mod history;
+pub mod ipsec_conf;
+mod limits;
+pub mod networks;
+pub mod node_toml;
+mod parallel;
+pub mod portable;
+pub mod proto;
+mod reader;
+pub mod signatures;
+pub mod source;
+pub mod suites;
+pub mod swanctl;
+pub mod units;
+pub mod url;
+pub mod words;
+
+pub use advertise::Advertise;
+pub use containers::first_line;
+pub use diagnostic::{Diagnostic, Report};
+pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
+pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
+pub use source::{GatewaySource, Loaded, read_bounded, read_text};
+
+/// How long before its expiry a certificate is reported, here and by `pontoon check`.
+pub const EXPIRY_WARNING_S: i64 = 14 * 86_400;

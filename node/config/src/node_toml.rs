@@ -1,0 +1,532 @@
+//! `node.toml`, the node-local configuration: defaults and validation. docs/configuration.md has an example.
+//!
+//! Paths are relative to the file. The node does not start if the file has an error.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use node_api as api;
+use raft_base::Engine;
+
+use super::advertise::Advertise;
+use super::diagnostic::{Code, Diagnostic, Report};
+use super::history::{self, Retention};
+use super::networks::link_address;
+use super::reader::{Located, Notes, Reader};
+
+const DATA_DIR: &str = "/var/lib/pontoon";
+pub const CONTROL_SOCKET: &str = "/run/pontoon/control.sock";
+pub const DEFAULT_PATH: &str = "/etc/pontoon/node.toml";
+const HTTP: &str = "127.0.0.1:9477";
+const TUN: &str = "pontoon0";
+/// Maximum length of a device name: IFNAMSIZ minus the terminating NUL.
+const DEVICE_NAME_MAX: usize = 15;
+const WORKERS_MAX: usize = 64;
+/// The most workers that are started by default. The kernel copies each packet of protocol 50 for every worker.
+const DEFAULT_WORKERS_MAX: usize = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeConfig {
+    pub name: String,
+    pub advertise: Advertise,
+    pub data_dir: PathBuf,
+    pub control_socket: PathBuf,
+    /// `None`: no HTTP server (`http = "off"`).
+    pub http: Option<SocketAddr>,
+    /// `None`: the console's token is derived from the cluster's key.
+    pub token_file: Option<PathBuf>,
+    /// `None`: the key is generated in `data_dir` at the first start.
+    pub storage_key: Option<PathBuf>,
+    /// The storage engine for a new log. An existing log keeps its engine.
+    pub engine: Engine,
+    /// `None` on a witness.
+    pub interfaces: Option<Interfaces>,
+    pub timing: Timing,
+    /// The number of packet threads. A witness has the value 1, but starts none.
+    pub workers: usize,
+    pub balance_by_load: bool,
+    /// `None`: the node keeps no session history.
+    pub history: Option<Retention>,
+}
+
+/// The devices and service addresses through which a gateway carries traffic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interfaces {
+    pub outside: Link,
+    pub inside: Link,
+    pub tun: String,
+}
+
+/// One side of the gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub device: String,
+    /// Service addresses, the same on every node, with the prefix of the link.
+    pub addresses: Vec<LinkAddress>,
+    pub steering: Steering,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkAddress {
+    pub ip: IpAddr,
+    pub prefix: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Steering {
+    /// One node holds the service address, announces it to its neighbours, and relays packets to the owners.
+    Announce,
+    /// All nodes answer with the same multicast MAC address, so every node receives every packet.
+    SharedMac,
+    /// A router distributes packets across the nodes, which relay them to the owner.
+    External,
+}
+
+/// A timing profile: the Raft timeouts, and the probe and lease times in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    pub raft: raft_base::timing::Timing,
+    pub probe_ms: u64,
+    pub suspect_ms: u64,
+    pub lease_ms: u64,
+}
+
+impl Timing {
+    /// For nodes on one LAN, a few hundred microseconds apart.
+    pub const LAN: Timing =
+        Timing { raft: raft_base::timing::LAN, probe_ms: 15, suspect_ms: 50, lease_ms: 60 };
+    /// For sites tens of milliseconds apart.
+    pub const WAN: Timing =
+        Timing { raft: raft_base::timing::WAN, probe_ms: 60, suspect_ms: 300, lease_ms: 400 };
+    /// For machines with fewer cores than processes, where scheduling delays are common.
+    pub const CI: Timing =
+        Timing { raft: raft_base::timing::CI, probe_ms: 20, suspect_ms: 150, lease_ms: 200 };
+
+    pub fn to_api(&self) -> api::Timing {
+        api::Timing {
+            profile: self.raft.profile.to_owned(),
+            heartbeat_ms: millis(self.raft.heartbeat),
+            election_ms: [millis(self.raft.election_min), millis(self.raft.election_max)],
+            probe_ms: self.probe_ms,
+            suspect_ms: self.suspect_ms,
+            lease_ms: self.lease_ms,
+        }
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
+}
+
+/// A lease must outlast a few lost probes, and a peer must be suspected by the time its lease expires, so that
+/// detection adds no delay.
+const fn is_consistent(timing: &Timing) -> bool {
+    timing.probe_ms * 3 <= timing.suspect_ms && timing.suspect_ms <= timing.lease_ms
+}
+const _: () =
+    assert!(is_consistent(&Timing::LAN) && is_consistent(&Timing::WAN) && is_consistent(&Timing::CI));
+
+impl NodeConfig {
+    /// Parses the text of a file in the directory `base`. The report holds all errors and warnings; the configuration
+    /// is `None` if there is an error.
+    pub fn parse(name: &str, text: &str, base: &Path) -> (Option<NodeConfig>, Report) {
+        let notes = Notes::default();
+        let table = notes.parse(text);
+        let config = read(Reader::root(&table, &notes), base);
+        let report = Report::new(name, text, notes.take(text));
+        let config = if report.has_errors() { None } else { config };
+        (config, report)
+    }
+
+    /// Returns whether the node only votes, and carries no traffic.
+    pub fn is_witness(&self) -> bool {
+        self.interfaces.is_none()
+    }
+
+    /// Returns the service addresses that peers connect to. A witness has none.
+    pub fn outside_addresses(&self) -> &[LinkAddress] {
+        self.interfaces.as_ref().map_or(&[], |interfaces| &interfaces.outside.addresses)
+    }
+}
+
+fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
+    let name = file.required("name", "name = \"edge-1\"").and_then(|name| node_name(&file, name));
+    let advertise = Advertise::read(&mut file);
+    let data_dir = path(&mut file, "data_dir", base).unwrap_or_else(|| base.join(DATA_DIR));
+    let witness = file.word("role", &[("gateway", false), ("witness", true)], &[]).is_some_and(|it| it.value);
+    let workers = file.integer("workers", 1..=WORKERS_MAX).unwrap_or_else(|| {
+        let most = if witness { 1 } else { DEFAULT_WORKERS_MAX };
+        std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(most))
+    });
+
+    let mut control_socket = base.join(CONTROL_SOCKET);
+    let (mut http, mut token_file) = (HTTP.parse().ok(), None);
+    if let Some(mut control) = file.table("control") {
+        control_socket = path(&mut control, "socket", base).unwrap_or(control_socket);
+        if let Some(text) = control.string("http") {
+            http = http_address(&control, text);
+        }
+        token_file = path(&mut control, "token_file", base);
+        control.finish();
+    }
+    let (mut storage_key, mut engine) = (None, Engine::default());
+    if let Some(mut storage) = file.table("storage") {
+        storage_key = path(&mut storage, "key_file", base);
+        let words = [("wal", Engine::Wal), ("sled", Engine::Sled)];
+        if let Some(word) = storage.word("log", &words, &[]) {
+            engine = word.value;
+        }
+        storage.finish();
+    }
+    let interfaces = if witness {
+        reject_gateway_keys(&mut file);
+        Some(None)
+    } else {
+        interfaces(&mut file).map(Some)
+    };
+    let mut timing = Timing::LAN;
+    if let Some(mut table) = file.table("timing") {
+        let words = [("lan", Timing::LAN), ("wan", Timing::WAN), ("ci", Timing::CI)];
+        if let Some(profile) = table.word("profile", &words, &[]) {
+            timing = profile.value;
+        }
+        table.finish();
+    }
+    let mut balance_by_load = true;
+    if let Some(mut table) = file.table("balance") {
+        balance_by_load = table.flag("by_load").is_none_or(|flag| flag.value);
+        table.finish();
+    }
+    let history = history::read(&mut file).filter(|_| !witness);
+    file.finish();
+    Some(NodeConfig {
+        name: name?,
+        advertise: advertise?,
+        data_dir,
+        control_socket,
+        http,
+        token_file,
+        storage_key,
+        engine,
+        interfaces: interfaces?,
+        timing,
+        workers,
+        balance_by_load,
+        history,
+    })
+}
+
+fn interfaces(file: &mut Reader<'_, '_>) -> Option<Interfaces> {
+    let outside = link(file, "outside", true, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]");
+    let inside = link(file, "inside", false, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
+    let ((outside, _), (inside, tun)) = outside.zip(inside)?;
+    Some(Interfaces { outside, inside, tun })
+}
+
+/// Reports the keys that would have no effect on a witness.
+fn reject_gateway_keys(file: &mut Reader<'_, '_>) {
+    for key in ["workers", "outside", "inside", "balance", "history"] {
+        if file.value(key).is_some() {
+            let text = format!("{key} does not apply to a witness, which carries no traffic");
+            let error = Diagnostic::error(Code::Conflict, file.key_span(key), text);
+            file.notes().add(error.help("remove it, or set role = \"gateway\""));
+        }
+    }
+}
+
+fn node_name(file: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
+    let text = &name.value;
+    let fits = (1..=63).contains(&text.len())
+        && text.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'.' | b'_'))
+        && text.bytes().next().is_some_and(|c| c.is_ascii_alphabetic());
+    if !fits {
+        file.notes().add(
+            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid node name")).help(
+                "a letter, then up to 62 letters, digits, -, _ or .; a number could be mistaken for \
+                     a node id",
+            ),
+        );
+        return None;
+    }
+    Some(name.value)
+}
+
+fn http_address(control: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {
+    if text.value == "off" {
+        return None;
+    }
+    let address = control.parsed(text, |text| {
+        text.parse::<SocketAddr>().map_err(|_| {
+            (format!("{text:?} is not an address with a port"), format!("write {HTTP:?}, or \"off\""))
+        })
+    })?;
+    if !address.value.ip().is_loopback() {
+        let text = format!("{} exposes peer and node details without authentication", address.value);
+        control.notes().add(
+            Diagnostic::warning(Code::Advice, address.span, text)
+                .help("keep it on 127.0.0.1, or filter the port"),
+        );
+    }
+    Some(address.value)
+}
+
+/// Reads a link table. Also returns the TUN device name, which only `[inside]` can set.
+fn link(
+    file: &mut Reader<'_, '_>,
+    key: &'static str,
+    outside: bool,
+    example: &str,
+) -> Option<(Link, String)> {
+    let Some(mut table) = file.table(key) else {
+        if !file.has(key) {
+            file.missing(&format!("[{key}]"), &format!("[{key}]\n{example}"));
+        }
+        return None;
+    };
+    let device = table.required("device", "device = \"eth0\"").and_then(|device| device_name(&table, device));
+    let none_given = !table.has("address") || table.is_empty_list("address");
+    let addresses = table.list("address", link_address);
+    if outside && none_given {
+        table
+            .missing("address", "address = [\"192.0.2.1/24\"]   (service addresses, the same on every node)");
+    }
+    let addresses = addresses.unwrap_or_default();
+    for (at, later) in addresses.iter().enumerate() {
+        if addresses[..at].iter().any(|earlier| earlier.value.0 == later.value.0) {
+            let text = format!("{} is listed twice", later.value.0);
+            table.notes().error(Code::Conflict, later.span.clone(), text);
+        }
+    }
+    let announced = ipsec::limits::ADDITIONAL_ADDRESSES_MAX + 1;
+    if let Some(excess) = addresses.get(announced).filter(|_| outside) {
+        let text = format!("all addresses are served, but only {announced} are announced to MOBIKE clients");
+        table.notes().add(Diagnostic::warning(Code::Advice, excess.span.clone(), text));
+    }
+    let words = [
+        ("announce", Steering::Announce),
+        ("shared-mac", Steering::SharedMac),
+        ("external", Steering::External),
+    ];
+    let steering = table.word("steering", &words, &[]);
+    let mut tun = TUN.to_owned();
+    if !outside && let Some(name) = table.string("tun").and_then(|name| device_name(&table, name)) {
+        tun = name;
+    }
+    table.finish();
+    let addresses =
+        addresses.into_iter().map(|at| LinkAddress { ip: at.value.0, prefix: at.value.1 }).collect();
+    Some((
+        Link {
+            device: device?,
+            addresses,
+            steering: steering.map_or(Steering::Announce, |steering| steering.value),
+        },
+        tun,
+    ))
+}
+
+fn device_name(table: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
+    let text = &name.value;
+    let fits = (1..=DEVICE_NAME_MAX).contains(&text.len())
+        && !matches!(text.as_str(), "." | "..")
+        && text.bytes().all(|c| c.is_ascii_graphic() && !matches!(c, b'/' | b':' | b'%'));
+    if !fits {
+        table.notes().add(
+            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid device name"))
+                .help(format!("1 to {DEVICE_NAME_MAX} characters, as `ip link` shows them")),
+        );
+        return None;
+    }
+    Some(name.value)
+}
+
+fn path(table: &mut Reader<'_, '_>, key: &'static str, base: &Path) -> Option<PathBuf> {
+    let text = table.string(key)?;
+    if text.value.is_empty() || text.value.contains('\0') {
+        table.notes().error(Code::Value, text.span, format!("{key} is not a valid path"));
+        return None;
+    }
+    Some(base.join(text.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALL: &str = r#"
+name = "edge-1"
+advertise = "198.18.0.11:7400"
+[outside]
+device = "eth0"
+address = ["192.0.2.1/24"]
+[inside]
+device = "eth1"
+"#;
+
+    fn parse(text: &str) -> (Option<NodeConfig>, Report) {
+        NodeConfig::parse("node.toml", text, Path::new("/etc/pontoon"))
+    }
+
+    fn found(report: &Report) -> Vec<(usize, usize, &'static str, String)> {
+        report
+            .diagnostics
+            .iter()
+            .map(|diagnostic| {
+                let (line, column) = report.position(diagnostic);
+                (line, column, diagnostic.code.name(), diagnostic.text.clone())
+            })
+            .collect()
+    }
+
+    #[test]
+    fn minimal_file_gets_defaults() {
+        let (config, report) = parse(SMALL);
+        assert_eq!(found(&report), []);
+        let config = config.unwrap();
+        assert_eq!(config.data_dir, Path::new("/var/lib/pontoon"));
+        assert_eq!(config.control_socket, Path::new("/run/pontoon/control.sock"));
+        assert_eq!(config.http, Some(SocketAddr::from(([127, 0, 0, 1], 9477))));
+        assert_eq!((config.storage_key, config.engine), (None, Engine::Wal));
+        let Interfaces { outside, inside, tun } = config.interfaces.unwrap();
+        assert_eq!(tun, "pontoon0");
+        assert_eq!(config.timing, Timing::LAN);
+        assert!(config.balance_by_load);
+        assert_eq!(outside.steering, Steering::Announce);
+        assert_eq!(outside.addresses, [LinkAddress { ip: "192.0.2.1".parse().unwrap(), prefix: 24 }]);
+        assert_eq!(inside.addresses, []);
+    }
+
+    #[test]
+    fn all_options_are_read() {
+        let text = r#"
+name      = "edge-1"
+advertise = "198.18.0.11:7400"       # TCP and UDP
+data_dir  = "data"
+
+[control]
+socket  = "/run/pontoon/control.sock"
+http    = "off"
+
+[storage]
+key_file = "/etc/pontoon/storage.key"
+log      = "sled"
+
+[outside]
+device   = "eth0"
+address  = ["192.0.2.1/24", "2001:db8::1/64"]
+steering = "announce"
+
+[inside]
+device   = "eth0"
+address  = ["10.10.0.1/24"]
+steering = "shared-mac"
+tun      = "pontoon7"
+
+[timing]
+profile  = "ci"
+
+[balance]
+by_load  = false
+"#;
+        let (config, report) = parse(text);
+        assert_eq!(found(&report), []);
+        let config = config.unwrap();
+        assert_eq!(config.data_dir, Path::new("/etc/pontoon/data"));
+        assert_eq!(config.http, None);
+        assert_eq!(config.storage_key.as_deref(), Some(Path::new("/etc/pontoon/storage.key")));
+        assert_eq!(config.engine, Engine::Sled);
+        assert!(!config.balance_by_load);
+        let Interfaces { outside, inside, tun } = config.interfaces.unwrap();
+        assert_eq!((tun.as_str(), config.timing.raft.profile), ("pontoon7", "ci"));
+        assert_eq!(outside.addresses.len(), 2);
+        assert_eq!((outside.steering, inside.steering), (Steering::Announce, Steering::SharedMac));
+    }
+
+    #[test]
+    fn all_errors_are_reported_with_location() {
+        let text = r#"name = "1"
+advertize = "198.18.0.11:7400"
+data_dir = 7
+[control]
+http = "localhost"
+[storage]
+log = "rocks"
+[outside]
+device = "a-name-that-is-too-long"
+address = ["192.0.2.1", "192.0.2.1/33", "192.0.2.2/24", "192.0.2.2/24"]
+steering = "shared-mac"
+[inside]
+device = "eth1"
+steering = "anounce"
+tun = "a/b"
+[timing]
+profile = "fast"
+[extra]
+"#;
+        let (config, report) = parse(text);
+        assert_eq!(config, None);
+        let texts: Vec<String> = found(&report)
+            .into_iter()
+            .map(|(line, column, code, text)| format!("{line}:{column} {code}: {text}"))
+            .collect();
+        assert_eq!(
+            texts,
+            [
+                "1:1 missing: the file has no advertise",
+                "1:8 value: \"1\" is not a valid node name",
+                "2:1 unknown-key: unknown key advertize at the top level",
+                "3:12 value: expected a string, found an integer",
+                "5:8 value: \"localhost\" is not an address with a port",
+                "7:7 value: \"rocks\" is not a valid value for log",
+                "9:10 value: \"a-name-that-is-too-long\" is not a valid device name",
+                "10:12 value: 192.0.2.1 has no prefix",
+                "10:25 value: 192.0.2.1/33 is not a network",
+                "10:57 conflict: 192.0.2.2 is listed twice",
+                "14:12 value: \"anounce\" is not a valid value for steering",
+                "15:7 value: \"a/b\" is not a valid device name",
+                "17:11 value: \"fast\" is not a valid value for profile",
+                "18:2 unknown-key: unknown key extra at the top level",
+            ]
+        );
+        let help = |at: usize| report.diagnostics[at].help.clone().unwrap();
+        assert_eq!(help(2), "did you mean advertise?");
+        assert_eq!(help(10), "did you mean \"announce\"?");
+        assert_eq!(help(5), "one of \"wal\", \"sled\"");
+        assert_eq!(help(12), "one of \"lan\", \"wan\", \"ci\"");
+    }
+
+    #[test]
+    fn syntax_errors_are_reported_with_other_errors() {
+        let (config, report) = parse(&format!("{SMALL}\ntun = \nsteering = \"extern\"\n"));
+        assert_eq!(config, None);
+        let codes: Vec<_> = found(&report).iter().map(|found| found.2).collect();
+        assert!(codes.contains(&"syntax") && codes.contains(&"value"), "{codes:?}");
+        for broken in ["=", "[", "name = \"", "\0", "[outside]\n[outside]\n", "a.b = 1\na = 2"] {
+            let (config, report) = parse(broken);
+            assert!(config.is_none() && report.has_errors(), "{broken:?}");
+            assert!(!report.render(false).is_empty());
+        }
+    }
+
+    #[test]
+    fn witness_has_no_gateway_keys() {
+        let (config, report) = parse(include_str!("../../dist/witness.toml"));
+        assert_eq!(found(&report), []);
+        assert!(config.unwrap().is_witness());
+        assert!(!parse(&format!("role = \"gateway\"{SMALL}")).0.unwrap().is_witness());
+
+        let (config, report) = parse(&format!("role = \"witness\"\nworkers = 2{SMALL}[balance]\n"));
+        assert_eq!(config, None);
+        let lines: Vec<_> = found(&report).into_iter().map(|(line, _, code, _)| (line, code)).collect();
+        assert_eq!(lines, [2, 5, 8, 10].map(|line| (line, "conflict")));
+    }
+
+    #[test]
+    fn non_loopback_http_address_warns() {
+        let (config, report) =
+            parse(&SMALL.replace("[outside]", "[control]\nhttp = \"0.0.0.0:9477\"\n[outside]"));
+        assert!(config.is_some());
+        assert_eq!((report.errors(), report.warnings()), (0, 1));
+    }
+}

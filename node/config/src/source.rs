@@ -1,0 +1,513 @@
+//! The gateway configuration in its replicated form: the text and the contents of every file that it references.
+//!
+//! Both may contain secrets, so `Debug` prints neither, and anything that leaves the daemon is redacted here first. A
+//! secret is shown as a keyed fingerprint, which reveals whether two secrets are equal but does not help to guess them.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::Read as _;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::{fmt, fs};
+
+use crypto::Secret;
+use crypto::prf::Prf;
+use ipsec::policy::{Dialect, Gateway};
+use node_api as api;
+use node_api::error::UserError;
+use node_io::clock::{Clock, SystemClock};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::diagnostic::{Code, Diagnostic, Report};
+use super::gateway_toml::examine_at;
+use super::reader::Parsed;
+use super::{ipsec_conf, limits, swanctl};
+use crate::url::is_url;
+
+/// Maximum size of a configuration text in bytes. `limits` has the limits of a whole configuration.
+pub const TEXT_LEN_MAX: usize = raft_state::limits::LARGE_LEN_MAX;
+/// Maximum size of a referenced file in bytes.
+pub const FILE_LEN_MAX: usize = 64 << 10;
+/// Maximum size in bytes of a CRL file, which is replicated through the log. Larger CRLs must be fetched by URL.
+pub const CRL_LEN_MAX: usize = 1 << 20;
+
+/// Keys whose inline string value is a secret.
+pub(super) const SECRET_KEYS: [&str; 5] = ["psk", "ppk", "eap", "secret", "passphrase"];
+
+/// Sections in which referenced files and `SECRET_KEYS` values are secrets.
+const SECRET_SECTIONS: [&str; 2] = ["secrets", "radius"];
+
+/// Keys whose value is a file name or a list of file names.
+pub(super) const FILE_KEYS: [&str; 5] = ["key", "file", "cert", "pubkey", CRL];
+const CRL: &str = "crl";
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct GatewaySource {
+    /// The text of `gateway.toml` as it was applied.
+    pub toml: String,
+    /// File contents, keyed by the name used in the text, regardless of the directory that they were read from.
+    pub files: BTreeMap<String, Secret>,
+}
+
+/// A source read from disk, with its diagnostics.
+#[derive(Debug)]
+pub struct Loaded {
+    pub source: GatewaySource,
+    pub report: Report,
+    /// `None` if there is an error.
+    pub gateway: Option<Gateway>,
+}
+
+impl GatewaySource {
+    /// Reads and validates a file and the files that it references, relative to it. Fails only if the main file cannot
+    /// be read.
+    pub fn load(path: &Path) -> Result<Loaded, UserError> {
+        GatewaySource::load_as(path, Dialect::LATEST)
+    }
+
+    /// Like `load`, for a cluster that stores revisions of `dialect`.
+    pub fn load_as(path: &Path, dialect: Dialect) -> Result<Loaded, UserError> {
+        GatewaySource::load_for(path, dialect, Vec::new)
+    }
+
+    /// Like `load_as`. `service_addresses` is called for an `ipsec.conf`, in which either side may be the gateway.
+    pub fn load_for(
+        path: &Path,
+        dialect: Dialect,
+        service_addresses: impl FnOnce() -> Vec<IpAddr>,
+    ) -> Result<Loaded, UserError> {
+        let text = read_text(path)?;
+        if ipsec_conf::is_ipsec_conf(path, &text) {
+            return Ok(ipsec_conf::load(path, &text, dialect, service_addresses()));
+        }
+        if swanctl::is_swanctl(&text) {
+            return Ok(swanctl::load(path, text, dialect));
+        }
+        let parsed = Parsed::new(&text);
+        let shown = masked(&text, &parsed);
+        let mut source = GatewaySource { toml: text.clone(), files: BTreeMap::new() }.with_dialect(dialect);
+        let (gateway, diagnostics) = source.complete_parsed(parsed, path.parent().unwrap_or(Path::new("")));
+        let report = Report::new(path.display().to_string(), shown, diagnostics);
+        Ok(Loaded { source, report, gateway })
+    }
+
+    /// Returns the size of the text and of the files with their names, in bytes.
+    pub fn size(&self) -> usize {
+        self.toml.len() + self.files.iter().map(|(name, bytes)| name.len() + bytes.len()).sum::<usize>()
+    }
+
+    pub fn dialect(&self) -> Dialect {
+        if self.files.contains_key(DIALECT_2_MARKER) { Dialect::V2 } else { Dialect::V1 }
+    }
+
+    #[must_use]
+    pub fn with_dialect(mut self, dialect: Dialect) -> GatewaySource {
+        match dialect {
+            Dialect::V1 => self.files.remove(DIALECT_2_MARKER),
+            Dialect::V2 => self.files.insert(DIALECT_2_MARKER.to_owned(), Secret::from_slice(b"1")),
+        };
+        self
+    }
+
+    /// Iterates over the files that the text references, without the entries that only mark the revision.
+    pub fn named_files(&self) -> impl Iterator<Item = (&String, &Secret)> {
+        self.files
+            .iter()
+            .filter(|(name, _)| ![RESTRICTIONS_MARKER, DIALECT_2_MARKER].contains(&name.as_str()))
+    }
+
+    /// Reads the referenced files that are not loaded yet, relative to `base`, and validates the whole source.
+    pub fn complete(&mut self, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
+        let text = self.toml.clone();
+        self.complete_parsed(Parsed::new(&text), base)
+    }
+
+    fn complete_parsed(&mut self, parsed: Parsed<'_>, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
+        let mut diagnostics = Vec::new();
+        let mut size = self.size();
+        for FileReference { file, span, secret, len_max } in referenced_files(&parsed) {
+            if self.files.contains_key(&file) || size > TEXT_LEN_MAX {
+                continue;
+            }
+            match read_named(&base.join(&file), &span, (secret, len_max), &mut diagnostics) {
+                Ok(bytes) => {
+                    size += file.len() + bytes.len();
+                    self.files.insert(file, bytes);
+                }
+                Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
+            }
+        }
+        if self.dialect() >= Dialect::V2 {
+            diagnostics.extend(super::containers::convert(self));
+        }
+        let exceeded = limits::exceeded(self);
+        if !exceeded.is_empty() {
+            return (None, exceeded);
+        }
+        let now_s = i64::try_from(SystemClock.utc().0 / 1_000).ok();
+        let (gateway, found) = examine_at(self, parsed, 0, now_s);
+        // Report an unreadable file only once.
+        let unread: HashSet<Range<usize>> =
+            diagnostics.iter().filter(|it| it.is_error()).map(|it| it.span.clone()).collect();
+        diagnostics.extend(
+            found
+                .into_iter()
+                .filter(|diagnostic| diagnostic.code != Code::File || !unread.contains(&diagnostic.span)),
+        );
+        let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
+        (gateway.filter(|_| is_valid), diagnostics)
+    }
+
+    /// Returns the text with every inline secret replaced by its fingerprint.
+    pub fn redacted(&self, key: &Secret) -> String {
+        let mut text = String::new();
+        let mut end = 0;
+        for span in inline_secrets(&Parsed::new(&self.toml)) {
+            let Some((before, secret)) = self.toml.get(end..span.start).zip(self.toml.get(span.clone()))
+            else {
+                continue;
+            };
+            text.push_str(before);
+            text.push_str(&format!("\"<secret {}>\"", fingerprint(key, secret.as_bytes())));
+            end = span.end;
+        }
+        text.push_str(self.toml.get(end..).unwrap_or_default());
+        text
+    }
+
+    pub fn files_shown(&self, key: &Secret) -> Vec<api::FileShown> {
+        self.named_files()
+            .map(|(name, bytes)| api::FileShown {
+                name: name.clone(),
+                octets: bytes.len(),
+                fingerprint: fingerprint(key, bytes.as_bytes()),
+            })
+            .collect()
+    }
+}
+
+/// Replaces the bytes of every inline secret with asterisks, preserving offsets, for rendering diagnostics.
+fn masked(text: &str, parsed: &Parsed<'_>) -> String {
+    let mut bytes = text.as_bytes().to_vec();
+    for span in inline_secrets(parsed).into_iter().chain(lines_with_secrets(text)) {
+        for byte in bytes.get_mut(span).into_iter().flatten() {
+            if !matches!(byte, b'\n' | b'"' | b'\'') {
+                *byte = b'*';
+            }
+        }
+    }
+    // Characters are replaced completely or not at all, so the result is valid UTF-8.
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+impl fmt::Debug for GatewaySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "GatewaySource({} bytes of text, {} files)", self.toml.len(), self.files.len())
+    }
+}
+
+/// Returns a keyed fingerprint such as `3f9ac01d22b4`.
+pub(super) fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
+    let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", bytes]);
+    hex::encode(&digest.as_bytes()[..6])
+}
+
+/// Reads a configuration file as UTF-8.
+pub fn read_text(path: &Path) -> Result<String, UserError> {
+    let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
+    let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
+    let text = String::from_utf8(bytes).or_else(|error| {
+        // strongSwan reads bytes, so its files often have comments in another encoding.
+        let decoded = swanctl::decode(error.as_bytes());
+        if swanctl::is_swanctl(&decoded) || ipsec_conf::is_ipsec_conf(path, &decoded) {
+            return Ok(decoded);
+        }
+
+        let line =
+            error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
+        Err(read_error(format!("line {line} is not UTF-8")))
+    })?;
+    ipsec_conf::refuse_secrets(path, &text)?;
+    Ok(text)
+}
+
+fn read_named(
+    path: &Path,
+    span: &Range<usize>,
+    (secret, len_max): (bool, usize),
+    diagnostics: &mut Vec<Diagnostic>,
+) -> Result<Secret, Diagnostic> {
+    let bytes = read_bounded(path, len_max).map_err(|why| {
+        Diagnostic::error(Code::File, span.clone(), format!("cannot read {}: {why}", path.display()))
+    })?;
+    let bytes = Secret::from(bytes);
+    if secret
+        && let Ok(metadata) = fs::metadata(path)
+        && metadata.permissions().mode() & 0o077 != 0
+    {
+        diagnostics.push(
+            Diagnostic::warning(
+                Code::Secret,
+                span.clone(),
+                format!("{} is readable by other users", path.display()),
+            )
+            .help(format!("chmod 0600 {}", path.display())),
+        );
+    }
+    Ok(bytes)
+}
+
+/// Reads a regular file of at most `limit` bytes.
+pub fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+    let file = fs::File::open(path).map_err(|error| reason(&error))?;
+    let metadata = file.metadata().map_err(|error| reason(&error))?;
+    if metadata.is_dir() {
+        return Err("it is a directory".to_owned());
+    }
+    let mut bytes = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0).min(limit) + 1);
+    file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|error| reason(&error))?;
+    if bytes.len() > limit {
+        return Err(format!("the file exceeds {limit} bytes"));
+    }
+    Ok(bytes)
+}
+
+/// Formats common I/O errors without the "(os error 2)" suffix.
+fn reason(error: &std::io::Error) -> String {
+    match error.kind() {
+        std::io::ErrorKind::NotFound => "no such file".to_owned(),
+        std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// A referenced file and the location of the reference.
+pub(super) struct FileReference {
+    pub file: String,
+    pub span: Range<usize>,
+    /// True if the file should not be readable by other users.
+    secret: bool,
+    len_max: usize,
+}
+
+pub(super) fn referenced_files(parsed: &Parsed<'_>) -> Vec<FileReference> {
+    let mut found = Vec::new();
+    for section in ["authorities", "connections"].iter().chain(&SECRET_SECTIONS) {
+        walk(parsed.table.get_ref(), section, &mut |key, value| {
+            if !FILE_KEYS.contains(&key) {
+                return;
+            }
+            // In a connection, only a passphrase is given as `file`.
+            let secret = SECRET_SECTIONS.contains(section)
+                || key == "key"
+                || (*section, key) == ("connections", "file");
+            let len_max = if key == CRL { CRL_LEN_MAX } else { FILE_LEN_MAX };
+            for (name, within) in texts_of(value.get_ref()).filter(|(name, _)| key != CRL || !is_url(name)) {
+                let span = within.unwrap_or(value.span());
+                found.push(FileReference { file: name.to_owned(), span, secret, len_max });
+            }
+        });
+    }
+    // A certificate may share a file with its key, which makes the file a secret.
+    found.sort_by_key(|named| !named.secret);
+    found
+}
+
+/// Iterates over a single string, or over the strings of a list with their locations.
+pub(super) fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option<Range<usize>>)> {
+    let (alone, list) = match value {
+        DeValue::String(text) => (Some((text.as_ref(), None)), None),
+        DeValue::Array(items) => (None, Some(items.iter())),
+        _ => (None, None),
+    };
+    let text = |item: &'v Spanned<DeValue<'_>>| Some((item.get_ref().as_str()?, Some(item.span())));
+    alone.into_iter().chain(list.into_iter().flatten().filter_map(text))
+}
+
+/// Returns the locations of inline secrets, in file order.
+fn inline_secrets(parsed: &Parsed<'_>) -> Vec<Range<usize>> {
+    let mut found = Vec::new();
+    for section in SECRET_SECTIONS {
+        walk(parsed.table.get_ref(), section, &mut |key, value| {
+            if SECRET_KEYS.contains(&key) && value.get_ref().is_str() {
+                found.push(value.span());
+            }
+        });
+    }
+    found.sort_by_key(|span| span.start);
+    found
+}
+
+/// Finds quoted values after `psk =` and the like by scanning lines, so that secrets are masked despite syntax errors.
+fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
+    let mut found = Vec::new();
+    let mut start = 0;
+    for line in text.split_inclusive('\n') {
+        let mut assignments =
+            line.match_indices('=').map(|(at, _)| (&line[..at], line[at + 1..].trim_start()));
+        let secret = assignments.find(|(before, value)| {
+            let key = before.trim_end_matches(['"', '\'', ' ', '\t']);
+            SECRET_KEYS.iter().any(|secret| key.ends_with(secret)) && value.starts_with(['"', '\''])
+        });
+        found.extend(secret.map(|(_, value)| start + line.len() - value.len()..start + line.len()));
+        start += line.len();
+    }
+    found
+}
+
+/// Visits every key below a section of the text.
+fn walk(table: &DeTable<'_>, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
+    fn below(table: &DeTable<'_>, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
+        for (key, value) in table.iter() {
+            visit(key.get_ref(), value);
+            if let DeValue::Table(inner) = value.get_ref() {
+                below(inner, visit);
+            }
+        }
+    }
+    if let Some(DeValue::Table(section)) = table.get(section).map(Spanned::get_ref) {
+        below(section, visit);
+    }
+}
+
+/// The name of the entry that marks a revision as one that rejects RADIUS restrictions. It is stored in the log: never change it.
+pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
+
+/// The name of the entry that marks a revision as one of [`Dialect::V2`]. It is stored in the log: never change it.
+const DIALECT_2_MARKER: &str = "pontoon:dialect-2";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = r#"version = 1
+[connections.a]
+local = { id = "gw", auth = "psk" }
+remote = { id = "x", auth = "psk" }
+dpd = "30s"
+[connections.a.children.net]
+local_ts = ["10.0.0.0/8"]
+remote_ts = ["10.1.0.0/16"]
+[secrets.x]
+ids = ["x"]
+psk = "hunter2 and hunter3"     # a comment
+[secrets.y]
+ids = ["y"]
+psk = { file = "y.psk" }
+"#;
+
+    fn key() -> Secret {
+        Secret::from_slice(b"key")
+    }
+
+    #[test]
+    fn load_reads_referenced_files_and_checks_modes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("gateway.toml");
+        fs::write(&path, TEXT).unwrap();
+        let loaded = GatewaySource::load(&path).unwrap();
+        let texts: Vec<_> =
+            loaded.report.diagnostics.iter().map(|d| (d.code, d.level, d.span.start)).collect();
+        assert_eq!(texts.len(), 2, "{texts:?}");
+        assert!(loaded.gateway.is_none());
+        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk: no such file"));
+
+        let psk = dir.path().join("y.psk");
+        fs::write(&psk, "another secret of a good length\n").unwrap();
+        fs::set_permissions(&psk, fs::Permissions::from_mode(0o644)).unwrap();
+        let loaded = GatewaySource::load(&path).unwrap();
+        assert_eq!(loaded.report.summary(), "2 warnings");
+        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk is readable by other users"));
+        assert!(loaded.gateway.is_some());
+
+        fs::set_permissions(&psk, fs::Permissions::from_mode(0o600)).unwrap();
+        assert_eq!(GatewaySource::load(&path).unwrap().report.summary(), "1 warning");
+    }
+
+    #[test]
+    fn load_fails_for_unreadable_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("gateway.toml");
+        let why = |path: &Path| GatewaySource::load(path).unwrap_err().why.unwrap();
+        assert_eq!(why(&path), "no such file");
+        assert_eq!(why(dir.path()), "it is a directory");
+        fs::write(&path, b"a = 1\nb = \"\xff\"\n").unwrap();
+        assert_eq!(why(&path), "line 2 is not UTF-8");
+        fs::write(&path, vec![b'#'; TEXT_LEN_MAX + 1]).unwrap();
+        assert!(why(&path).contains("exceeds"));
+    }
+
+    #[test]
+    fn masked_and_redacted_text_hide_secrets() {
+        let source = GatewaySource { toml: TEXT.to_owned(), files: BTreeMap::new() };
+        let shown = source.redacted(&key());
+        assert!(
+            !shown.contains("hunter") && shown.contains("psk = \"<secret ") && shown.contains("# a comment")
+        );
+        assert!(shown.starts_with("version = 1\n") && shown.ends_with("psk = { file = \"y.psk\" }\n"));
+        for text in [
+            TEXT.to_owned(),
+            "[secrets.x]\npsk = \"hunter2".to_owned(),
+            "[secrets.x]\npsk = 'hunter2\nids=[".to_owned(),
+            "[secrets.x]\npsk = \"\"\"\nhunter2\nhunter3\"\"\"\n".to_owned(),
+            "secrets = { x = { psk = \"hunter2\" } }".to_owned(),
+            "[secrets.x]\n\"psk\" = \"hünter2hunter\" = 4".to_owned(),
+            "psk=\"hunter2\"".to_owned(),
+            "[radius.x]\nsecret = \"hunter2\"\naccounting = true\n".to_owned(),
+        ] {
+            let masked = masked(&text, &Parsed::new(&text));
+            assert!(!masked.contains("hunter"), "{masked}");
+            assert_eq!(masked.len(), text.len());
+        }
+    }
+
+    #[test]
+    fn crl_entries_are_files_or_urls() {
+        let toml = "[authorities.a]\ncrl = [\"a.crl\", \"http://pki/a.crl\", \"b.crl\"]\n[authorities.b]\ncrl = \"http://pki/b\"\n";
+        let named: Vec<(String, Range<usize>)> =
+            referenced_files(&Parsed::new(toml)).into_iter().map(|named| (named.file, named.span)).collect();
+        assert_eq!(named, [("a.crl".to_owned(), 23..30), ("b.crl".to_owned(), 52..59)]);
+        let with = |bytes: &[u8]| GatewaySource {
+            toml: toml.to_owned(),
+            files: [("b.crl".to_owned(), Secret::from_slice(bytes))].into(),
+        };
+        let changes = with(b"1").diff(&with(b"2"), &key());
+        assert_eq!(changes.len(), 1, "a change of file contents is detected: {changes:?}");
+        let shown = changes[0].new.as_deref().unwrap();
+        assert!(
+            shown.starts_with("\"a.crl\" <absent>, \"http://pki/a.crl\" <fetched>, \"b.crl\" <"),
+            "{shown}"
+        );
+    }
+
+    #[test]
+    fn diff_reports_keys_and_fingerprints() {
+        let with = |toml: String, psk: &str| GatewaySource {
+            toml,
+            files: [("y.psk".to_owned(), Secret::from_slice(psk.as_bytes()))].into(),
+        };
+        let old = with(TEXT.to_owned(), "one");
+        assert_eq!(old.diff(&with(format!("# only a comment\n{TEXT}"), "one"), &key()), []);
+        let newer = TEXT
+            .replace("30s", "60s")
+            .replace("hunter2", "hunter4")
+            .replace("remote_ts", "replay = \"bounded\"\nremote_ts");
+        let changes = old.diff(&with(newer, "two"), &key());
+        let keys: Vec<_> = changes.iter().map(|change| change.key.as_str()).collect();
+        assert_eq!(
+            keys,
+            ["connections.a.children.net.replay", "connections.a.dpd", "secrets.x.psk", "secrets.y.psk.file"]
+        );
+        assert_eq!(
+            (changes[1].old.as_deref(), changes[1].new.as_deref()),
+            (Some("\"30s\""), Some("\"60s\""))
+        );
+        assert_eq!(changes[0].old, None);
+        let all = format!("{changes:?}");
+        assert!(!all.contains("hunter") && !all.contains("\"one\""));
+        assert_ne!(changes[3].old, changes[3].new);
+        assert_ne!(fingerprint(&key(), b"a"), fingerprint(&Secret::from_slice(b"other"), b"a"));
+    }
+}

@@ -1,0 +1,328 @@
+//! The credential directories next to a `swanctl.conf` or an `ipsec.conf`. strongSwan loads every file in them and
+//! matches related files itself. Each file is read and decrypted once.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use crypto::Secret;
+use crypto::certificate::{Certificate, RawKey, RevocationList};
+use crypto::container::Contents;
+use crypto::signature::{PrivateKeyError, SigningKey, VerifyingKey};
+use ipsec::policy::Identity;
+
+use super::grammar::Section;
+use crate::source::{CRL_LEN_MAX, FILE_LEN_MAX, read_bounded};
+use crate::suites::InvalidValue;
+
+/// Maximum number of certificates in a chain built from the CA directory.
+const CHAIN_MAX: usize = 8;
+/// Appended to the name of a PKCS #12 file to name the CA certificates in it.
+const BUNDLED_SUFFIX: &str = ".bundled-ca.pem";
+
+/// The names of the directories.
+struct Layout {
+    certificates: &'static str,
+    authorities: &'static str,
+    crls: &'static str,
+    ocsp_signers: &'static str,
+    public_keys: Option<&'static str>,
+    /// Directories whose private keys are all loaded.
+    keys: &'static [&'static str],
+}
+
+const SWANCTL: Layout = Layout {
+    certificates: "x509",
+    authorities: "x509ca",
+    crls: "x509crl",
+    ocsp_signers: "x509ocsp",
+    public_keys: Some("pubkey"),
+    keys: &["private", "rsa", "ecdsa", "pkcs8", "pkcs12"],
+};
+const IPSEC_D: Layout = Layout {
+    certificates: "ipsec.d/certs",
+    authorities: "ipsec.d/cacerts",
+    crls: "ipsec.d/crls",
+    ocsp_signers: "ipsec.d/ocspcerts",
+    public_keys: None,
+    keys: &[],
+};
+
+pub struct CredentialDirs {
+    base: PathBuf,
+    layout: Layout,
+    /// The key files that a secret names, with their passphrases.
+    named_keys: BTreeMap<String, Option<Secret>>,
+    opened: RefCell<BTreeMap<String, Result<Rc<Contents>, String>>>,
+    keys: OnceCell<Vec<(String, Result<SigningKey, String>)>>,
+    authorities: OnceCell<Vec<String>>,
+    public_keys: OnceCell<Vec<String>>,
+}
+
+/// A local certificate and its key.
+pub struct CredentialFiles {
+    /// The value of `cert`; empty for a raw key.
+    pub certificate: String,
+    /// The value of `key`.
+    pub key: String,
+    /// Entries for `GatewaySource::files`: the chain with its intermediate CAs, and the key if it was encrypted.
+    pub files: Vec<(String, Secret)>,
+    /// The default identity.
+    pub subject: String,
+}
+
+impl CredentialDirs {
+    /// Uses the directories of swanctl in `base`.
+    pub fn of(base: &Path) -> CredentialDirs {
+        CredentialDirs {
+            base: base.to_owned(),
+            layout: SWANCTL,
+            named_keys: BTreeMap::new(),
+            opened: RefCell::default(),
+            keys: OnceCell::new(),
+            authorities: OnceCell::new(),
+            public_keys: OnceCell::new(),
+        }
+    }
+
+    /// Uses the directories in `base/ipsec.d`. Private keys are read only if a secret names them.
+    pub fn of_ipsec_d(base: &Path) -> CredentialDirs {
+        CredentialDirs { layout: IPSEC_D, ..CredentialDirs::of(base) }
+    }
+
+    /// Takes key files and passphrases from the `private`, `rsa`, `ecdsa`, `pkcs8` and `pkcs12` sections of `secrets`,
+    /// each with `file` and an optional `secret`.
+    #[must_use]
+    pub fn with_secrets(mut self, secrets: &Section) -> CredentialDirs {
+        for (name, section) in &secrets.sections {
+            let name = name.to_ascii_lowercase();
+            let kind = SWANCTL.keys.iter().copied().find(|kind| name.starts_with(kind));
+            let Some((kind, file)) = kind.zip(section.value("file")) else { continue };
+            let folder = if self.layout.keys.is_empty() { "ipsec.d/private" } else { kind };
+            let passphrase = section.value("secret").map(|value| Secret::from_slice(value.text.as_bytes()));
+            self.named_keys.insert(CredentialDirs::resolve(folder, &file.text), passphrase);
+        }
+        self
+    }
+
+    /// Resolves a file name as swanctl does: a relative path is relative to `folder`.
+    pub fn resolve(folder: &str, file: &str) -> String {
+        if file.starts_with('/') { file.to_owned() } else { format!("{folder}/{file}") }
+    }
+
+    /// Returns the path of an end-entity certificate, such as one for `remote.cert`.
+    pub fn certificate_path(&self, name: &str) -> String {
+        CredentialDirs::resolve(self.layout.certificates, name)
+    }
+
+    /// Returns the path of a CA certificate.
+    pub fn authority_path(&self, name: &str) -> String {
+        CredentialDirs::resolve(self.layout.authorities, name)
+    }
+
+    /// Returns the path of a raw public key.
+    pub fn public_key_path(&self, name: &str) -> String {
+        CredentialDirs::resolve(self.layout.public_keys.unwrap_or("."), name)
+    }
+
+    pub fn public_key(&self, file: &str) -> Result<RawKey, String> {
+        let bytes = read_bounded(&self.base.join(file), FILE_LEN_MAX);
+        let bytes = bytes.map_err(|why| format!("cannot read {file}: {why}"))?;
+        RawKey::read(&bytes).ok_or_else(|| format!("{file} contains no supported public key"))
+    }
+
+    /// Returns the usable files in the directory of raw public keys.
+    pub fn public_keys(&self) -> &[String] {
+        self.public_keys.get_or_init(|| {
+            let all = self.layout.public_keys.into_iter().flat_map(|folder| self.files(folder));
+            all.filter(|file| self.public_key(file).is_ok()).collect()
+        })
+    }
+
+    /// Returns the certificate files of the OCSP responders that are trusted for every CA.
+    pub fn ocsp_signers(&self) -> Vec<String> {
+        self.files(self.layout.ocsp_signers)
+            .into_iter()
+            .filter(|file| self.holds_certificates(file))
+            .collect()
+    }
+
+    /// Returns the files of the CA directory, and a name for the CAs of each PKCS #12 file, which strongSwan trusts
+    /// too. See `bundled_authority`.
+    pub fn authorities(&self) -> Vec<String> {
+        let all = self.authorities.get_or_init(|| {
+            let bundled = self.key_files().into_iter().map(|file| format!("{file}{BUNDLED_SUFFIX}"));
+            let mut all = self.files(self.layout.authorities);
+            all.extend(bundled.filter(|name| self.holds_certificates(name)));
+            all
+        });
+        all.clone()
+    }
+
+    /// Returns the entry for `GatewaySource::files` if `name` stands for the CAs of a PKCS #12 file and so is not on
+    /// disk.
+    pub fn bundled_authority(&self, name: &str) -> Option<Secret> {
+        name.ends_with(BUNDLED_SUFFIX).then(|| {
+            Contents { certificates: self.certificates(name).unwrap_or_default(), key: None }.to_pem()
+        })
+    }
+
+    pub fn holds_certificates(&self, file: &str) -> bool {
+        self.certificates(file).is_ok()
+    }
+
+    /// Returns the certificates in a file, at least one. The error is a complete message.
+    pub fn certificates(&self, file: &str) -> Result<Vec<Certificate>, String> {
+        let bundle = file.strip_suffix(BUNDLED_SUFFIX);
+        let mut all = self.open(bundle.unwrap_or(file))?.certificates.clone();
+        if bundle.is_some() {
+            all = all.into_iter().skip(1).filter(|it| it.is_ca).collect();
+        }
+        if all.is_empty() { Err(format!("{file} contains no certificate")) } else { Ok(all) }
+    }
+
+    /// Returns the CRLs in the CRL directory whose issuer is a CA in the given file.
+    pub fn revocations_of(&self, authority: &str) -> Vec<String> {
+        let authorities = self.certificates(authority).unwrap_or_default();
+        let mut lists = self.files(self.layout.crls);
+        lists.retain(|list| self.is_issued_by(list, &authorities));
+        lists
+    }
+
+    /// Returns the CRLs in the CRL directory whose issuer is in none of these files. They would have no effect.
+    pub fn orphaned_crls(&self, authorities: &[String]) -> Vec<String> {
+        let known: Vec<Certificate> =
+            authorities.iter().filter_map(|file| self.certificates(file).ok()).flatten().collect();
+        let mut lists = self.files(self.layout.crls);
+        lists.retain(|list| !self.is_issued_by(list, &known));
+        lists
+    }
+
+    fn is_issued_by(&self, list: &str, authorities: &[Certificate]) -> bool {
+        let bytes = read_bounded(&self.base.join(list), CRL_LEN_MAX).unwrap_or_default();
+        let issuers = RevocationList::issuers_of(&bytes).unwrap_or_default();
+        authorities.iter().any(|authority| issuers.contains(&authority.subject))
+    }
+
+    /// Finds a certificate by its file name, and the matching private key.
+    pub fn credential(&self, name: &str) -> Result<CredentialFiles, InvalidValue> {
+        self.with_key(self.certificate_path(name))
+    }
+
+    /// Finds a certificate that names `id` and has a private key, as strongSwan does for a side without `certs`.
+    pub fn credential_named_by(&self, id: &Identity) -> Result<CredentialFiles, InvalidValue> {
+        let mut files = self.files(self.layout.certificates);
+        files.extend(self.key_files());
+        files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
+        let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
+        found.unwrap_or_else(|| {
+            let text = format!("no certificate contains the identity {id}{}", self.unusable_keys());
+            Err((text, format!("put one in {}, or a PKCS #12 file with its key", self.layout.certificates)))
+        })
+    }
+
+    /// Finds the private key of a raw public key.
+    pub fn raw_credential(&self, name: &str) -> Result<CredentialFiles, InvalidValue> {
+        let file = self.public_key_path(name);
+        let help = || "write it with  openssl pkey -pubout".to_owned();
+        let public = self.public_key(&file).map_err(|why| (why, help()))?;
+        let key = self.private_key(&public.key, &file)?;
+        let decrypted = self.open(key).ok().and_then(|contents| contents.key.clone());
+        let decrypted = decrypted.filter(|_| self.named_keys.get(key).is_some_and(Option::is_some));
+        let files = decrypted.map(|pem| (key.clone(), pem)).into_iter().collect();
+        let subject = format!("@#{}", hex::encode(public.key_id));
+        Ok(CredentialFiles { certificate: String::new(), key: key.clone(), files, subject })
+    }
+
+    /// Returns the file with the private key of `public`, which was read from `file`.
+    fn private_key(&self, public: &VerifyingKey, file: &str) -> Result<&String, InvalidValue> {
+        let matching =
+            self.keys().iter().find(|(_, key)| key.as_ref().is_ok_and(|key| key.belongs_to(public)));
+        let (key, _) = matching.ok_or_else(|| {
+            let help = match self.layout.keys {
+                [] => "name the key in ipsec.secrets, with its passphrase if it has one".to_owned(),
+                folders => {
+                    format!("put the key in one of {}, and its passphrase in secrets", folders.join(", "))
+                }
+            };
+            (format!("no private key matches {file}{}", self.unusable_keys()), help)
+        })?;
+        Ok(key)
+    }
+
+    fn with_key(&self, certificate: String) -> Result<CredentialFiles, InvalidValue> {
+        let help = || format!("a relative path starts at {} next to this file", self.layout.certificates);
+        let chain = self.chain(self.certificates(&certificate).map_err(|why| (why, help()))?);
+        let public = chain[0].key.as_ref().ok_or_else(|| {
+            (format!("{certificate}: {}", PrivateKeyError::Unsupported), "issue a new certificate".to_owned())
+        })?;
+        let key = self.private_key(public, &certificate)?;
+        let subject = Identity::subject_of(&chain[0]).to_string();
+        let private = self.open(key).ok().and_then(|contents| contents.key.clone());
+        let mut files = Vec::new();
+        if *key != certificate && self.named_keys.get(key).is_some_and(Option::is_some) {
+            files.push((key.clone(), Contents { certificates: Vec::new(), key: private.clone() }.to_pem()));
+        }
+        let own = Contents { certificates: chain, key: private.filter(|_| *key == certificate) };
+        files.push((certificate.clone(), own.to_pem()));
+        Ok(CredentialFiles { certificate, key: key.clone(), files, subject })
+    }
+
+    /// Appends the intermediate CAs that clients need. Like strongSwan, takes them from the trusted CAs.
+    fn chain(&self, mut chain: Vec<Certificate>) -> Vec<Certificate> {
+        let authorities: Vec<Certificate> =
+            self.authorities().iter().filter_map(|file| self.certificates(file).ok()).flatten().collect();
+        while chain.len() < CHAIN_MAX
+            && let Some(last) = chain.last()
+            && let Some(next) = authorities
+                .iter()
+                .find(|it| it.subject == last.issuer && !it.is_self_issued() && !chain.contains(it))
+        {
+            chain.push(next.clone());
+        }
+        chain
+    }
+
+    /// Returns every key file with its key, or with the reason why it is unusable.
+    fn keys(&self) -> &[(String, Result<SigningKey, String>)] {
+        let load = |file: &str| -> Result<SigningKey, String> {
+            let pem = self.open(file)?.key.clone().unwrap_or_default();
+            SigningKey::from_pem(pem.as_bytes()).map_err(|why| format!("{file}: {why}"))
+        };
+        self.keys.get_or_init(|| self.key_files().iter().map(|file| (file.clone(), load(file))).collect())
+    }
+
+    /// Lists why key files could not be read, as the end of a message: one of them may be the missing one.
+    fn unusable_keys(&self) -> String {
+        self.keys().iter().filter_map(|(_, key)| key.as_ref().err()).flat_map(|why| ["; ", why]).collect()
+    }
+
+    fn key_files(&self) -> Vec<String> {
+        let mut all: Vec<String> = self.layout.keys.iter().flat_map(|folder| self.files(folder)).collect();
+        all.retain(|file| !self.named_keys.contains_key(file));
+        all.extend(self.named_keys.keys().cloned());
+        all
+    }
+
+    /// Lists the files of a directory in alphabetical order.
+    fn files(&self, folder: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.base.join(folder)).into_iter().flatten().filter_map(Result::ok);
+        let files = entries.filter(|entry| entry.path().is_file());
+        let mut names: Vec<String> =
+            files.map(|entry| format!("{folder}/{}", entry.file_name().to_string_lossy())).collect();
+        names.sort();
+        names
+    }
+
+    fn open(&self, file: &str) -> Result<Rc<Contents>, String> {
+        let read = || {
+            let bytes = read_bounded(&self.base.join(file), FILE_LEN_MAX).map(Secret::from);
+            let bytes = bytes.map_err(|why| format!("cannot read {file}: {why}"))?;
+            let passphrase = self.named_keys.get(file).and_then(Option::as_ref).map(Secret::as_bytes);
+            Contents::open(bytes.as_bytes(), passphrase).map(Rc::new).map_err(|why| format!("{file}: {why}"))
+        };
+        self.opened.borrow_mut().entry(file.to_owned()).or_insert_with(read).clone()
+    }
+}

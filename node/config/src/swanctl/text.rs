@@ -1,0 +1,92 @@
+//! A settings file as text: its encoding, how it is recognized, and how it is shown without its secrets.
+
+use std::ops::Range;
+
+use super::grammar::{SECRET_KEYS, Section, is_name};
+use crate::diagnostic::{Code, Diagnostic};
+
+/// Decodes UTF-16 with a byte order mark, or else UTF-8. Invalid bytes become U+FFFD, which the parser accepts in
+/// comments but not in values.
+pub fn decode(bytes: &[u8]) -> String {
+    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
+        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
+        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
+        _ => return String::from_utf8_lossy(bytes).into_owned(),
+    };
+    String::from_utf16_lossy(&rest.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
+}
+
+/// Detects the format: swanctl opens a section with `name {`, TOML with `[name]`.
+pub fn is_swanctl(text: &str) -> bool {
+    let lines = || {
+        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
+        lines.map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty())
+    };
+    // `name` or `name : one, two.three`
+    let is_heading = |text: &str| {
+        let mut names = text.split([':', ',']).map(str::trim);
+        names.all(|name| !name.is_empty() && name.chars().all(|c| is_name(c) || c == '.'))
+    };
+    let mut before = "";
+    let opens = |line| {
+        let (line, before): (&str, &str) = (line, std::mem::replace(&mut before, line));
+        let section = line
+            .split_once('{')
+            .is_some_and(|(name, _)| is_heading(if name.is_empty() { before } else { name }));
+        // `include = ...` is a TOML key.
+        let pattern = line.strip_prefix("include").filter(|rest| rest.starts_with([' ', '\t']));
+        section || pattern.is_some_and(|pattern| !pattern.trim_start().starts_with('='))
+    };
+    !lines().any(|line| line.starts_with('[')) && lines().any(opens)
+}
+
+/// Returns the offset that follows the first `secret =` or `pin =` in a text.
+pub fn secret_assignment(text: &str) -> Option<usize> {
+    let is_key = |at: &usize| {
+        let name =
+            text[..*at].trim_end().rsplit(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default();
+        SECRET_KEYS.iter().any(|key| key.eq_ignore_ascii_case(name))
+    };
+    text.match_indices('=').map(|(at, _)| at).find(is_key).map(|at| at + 1)
+}
+
+/// Replaces secrets with asterisks: parsed ones, and anything that may be a mistyped one.
+pub fn masked(text: &str, trees: [&Section; 2], diagnostics: &[Diagnostic]) -> String {
+    let mut spans = Vec::new();
+    trees.into_iter().for_each(|tree| collect(tree, false, &mut spans));
+    let mut broken: Vec<usize> =
+        diagnostics.iter().filter(|it| it.code == Code::Syntax).map(|it| it.span.start).collect();
+    broken.sort_unstable();
+    let (mut start, mut in_secrets) = (0, false);
+    for line in text.split_inclusive('\n') {
+        let end = start + line.len();
+        let is_broken = broken.get(broken.partition_point(|at| *at < start)).is_some_and(|at| *at < end);
+        let first = line.trim_start();
+        if ["secrets", "connections", "pools", "authorities"].iter().any(|name| first.starts_with(name)) {
+            in_secrets = first.starts_with("secrets");
+        }
+        if let Some(at) = secret_assignment(line) {
+            spans.push(start + at..end);
+        } else if is_broken && !first.starts_with("secrets") && (in_secrets || line.contains("secret")) {
+            spans.push(start..end);
+        }
+        start = end;
+    }
+    let mut bytes = text.as_bytes().to_vec();
+    for span in spans {
+        for byte in bytes.get_mut(span).into_iter().flatten().filter(|byte| !byte.is_ascii_whitespace()) {
+            *byte = b'*';
+        }
+    }
+    // Characters are replaced completely or not at all, so the result is valid UTF-8.
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Collects the locations of secrets. Below `secrets`, that is any value but an identity or a file name.
+fn collect(section: &Section, in_secrets: bool, spans: &mut Vec<Range<usize>>) {
+    let is_secret =
+        |key: &str| SECRET_KEYS.contains(&key) || in_secrets && !key.starts_with("id") && key != "file";
+    spans
+        .extend(section.values.iter().filter(|(key, _)| is_secret(key)).map(|(_, value)| value.span.clone()));
+    section.sections.iter().for_each(|(name, inner)| collect(inner, in_secrets || name == "secrets", spans));
+}

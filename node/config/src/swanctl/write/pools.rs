@@ -1,0 +1,134 @@
+//! Translates `pools`. Only the pools that a connection uses are written.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
+
+use ipsec::policy::Selector;
+
+use super::{DaemonSettings, Names, Writer};
+use crate::diagnostic::Code;
+use crate::networks;
+use crate::swanctl::grammar::{Section, Value};
+use crate::swanctl::words::{addresses, list, one_or_more, subnet, texts};
+
+impl Writer<'_> {
+    pub(super) fn pools(&mut self, pools: &Section, connections: &Section, daemon: &DaemonSettings) {
+        let mut names = Names::default();
+        let empty = pools.sections.iter().filter(|(_, pool)| pool.value("addrs").is_none());
+        self.empty_pools = empty.map(|(name, _)| name.clone()).collect();
+        for value in connections.sections.iter().filter_map(|(_, connection)| connection.value("pools")) {
+            for members in self.pool_groups(value) {
+                let joined = members.join("-and-");
+                let found: Vec<&Section> =
+                    members.iter().filter_map(|name| self.find_pool(pools, name, value)).collect();
+                if !found.is_empty() && !self.pools.contains_key(&joined) {
+                    let name = names.assign(&joined);
+                    self.pool(&name, &found, &value.span, daemon);
+                    self.pools.insert(joined, name);
+                }
+            }
+        }
+    }
+
+    /// Writes the `pool` of a connection.
+    pub(super) fn use_pools(&mut self, value: &Value) {
+        let groups = self.pool_groups(value);
+        let names: Vec<String> =
+            groups.iter().filter_map(|it| self.pools.get(&it.join("-and-")).cloned()).collect();
+        if !names.is_empty() {
+            self.out.entry("pool", &one_or_more(&names), &value.span);
+        }
+    }
+
+    /// Returns the pools that become one table each. Version 1 has one pool per connection, so they are merged.
+    /// A pool without addresses is merged into each of the others.
+    fn pool_groups<'v>(&self, value: &'v Value) -> Vec<Vec<&'v str>> {
+        let names = list(&value.text);
+        let (real, empty): (Vec<&str>, Vec<&str>) =
+            names.iter().copied().partition(|name| !self.empty_pools.contains(*name));
+        match self.is_v2() && !real.is_empty() {
+            true => real.into_iter().map(|name| [&[name][..], &empty[..]].concat()).collect(),
+            false => vec![names],
+        }
+    }
+
+    fn find_pool<'s>(&mut self, pools: &'s Section, name: &str, value: &Value) -> Option<&'s Section> {
+        let pool = pools.section(name);
+        match (pool, name) {
+            (Some(_), _) => {}
+            (None, "dhcp" | "radius") => {
+                let text = format!("addresses from {name} are not supported");
+                self.refuse(Code::NotBuilt, &value.span, text, "define a pool in  pools { … }");
+            }
+            (None, _) => {
+                let text = format!("pool {name} is not defined");
+                self.refuse(
+                    Code::Reference,
+                    &value.span,
+                    text,
+                    "add it to  pools { … }; pools in a database are not read",
+                );
+            }
+        }
+        pool
+    }
+
+    fn pool(&mut self, name: &str, members: &[&Section], at: &Range<usize>, daemon: &DaemonSettings) {
+        self.out.table(&["pools", name], at);
+        let mut all = Vec::new();
+        for pool in members {
+            match pool.value("addrs") {
+                Some(value) => all.extend(self.pool_addresses(value)),
+                None => self.warn(
+                    &pool.span,
+                    "the pool has no addrs, so it assigns no address",
+                    "add  addrs = 10.99.0.0/24",
+                ),
+            }
+        }
+        let values =
+            |key: &'static str| members.iter().filter_map(move |pool| pool.value(key)).collect::<Vec<_>>();
+        self.out.entry("addresses", &texts(all), values("addrs").last().map_or(at, |value| &value.span));
+        let servers =
+            if self.is_v2() { [values("dns"), daemon.name_servers()].concat() } else { values("dns") };
+        // swanctl has no name for INTERNAL_DNS_DOMAIN, only its number.
+        for (key, values) in [("dns", servers), ("domains", values("25"))] {
+            if let Some(first) = values.first() {
+                self.out.entry(key, &texts(values.iter().flat_map(|value| list(&value.text))), &first.span);
+            }
+        }
+    }
+
+    fn pool_addresses(&mut self, value: &Value) -> Vec<String> {
+        let text = addresses(&value.text);
+        let Some(whole) = self.parsed(value, |_| networks::selector(&text)) else { return Vec::new() };
+        // In `10.99.0.200/24`, the address is the first to be assigned.
+        let first = subnet(&value.text).map(|(address, _)| address).filter(|first| *first != whole.start);
+        match (first, self.is_v2()) {
+            (Some(first), true) => vec![format!("{first}-{}", last_assigned(&whole, first))],
+            (None, true) => vec![text],
+            (_, false) => {
+                if first.is_some() {
+                    self.differs_in_v1(
+                        &value.span,
+                        "the whole network is assigned, not only the part from this address on",
+                    );
+                }
+                networks::cover(whole.start, whole.end)
+                    .into_iter()
+                    .flatten()
+                    .map(|it| it.to_string())
+                    .collect()
+            }
+        }
+    }
+}
+
+/// Returns the address before the last of a network, but none before `first`.
+fn last_assigned(network: &Selector, first: IpAddr) -> IpAddr {
+    let before = match network.end {
+        IpAddr::V4(end) => IpAddr::V4(Ipv4Addr::from_bits(end.to_bits().saturating_sub(1))),
+        IpAddr::V6(end) => IpAddr::V6(Ipv6Addr::from_bits(end.to_bits().saturating_sub(1))),
+    };
+    before.max(first)
+}

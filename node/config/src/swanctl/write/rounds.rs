@@ -1,0 +1,227 @@
+//! Translates the authentication rounds `local` and `remote` of a connection.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use ipsec::policy::Identity;
+
+use super::Writer;
+use super::secrets::ANY;
+use crate::diagnostic::Code;
+use crate::suites::InvalidValue;
+use crate::swanctl::grammar::Section;
+use crate::swanctl::words::{constraints, list, method, texts, uses_certificate};
+
+/// The files of a local certificate and its key.
+#[derive(Clone)]
+pub(super) struct Credential {
+    certificate: String,
+    key: String,
+    subject: String,
+}
+
+/// What names the gateway's credential.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Lookup {
+    CertificateFile,
+    PublicKeyFile,
+    Identity,
+}
+
+/// Returns the files that a round names in `certs` and `cert… { file }`, or in `cacerts` and `cacert… { file }`.
+pub(super) fn files_of<'s>(side: &'s Section, kind: &'s str) -> Vec<(&'s str, &'s Range<usize>)> {
+    let listed = side.value(&format!("{kind}s")).into_iter();
+    let listed = listed.flat_map(|value| list(&value.text).into_iter().map(move |file| (file, &value.span)));
+    let single = side.suffixed(kind).filter_map(|(_, section)| section.value("file"));
+    listed.chain(single.map(|value| (value.text.as_str(), &value.span))).collect()
+}
+
+impl Writer<'_> {
+    pub(super) fn local(&mut self, name: &str, connection: &Section) {
+        let Some(side) = self.only_round(connection, "local") else { return };
+        self.out.table(&["connections", name, "local"], &side.span);
+        let mut id =
+            side.value("id").and_then(|id| Some((self.identity(id).filter(|id| id != ANY)?, &id.span)));
+        let auth = side.value("auth");
+        let at = auth.map_or(&side.span, |value| &value.span);
+        match method(auth).as_str() {
+            "psk" => {
+                self.out.text("auth", "psk", at);
+                let address = connection.value("local_addrs");
+                let address =
+                    address.filter(|value| value.text.parse::<IpAddr>().is_ok_and(|it| !it.is_unspecified()));
+                id = id.or(address.map(|value| (value.text.clone(), &value.span)));
+                if id.is_none() {
+                    self.require_v2(&side.span, "a local section without id");
+                }
+            }
+            "pubkey"
+                if let Some(keys) = side.value("pubkeys").filter(|_| files_of(side, "cert").is_empty()) =>
+            {
+                self.require_v2(&keys.span, "pubkeys");
+                self.out.text("auth", "pubkey", at);
+                let first = list(&keys.text).first().copied().unwrap_or_default();
+                match self.credential(first, Lookup::PublicKeyFile) {
+                    Ok(found) => {
+                        self.out.text("key", &found.key, &keys.span);
+                        id = id.or(Some((found.subject, &keys.span)));
+                    }
+                    Err((text, help)) => self.refuse(Code::File, &keys.span, text, help),
+                }
+            }
+            "pubkey" | "eap-tls" => {
+                self.out.text("auth", "cert", at);
+                if auth.is_some_and(|auth| !constraints(&auth.text).is_empty()) {
+                    self.warn(
+                        at,
+                        "the gateway's signature scheme is ignored",
+                        "it follows from the key and the peer's hashes",
+                    );
+                }
+                let files = files_of(side, "cert");
+                let by_id = id.as_ref().map(|(id, at)| (id.as_str(), *at));
+                let Some((wanted, at)) = files.first().copied().or(by_id) else {
+                    let text = "the local section has no certificate";
+                    return self.refuse(Code::Missing, &side.span, text, "add  certs = gw.pem");
+                };
+                if files.len() > 1 {
+                    self.warn(
+                        at,
+                        "only the first certificate is used",
+                        "write one connection for each certificate",
+                    );
+                }
+                match self.credential(
+                    wanted,
+                    if files.is_empty() { Lookup::Identity } else { Lookup::CertificateFile },
+                ) {
+                    Ok(found) => {
+                        self.out.text("cert", &found.certificate, at);
+                        self.out.text("key", &found.key, at);
+                        id = id.or((!self.is_v2()).then_some((found.subject, at)));
+                    }
+                    Err((text, help)) => self.refuse(Code::File, at, text, help),
+                }
+            }
+            _ => {
+                let text = "the gateway must authenticate with a pre-shared key or a certificate";
+                self.refuse(Code::NotBuilt, at, text, "psk, pubkey or eap-tls");
+            }
+        }
+        if let Some((id, at)) = id {
+            self.out.text("id", &id, at);
+            self.local_ids.insert(id.to_ascii_lowercase());
+        }
+    }
+
+    fn credential(&mut self, wanted: &str, lookup: Lookup) -> Result<Credential, InvalidValue> {
+        let key = (lookup, wanted.to_owned());
+        if let Some(known) = self.credentials.get(&key) {
+            return known.clone();
+        }
+        let found = match lookup {
+            Lookup::PublicKeyFile => self.folders.raw_credential(wanted),
+            Lookup::Identity => self.folders.credential_named_by(&Identity::parse(wanted)),
+            Lookup::CertificateFile => self.folders.credential(wanted),
+        };
+        let found = found.map(|found| {
+            self.out.files.extend(found.files);
+            Credential { certificate: found.certificate, key: found.key, subject: found.subject }
+        });
+        self.credentials.insert(key, found.clone());
+        found
+    }
+
+    /// Writes the remote table, up to its `address`. Returns false if there is none.
+    pub(super) fn remote(&mut self, name: &str, connection: &Section) -> bool {
+        let Some(side) = self.only_round(connection, "remote") else { return false };
+        self.out.table(&["connections", name, "remote"], &side.span);
+        let auth = side.value("auth");
+        let at = auth.map_or(&side.span, |value| &value.span);
+        let method = method(auth);
+        let raw_keys = side.value("pubkeys");
+        if let Some(keys) = raw_keys.filter(|_| method != "pubkey") {
+            let text = format!("auth = {method} has no raw public key to check");
+            self.refuse(Code::Conflict, &keys.span, text, "remove this key, or write  auth = pubkey");
+        }
+        match method.as_str() {
+            "pubkey" if raw_keys.is_some() => self.out.text("auth", "pubkey", at),
+            "pubkey" => self.out.text("auth", "cert", at),
+            "psk" | "eap-mschapv2" | "eap-tls" | "eap-radius" => self.out.text("auth", &method, at),
+            "eap-dynamic" => {
+                self.out.text("auth", "eap-mschapv2", at);
+                let help = "users log in with the passwords in secrets; for certificates, add a connection with eap-tls";
+                self.warn(at, "eap-dynamic offers only EAP-MSCHAPv2", help);
+            }
+            _ => {
+                let text = format!("auth = {method} is not supported");
+                self.refuse(Code::NotBuilt, at, text, "psk, pubkey, eap-tls, eap-mschapv2 or eap-radius");
+            }
+        }
+        let id = side.value("id").and_then(|id| Some((self.identity(id)?, &id.span)));
+        let subject = if uses_certificate(side) { self.peer_certificates(side) } else { None };
+        let key_id = if method == "pubkey" { self.peer_keys(side) } else { None };
+        self.peer_rules(side, &method);
+        let (id, at) = id.or(subject).or(key_id).unwrap_or((ANY.to_owned(), &side.span));
+        self.out.text("id", &id, at);
+        if let Some(value) = side.value("eap_id").filter(|_| method.starts_with("eap"))
+            && let Some(id) = self.identity(value).filter(|id| self.is_v2() || id != ANY)
+            && self.require_v2(&value.span, "eap_id")
+        {
+            self.out.text("eap_id", &id, &value.span);
+        }
+        // strongSwan would reject every peer, since none can meet such a constraint.
+        if !uses_certificate(side)
+            && let Some((_, at)) = [files_of(side, "cert"), files_of(side, "cacert")].concat().first()
+        {
+            let text = format!("auth = {method} has no certificate to check");
+            self.refuse(Code::Conflict, at, text, "remove this key, or write  auth = pubkey");
+        }
+        true
+    }
+
+    /// Writes the constraints on a peer's certificate. Returns the subject of the first pinned one, which is the default
+    /// identity.
+    fn peer_certificates<'s>(&mut self, side: &'s Section) -> Option<(String, &'s Range<usize>)> {
+        if let Some(auth) = side.value("auth") {
+            match constraints(&auth.text).as_slice() {
+                [] => {}
+                all if self.is_v2() => self.out.entry("signatures", &texts(all), &auth.span),
+                _ => self
+                    .differs_in_v1(&auth.span, "key lengths and signature schemes of peers are not checked"),
+            }
+        }
+        if let Some(revocation) = side.value("revocation").filter(|_| side.value("pubkeys").is_none()) {
+            self.out.text("revocation", &revocation.text.to_ascii_lowercase(), &revocation.span);
+        }
+        self.use_authority(side);
+        let pinned = files_of(side, "cert");
+        let &(first, at) = pinned.first()?;
+        if !self.require_v2(at, "a peer's certs") {
+            return None;
+        }
+        self.out.entry(
+            "cert",
+            &texts(pinned.iter().map(|(file, _)| self.folders.certificate_path(file))),
+            at,
+        );
+        let certificates = self.folders.certificates(&self.folders.certificate_path(first)).ok()?;
+        Some((Identity::subject_of(certificates.first()?).to_string(), at))
+    }
+
+    /// Returns a side's single authentication round. Multiple rounds are rejected, since dropping one would change what
+    /// the peer must prove.
+    fn only_round<'s>(&mut self, connection: &'s Section, prefix: &'s str) -> Option<&'s Section> {
+        let mut rounds = connection.suffixed(prefix);
+        let first = rounds.next().map(|(_, round)| round);
+        if first.is_none() {
+            let text = format!("the connection has no {prefix} section");
+            self.refuse(Code::Missing, &connection.span, text, format!("add  {prefix} {{ auth = psk }}"));
+        }
+        if let Some((name, second)) = rounds.next() {
+            let text = format!("{name} is a second round of authentication");
+            self.refuse(Code::NotBuilt, &second.span, text, "only one round per side is supported");
+        }
+        first
+    }
+}

@@ -1,0 +1,173 @@
+//! The CLI's side of the control socket. Blocking, because the CLI makes one call at a time.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::ops::ControlFlow;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use crypto::Secret;
+use node_api::Sas;
+use node_api::error::{Exit, UserError};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, SasPage, Success, VERSION};
+
+#[derive(Debug)]
+pub struct Client {
+    stream: BufReader<UnixStream>,
+    path: PathBuf,
+}
+
+impl Client {
+    /// Connects to the daemon. The error explains how to start it.
+    pub fn connect(path: &Path) -> Result<Client, UserError> {
+        match UnixStream::connect(path) {
+            Ok(stream) => Ok(Client { stream: BufReader::new(stream), path: path.to_owned() }),
+            Err(error) => Err(unreachable_error(path, &error)),
+        }
+    }
+
+    /// Sends a request and waits up to `limit` for the reply.
+    pub fn call<T: DeserializeOwned>(&mut self, call: Call, limit: Duration) -> Result<T, UserError> {
+        let deadline = Instant::now() + limit;
+        self.send(call)?;
+        let line = self.receive(Some(deadline))?;
+        if let Ok(Success { ok, .. }) = serde_json::from_slice(&line) {
+            return Ok(ok);
+        }
+        match self.decode(&line)? {
+            ReplyBody::Ok(value) => serde_json::from_value(value).map_err(|error| self.decode_error(&error)),
+            ReplyBody::Fault(user_error) => Err(user_error),
+            ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
+        }
+    }
+
+    /// Passes the IKE SAs to `each`, page by page, and waits up to `limit` for each page. Every page has its own
+    /// connection, because `each` may block for longer than the daemon keeps an idle one.
+    pub fn sas(
+        path: &Path,
+        peer: Option<String>,
+        limit: Duration,
+        mut each: impl FnMut(Sas) -> Result<(), UserError>,
+    ) -> Result<(), UserError> {
+        let mut next = Some(0);
+        while let Some(first_segment) = next {
+            let mut client = Client::connect(path)?;
+            let SasPage { sas, next: following } =
+                match client.call(Call::SasPage { peer: peer.clone(), first_segment }, limit) {
+                    // A daemon of an older release does not know the call.
+                    Err(error) if error.exit == Exit::Usage && first_segment == 0 => {
+                        return each(client.call(Call::Sas { peer }, limit)?);
+                    }
+                    page => page?,
+                };
+            each(Sas { sas })?;
+            next = following;
+        }
+        Ok(())
+    }
+
+    /// Passes every event to `each`, until it breaks or the daemon ends the stream.
+    pub fn events(
+        &mut self,
+        follow: bool,
+        limit: Duration,
+        mut each: impl FnMut(Map<String, Value>) -> Result<ControlFlow<()>, UserError>,
+    ) -> Result<(), UserError> {
+        let deadline = (!follow).then(|| Instant::now() + limit);
+        self.send(Call::Events { follow })?;
+        loop {
+            let line = self.receive(deadline)?;
+            match self.decode(&line)? {
+                ReplyBody::Event(event) => {
+                    if each(event)?.is_break() {
+                        return Ok(());
+                    }
+                }
+                ReplyBody::Fault(user_error) => return Err(user_error),
+                ReplyBody::Ok(_) => return Ok(()),
+            }
+        }
+    }
+
+    fn send(&mut self, call: Call) -> Result<(), UserError> {
+        let line = serde_json::to_vec(&Request { v: VERSION, call });
+        let mut line = line.map_err(|error| UserError::failed("cannot serialize the request").why(error))?;
+        line.push(b'\n');
+        // The request may contain configuration secrets.
+        let line = Secret::from(line);
+        self.stream.get_mut().write_all(line.as_bytes()).map_err(|error| self.connection_error(&error))
+    }
+
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<Vec<u8>, UserError> {
+        let mut line = Vec::new();
+        loop {
+            let left = match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
+                Some(Duration::ZERO) => return Err(timeout_error()),
+                left => left,
+            };
+            self.stream.get_ref().set_read_timeout(left).map_err(|error| self.connection_error(&error))?;
+            let room = (REPLY_LEN_MAX - line.len()) as u64;
+            match (&mut self.stream).take(room).read_until(b'\n', &mut line) {
+                Ok(0) if room == 0 => return Err(UserError::failed("the daemon's reply is too long")),
+                Ok(0) => return Err(self.connection_error(&io::ErrorKind::UnexpectedEof.into())),
+                Ok(_) if line.last() == Some(&b'\n') => return Ok(line),
+                Ok(_) => {}
+                // Bytes received before the timeout are already in `line`.
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                }
+                Err(error) => return Err(self.connection_error(&error)),
+            }
+        }
+    }
+
+    fn decode(&self, line: &[u8]) -> Result<ReplyBody, UserError> {
+        let reply: Reply = serde_json::from_slice(line).map_err(|error| self.decode_error(&error))?;
+        Ok(reply.body)
+    }
+
+    fn connection_error(&self, error: &io::Error) -> UserError {
+        let user_error = UserError::new(
+            Exit::Unreachable,
+            format!("the daemon on {} closed the connection", self.path.display()),
+        );
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe => {
+                user_error.why("it stopped while handling the request")
+            }
+            _ => user_error.why(error),
+        }
+        .hint("journalctl -u pontoon -n 20")
+    }
+
+    fn decode_error(&self, error: &serde_json::Error) -> UserError {
+        UserError::failed("cannot parse the daemon's reply")
+            .why(format!("the CLI and the daemon may be different releases ({error})"))
+            .hint("systemctl restart pontoon   (to run the installed release)")
+    }
+}
+
+fn timeout_error() -> UserError {
+    UserError::timed_out("the daemon did not reply in time")
+        .why("the command may still take effect")
+        .hint("pontoon status")
+        .hint("a longer --timeout")
+}
+
+fn unreachable_error(path: &Path, error: &io::Error) -> UserError {
+    let user_error = |why: &str| {
+        UserError::new(Exit::Unreachable, format!("cannot reach pontoon on {}: {why}", path.display()))
+    };
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => user_error("not running")
+            .hint("sudo systemctl start pontoon")
+            .hint("pontoon run --config node.toml")
+            .hint("set --socket or PONTOON_SOCKET if the daemon uses another socket"),
+        io::ErrorKind::PermissionDenied => user_error("permission denied")
+            .why("only root and the socket's group have access")
+            .hint("sudo pontoon …"),
+        _ => user_error(&error.to_string()),
+    }
+}

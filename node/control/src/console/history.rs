@@ -1,0 +1,32 @@
+//! The last hour of the charts, in memory.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use node_api as api;
+
+/// Time between samples. Rates are means over five seconds, so the samples miss no burst.
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const SAMPLES_KEPT: usize = 720;
+
+#[derive(Debug, Default)]
+pub(super) struct History(Mutex<VecDeque<api::Sample>>);
+
+impl History {
+    pub fn push(&self, sample: api::Sample) {
+        let mut samples = self.lock();
+        if samples.len() == SAMPLES_KEPT {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+
+    pub fn samples(&self) -> api::Samples {
+        api::Samples { samples: self.lock().iter().cloned().collect() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<api::Sample>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,175 @@
+//! The web console: static files under `/console/`, and the read-only JSON documents that they poll (docs/console.md).
+//!
+//! ```text
+//!   browser ──> /console/…       `assets`: no data, so no token
+//!           └─> /console/api/…   `access` ──> `cache` ──> Backend ~~~~> other nodes
+//! ```
+//!
+//! All open pages share one cached copy of the documents that are the same for all. Only new events and the rows of the
+//! tunnel list are gathered for each page.
+
+mod access;
+mod assets;
+mod cache;
+mod history;
+mod query;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub use access::{Access, link};
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
+use node_api as api;
+use node_api::error::{Exit, UserError};
+pub use query::{Order, PAGE_LEN, TunnelQuery, TunnelSearch};
+use serde::Serialize;
+
+use self::cache::Cached;
+use self::history::History;
+use super::{Backend, ControlResult};
+
+/// The part of `Backend` that only the console uses.
+pub trait ConsoleBackend {
+    fn console_settings(&self) -> Settings;
+    /// Returns the state of the cluster without reading any SA. Waits for a silent node for a bounded time.
+    fn console_snapshot(&self) -> impl Future<Output = ControlResult<api::Snapshot>> + Send;
+    fn tunnels(&self, query: TunnelQuery) -> impl Future<Output = ControlResult<api::Tunnels>> + Send;
+}
+
+/// The settings of `node.toml` that concern the console.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub node: String,
+    /// `None` if the HTTP server is off.
+    pub listen: Option<SocketAddr>,
+    /// The host of the printed URL, if the server listens on all addresses.
+    pub advertise: IpAddr,
+    pub token_file: Option<PathBuf>,
+}
+
+/// The state that all requests share.
+pub(super) struct Console<B> {
+    backend: Arc<B>,
+    access: Access,
+    history: History,
+    snapshot: Cached<api::Snapshot>,
+    usage: Cached<api::usage::Usage>,
+    attempts: Cached<api::diagnose::Attempts>,
+}
+
+impl<B: Backend> Console<B> {
+    pub fn new(backend: Arc<B>, access: Access) -> Arc<Console<B>> {
+        Arc::new(Console {
+            backend,
+            access,
+            history: History::default(),
+            snapshot: Cached::default(),
+            usage: Cached::default(),
+            attempts: Cached::default(),
+        })
+    }
+
+    pub fn router(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route("/console/api/snapshot", get(snapshot::<B>))
+            .route("/console/api/history", get(samples::<B>))
+            .route("/console/api/usage", get(usage::<B>))
+            .route("/console/api/attempts", get(attempts::<B>))
+            .route("/console/api/events", get(events::<B>))
+            .route("/console/api/tunnels", get(tunnels::<B>))
+            .route_layer(middleware::from_fn_with_state(self.clone(), guard::<B>))
+            // Relative, like all URLs of the page, so that a reverse proxy may add a prefix.
+            .route("/console", get(|| async { Redirect::temporary("console/") }))
+            .route("/console/", get(assets::serve))
+            .route("/console/{file}", get(assets::serve))
+            .with_state(self.clone())
+    }
+
+    /// Samples the cluster for the charts, so that a page that is opened later has a past. Runs until dropped.
+    pub async fn record_history(&self) {
+        loop {
+            tokio::time::sleep(history::INTERVAL).await;
+            if let Ok(snapshot) = self.snapshot.get(self.backend.console_snapshot()).await {
+                self.history.push(snapshot.sample.clone());
+            }
+        }
+    }
+}
+
+async fn guard<B: Backend>(State(console): State<Arc<Console<B>>>, request: Request, next: Next) -> Response {
+    let admitted = console.access.admits(request.headers(), &console.backend.fingerprint_key()).await;
+    match admitted {
+        Ok(true) => next.run(request).await,
+        Ok(false) => {
+            let error = UserError::failed("the console needs a valid token").hint("pontoon console");
+            ([(header::WWW_AUTHENTICATE, "Bearer")], json(StatusCode::UNAUTHORIZED, &error)).into_response()
+        }
+        // The details name a file, which is not for a client without a token.
+        Err(_) => {
+            let error = UserError::failed("this node cannot read its token file").hint("pontoon console");
+            json(StatusCode::SERVICE_UNAVAILABLE, &error)
+        }
+    }
+}
+
+async fn snapshot<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+    document(console.snapshot.get(console.backend.console_snapshot()).await.as_deref())
+}
+
+async fn samples<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+    document(Ok(&console.history.samples()))
+}
+
+async fn usage<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+    document(console.usage.get(console.backend.usage()).await.as_deref())
+}
+
+async fn attempts<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+    document(console.attempts.get(console.backend.attempts(None)).await.as_deref())
+}
+
+async fn events<B: Backend>(State(console): State<Arc<Console<B>>>, uri: Uri) -> Response {
+    let cursor = uri.query().unwrap_or("cursor=").strip_prefix("cursor=").and_then(|text| text.parse().ok());
+    match cursor {
+        Some(cursor) => document(Ok(&console.backend.cluster_events(cursor).await)),
+        None => failure(&UserError::usage("the only parameter is the cursor of an earlier response")),
+    }
+}
+
+async fn tunnels<B: Backend>(State(console): State<Arc<Console<B>>>, uri: Uri) -> Response {
+    match TunnelQuery::parse(uri.query().unwrap_or_default()) {
+        Ok(query) => document(console.backend.tunnels(query).await.as_ref()),
+        Err(error) => failure(&error),
+    }
+}
+
+fn document<T: Serialize>(result: Result<&T, &UserError>) -> Response {
+    result.map_or_else(failure, |body| json(StatusCode::OK, &api::Document::new(body)))
+}
+
+fn failure(error: &UserError) -> Response {
+    json(
+        if error.exit == Exit::Usage { StatusCode::BAD_REQUEST } else { StatusCode::SERVICE_UNAVAILABLE },
+        error,
+    )
+}
+
+fn json(status: StatusCode, body: &impl Serialize) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    match serde_json::to_vec(body) {
+        Ok(body) => (status, headers, body).into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

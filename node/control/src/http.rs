@@ -1,0 +1,222 @@
+//! The HTTP server: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors, a status page at `/`, and
+//! the web `console`.
+//!
+//! It is read-only and listens on loopback by default. `/healthz` fails (503) while a critical health code is raised.
+//! `/readyz` fails, with a reason, until the node can receive traffic.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{Html, IntoResponse, Response};
+use axum::routing::get;
+use node_api as api;
+use node_api::Severity;
+use node_api::error::StartError;
+use node_observe::{Observe, rfc3339};
+use tokio::net::TcpListener;
+
+use super::console::{Access, Console};
+use super::http_connections;
+use crate::{Backend, Ready};
+
+const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// The status page loads only its style sheet, the console's icon and `FORWARD`.
+const PAGE_POLICY: &str =
+    "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; base-uri 'none'";
+/// Takes a browser from the status page to the console.
+const FORWARD: &str = "<script src=\"console/forward.js\"></script>";
+/// Number of events on the status page.
+const EVENTS_SHOWN: usize = 20;
+
+#[derive(Debug)]
+pub struct Http {
+    listener: TcpListener,
+    requested: SocketAddr,
+}
+
+struct HttpState<B> {
+    observe: Observe,
+    backend: Arc<B>,
+    access: Access,
+}
+
+impl Http {
+    pub async fn bind(address: SocketAddr) -> Result<Http, StartError> {
+        let listener =
+            TcpListener::bind(address).await.map_err(|error| StartError::bind(address, "tcp", error))?;
+        Ok(Http { listener, requested: address })
+    }
+
+    /// Returns the bound address, which is useful after binding port 0.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.listener.local_addr().ok()
+    }
+
+    /// Serves until the future is dropped.
+    pub async fn serve<B: Backend>(self, observe: Observe, backend: Arc<B>) {
+        let access = Access::new(self.requested, backend.console_settings().token_file);
+        let console = Console::new(backend.clone(), access.clone());
+        let site = Arc::new(HttpState { observe: observe.clone(), backend, access });
+        let router = Router::new()
+            .route("/metrics", get(metrics::<B>))
+            .route("/healthz", get(healthz::<B>))
+            .route("/readyz", get(readyz::<B>))
+            .route("/", get(page::<B>))
+            .with_state(site)
+            .merge(console.router());
+        tokio::join!(http_connections::serve(self.listener, router, observe), console.record_history());
+    }
+}
+
+async fn metrics<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> Response {
+    match site.observe.metrics().encode() {
+        Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+async fn healthz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
+    let health = site.observe.health();
+    let critical = health.iter().any(|health| health.severity == Severity::Critical);
+    let code = if critical { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let mut text = if critical { "critical\n".to_owned() } else { "ok\n".to_owned() };
+    for health in health {
+        text.push_str(&format!("{} {}: {}\n", health.severity.name(), health.code, health.text));
+    }
+    (code, text)
+}
+
+async fn readyz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
+    match site.backend.ready().await {
+        Ready::Yes => (StatusCode::OK, "ready\n".to_owned()),
+        Ready::No(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
+    }
+}
+
+async fn page<B: Backend>(State(site): State<Arc<HttpState<B>>>, headers: HeaderMap) -> Response {
+    let status = match site.backend.status().await {
+        Ok(status) => status,
+        Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.what).into_response(),
+    };
+    let past = site.backend.events().past();
+    let events: Vec<String> = past
+        .iter()
+        .rev()
+        .take(EVENTS_SHOWN)
+        .map(|stamped| format!("{}  {}", rfc3339(stamped.at), stamped.event))
+        .collect();
+    let script = if site.access.is_open(&headers) { FORWARD } else { "" };
+    ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(render(&status, &events, script))).into_response()
+}
+
+/// Renders the status page, which needs neither JavaScript nor a token.
+fn render(status: &api::Status, events: &[String], script: &str) -> String {
+    let mut rows = String::new();
+    for node in &status.nodes {
+        let cells = [
+            node.name.clone(),
+            node_api::variant_name(&node.role),
+            node_api::variant_name(&node.state),
+            if node.witness { "witness".to_owned() } else { node.segments.to_string() },
+            node.ike_sas.to_string(),
+            node.child_sas.to_string(),
+            node.applied.map_or_else(|| "-".to_owned(), |index| index.to_string()),
+        ];
+        rows.push_str("<tr>");
+        rows.extend(cells.iter().map(|cell| format!("<td>{}</td>", escaped(cell))));
+        rows.push_str("</tr>\n");
+    }
+    let health: String = status
+        .health
+        .iter()
+        .map(|health| {
+            let words = [health.severity.name(), &health.code, &health.text, &health.fix].map(escaped);
+            format!(
+                "<li class=\"{}\"><b>{}</b> {}<br><small>try: {}</small></li>\n",
+                words[0], words[1], words[2], words[3]
+            )
+        })
+        .collect();
+    let title = escaped(status.cluster.as_deref().unwrap_or("not a member"));
+    format!(
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta http-equiv=\"refresh\" content=\"5\">\
+         <link rel=\"icon\" href=\"console/icon.svg\">{script}\
+         <title>pontoon {title}</title><link rel=\"stylesheet\" href=\"console/status.css\">\n\
+         <h1>{}</h1>\n<p>cluster {title}, seen by {}; configuration revision {}</p>\n\
+         <p><a href=\"console/\">Open the live console</a></p>\n\
+         <table><tr><th>node<th>role<th>state<th>segments<th>IKE SAs<th>Child SAs<th>applied</tr>\n{rows}</table>\n\
+         <h2>Health</h2>\n<ul>\n{}</ul>\n<h2>Events</h2>\n<pre>{}</pre>\n</html>\n",
+        escaped(&node_api::headline(status)),
+        escaped(&status.node),
+        status.config_revision,
+        if health.is_empty() { "<li>ok</li>\n".to_owned() } else { health },
+        escaped(&events.join("\n")),
+    )
+}
+
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+#[cfg(test)]
+mod tests {
+    use node_observe::{Event, HealthCode};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::tests::Fake;
+
+    async fn get(address: SocketAddr, path: &str) -> String {
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await.unwrap();
+        text
+    }
+
+    #[tokio::test]
+    async fn all_endpoints_respond() {
+        let fake = Fake::default();
+        let observe = fake.observe.clone();
+        let http = Http::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+        let address = http.address().unwrap();
+        let backend = Arc::new(fake);
+        let server = tokio::spawn(http.serve(observe.clone(), backend.clone()));
+
+        let metrics = get(address, "/metrics").await;
+        assert!(
+            metrics.starts_with("HTTP/1.1 200")
+                && metrics.contains(OPENMETRICS)
+                && metrics.contains("pontoon_build_info")
+        );
+
+        assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
+        observe.raise(HealthCode::NoQuorum, "1 of 3 voters up");
+        let unhealthy = get(address, "/healthz").await;
+        assert!(
+            unhealthy.starts_with("HTTP/1.1 503")
+                && unhealthy.contains("critical no-quorum: 1 of 3 voters up")
+        );
+        assert!(get(address, "/metrics").await.contains("pontoon_health{code=\"no-quorum\"} 1"));
+
+        assert!(get(address, "/readyz").await.starts_with("HTTP/1.1 200"));
+        backend.set_ready(Ready::No("no leader".into()));
+        let unready = get(address, "/readyz").await;
+        assert!(unready.starts_with("HTTP/1.1 503") && unready.contains("not ready: no leader"));
+
+        observe.emit(Event::Initialized { cluster: "<script>".into() });
+        let page = get(address, "/").await;
+        assert!(
+            page.starts_with("HTTP/1.1 200") && page.contains("edge-1") && page.contains("&lt;script&gt;")
+        );
+        assert!(get(address, "/other").await.starts_with("HTTP/1.1 404"));
+
+        let twice = Http::bind(address).await.unwrap_err();
+        assert!(matches!(twice, StartError::PortInUse { .. }), "{twice}");
+        server.abort();
+    }
+}

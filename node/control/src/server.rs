@@ -1,0 +1,418 @@
+//! The control server: a unix socket that root and the socket's group may use.
+//!
+//! A request is one line of bounded length. A malformed request gets an error reply, and an overlong line closes the
+//! connection. Connections beyond the limit also get an error. A disconnect cancels `wait` and `events`, but a change
+//! that has started runs to completion, since its proposal may already be in the log.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use crypto::Secret;
+use node_api as api;
+use node_api::error::{StartError, UserError};
+use node_observe::systemd;
+use raft_base::blocking::run_blocking;
+use raft_state::BACKUP_LEN_MAX;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::backend::{Backend, ControlResult};
+use super::config;
+use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, Success, VERSION};
+use crate::accept::accept;
+
+/// Maximum number of concurrent connections, including those that follow events.
+const CONNECTIONS_MAX: usize = 64;
+/// A connection that sends no request for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A connection whose reply cannot be written within this time is closed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct Server {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Server {
+    /// Binds the socket. Replaces a stale socket file, but fails if a daemon is listening on it.
+    pub fn bind(path: &Path) -> Result<Server, StartError> {
+        let fail = |source| StartError::file(path, "create the control socket", source);
+        ensure_not_running(path)?;
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent)
+                .map_err(|source| StartError::file(parent, "create the directory", source))?;
+        }
+        // Bind under a temporary name, so that no client can connect before the mode is set.
+        let fresh = path.with_extension(format!("{}.new", std::process::id()));
+        remove(&fresh).map_err(fail)?;
+        let listener = UnixListener::bind(&fresh).map_err(fail)?;
+        fs::set_permissions(&fresh, fs::Permissions::from_mode(0o660)).map_err(fail)?;
+        fs::rename(&fresh, path).map_err(fail)?;
+        Ok(Server { listener, path: path.to_owned() })
+    }
+
+    /// Serves until the future is dropped. Notifies systemd of readiness, since the node now accepts commands.
+    pub async fn serve<B: Backend>(self, backend: Arc<B>) {
+        systemd::notify("READY=1");
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        loop {
+            let (stream, _) = accept("control socket", || self.listener.accept()).await;
+            let backend = backend.clone();
+            match permits.clone().try_acquire_owned() {
+                Ok(permit) => {
+                    tokio::spawn(async move {
+                        serve_connection(stream, &*backend).await;
+                        drop(permit);
+                    });
+                }
+                Err(_) => {
+                    // Not in a task, so that refused connections cannot pile up. One line fits a new socket's buffer.
+                    let user_error =
+                        UserError::failed(format!("more than {CONNECTIONS_MAX} concurrent commands"))
+                            .hint("stop some `pontoon events -f` processes and retry");
+                    let (_, mut write) = stream.into_split();
+                    let _ = send(&mut write, ReplyBody::Fault(user_error)).await;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // The socket may already have been removed with its directory.
+        let _ = remove(&self.path);
+    }
+}
+
+/// Fails if a daemon is listening on the socket.
+pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
+    match std::os::unix::net::UnixStream::connect(path) {
+        Ok(_) => Err(StartError::AlreadyRunning { socket: path.to_owned() }),
+        Err(_) => Ok(()),
+    }
+}
+
+async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
+    let (read, mut write) = stream.into_split();
+    let mut read = BufReader::new(read);
+    let mut backup_parts: Vec<Secret> = Vec::new();
+    loop {
+        let line = match timeout(IDLE_TIMEOUT, read_line(&mut read)).await {
+            Ok(Ok(Some(line))) => line,
+            Ok(Err(user_error)) => {
+                let _ = send(&mut write, ReplyBody::Fault(user_error)).await;
+                return;
+            }
+            Ok(Ok(None)) | Err(_) => return,
+        };
+        let done = match parse(&line) {
+            Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
+            Ok(Call::Sas { peer }) => all_sas(backend, peer.as_deref(), &mut write).await,
+            Ok(Call::ConfigDiff { source }) => {
+                send_large(&mut write, config::diff(backend, source.into()).await).await
+            }
+            Ok(Call::ConfigApply { source, comment, if_revision }) => {
+                send_large(&mut write, config::apply(backend, source.into(), comment, if_revision).await)
+                    .await
+            }
+            Ok(Call::ConfigRollback { revision }) => {
+                send_large(&mut write, config::rollback(backend, revision).await).await
+            }
+            Ok(Call::SasPage { peer, first_segment }) => {
+                send_large(&mut write, backend.sas(peer.as_deref(), first_segment).await).await
+            }
+            Ok(call @ Call::Wait { .. }) => {
+                tokio::select! {
+                    answer = execute_call(backend, call) => send_result(&mut write, answer).await,
+                    () = wait_for_disconnect(&mut read) => return,
+                }
+            }
+            Ok(call @ Call::Leave { .. }) => {
+                let answer = execute_call(backend, call).await;
+                let left = answer.as_ref().is_ok_and(|left| !left["cluster"].is_null());
+                let sent = send_result(&mut write, answer).await;
+                // Restart only after replying, because the restart closes this connection.
+                if left {
+                    backend.restart_after_leave();
+                }
+                sent
+            }
+            Ok(call @ Call::Recover { .. }) => {
+                let answer = execute_call(backend, call).await;
+                let recovered = answer.is_ok();
+                let sent = send_result(&mut write, answer).await;
+                if recovered {
+                    backend.restart_after_recover();
+                }
+                sent
+            }
+            Ok(Call::RestorePart { content: HexSecret(part) }) => {
+                let len: usize = backup_parts.iter().chain([&part]).map(Secret::len).sum();
+                if len > BACKUP_LEN_MAX || backup_parts.len() >= BACKUP_LEN_MAX / RESTORE_PART_LEN {
+                    let too_long = UserError::usage(format!("the backup exceeds {BACKUP_LEN_MAX} bytes"));
+                    let _ = send(&mut write, ReplyBody::Fault(too_long)).await;
+                    return;
+                }
+                backup_parts.push(part);
+                send(&mut write, ReplyBody::Ok(Value::Null)).await
+            }
+            Ok(Call::Restore) => {
+                let content = backup_parts.iter().map(Secret::as_bytes).collect::<Vec<_>>().concat();
+                backup_parts.clear();
+                send_result(&mut write, value(backend.restore(Secret::from(content)).await)).await
+            }
+            Ok(call) => send_result(&mut write, execute_call(backend, call).await).await,
+            Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
+        };
+        if done.is_err() {
+            return;
+        }
+    }
+}
+
+/// Reads a line without its newline, or `None` at the end of the stream. It may contain secrets, so it is wiped on
+/// drop.
+async fn read_line(read: &mut BufReader<OwnedReadHalf>) -> Result<Option<Secret>, UserError> {
+    let mut line = Vec::new();
+    loop {
+        let Ok(chunk) = read.fill_buf().await else { return Ok(None) };
+        if chunk.is_empty() {
+            return Ok(None);
+        }
+        let end = chunk.iter().position(|octet| *octet == b'\n');
+        let take = end.unwrap_or(chunk.len());
+        if line.len() + take > REQUEST_LEN_MAX {
+            return Err(UserError::usage(format!("the request exceeds {REQUEST_LEN_MAX} bytes")));
+        }
+        line.extend_from_slice(&chunk[..take]);
+        read.consume(take + usize::from(end.is_some()));
+        if end.is_some() {
+            return Ok(Some(Secret::from(line)));
+        }
+    }
+}
+
+fn parse(line: &Secret) -> Result<Call, UserError> {
+    #[derive(serde::Deserialize)]
+    struct Envelope {
+        v: u32,
+    }
+    let envelope: Envelope = serde_json::from_slice(line.as_bytes()).map_err(|error| {
+        UserError::usage("the request is not a JSON object with a version").why(without_values(&error))
+    })?;
+    if envelope.v != VERSION {
+        return Err(UserError::usage(format!(
+            "the daemon uses version {VERSION} of the control protocol, not {}",
+            envelope.v
+        ))
+        .why("the CLI and the daemon are different releases")
+        .hint("systemctl restart pontoon   (to run the installed release)"));
+    }
+    serde_json::from_slice::<Request>(line.as_bytes())
+        .map(|request| request.call)
+        .map_err(|error| UserError::usage("invalid request").why(without_values(&error)))
+}
+
+/// Describes a JSON error by kind and position, without the input, which may be a secret.
+fn without_values(error: &serde_json::Error) -> String {
+    let kind = match error.classify() {
+        serde_json::error::Category::Syntax => "invalid JSON",
+        serde_json::error::Category::Eof => "unexpected end of input",
+        serde_json::error::Category::Data => "a field is unknown, missing or of the wrong type",
+        serde_json::error::Category::Io => "read error",
+    };
+    format!("{kind}, at byte {}", error.column())
+}
+
+/// Executes a call and returns the reply document.
+pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<Value> {
+    match call {
+        Call::Status => value(backend.status().await),
+        Call::Console => value(super::console::link(backend).await),
+        Call::Members => value(backend.members().await),
+        Call::Segments => value(backend.segments().await),
+        Call::ClusterEvents { cursor } => value(Ok(backend.cluster_events(cursor).await)),
+        Call::Log { change, all } => value(backend.log_level(change, all).await),
+        Call::Capture(poll) => value(backend.capture(poll).await),
+        Call::Sessions { query } => value(backend.sessions(query).await),
+        Call::Init { name } => value(backend.init(name).await),
+        Call::CreateToken { ttl_ms, uses, role } => {
+            value(backend.create_token(Duration::from_millis(ttl_ms), uses, role).await)
+        }
+        Call::Join { address, token } => value(backend.join(address, token).await),
+        Call::JoinProgress => value(backend.join_progress().await),
+        Call::Leave { deadline_ms, accept_risk } => {
+            value(backend.leave(Duration::from_millis(deadline_ms), accept_risk).await)
+        }
+        Call::PromoteMember { node } => value(backend.promote_member(node).await),
+        Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
+        Call::ClusterVersion => value(config::cluster_version(backend).await),
+        Call::ConfigShow { revision } => value(config::show(backend, revision).await),
+        Call::Profile(call) => value(backend.profile(call).await),
+        Call::Pki(call) => value(backend.pki(call).await),
+        Call::ConfigExport => value(config::export(backend).await),
+        Call::ConfigHistory => {
+            value(backend.config_history().await.map(|revisions| api::ConfigHistory { revisions }))
+        }
+        Call::Terminate { sa } => value(backend.terminate(sa).await),
+        Call::TerminateAll(selection) => value(backend.terminate_all(selection).await),
+        Call::User(call) => backend.user(call).await,
+        Call::Rekey { sa } => value(backend.rekey(sa).await),
+        Call::Initiate { connection } => value(backend.initiate(connection).await),
+        Call::Attempts { peer } => value(backend.attempts(peer).await),
+        Call::Drain { node, deadline_ms } => {
+            value(backend.drain(node, Duration::from_millis(deadline_ms)).await)
+        }
+        Call::Undrain { node } => value(backend.undrain(node).await),
+        Call::Upgrade => value(backend.upgrade().await),
+        Call::MoveSegment { segment, node } => value(backend.move_segment(segment, node).await),
+        Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
+        Call::Recover { accept_risk } => value(backend.recover(accept_risk).await),
+        Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
+        // These span several lines or have large replies, so `serve_connection` handles them.
+        Call::Events { .. }
+        | Call::Sas { .. }
+        | Call::SasPage { .. }
+        | Call::ConfigDiff { .. }
+        | Call::ConfigApply { .. }
+        | Call::ConfigRollback { .. }
+        | Call::RestorePart { .. }
+        | Call::Restore => Ok(Value::Null),
+    }
+}
+
+async fn wait<B: Backend>(
+    backend: &B,
+    condition: api::Condition,
+    timeout_ms: u64,
+) -> ControlResult<api::Waited> {
+    let started = Instant::now();
+    match timeout(Duration::from_millis(timeout_ms), backend.wait(condition)).await {
+        Ok(result) => {
+            result?;
+            let waited_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            Ok(api::Waited { condition, waited_ms })
+        }
+        Err(_) => {
+            let user_error = UserError::timed_out(format!("not {} yet", condition.name()));
+            let needs_ready = matches!(condition, api::Condition::Ready | api::Condition::Serving);
+            Err(match backend.ready().await {
+                super::Ready::No(reason) if needs_ready => user_error.why(reason),
+                _ => user_error,
+            }
+            .hint("pontoon status"))
+        }
+    }
+}
+
+/// Sends all IKE SAs as one reply, with only one page in memory. A failure after the first page closes the connection,
+/// so that the client cannot take a part for the whole.
+async fn all_sas<B: Backend>(backend: &B, peer: Option<&str>, write: &mut OwnedWriteHalf) -> io::Result<()> {
+    let mut page = match backend.sas(peer, 0).await {
+        Ok(page) => page,
+        Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
+    };
+    let (mut text, mut separator) = (format!(r#"{{"v":{VERSION},"ok":{{"sas":["#).into_bytes(), "");
+    loop {
+        for sa in &page.sas {
+            text.extend_from_slice(std::mem::replace(&mut separator, ",").as_bytes());
+            serde_json::to_writer(&mut text, sa)?;
+        }
+        let Some(next) = page.next else { break };
+        send_octets(write, &std::mem::take(&mut text)).await?;
+        page =
+            backend.sas(peer, next).await.map_err(|user_error| io::Error::other(user_error.to_string()))?;
+    }
+    text.extend_from_slice(b"]}}\n");
+    send_octets(write, &text).await
+}
+
+/// Sends past events and, with `follow`, new ones until either side disconnects.
+async fn events<B: Backend>(
+    backend: &B,
+    follow: bool,
+    read: &mut BufReader<OwnedReadHalf>,
+    write: &mut OwnedWriteHalf,
+) -> io::Result<()> {
+    let mut follower = backend.events().follow();
+    for stamped in std::mem::take(&mut follower.past) {
+        send(write, ReplyBody::Event(stamped.to_json())).await?;
+    }
+    if !follow {
+        return send(write, ReplyBody::Ok(Value::Null)).await;
+    }
+    loop {
+        let next = tokio::select! {
+            next = follower.next() => next,
+            () = wait_for_disconnect(read) => return Err(io::ErrorKind::BrokenPipe.into()),
+        };
+        match next {
+            Some(Ok(stamped)) => send(write, ReplyBody::Event(stamped.to_json())).await?,
+            Some(Err(lost)) => {
+                let user_error = UserError::failed(format!(
+                    "{lost} events were lost because they were not read fast enough"
+                ));
+                return send(write, ReplyBody::Fault(user_error)).await;
+            }
+            None => return send(write, ReplyBody::Ok(Value::Null)).await,
+        }
+    }
+}
+
+/// Returns when the client disconnects. Bytes that it sends meanwhile stay buffered.
+async fn wait_for_disconnect(read: &mut BufReader<OwnedReadHalf>) {
+    match read.fill_buf().await {
+        Ok([]) | Err(_) => {}
+        Ok(_) => std::future::pending().await,
+    }
+}
+
+fn value<T: Serialize>(answer: ControlResult<T>) -> ControlResult<Value> {
+    serde_json::to_value(answer?).map_err(|error| UserError::failed("cannot serialize the reply").why(error))
+}
+
+async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Value>) -> io::Result<()> {
+    send(write, answer.map_or_else(ReplyBody::Fault, ReplyBody::Ok)).await
+}
+
+/// Like `send_result`, for a document that may have hundreds of thousands of items.
+async fn send_large<T: Serialize + Send + 'static>(
+    write: &mut OwnedWriteHalf,
+    answer: ControlResult<T>,
+) -> io::Result<()> {
+    let ok = match answer {
+        Ok(ok) => ok,
+        Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
+    };
+    let line = run_blocking(move || serde_json::to_vec(&Success { v: VERSION, ok })).await;
+    let mut line = line.map_err(io::Error::other)??;
+    line.push(b'\n');
+    send_octets(write, &line).await
+}
+
+async fn send(write: &mut OwnedWriteHalf, body: ReplyBody) -> io::Result<()> {
+    send_octets(write, &body.to_line()).await
+}
+
+async fn send_octets(write: &mut OwnedWriteHalf, octets: &[u8]) -> io::Result<()> {
+    timeout(WRITE_TIMEOUT, write.write_all(octets))
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,227 @@
+//! Drains a node for maintenance or shutdown: commits the draining flag, then waits while the leader moves its
+//! segments.
+//!
+//! ```text
+//!   owns no segment ─> applied on all nodes ─> another node has announced the service addresses ─> drained
+//!                                a stopping node then waits until it has no more packets to relay ─> quiet
+//! ```
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use node_api::error::UserError;
+use node_datapath::DatapathHandle;
+use node_observe::Metrics;
+use raft::state::{Command, Draining, NodeId};
+use raft::{Cluster, Role};
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::propose::propose_idempotent;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::stats;
+use crate::cluster::stats::{NodeStats, StatsRequest};
+
+/// Interval between checks for completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Interval between checks that some node can still take the segments.
+const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time allowed for the new owners to apply their assignments and announce the service addresses.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time without relayed packets after which a node may stop, because its neighbours have switched to the new holder.
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+
+/// Maximum wait for that period. A router that balances over all nodes (`external`) must detect the stop itself.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time that a stopping leader waits for the transfer target to be elected.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of a drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Drained {
+    /// Number of segments that the node owned before.
+    pub segments: usize,
+    pub took: Duration,
+}
+
+/// Drains `node`. Returns once it owns no segment, the new owners have applied that, and the service addresses are
+/// announced. After `timeout` this fails, but the drain continues. A witness has nothing to drain.
+pub async fn drain(
+    cluster: &Cluster,
+    rpc: &Rpc,
+    node: NodeId,
+    draining: Draining,
+    timeout: Duration,
+) -> Result<Drained, UserError> {
+    let started = Instant::now();
+    if cluster.state().members().is_witness(node) {
+        return Ok(Drained { segments: 0, took: Duration::ZERO });
+    }
+    let segments = owned(cluster, node);
+    if segments > 0 {
+        check_target_available(cluster, rpc, node).await?;
+    }
+    propose_idempotent(cluster, Command::SetDraining { node, draining }).await?;
+    let timeout_error = || {
+        let left = owned(cluster, node);
+        UserError::timed_out(format!("{} still owns {left} of {segments} segments", name(cluster, node)))
+            .why("the drain continues in the background")
+            .hint("pontoon wait --for drained   (on that node)")
+            .hint(format!("pontoon undrain {}", name(cluster, node)))
+    };
+    tokio::select! {
+        done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,
+        fault = until_no_target(cluster, rpc, node) => return Err(fault),
+    }
+    Ok(Drained { segments, took: started.elapsed() })
+}
+
+/// Waits until `node` owns no segment, every reachable node has applied that, and another node has announced the
+/// service addresses.
+pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
+    while owned(cluster, node) > 0 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let wanted = StatsRequest { applied: cluster.state().applied(), ..StatsRequest::default() };
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    // Query only the nodes that respond, because a hung one would use up the whole timeout.
+    let up = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let responses = stats::gather_from(up.keys().copied(), rpc, &wanted, left).await;
+        let announced =
+            responses.iter().any(|(other, node_stats)| *other != node && node_stats.holds_addresses);
+        if announced || Instant::now() >= deadline {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until this drained node has had no packet to relay or forward for `QUIET_PERIOD`. Neighbours that missed the
+/// announcement still send to it.
+pub async fn until_quiet(worker: &DatapathHandle, metrics: &Metrics) {
+    let relayed = || worker.counters().map(|counters| counters.relayed.load(Relaxed)).sum::<u64>();
+    let relayed = || relayed() + metrics.kernel_forwarded_packets();
+    let deadline = Instant::now() + QUIET_TIMEOUT;
+    let (mut before, mut since) = (relayed(), Instant::now());
+    while since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = relayed();
+        if now != before {
+            (before, since) = (now, Instant::now());
+        }
+    }
+}
+
+/// Returns an error once all other nodes are down or draining, as when all nodes are stopped together.
+async fn until_no_target(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserError {
+    loop {
+        tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
+        if owned(cluster, node) > 0
+            && let Err(fault) = check_target_available(cluster, rpc, node).await
+        {
+            return fault;
+        }
+    }
+}
+
+async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> Result<(), UserError> {
+    let up = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
+    let (state, voters) = (cluster.state(), cluster.status().voters);
+    let is_eligible = |member: &raft::state::Member| {
+        member.id != node
+            && member.draining == Draining::No
+            && voters.contains(&member.id)
+            && up.contains_key(&member.id)
+    };
+    if state.members().gateways().any(is_eligible) {
+        return Ok(());
+    }
+    Err(UserError::failed(format!("no node can take the segments of {}", name(cluster, node)))
+        .why("all other voters are down, draining or witnesses")
+        .hint("pontoon members   (shows which are down or draining)")
+        .hint("add a node:  pontoon token create, then pontoon join on it"))
+}
+
+/// If this node leads, transfers leadership to the reachable voter with the highest applied index, and to a witness
+/// only if no gateway is reachable. Returns the transfer target, which is not yet elected.
+pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId> {
+    let node = cluster.node();
+    if cluster.status().role != Role::Leader {
+        return None;
+    }
+    let responses = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
+    let (state, voters) = (cluster.state(), cluster.status().voters);
+    let is_eligible = |other: &NodeId, node_stats: &NodeStats| {
+        *other != node && voters.contains(other) && !node_stats.isolated
+    };
+    let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
+    let (&transfer_target, _) = others
+        .max_by_key(|(other, node_stats)| (!state.members().is_witness(**other), node_stats.applied))?;
+    let requested = cluster.transfer_leader(transfer_target).await;
+    requested
+        .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer failed"))
+        .ok()?;
+    Some(transfer_target)
+}
+
+/// Waits until another node leads. Until then the transfer target may need this node's entries and vote.
+pub async fn until_new_leader(cluster: &Cluster) {
+    let started = Instant::now();
+    while started.elapsed() < TRANSFER_TIMEOUT {
+        if let Some(leader) = cluster.status().leader.filter(|leader| *leader != cluster.node()) {
+            return tracing::info!(to = name(cluster, leader), took = ?started.elapsed(), "leadership transferred");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    tracing::warn!("stopping anyway: no other node became leader");
+}
+
+pub fn owned(cluster: &Cluster, node: NodeId) -> usize {
+    cluster.state().segments().owned_by(node).count()
+}
+
+fn name(cluster: &Cluster, node: NodeId) -> String {
+    let state = cluster.state();
+    state.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::rpc::Method;
+    use crate::cluster::rpc::tests::TestNetwork;
+    use crate::segment::NodeContext;
+    use crate::segment::migration::tests::join;
+    use crate::test_support::{end, member_with, until};
+
+    /// A hung node must not delay another node's stop or `leave` by `APPLY_TIMEOUT`.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn drain_skips_unresponsive_nodes() {
+        let (dir, network) = (tempfile::tempdir().unwrap(), TestNetwork::default());
+        let (ctx, routes, stop) = member_with(dir.path(), network.connect(NodeId(1))).await;
+        until(|| routes.get(ipsec::types::Segment(0)).is_some()).await;
+        let NodeContext { cluster, worker, gateway, monitor, .. } = ctx.clone();
+        crate::daemon::tasks::stats::register_handler(
+            &ctx.rpc,
+            cluster,
+            worker,
+            gateway,
+            monitor,
+            routes.clone(),
+        );
+        routes.set_holds_addresses(true);
+        let other = join(&ctx.cluster).await;
+        network
+            .connect(other)
+            .register(Method::Stats, |_, _: StatsRequest| std::future::pending::<NodeStats>());
+        let started = Instant::now();
+        until_drained(&ctx.cluster, &ctx.rpc, other).await;
+        assert!(started.elapsed() < APPLY_TIMEOUT, "{:?}", started.elapsed());
+        end(&ctx, &stop).await;
+    }
+}

@@ -1,0 +1,157 @@
+//! Chooses among the paths to one peer. A path is one of the peer's addresses.
+//!
+//! Each heartbeat goes to all addresses, and its response returns on the same path. A path is judged only by rounds in
+//! which the peer responded on some path, so a slow, stopped or dead peer causes no switch. All other datagrams use the
+//! *current* path.
+
+use std::net::{IpAddr, SocketAddr};
+
+use raft::transport::PathState;
+
+/// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
+const SUSPECT_ROUNDS: u64 = 2;
+
+/// The time without a response after which a path is reported as down.
+const DOWN_MS: u64 = 500;
+
+/// The time for which a preferred path must work before datagrams return to it.
+const RETURN_MS: u64 = 5_000;
+
+#[derive(Debug)]
+pub(super) struct PathSelector {
+    paths: Vec<Path>,
+    current: usize,
+    probe_ms: u64,
+}
+
+#[derive(Debug)]
+struct Path {
+    address: SocketAddr,
+    state: PathState,
+    /// A response has arrived in this round.
+    responded: bool,
+    /// Consecutive rounds without a response.
+    missed: u64,
+    /// Rounds since the path was last not `Up`.
+    good: u64,
+}
+
+impl PathSelector {
+    /// Starts on the first of `addresses`. A round lasts `probe_ms`.
+    pub fn new(addresses: &[SocketAddr], probe_ms: u64) -> PathSelector {
+        let path = |&address: &SocketAddr| Path {
+            address,
+            state: PathState::Up,
+            responded: false,
+            missed: 0,
+            good: 0,
+        };
+        PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
+    }
+
+    /// Returns the index of the current path.
+    pub fn current(&self) -> usize {
+        self.current
+    }
+
+    pub fn states(&self) -> Vec<(SocketAddr, PathState)> {
+        self.paths.iter().map(|path| (path.address, path.state)).collect()
+    }
+
+    /// Records a response to a heartbeat.
+    pub fn on_response(&mut self, from: SocketAddr) {
+        self.paths.iter_mut().filter(|path| path.address == from).for_each(|path| path.responded = true);
+    }
+
+    /// Ends a round and chooses the current path. Calls `on_change` for each path whose state changes, with the old and
+    /// the new state.
+    pub fn end_round(&mut self, mut on_change: impl FnMut(SocketAddr, PathState, PathState)) {
+        let Some(responding) = self.paths.iter().position(|path| path.responded) else { return };
+        for path in &mut self.paths {
+            path.missed = if std::mem::take(&mut path.responded) { 0 } else { path.missed + 1 };
+            let state = match path.missed {
+                ..SUSPECT_ROUNDS => PathState::Up,
+                missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
+                _ => PathState::Down,
+            };
+            path.good = if state == PathState::Up { path.good + 1 } else { 0 };
+            if state != path.state {
+                on_change(path.address, std::mem::replace(&mut path.state, state), state);
+            }
+        }
+        if self.paths[self.current].state != PathState::Up {
+            self.current = responding;
+        }
+        let is_stable = |path: &Path| path.good * self.probe_ms >= RETURN_MS;
+        self.current = self.paths[..self.current].iter().position(is_stable).unwrap_or(self.current);
+    }
+}
+
+/// Returns the index of the `local` address from which to send to `to`, the peer's address number `position`.
+///
+/// That is the `routed` source, so that a path does not depend on a second network and passes reverse path filters.
+/// Without one it is the address at the same position, or else the first of the same family.
+pub(super) fn source_for(
+    local: &[SocketAddr],
+    to: SocketAddr,
+    position: usize,
+    routed: Option<IpAddr>,
+) -> usize {
+    let same_family = |address: &SocketAddr| address.is_ipv4() == to.is_ipv4();
+    let by_route = local.iter().position(|address| Some(address.ip()) == routed);
+    let by_position = local.get(position).is_some_and(same_family).then_some(position);
+    by_route.or(by_position).or_else(|| local.iter().position(same_family)).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use PathState::{Down, Suspect, Up};
+
+    use super::*;
+
+    #[test]
+    fn path_is_left_after_two_rounds_and_resumed_when_stable() {
+        let addresses: [SocketAddr; 2] = [1, 2].map(|net| ([10, net, 0, 1], 7400).into());
+        let mut selector = PathSelector::new(&addresses, 100);
+        for (what, rounds, responding, states, current) in [
+            ("both respond", 3, &[0, 1][..], [Up, Up], 0),
+            ("the peer is silent", 99, &[], [Up, Up], 0),
+            ("one lost response", 1, &[1], [Up, Up], 0),
+            ("both respond again", 1, &[0, 1], [Up, Up], 0),
+            ("two lost responses", 2, &[1], [Suspect, Up], 1),
+            ("500 ms without a response", 3, &[1], [Down, Up], 1),
+            ("just repaired", 49, &[0, 1], [Up, Up], 1),
+            ("stable for 5 s", 1, &[0, 1], [Up, Up], 0),
+            ("the unused path fails", 5, &[0], [Up, Down], 0),
+            ("it returns as the other fails", 2, &[1], [Suspect, Up], 1),
+            ("the last path fails as the first returns", 2, &[0], [Up, Suspect], 0),
+        ] {
+            let mut reported: Vec<_> = selector.states();
+            for _ in 0..rounds {
+                responding.iter().for_each(|&path: &usize| selector.on_response(addresses[path]));
+                selector.end_round(|address, before, now| {
+                    let known = reported.iter_mut().find(|known| **known == (address, before)).unwrap();
+                    known.1 = now;
+                });
+            }
+            let expected: Vec<_> = addresses.into_iter().zip(states).collect();
+            assert_eq!((selector.states(), selector.current()), (expected.clone(), current), "{what}");
+            assert_eq!(reported, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn source_follows_route_then_position_then_family() {
+        let local = ["10.1.0.1:1", "[fd00::1]:1", "10.3.0.1:1"].map(|address| address.parse().unwrap());
+        for (to, position, routed, expected) in [
+            ("10.3.0.2:1", 0, Some("10.3.0.1"), 2),
+            ("10.3.0.2:1", 2, Some("192.0.2.1"), 2),
+            ("10.3.0.2:1", 2, None, 2),
+            ("[fd00::2]:1", 0, None, 1),
+            ("10.4.0.2:1", 3, None, 0),
+        ] {
+            let routed = routed.map(|ip: &str| ip.parse().unwrap());
+            assert_eq!(source_for(&local, to.parse().unwrap(), position, routed), expected, "{to}");
+        }
+    }
+}

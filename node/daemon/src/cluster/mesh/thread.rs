@@ -1,0 +1,414 @@
+//! The mesh thread's loop: receive, run timers, wait.
+//!
+//! Receiving comes first so that, after a local pause, queued frames are processed before any peer is declared silent.
+//!
+//! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
+//! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use ipsec::types::Millis;
+use node_io::clock::{Clock, SystemClock};
+use node_io::{Outside, Poller, RecvBatch, Route, SendBatch, UdpSocket, socket};
+use raft::state::NodeId;
+use raft::transport::PathState;
+
+use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
+use super::paths::{PathSelector, source_for};
+use super::peers::{KeySource, Peer, PeerPath};
+use super::{MeshDrop, MeshState};
+
+/// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
+const PROBE_TOS: u8 = 0xc0;
+
+/// The poller token of all sockets.
+const SOCKET: u32 = 0;
+
+/// The offer of bundles and its acceptance. They are sent as `Kind::Answer`, because older releases ignore an answer of
+/// unknown length but count an unknown kind as an error.
+const OFFER: &[u8] = b"B?";
+const ACCEPT: &[u8] = b"B!";
+
+const OFFER_INTERVAL_MS: u64 = 250;
+
+/// The time for which an acceptance is valid.
+const ACCEPTED_MS: u64 = 2_000;
+
+/// The limits on the MTU that bundles use. Larger datagrams gain nothing, because they are sent in batches.
+const MTU_MIN: usize = 576;
+const MTU_MAX: usize = 9_000;
+
+/// Handles heartbeat probes and their responses, which drive leases and failure detection.
+pub trait HeartbeatHandler: Send {
+    /// Starts a probe round. `peers` lists the current peers.
+    fn start_round(&mut self, now: Millis, peers: &[NodeId]);
+
+    /// Returns the probe to send to `to`.
+    fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8>;
+
+    /// Returns the response to a probe, or `None` if the probe is malformed.
+    fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
+
+    fn on_response(&mut self, from: NodeId, answer: &[u8], now: Millis);
+
+    /// Records that a valid frame of any kind arrived from `from`.
+    fn on_frame(&mut self, from: NodeId, now: Millis);
+
+    /// Records that the path to `to` has failed and was replaced, so that recent frames other than probes are lost.
+    fn on_path_lost(&mut self, _to: NodeId) {}
+
+    /// Runs timers after all input is processed. Returns the deadline for the next call.
+    fn on_timer(&mut self, now: Millis) -> Option<Millis>;
+}
+
+/// One frame of a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    pub from: NodeId,
+    /// The position of the plaintext in the arena.
+    pub text: Range<usize>,
+}
+
+/// Consumes received frames of one kind, one batch at a time.
+pub trait Sink: Send {
+    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]);
+}
+
+impl<F: FnMut(&[Frame], &mut [u8]) + Send> Sink for F {
+    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]) {
+        self(frames, arena);
+    }
+}
+
+/// The mesh thread's state and logic, separate from its blocking wait.
+pub struct MeshLoop {
+    /// One for each local address.
+    endpoints: Vec<Endpoint>,
+    selectors: BTreeMap<NodeId, PathSelector>,
+    shared: Arc<MeshState>,
+    keys: Arc<dyn KeySource>,
+    heartbeat: Box<dyn HeartbeatHandler>,
+    probe_ms: u64,
+    received: RecvBatch,
+    incoming: HashMap<u64, Incoming>,
+    frames: [Vec<Frame>; Kind::ALL.len()],
+    next_round: Millis,
+    next_offer: Millis,
+}
+
+/// The mesh thread's sockets on one local address.
+pub(super) struct Endpoint {
+    pub local: SocketAddr,
+    socket: Box<dyn Outside>,
+    /// The socket that sends offers, or `None` if this node has no sockets for bundles.
+    pub offers: Option<UdpSocket>,
+    sending: SendBatch,
+}
+
+impl MeshLoop {
+    pub(super) fn new(
+        endpoints: Vec<Endpoint>,
+        shared: Arc<MeshState>,
+        keys: Arc<dyn KeySource>,
+        heartbeat: Box<dyn HeartbeatHandler>,
+        probe_ms: u64,
+    ) -> MeshLoop {
+        MeshLoop {
+            endpoints,
+            selectors: BTreeMap::new(),
+            shared,
+            keys,
+            heartbeat,
+            probe_ms,
+            received: RecvBatch::new(),
+            incoming: HashMap::new(),
+            frames: Default::default(),
+            next_round: SystemClock.now(),
+            next_offer: Millis(0),
+        }
+    }
+
+    /// Runs until the last handle is dropped. A socket error exits the process, which could otherwise stay up without
+    /// serving.
+    pub(super) fn run(mut self, poller: &Poller) {
+        if let Err(error) = self.poll_loop(poller) {
+            tracing::error!(%error, "cannot receive datagrams from other nodes");
+            std::process::exit(node_api::error::Exit::Failed.code().into());
+        }
+    }
+
+    fn poll_loop(&mut self, poller: &Poller) -> io::Result<()> {
+        for fd in self.endpoints.iter().filter_map(|endpoint| endpoint.socket.fd()) {
+            poller.add(fd, SOCKET)?;
+        }
+        let mut wait = 0;
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            let ready = poller.wait(Some(wait))?;
+            if ready.woken {
+                self.refresh_peers();
+            }
+            wait = self.run_once()?;
+        }
+        Ok(())
+    }
+
+    /// Processes received datagrams and expired timers. Returns the longest time to wait for input before the next
+    /// call, in milliseconds.
+    pub fn run_once(&mut self) -> io::Result<u32> {
+        while self.receive()? {}
+        let now = SystemClock.now();
+        if now >= self.next_round {
+            self.probe(now);
+            // Missed rounds are skipped.
+            self.next_round = Millis(self.next_round.0 + self.probe_ms).max(now);
+        }
+        let now = SystemClock.now();
+        let due = self.heartbeat.on_timer(now).map_or(self.next_round, |due| due.min(self.next_round));
+        Ok(due.since(now).min(self.probe_ms) as u32)
+    }
+
+    /// Processes one batch from each socket. Returns whether there was any.
+    fn receive(&mut self) -> io::Result<bool> {
+        let mut any = false;
+        for index in 0..self.endpoints.len() {
+            if self.endpoints[index].socket.receive(&mut self.received)? > 0 {
+                self.process_received(index);
+                any = true;
+            }
+        }
+        Ok(any)
+    }
+
+    /// Picks up new members, addresses and sessions, and drops sessions whose connection has closed.
+    fn refresh_peers(&mut self) {
+        let known = self.shared.peers.load_full();
+        let peers: BTreeMap<NodeId, Arc<Peer>> = self
+            .keys
+            .peers()
+            .into_iter()
+            .map(|(node, addresses)| {
+                let peer = match known.get(&node) {
+                    Some(peer) if peer.addresses == addresses => peer.clone(),
+                    before => self.add_peer(node, Peer::new(addresses, before.map(Arc::as_ref))),
+                };
+                peer.update_session(self.keys.outgoing(node));
+                (node, peer)
+            })
+            .collect();
+        for (node, _) in self.selectors.extract_if(.., |node, _| !peers.contains_key(node)) {
+            self.keys.on_paths(node, &[]);
+        }
+        // A closed connection's session is never reused, so its replay window can be dropped.
+        self.incoming.retain(|&id, _| self.keys.incoming(id).is_some());
+        self.shared.peers.store(Arc::new(peers));
+    }
+
+    /// Starts to use a new peer, or the new addresses of a known one.
+    fn add_peer(&mut self, node: NodeId, peer: Peer) -> Arc<Peer> {
+        self.choose_sources(&peer);
+        let selector = PathSelector::new(&peer.addresses, self.probe_ms);
+        self.keys.on_paths(node, &selector.states());
+        self.selectors.insert(node, selector);
+        Arc::new(peer)
+    }
+
+    fn choose_sources(&self, peer: &Peer) {
+        if self.endpoints.len() > 1 {
+            let local: Vec<SocketAddr> = self.endpoints.iter().map(|endpoint| endpoint.local).collect();
+            peer.choose_sources(|to, position| {
+                source_for(&local, to, position, socket::route_source(to).ok())
+            });
+        }
+    }
+
+    fn probe(&mut self, now: Millis) {
+        self.refresh_peers();
+        let peers = self.shared.peers.load_full();
+        let nodes: Vec<NodeId> = peers.keys().copied().collect();
+        self.heartbeat.start_round(now, &nodes);
+        for (&node, peer) in peers.iter() {
+            self.select_path(node, peer);
+            let probe = self.heartbeat.probe(node, now);
+            for index in 0..peer.addresses.len() {
+                self.seal(node, peer.path_at(index), Kind::Probe, &probe);
+            }
+        }
+        self.flush();
+        if self.takes_bundles() && now >= self.next_offer {
+            self.next_offer = now.after(OFFER_INTERVAL_MS);
+            for (&node, peer) in peers.iter().filter(|(_, peer)| peer.path().is_some()) {
+                // Routes change when a device goes down or comes back.
+                self.choose_sources(peer);
+                peer.expire_bundles(now);
+                self.seal(node, peer.path(), Kind::Answer, OFFER);
+            }
+            for Endpoint { offers, sending, .. } in &mut self.endpoints {
+                offers.iter_mut().for_each(|socket| _ = socket.send(sending));
+            }
+        }
+    }
+
+    /// Evaluates the responses of the last round: reports changed paths and switches to a working one.
+    fn select_path(&mut self, node: NodeId, peer: &Peer) {
+        let Some(selector) = self.selectors.get_mut(&node) else { return };
+        let mut changed = false;
+        selector.end_round(|address, before, now| {
+            changed = true;
+            match (before, now) {
+                (_, PathState::Down) => tracing::warn!(%node, %address, "path down"),
+                (PathState::Down, _) => tracing::info!(%node, %address, "path up"),
+                _ => {}
+            }
+        });
+        if changed {
+            self.keys.on_paths(node, &selector.states());
+        }
+        if peer.switch_to(selector.current()) {
+            self.next_offer = Millis(0);
+            // A return to a preferred path changes no state and loses nothing.
+            if changed {
+                self.heartbeat.on_path_lost(node);
+            }
+        }
+    }
+
+    fn takes_bundles(&self) -> bool {
+        self.endpoints.iter().all(|endpoint| endpoint.offers.is_some())
+    }
+
+    /// Opens the frames received at the local address `source`, responds to probes and dispatches the other frames.
+    fn process_received(&mut self, source: usize) {
+        let takes_bundles = self.takes_bundles();
+        let peers = self.shared.peers.load_full();
+        let now = SystemClock.now();
+        let (datagrams, arena) = self.received.parts();
+        let mut answers = Vec::new();
+        for datagram in datagrams {
+            let range = datagram.range();
+            let opened = open(&mut self.incoming, &*self.keys, &mut arena[range.clone()]);
+            let (from, kind, text) = match opened {
+                Ok(opened) => opened,
+                Err(reason) => {
+                    self.shared.count(reason, 1);
+                    continue;
+                }
+            };
+            let text = range.start + text.start..range.start + text.end;
+            self.heartbeat.on_frame(from, now);
+            match kind {
+                Kind::Probe => match self.heartbeat.on_probe(from, &arena[text], now) {
+                    Some(answer) => answers.push((from, datagram.peer, answer)),
+                    None => self.shared.count(MeshDrop::Malformed, 1),
+                },
+                Kind::Answer if arena[text.clone()] == *OFFER => {
+                    answers.extend(takes_bundles.then(|| (from, datagram.peer, ACCEPT.to_vec())))
+                }
+                Kind::Answer if arena[text.clone()] == *ACCEPT => {
+                    if let Some(peer) = peers.get(&from).filter(|_| takes_bundles)
+                        && let Some(path) = peer.path()
+                        && let Ok(len) = bundle_len(self.endpoints[path.source].local, path.address)
+                    {
+                        peer.allow_bundles(len, now.after(ACCEPTED_MS));
+                    }
+                }
+                Kind::Answer => {
+                    if let Some(selector) = self.selectors.get_mut(&from) {
+                        selector.on_response(datagram.peer);
+                    }
+                    self.heartbeat.on_response(from, &arena[text], now);
+                }
+                _ => self.frames[kind as usize].push(Frame { from, text }),
+            }
+        }
+        for (to, address, answer) in answers {
+            let Some(peer) = peers.get(&to) else { continue };
+            // Answer on the path of the request. Its source is not authenticated, so it must be a known address.
+            let is_known = peer.addresses.contains(&address);
+            let path =
+                peer.path().map(|path| if is_known { PeerPath { address, source, ..path } } else { path });
+            self.seal(to, path, Kind::Answer, &answer);
+        }
+        self.flush();
+        self.dispatch();
+    }
+
+    fn dispatch(&mut self) {
+        for (frames, sink) in self.frames.iter_mut().zip(&self.shared.sinks) {
+            if frames.is_empty() {
+                continue;
+            }
+            match &mut *sink.lock().unwrap_or_else(PoisonError::into_inner) {
+                Some(sink) => sink.consume(frames, self.received.arena()),
+                None => self.shared.count(MeshDrop::Unwanted, frames.len() as u64),
+            }
+            frames.clear();
+        }
+    }
+
+    fn flush(&mut self) {
+        for Endpoint { socket, sending, .. } in &mut self.endpoints {
+            socket.send(sending);
+        }
+    }
+
+    fn seal(&mut self, to: NodeId, path: Option<PeerPath>, kind: Kind, text: &[u8]) {
+        let Some(path) = path else { return self.shared.count(MeshDrop::NoPath, 1) };
+        let Endpoint { socket, sending, .. } = &mut self.endpoints[path.source];
+        let len = HEADROOM + text.len() + TAILROOM;
+        if sending.slot(len).is_none() {
+            socket.send(sending);
+        }
+        let Some(slot) = sending.slot(len) else { return self.shared.count(MeshDrop::NoPath, 1) };
+        slot[HEADROOM..][..text.len()].copy_from_slice(text);
+        match path.session.batch(1).seal(kind, &mut slot[..len]) {
+            Ok(()) => sending.commit(Route { peer: path.address, tos: PROBE_TOS }, len),
+            Err(error) => {
+                tracing::debug!(%to, %error, "mesh session exhausted");
+                self.shared.count(MeshDrop::NoPath, 1);
+            }
+        }
+    }
+}
+
+impl Endpoint {
+    pub fn new(local: SocketAddr, socket: Box<dyn Outside>, offers: Option<UdpSocket>) -> Endpoint {
+        Endpoint { local, socket, offers, sending: SendBatch::new() }
+    }
+}
+
+impl std::fmt::Debug for MeshLoop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "MeshLoop(every {} ms)", self.probe_ms)
+    }
+}
+
+/// Returns the largest UDP payload that reaches `to` from `from` without fragmentation.
+fn bundle_len(from: SocketAddr, to: SocketAddr) -> io::Result<usize> {
+    let mtu = socket::route_mtu(from.ip(), to)?;
+    let headers = if to.is_ipv4() { 20 + 8 } else { 40 + 8 };
+    Ok(mtu.clamp(MTU_MIN, MTU_MAX) - headers)
+}
+
+/// Opens a frame with the session that it names. An unknown session is looked up in `keys`.
+fn open(
+    incoming: &mut HashMap<u64, Incoming>,
+    keys: &dyn KeySource,
+    frame: &mut [u8],
+) -> Result<(NodeId, Kind, Range<usize>), MeshDrop> {
+    let id = session_of(frame).ok_or(MeshDrop::Malformed)?;
+    let session = match incoming.entry(id) {
+        Entry::Occupied(known) => known.into_mut(),
+        Entry::Vacant(unknown) => {
+            let session = keys.incoming(id).ok_or(MeshDrop::Session)?;
+            unknown.insert(Incoming::new(session.node, &session.secret))
+        }
+    };
+    let (kind, text) = session.open(frame)?;
+    Ok((session.from, kind, text))
+}

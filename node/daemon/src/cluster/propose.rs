@@ -1,0 +1,43 @@
+//! Proposes a command for an administrator, and turns a failure into a user-facing error.
+
+use node_api::error::UserError;
+use node_control::ControlResult;
+use raft::state::{Command, Refusal};
+use raft::{Cluster, ProposeError};
+
+/// The most proposals of one idempotent command.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// Proposes a command, and converts a failure to a user-facing error.
+pub async fn propose(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
+    cluster.propose(command).await.map_err(proposal_error)
+}
+
+/// Like `propose`, for a command that may be applied twice. A change of leader can leave the outcome unknown; the command
+/// is then repeated if the cluster still commits.
+pub async fn propose_idempotent(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
+    for _ in 1..ATTEMPTS_MAX {
+        match cluster.propose(command.clone()).await {
+            Err(ProposeError::Unknown) if cluster.barrier().await.is_ok() => {}
+            result => return result.map_err(proposal_error),
+        }
+    }
+    propose(cluster, command).await
+}
+
+/// Converts a proposal error to a user-facing error.
+pub fn proposal_error(error: ProposeError) -> UserError {
+    match error {
+        ProposeError::Refused(Refusal::Record(_)) => {
+            UserError::failed("conflict with a concurrent change").why(error)
+        }
+        ProposeError::Refused(refusal) => UserError::failed("refused").why(refusal),
+        ProposeError::NotLeader(_) => {
+            UserError::no_quorum("cannot commit the change: no leader is known").hint("pontoon status")
+        }
+        ProposeError::Unknown => {
+            UserError::timed_out("the change is not committed yet").hint("pontoon status")
+        }
+        ProposeError::Fatal(why) => UserError::failed("this node has stopped").why(why),
+    }
+}

@@ -1,0 +1,205 @@
+//! Per-node statistics, gathered on demand for `status`, `members`, `segments` and `sas`, and never stored.
+//!
+//! All members are queried concurrently. One that does not respond in time is omitted, and the caller reports that.
+//! Safety never depends on these values, only on the log and the leases.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use ipsec::esp::ChildStats;
+use ipsec::types::{ChildSpi, Segment};
+use node_config::active::host::Host;
+use prost::Message;
+use raft::state::NodeId;
+use raft::transport::LinkError;
+use raft::{Cluster, Role};
+use tokio::task::JoinSet;
+
+use crate::cluster::rpc::{Method, Rpc};
+pub use crate::proto::{ChildCounters, NodeStats, StatsRequest};
+
+/// Time that `status` waits for other nodes: enough for a healthy node, and short enough for interactive use.
+pub const RPC_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl NodeStats {
+    pub fn role(&self) -> Option<Role> {
+        ROLES.into_iter().find(|&role| role_number(role) == self.role)
+    }
+
+    pub fn known_digest(&self) -> Option<&[u8]> {
+        Some(self.digest.as_slice()).filter(|digest| !digest.is_empty())
+    }
+
+    pub fn host(&self) -> Option<Host> {
+        serde_json::from_slice(&self.host).ok()
+    }
+
+    pub fn serves(&self, segment: Segment) -> bool {
+        is_bit_set(&self.served, segment)
+    }
+
+    pub fn is_leaving(&self, segment: Segment) -> bool {
+        is_bit_set(&self.leaving, segment)
+    }
+}
+
+impl ChildCounters {
+    pub fn of(spi_in: ChildSpi, stats: &ChildStats) -> ChildCounters {
+        ChildCounters {
+            spi_in: spi_in.0,
+            packets_in: stats.packets_in.load(Relaxed),
+            octets_in: stats.octets_in.load(Relaxed),
+            packets_out: stats.packets_out.load(Relaxed),
+            octets_out: stats.octets_out.load(Relaxed),
+            next_number: stats.next_number.load(Relaxed),
+        }
+    }
+}
+
+const ROLES: [Role; 5] = [Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Shutdown];
+
+pub fn role_number(role: Role) -> u32 {
+    match role {
+        Role::Learner => 1,
+        Role::Follower => 2,
+        Role::Candidate => 3,
+        Role::Leader => 4,
+        Role::Shutdown => 5,
+    }
+}
+
+pub fn bitmap(holds: impl Fn(Segment) -> bool) -> Vec<u8> {
+    let mut bits = vec![0; Segment::COUNT / 8];
+    for segment in Segment::all().filter(|&segment| holds(segment)) {
+        bits[usize::from(segment.0 / 8)] |= 1 << (segment.0 % 8);
+    }
+    bits
+}
+
+pub fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
+    bits.get(usize::from(segment.0 / 8)).is_some_and(|octet| octet & (1 << (segment.0 % 8)) != 0)
+}
+
+/// Gathers the statistics of all members that respond within `timeout`, including this node. A member that
+/// takes longer to compute its digest is listed with an empty one.
+pub async fn gather(
+    cluster: &Cluster,
+    rpc: &Rpc,
+    wanted: &StatsRequest,
+    timeout: Duration,
+) -> BTreeMap<NodeId, NodeStats> {
+    let state = cluster.state();
+    let members = || state.members().iter().map(|member| member.id);
+    if !wanted.digest {
+        return gather_from(members(), rpc, wanted, timeout).await;
+    }
+    let plain = StatsRequest { digest: false, ..*wanted };
+    let (mut all, with_digests) = tokio::join!(
+        gather_from(members(), rpc, &plain, timeout),
+        gather_from(members(), rpc, wanted, timeout)
+    );
+    all.extend(with_digests);
+    all
+}
+
+/// Gathers the statistics of those `nodes` that respond within `timeout`.
+pub async fn gather_from(
+    nodes: impl Iterator<Item = NodeId>,
+    rpc: &Rpc,
+    wanted: &StatsRequest,
+    timeout: Duration,
+) -> BTreeMap<NodeId, NodeStats> {
+    call_all(nodes, rpc, Method::Stats, *wanted, timeout).await
+}
+
+/// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
+///
+/// A call whose connection fails is repeated once, so that a switch to another path does not make a node look down.
+pub async fn call_all<A: Message + Default + 'static>(
+    nodes: impl Iterator<Item = NodeId>,
+    rpc: &Rpc,
+    method: Method,
+    request: impl Message + Copy + 'static,
+    timeout: Duration,
+) -> BTreeMap<NodeId, A> {
+    let mut requests = JoinSet::new();
+    for node in nodes {
+        let rpc = rpc.clone();
+        requests.spawn(async move {
+            let started = tokio::time::Instant::now();
+            let mut figures = rpc.call::<A>(node, method, &request, timeout).await;
+            if matches!(figures, Err(LinkError::Failed(_))) {
+                figures = rpc.call(node, method, &request, timeout.saturating_sub(started.elapsed())).await;
+            }
+            figures.ok().map(|figures| (node, figures))
+        });
+    }
+    let mut all = BTreeMap::new();
+    while let Some(answered) = requests.join_next().await {
+        all.extend(answered.ok().flatten());
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    impl NodeStats {
+        pub(crate) fn with_role(role: Role) -> NodeStats {
+            NodeStats { role: role_number(role), ..NodeStats::default() }
+        }
+    }
+
+    #[test]
+    fn segment_bitmaps_and_role_round_trip() {
+        let figures = NodeStats {
+            served: bitmap(|segment| segment.0 % 3 == 0),
+            leaving: bitmap(|segment| segment.0 == 255),
+            role: role_number(Role::Leader),
+            ..NodeStats::default()
+        };
+        assert!(Segment::all().all(|segment| figures.serves(segment) == (segment.0 % 3 == 0)));
+        assert!(Segment::all().all(|segment| figures.is_leaving(segment) == (segment.0 == 255)));
+        assert_eq!(figures.role(), Some(Role::Leader));
+        let nothing = NodeStats::default();
+        assert_eq!(
+            (nothing.role(), nothing.serves(Segment(0))),
+            (None, false),
+            "defaults of an empty response"
+        );
+    }
+
+    #[test]
+    fn golden_figures() {
+        let wanted = StatsRequest { applied: 300, digest: true, children: true, ..StatsRequest::default() };
+        let old = golden::same("asks/figures-wanted.v1.bin", &wanted.encode_to_vec());
+        assert_eq!(StatsRequest::decode(&old[..]), Ok(wanted));
+        let child = ChildCounters {
+            spi_in: 0x0700_0001,
+            packets_in: 1,
+            octets_in: 2,
+            packets_out: 3,
+            octets_out: 4,
+            next_number: 5,
+        };
+        let figures = NodeStats {
+            role: role_number(Role::Leader),
+            term: 7,
+            committed: Some(301),
+            applied: 300,
+            digest: vec![9; 32],
+            served: bitmap(|segment| segment.0 % 2 == 0),
+            leaving: bitmap(|segment| segment.0 == 255),
+            children: vec![child],
+            checks_restrictions: false,
+            holds_addresses: true,
+            isolated: true,
+            ..NodeStats::default()
+        };
+        let old = golden::same("asks/figures.v1.bin", &figures.encode_to_vec());
+        assert_eq!(NodeStats::decode(&old[..]), Ok(figures));
+    }
+}

@@ -1,0 +1,281 @@
+//! Downloads a CA's CRL, or posts an OCSP request, over HTTP/1.1.
+//!
+//! Plain HTTP is deliberate: a CRL is signed, and validating a TLS certificate would require another CRL (RFC 5280, 8).
+//! The response is therefore untrusted: its duration and size are limited, and redirects are not followed.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Body as _;
+use hyper::client::conn::http1;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use node_config::crl_cache::CRL_LEN_MAX;
+use node_config::url::{HttpUrl, TEXT_LEN_MAX};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// Resource limits for one download.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub octets: usize,
+    /// The timeout for the whole download.
+    pub time: Duration,
+}
+
+/// Allows about 400,000 entries at 270 KiB/s.
+pub const LIMITS: Limits = Limits { octets: CRL_LEN_MAX, time: Duration::from_secs(60) };
+
+/// The conditional request headers that identify one version of a file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Validators(Vec<(HeaderName, HeaderValue)>);
+
+impl Validators {
+    /// Builds the headers that request the file only if it has changed (RFC 9110, 13.1).
+    fn of(response: &HeaderMap) -> Validators {
+        let validator =
+            [(header::ETAG, header::IF_NONE_MATCH), (header::LAST_MODIFIED, header::IF_MODIFIED_SINCE)];
+        let condition = validator
+            .into_iter()
+            .filter_map(|(validator, condition)| Some((condition, response.get(validator)?.clone())));
+        Validators(condition.collect())
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Fetched {
+    /// The file has not changed.
+    NotModified,
+    File {
+        octets: Vec<u8>,
+        version: Validators,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("invalid HTTP response: {0}")]
+    Http(#[from] hyper::Error),
+    #[error("the server returned {0}")]
+    Status(StatusCode),
+    #[error("the server redirects to {0:?}; configure that URL if it is correct")]
+    Redirect(String),
+    #[error("the file is larger than {0} bytes")]
+    TooLong(usize),
+    #[error("download timed out after {0:?}")]
+    TimedOut(Duration),
+}
+
+/// Downloads the file, unless it still matches the `known` validators.
+//= RV-7
+pub async fn fetch(address: &HttpUrl, known: &Validators, limits: Limits) -> Result<Fetched, FetchError> {
+    let fetched = tokio::time::timeout(limits.time, send_request(address, known, None, limits.octets)).await;
+    fetched.unwrap_or(Err(FetchError::TimedOut(limits.time)))
+}
+
+/// A content type and the content.
+type Content = (&'static str, Vec<u8>);
+
+/// Posts `content` and returns the body of the response.
+pub async fn post(address: &HttpUrl, content: Content, limits: Limits) -> Result<Vec<u8>, FetchError> {
+    let none = Validators::default();
+    let fetched =
+        tokio::time::timeout(limits.time, send_request(address, &none, Some(content), limits.octets)).await;
+    match fetched.unwrap_or(Err(FetchError::TimedOut(limits.time)))? {
+        Fetched::File { octets, .. } => Ok(octets),
+        Fetched::NotModified => Err(FetchError::Status(StatusCode::NOT_MODIFIED)),
+    }
+}
+
+async fn send_request(
+    address: &HttpUrl,
+    known: &Validators,
+    content: Option<Content>,
+    len_max: usize,
+) -> Result<Fetched, FetchError> {
+    let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // Dropping the set aborts the connection task on return.
+    let mut background = JoinSet::new();
+    background.spawn(connection);
+    let mut request = Request::get(&address.path).header(header::HOST, &address.authority);
+    for (name, value) in [(header::USER_AGENT, "pontoon"), (header::CONNECTION, "close")] {
+        request = request.header(name, value);
+    }
+    for (name, value) in &known.0 {
+        request = request.header(name, value);
+    }
+    let request = match content {
+        Some((kind, body)) => {
+            request.method("POST").header(header::CONTENT_TYPE, kind).body(Full::new(Bytes::from(body)))
+        }
+        None => request.body(Full::default()),
+    };
+    let request = request.map_err(io::Error::other)?;
+    let response = sender.send_request(request).await?;
+    let status = response.status();
+    if status == StatusCode::NOT_MODIFIED && *known != Validators::default() {
+        return Ok(Fetched::NotModified);
+    }
+    if let Some(location) = response.headers().get(header::LOCATION).filter(|_| status.is_redirection()) {
+        let location = String::from_utf8_lossy(location.as_bytes());
+        return Err(FetchError::Redirect(location.chars().take(TEXT_LEN_MAX).collect()));
+    }
+    if status != StatusCode::OK {
+        return Err(FetchError::Status(status));
+    }
+    let version = Validators::of(response.headers());
+    if response.body().size_hint().lower() > len_max as u64 {
+        return Err(FetchError::TooLong(len_max));
+    }
+    match Limited::new(response.into_body(), len_max).collect().await {
+        Ok(body) => Ok(Fetched::File { octets: body.to_bytes().to_vec(), version }),
+        Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLong(len_max)),
+        Err(error) => Err(match error.downcast::<hyper::Error>() {
+            Ok(error) => (*error).into(),
+            Err(error) => io::Error::other(error).into(),
+        }),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a server that sends the same raw response to every client and records the requests. With `tail`, it then
+    /// sends one more byte every 10 ms.
+    pub async fn server(response: Vec<u8>, tail: bool) -> (String, Arc<Mutex<Vec<String>>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}/corp.crl?x=1", listener.local_addr().unwrap());
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = requests.clone();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let (response, recorded) = (response.clone(), recorded.clone());
+                tokio::spawn(async move {
+                    let mut request = vec![0; 4_096];
+                    let len = stream.read(&mut request).await.unwrap();
+                    recorded.lock().unwrap().push(String::from_utf8_lossy(&request[..len]).into_owned());
+                    let mut sent = stream.write_all(&response).await;
+                    while tail && sent.is_ok() {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                        sent = stream.write_all(b"x").await;
+                    }
+                });
+            }
+        });
+        (address, requests)
+    }
+
+    pub fn ok_response(body: &[u8]) -> Vec<u8> {
+        [format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat()
+    }
+
+    async fn get(response: &[u8], tail: bool, known: &Validators) -> Result<Fetched, FetchError> {
+        let (address, _) = server(response.to_vec(), tail).await;
+        let limits = Limits { octets: 100, time: Duration::from_millis(400) };
+        fetch(&HttpUrl::parse(&address).unwrap(), known, limits).await
+    }
+
+    #[test]
+    fn only_http_urls_are_accepted() {
+        let parse =
+            |text: &str| HttpUrl::parse(text).map(|it| (it.host, it.port, it.path)).map_err(|(why, _)| why);
+        let address = |host: &str, port: u16, path: &str| Ok((host.to_owned(), port, path.to_owned()));
+        for (text, expected) in [
+            ("http://pki.example.org/a%20b.crl?c=d", address("pki.example.org", 80, "/a%20b.crl?c=d")),
+            ("http://192.0.2.7:8080", address("192.0.2.7", 8080, "/")),
+            ("http://[2001:db8::7]/x", address("2001:db8::7", 80, "/x")),
+        ] {
+            assert_eq!(parse(text), expected);
+        }
+        for (text, why) in [
+            ("https://pki.example.org/a.crl", "cannot be fetched"),
+            ("ldap://pki.example.org/cn=x", "cannot be fetched"),
+            ("http://me:secret@pki.example.org/", "names no server"),
+            ("http://", "is not a valid URL"),
+            ("http://a b/", "is not a valid URL"),
+            (&format!("http://a/{}", "x".repeat(TEXT_LEN_MAX)), "is not a valid URL"),
+        ] {
+            assert!(parse(text).is_err_and(|error| error.ends_with(why)), "{text}: {:?}", parse(text));
+        }
+    }
+
+    #[tokio::test]
+    async fn unchanged_file_is_not_downloaded_again() {
+        let response = b"HTTP/1.1 200 OK\r\nETag: \"7\"\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
+        let Ok(Fetched::File { octets, version }) = get(response, false, &Validators::default()).await else {
+            panic!("expected a file")
+        };
+        assert_eq!(octets, b"abcde");
+        let (address, requests) = server(b"HTTP/1.1 304 Not Modified\r\n\r\n".to_vec(), false).await;
+        let address = HttpUrl::parse(&address).unwrap();
+        assert_eq!(fetch(&address, &version, LIMITS).await.unwrap(), Fetched::NotModified);
+        let requests = requests.lock().unwrap()[0].to_lowercase();
+        assert!(
+            requests.starts_with("get /corp.crl?x=1 http/1.1\r\n")
+                && requests.contains("if-none-match: \"7\"\r\n"),
+            "{requests}"
+        );
+        assert!(requests.contains(&format!("host: {}\r\n", address.authority)), "{requests}");
+    }
+
+    //= test RV-7
+    #[tokio::test]
+    async fn misbehaving_servers_cause_errors() {
+        let none = Validators::default();
+        let long = ok_response(&[7; 101]);
+        for (what, response, tail, expected) in [
+            ("too long", &long[..], false, "the file is larger than 100 bytes"),
+            ("slow body", b"HTTP/1.1 200 OK\r\n\r\n", true, "timed out after 400ms"),
+            (
+                "oversized Content-Length",
+                b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n",
+                true,
+                "larger than",
+            ),
+            ("unterminated header", b"HTTP/1.1 200 OK\r\nX: ", true, "timed out after 400ms"),
+            (
+                "redirect",
+                b"HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\n\r\n",
+                false,
+                "the server redirects to",
+            ),
+            (
+                "absent",
+                b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n",
+                false,
+                "the server returned 404",
+            ),
+            (
+                "304 to an unconditional request",
+                b"HTTP/1.1 304 Not Modified\r\n\r\n",
+                false,
+                "the server returned 304",
+            ),
+            ("another protocol", b"SSH-2.0-OpenSSH_9.2\r\n", false, "invalid HTTP response"),
+            (
+                "truncated body",
+                b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\nabc",
+                false,
+                "invalid HTTP response",
+            ),
+            ("nothing", b"", false, "invalid HTTP response"),
+        ] {
+            let error = get(response, tail, &none).await.unwrap_err().to_string();
+            assert!(error.contains(expected), "{what}: {error}");
+        }
+        let closed_port = HttpUrl::parse("http://127.0.0.1:1/x").unwrap();
+        assert!(matches!(fetch(&closed_port, &none, LIMITS).await, Err(FetchError::Io(_))));
+    }
+}

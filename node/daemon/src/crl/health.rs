@@ -1,0 +1,101 @@
+//! Raises health codes when a CA's CRL is missing, expired or about to expire.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crypto::certificate::IssuerId;
+use ipsec::policy::{CrlSource, Gateway};
+use ipsec::types::Millis;
+use node_observe::{HealthCode, Observe};
+
+/// Time allowed for the first CRL from a URL before it is reported as missing.
+pub const GRACE: Duration = Duration::from_secs(10);
+
+/// A CA should publish a new CRL before the last 1/20 of the old one's validity period.
+const EXPIRY_WARNING_DIVISOR: i64 = 20;
+
+/// Updates the health codes. `is_available` returns whether a URL's CRL has arrived or is still within `GRACE`.
+/// `responders` describes the OCSP responders that fail.
+pub fn check(
+    observe: &Observe,
+    gateway: &Gateway,
+    sources: &[Arc<CrlSource>],
+    responders: Vec<String>,
+    utc: Millis,
+    is_available: impl Fn(&str) -> bool,
+) {
+    let now_s = i64::try_from(utc.0 / 1_000).unwrap_or(i64::MAX);
+    let (mut missing, ending) = find_problems(gateway, sources, is_available, now_s);
+    missing.extend(responders);
+    observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));
+    observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));
+}
+
+/// Returns the messages for missing or expired CRLs, and for those that expire soon.
+fn find_problems(
+    gateway: &Gateway,
+    sources: &[Arc<CrlSource>],
+    is_available: impl Fn(&str) -> bool,
+    now_s: i64,
+) -> (Vec<String>, Vec<String>) {
+    let (mut missing, mut ending) = (Vec::new(), Vec::new());
+    for source in sources {
+        let name = &source.authority;
+        let absent = source.urls.iter().filter(|url| !is_available(url));
+        missing.extend(absent.map(|url| format!("no CRL received from {url} for {name}")));
+        for list in source.certificates.iter().flat_map(|it| gateway.revocations.lists_of(IssuerId::of(it))) {
+            let end = format_time(list.next_update);
+            if list.is_expired(now_s) {
+                missing.push(format!("the CRL of {name} expired on {end}"));
+            } else if (list.next_update - now_s) * EXPIRY_WARNING_DIVISOR
+                < list.next_update - list.this_update
+            {
+                ending.push(format!("the CRL of {name} expires on {end}, and no newer one is available"));
+            }
+        }
+    }
+    // Several sources may have the same CA.
+    for messages in [&mut missing, &mut ending] {
+        messages.sort();
+        messages.dedup();
+    }
+    (missing, ending)
+}
+
+/// Formats a Unix time, such as `2026-12-31T23:59:59Z`.
+pub fn format_time(seconds: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use crypto::certificate::RevocationList;
+
+    use super::*;
+    use crate::crl::tests::{Ca, certificates, gateway};
+
+    #[test]
+    fn crl_is_reported_shortly_before_and_after_expiry() {
+        let root = Ca::root("corp");
+        const URL: &str = "http://pki.example.org/corp.crl";
+        let gateway = gateway(&root, &[URL]);
+        let problems = |now_s: i64, is_available: bool| {
+            let (missing, ending) = find_problems(&gateway, &gateway.crl_sources, |_| is_available, now_s);
+            (missing.len(), ending.len())
+        };
+        assert_eq!(problems(1_000_000, true), (0, 0), "within the grace period");
+        assert_eq!(problems(1_000_000, false), (1, 0));
+        let list = RevocationList::parse_all(&root.revoke(&[], (1_000_000, 1_002_000)), &certificates(&root));
+        gateway.revocations.put(Arc::new(list.unwrap().remove(0)));
+        for (now_s, expected) in [
+            (1_000_000, (0, 0)),
+            (1_001_900, (0, 0)),
+            (1_001_901, (0, 1)),
+            (1_001_999, (0, 1)),
+            (1_002_000, (1, 0)),
+        ] {
+            assert_eq!(problems(now_s, true), expected, "{now_s}");
+        }
+    }
+}

@@ -1,0 +1,510 @@
+//! Keeps CRLs current on all nodes, and closes the tunnels of revoked certificates.
+//!
+//! ```text
+//!   crl = "http://…" ── due ──> fetch ──┐
+//!   a peer's certificate ─────> fetch ──┤
+//!   a newer CRL on another node ────────┼─ verified ─> cache ─> in force ─> each segment rechecks its peers
+//!   the data directory, at start-up ────┘
+//! ```
+//!
+//! The leader fetches. If a CRL is still due after a delay, the other nodes try in turn, so only one node contacts the
+//! server unless that node cannot reach it. The nodes then copy the CRL from each other (`share`).
+//!
+//! A CA may revoke a certificate at any time, so a CRL is refetched long before it expires, and immediately when a
+//! configuration is applied. `ocsp` asks about single certificates.
+
+mod demand;
+pub mod fetch;
+pub(crate) mod health;
+mod ldap;
+mod ocsp;
+mod replicated;
+pub mod share;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crypto::certificate::{IssuerId, RevocationList};
+use fetch::{Fetched, LIMITS, Validators};
+use ipsec::policy::{CrlSource, Gateway};
+use ipsec::types::Segment;
+use node_config::active::CurrentGateway;
+use node_config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
+use node_config::crl_points::Request;
+use node_config::url::{HttpUrl, LdapUrl};
+use node_observe::{Event, Observe};
+use raft::Cluster;
+use raft::state::NodeId;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::cluster::member_watch::MemberWatch;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
+use crate::segment::Message;
+use crate::segment::supervisor::Mailboxes;
+
+/// Interval for checking whether work is due.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Interval for querying another node for its CRLs; shorter than `TICK`, so that it happens on every tick.
+const SYNC_INTERVAL: Duration = Duration::from_millis(900);
+
+/// A CRL is refetched after its validity period divided by `REFRESH_DIVISOR`, clamped to these bounds.
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+const REFRESH_DIVISOR: u32 = 8;
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+/// Additional fetch delay for each successive node.
+const RANK_DELAY: Duration = Duration::from_secs(15);
+
+/// Retry delay after a failed fetch. It doubles with each failure, up to the maximum.
+const BACKOFF_MIN: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(900);
+
+/// Maximum concurrent fetches, apart from those for which an authentication waits.
+const FETCHES_MAX: usize = 4;
+
+/// Interval at which the segments recheck the peer certificates that are due. A new CRL or configuration starts a check
+/// at once.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Pause between two segments. With `ipsec::limits::TERMINATE_BATCH_MAX`, it bounds a large CRL's impact on traffic.
+const CHECK_PAUSE: Duration = Duration::from_millis(10);
+
+/// A node's position in the order in which nodes try to fetch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FetchOrder {
+    /// The node with rank 0 fetches first.
+    pub rank: u32,
+    /// The other nodes in rank order, with their names.
+    pub others: Vec<(NodeId, String)>,
+}
+
+impl FetchOrder {
+    /// Ranks the leader first, then the other gateways by id.
+    pub fn of(cluster: &Cluster) -> FetchOrder {
+        let (me, leader) = (cluster.node(), cluster.status().leader);
+        let state = cluster.state();
+        let mut all: Vec<_> =
+            state.members().gateways().map(|member| (member.id, member.name.clone())).collect();
+        all.sort_by_key(|(node, _)| (Some(*node) != leader, *node));
+        let rank = all.iter().take_while(|(node, _)| *node != me).count() as u32;
+        all.retain(|(node, _)| *node != me);
+        FetchOrder { rank, others: all }
+    }
+}
+
+/// This node's fetch state for one URL.
+struct FetchState {
+    /// When the URL was configured. A CRL that no node has confirmed is due from then.
+    since: Instant,
+    /// The earliest time for the next attempt.
+    next: Instant,
+    backoff: Duration,
+    /// The validators of the last response from this server.
+    version: Validators,
+    /// Set while a fetch is in progress.
+    started_at: Option<Instant>,
+    finished_at: Option<Instant>,
+    /// Whether an authentication waits for the next fetch.
+    is_demanded: bool,
+}
+
+impl FetchState {
+    fn new(now: Instant) -> FetchState {
+        FetchState {
+            since: now,
+            next: now,
+            backoff: BACKOFF_MIN,
+            version: Validators::default(),
+            started_at: None,
+            finished_at: None,
+            is_demanded: false,
+        }
+    }
+
+    //= RV-6
+    fn is_due(&self, cached: Option<&CachedCrl>, rank: u32, now: Instant) -> bool {
+        let seen = cached.and_then(|cached| Some(cached.confirmed_at? + refresh_interval(&cached.list)));
+        let is_scheduled = self.next <= now && seen.unwrap_or(self.since) + rank * RANK_DELAY <= now;
+        self.started_at.is_none() && (self.is_demanded || is_scheduled)
+    }
+}
+
+/// Returns the index of the node to query: usually the first, which fetches, and every third time one of the others,
+/// which may have fetched instead.
+fn sync_source(turn: usize, others: usize) -> usize {
+    match others - 1 {
+        rest if rest > 0 && turn % 3 == 2 => 1 + (turn / 3) % rest,
+        _ => 0,
+    }
+}
+
+fn refresh_interval(list: &RevocationList) -> Duration {
+    let valid = Duration::from_secs(u64::try_from(list.next_update - list.this_update).unwrap_or(0));
+    (valid / REFRESH_DIVISOR).clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX)
+}
+
+/// Fetches a node's CRLs and synchronizes them with the other nodes.
+pub struct CrlUpdater {
+    rpc: Rpc,
+    gateway: CurrentGateway,
+    observe: Observe,
+    cluster_clock: ClusterClock,
+    fetch_order: Box<dyn Fn() -> FetchOrder + Send>,
+    fetches: BTreeMap<String, FetchState>,
+    tasks: JoinSet<TaskResult>,
+    /// The requests of authentications that wait for a CRL.
+    waiting: Vec<Request>,
+    limit_reported_at: Option<Instant>,
+    /// The number of sync queries so far.
+    sync_round: usize,
+    syncing: bool,
+    next_sync: Instant,
+    revision: u64,
+    /// Notified when a new CRL takes effect.
+    updated: Arc<Notify>,
+    ocsp_failures: ocsp::Failures,
+}
+
+/// The result of a background task.
+enum TaskResult {
+    Fetched {
+        url: String,
+        result: Result<(StoreOutcome, Validators), String>,
+    },
+    /// CRLs copied from the named node.
+    Synced {
+        from: String,
+        changed: Vec<String>,
+    },
+}
+
+/// Waits until this node is a member, then runs until the process exits.
+pub async fn run(
+    member: MemberWatch,
+    rpc: Rpc,
+    gateway: CurrentGateway,
+    observe: Observe,
+    cluster_clock: ClusterClock,
+    routes: Mailboxes,
+) {
+    let cluster = member.wait().await;
+    let followed = cluster.clone();
+    let fetch_order = move || FetchOrder::of(&cluster);
+    let updater = CrlUpdater::new(
+        rpc.clone(),
+        gateway.clone(),
+        observe.clone(),
+        cluster_clock.clone(),
+        fetch_order.clone(),
+    );
+    let updated = updater.updated.clone();
+    let ocsp = ocsp::OcspClient {
+        rpc,
+        gateway: gateway.clone(),
+        observe,
+        cluster_clock,
+        fetch_order: Box::new(fetch_order),
+        failures: updater.ocsp_failures.clone(),
+        updated: updated.clone(),
+    };
+    tokio::select! {
+        () = updater.run() => {}
+        () = ocsp.run() => {}
+        () = replicated::follow(followed, gateway.clone(), updated.clone()) => {}
+        () = recheck_certificates(routes, gateway, updated) => {}
+    }
+}
+
+impl CrlUpdater {
+    /// Creates the updater. `fetch_order` returns this node's current rank.
+    pub fn new(
+        rpc: Rpc,
+        gateway: CurrentGateway,
+        observe: Observe,
+        cluster_clock: ClusterClock,
+        fetch_order: impl Fn() -> FetchOrder + Send + 'static,
+    ) -> CrlUpdater {
+        share::register_handler(&rpc, gateway.crl_cache().clone());
+        CrlUpdater {
+            rpc,
+            gateway,
+            observe,
+            cluster_clock,
+            fetch_order: Box::new(fetch_order),
+            fetches: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            waiting: Vec::new(),
+            limit_reported_at: None,
+            sync_round: 0,
+            syncing: false,
+            next_sync: Instant::now(),
+            revision: 0,
+            updated: Arc::default(),
+            ocsp_failures: ocsp::Failures::default(),
+        }
+    }
+
+    async fn run(mut self) {
+        let mut enforced = self.gateway.enforced();
+        enforced.mark_changed();
+        let mut ticker = tokio::time::interval(TICK);
+        let cache = self.cache().clone();
+        loop {
+            tokio::select! {
+                Ok(()) = enforced.changed() => self.reconfigured(),
+                _ = ticker.tick() => {}
+                requests = cache.learned().requests() => requests.into_iter().for_each(|it| self.on_request(it)),
+                Some(Ok(finished)) = self.tasks.join_next() => self.on_task_finished(finished),
+            }
+            self.start_due_work();
+            self.settle_requests();
+        }
+    }
+
+    fn cache(&self) -> &CrlCache {
+        self.gateway.crl_cache()
+    }
+
+    fn now_s(&self) -> i64 {
+        i64::try_from(self.cluster_clock.utc().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
+    /// Updates the set of URLs and makes all CRLs due, since applying a configuration should refresh them.
+    fn reconfigured(&mut self) {
+        let gateway = self.gateway.load().clone();
+        if gateway.revision > 0 {
+            // A learned URL that has never worked, or whose CA has expired, is kept only if a peer names it again.
+            let now_s = self.now_s();
+            let is_awaited = |url: &String| self.waiting.iter().any(|it| it.missing.urls.contains(url));
+            self.cache().learned().retain(&gateway, |source| {
+                source.urls.iter().any(|url| self.cache().get(url).is_some() || is_awaited(url))
+                    && source.certificates.iter().any(|ca| ca.valid.1 >= now_s)
+            });
+        }
+        let sources = self.cache().sources(&gateway);
+        let urls: BTreeSet<&str> =
+            sources.iter().flat_map(|source| &source.urls).map(String::as_str).collect();
+        // At start-up, keep the state: other nodes may know that the CRLs are fresh.
+        if self.revision > 0 && self.revision != gateway.revision {
+            self.cache().mark_unconfirmed();
+            self.fetches.retain(|_, state| state.started_at.is_some() && !self.waiting.is_empty());
+        }
+        self.revision = gateway.revision;
+        self.fetches.retain(|url, _| urls.contains(url.as_str()));
+        if gateway.revision > 0 {
+            self.cache().retain(&urls);
+        }
+        self.track(&sources);
+        (self.sync_round, self.next_sync) = (0, Instant::now());
+    }
+
+    /// Adds a fetch state for each URL that has none.
+    fn track(&mut self, sources: &[Arc<CrlSource>]) {
+        for url in sources.iter().flat_map(|source| &source.urls) {
+            self.fetches.entry(url.clone()).or_insert_with(|| FetchState::new(Instant::now()));
+        }
+    }
+
+    fn start_due_work(&mut self) {
+        let (gateway, now) = (self.gateway.load().clone(), Instant::now());
+        let sources = self.cache().sources(&gateway);
+        self.track(&sources);
+        // A certificate may name mirrors, of which one is enough.
+        let has_crl = |ca| !gateway.revocations.lists_of(IssuerId::of(ca)).is_empty();
+        let learned = sources.iter().skip(gateway.crl_sources.len());
+        let covered: Vec<&String> =
+            learned.filter(|it| it.certificates.iter().any(has_crl)).flat_map(|it| &it.urls).collect();
+        health::check(
+            &self.observe,
+            &gateway,
+            &sources,
+            self.ocsp_failures.messages(),
+            self.cluster_clock.utc(),
+            |url| {
+                let is_new = self
+                    .fetches
+                    .get(url)
+                    .is_some_and(|state| now.duration_since(state.since) < health::GRACE);
+                is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
+            },
+        );
+        if self.fetches.is_empty() && gateway.crl_discovery.is_none() {
+            return;
+        }
+        let fetch_order = (self.fetch_order)();
+        self.sync(&fetch_order, &gateway, now);
+        for source in &sources {
+            source.urls.iter().for_each(|url| self.fetch(url, source, fetch_order.rank, now));
+        }
+    }
+
+    /// Starts a fetch of `url` if it is due.
+    fn fetch(&mut self, url: &str, source: &Arc<CrlSource>, rank: u32, now: Instant) {
+        let (cached, cache) = (self.cache().get(url), self.cache().clone());
+        let in_progress = self.fetches.values().filter(|state| state.started_at.is_some()).count();
+        let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now));
+        let Some(state) = due.filter(|state| state.is_demanded || in_progress < FETCHES_MAX) else { return };
+        (state.started_at, state.is_demanded) = (Some(now), false);
+        // A conditional request is useful only if the CRL is cached.
+        let known = cached.map(|_| state.version.clone()).unwrap_or_default();
+        let (url, source) = (url.to_owned(), source.clone());
+        self.tasks.spawn(async move {
+            let result = catch_panic(fetch_one(url.clone(), known, source, cache)).await;
+            TaskResult::Fetched { url, result }
+        });
+    }
+
+    fn sync(&mut self, fetch_order: &FetchOrder, gateway: &Arc<Gateway>, now: Instant) {
+        if fetch_order.others.is_empty() || self.syncing || now < self.next_sync {
+            return;
+        }
+        (self.syncing, self.next_sync) = (true, now + SYNC_INTERVAL);
+        let (node, from) = fetch_order.others[sync_source(self.sync_round, fetch_order.others.len())].clone();
+        self.sync_round = self.sync_round.wrapping_add(1);
+        let (rpc, cache, gateway) = (self.rpc.clone(), self.cache().clone(), gateway.clone());
+        self.tasks.spawn(async move {
+            let sync = async move {
+                share::sync_from(&rpc, node, &cache, &gateway).await.map_err(|it| it.to_string())
+            };
+            let changed = catch_panic(sync).await.unwrap_or_else(|why| {
+                tracing::debug!(node = from, why, "cannot query node for its CRLs");
+                Vec::new()
+            });
+            TaskResult::Synced { from, changed }
+        });
+    }
+
+    fn on_task_finished(&mut self, finished: TaskResult) {
+        let now = Instant::now();
+        match finished {
+            TaskResult::Synced { from, changed } => {
+                self.syncing = false;
+                changed.iter().for_each(|url| self.activate(url, &from));
+            }
+            TaskResult::Fetched { url, result } => {
+                let metrics = self.observe.metrics();
+                // The URL may have been removed from the configuration meanwhile.
+                let Some(state) = self.fetches.get_mut(&url) else { return };
+                (state.started_at, state.finished_at) = (None, Some(now));
+                match result {
+                    Ok((outcome, version)) => {
+                        (state.version, state.backoff, state.next) = (version, BACKOFF_MIN, now);
+                        metrics.revocations_fetched(if outcome == StoreOutcome::New {
+                            "new"
+                        } else {
+                            "same"
+                        });
+                        self.gateway.crl_cache().confirm(&url, now);
+                        if outcome == StoreOutcome::New {
+                            self.activate(&url, &url);
+                        }
+                    }
+                    Err(why) => {
+                        metrics.revocations_fetched("failed");
+                        let again_s = state.backoff.as_secs();
+                        state.next = now + state.backoff;
+                        state.backoff = (2 * state.backoff).min(BACKOFF_MAX);
+                        let authority = self.ca_name(&url);
+                        self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s });
+                    }
+                }
+            }
+        }
+    }
+
+    /// Puts a newly cached CRL into force. `from` is the URL itself or the node that supplied the CRL.
+    fn activate(&self, url: &str, from: &str) {
+        self.gateway.apply_crls();
+        self.updated.notify_one();
+        let Some(cached) = self.cache().get(url) else { return };
+        let lists = self.gateway.load().revocations.lists_of(cached.list.issuer());
+        if !lists.iter().any(|list| Arc::ptr_eq(list, &cached.list)) {
+            // Another URL or a file has a CRL that is at least as new.
+            return;
+        }
+        self.observe.emit(Event::Revocations {
+            authority: self.ca_name(url),
+            entries: cached.list.len() as u64,
+            until: health::format_time(cached.list.next_update),
+            from: from.to_owned(),
+        });
+    }
+
+    fn ca_name(&self, url: &str) -> String {
+        let sources = self.cache().sources(&self.gateway.load());
+        let source = sources.iter().find(|source| source.urls.iter().any(|it| it == url));
+        source.map(|source| source.authority.clone()).unwrap_or_default()
+    }
+}
+
+/// Runs `work` in its own task, so that a panic on untrusted input becomes an error instead of ending the process.
+async fn catch_panic<T: Send + 'static>(
+    work: impl Future<Output = Result<T, String>> + Send + 'static,
+) -> Result<T, String> {
+    tokio::spawn(work).await.unwrap_or_else(|error| Err(error.to_string()))
+}
+
+async fn fetch_one(
+    url: String,
+    known: Validators,
+    source: Arc<CrlSource>,
+    cache: CrlCache,
+) -> Result<(StoreOutcome, Validators), String> {
+    let fetched = if url.starts_with(LdapUrl::PREFIX) {
+        let address = LdapUrl::parse(&url).map_err(|(why, _)| why)?;
+        Fetched::File { octets: ldap::fetch(&address, LIMITS).await?, version: Validators::default() }
+    } else {
+        let address = HttpUrl::parse(&url).map_err(|(why, _)| why)?;
+        fetch::fetch(&address, &known, LIMITS).await.map_err(|error| error.to_string())?
+    };
+    match fetched {
+        Fetched::NotModified => Ok((StoreOutcome::Same, known)),
+        Fetched::File { octets, version } => {
+            let take = move || cache.store(&url, &octets, &source.certificates);
+            let outcome = tokio::task::spawn_blocking(take).await.map_err(|error| error.to_string())?;
+            outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
+        }
+    }
+}
+
+/// Requests each locally served segment in turn to recheck the certificates that are due.
+async fn recheck_certificates(routes: Mailboxes, gateway: CurrentGateway, updated: Arc<Notify>) {
+    let mut enforced = gateway.enforced();
+    loop {
+        let uses_certificates = gateway
+            .load()
+            .connections
+            .iter()
+            .any(|connection| connection.remote_auth.trust_store().is_some());
+        let mut more = uses_certificates;
+        while more {
+            more = false;
+            for mailbox in Segment::all().filter_map(|segment| routes.get(segment)) {
+                let (answer, left) = oneshot::channel();
+                mailbox.send(Message::CheckCertificates(answer)).await;
+                // If the segment has moved, its new owner checks it.
+                more |= left.await.unwrap_or(false);
+                tokio::time::sleep(CHECK_PAUSE).await;
+            }
+        }
+        tokio::select! {
+            () = updated.notified() => {}
+            Ok(()) = enforced.changed() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
+    }
+}
+
+impl std::fmt::Debug for CrlUpdater {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CrlUpdater({} URLs, {:?})", self.fetches.len(), self.cache())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

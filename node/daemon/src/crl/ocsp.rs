@@ -1,0 +1,291 @@
+//! Asks OCSP responders about the certificates of peers (RFC 6960, appendix A).
+//!
+//! ```text
+//!   a waiting authentication ─> its responders in turn ─ none answers ─> the other nodes ─┐
+//!   a tunnel whose status is due ─> the responders of its CA in turn ─────────────────────┴─> Statuses
+//! ```
+//!
+//! A status concerns one tunnel, so its owner asks. Only the URLs that have answered are shared and stored, like CRL
+//! distribution points: with them, a new owner can ask about a certificate that it has never seen.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crypto::certificate::{
+    Certificate, IssuerId, MissingCrl, OcspError, OcspRequest, OcspStatus, PathLink, name_text,
+};
+use crypto::rng::{OsRng, Rng as _};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use ipsec::policy::Gateway;
+use node_config::active::CurrentGateway;
+use node_config::crl_cache::CrlCache;
+use node_config::crl_points::{POINTS_MAX, Request};
+use node_config::url::HttpUrl;
+use node_observe::{Event, Observe};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::fetch::{self, Limits};
+use super::{FetchOrder, TICK};
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::time::ClusterClock;
+use crate::proto::{StatusRequest, StatusResponse};
+
+const LIMITS: Limits = Limits { octets: 64 << 10, time: Duration::from_secs(3) };
+/// The time for which a URL is skipped after it has failed, and the least time between two events about it.
+const PAUSE: Duration = Duration::from_secs(10);
+/// The time for which a failure counts for the health of the node, unless the URL answers.
+const FAILURE_MEMORY: Duration = Duration::from_secs(600);
+/// Maximum concurrent requests for authentications, and for established tunnels.
+const AUTHENTICATIONS_MAX: usize = 16;
+const REFRESHES_MAX: usize = 4;
+const RPC_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The last failure of each URL that has not answered since. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Failures(Arc<Mutex<BTreeMap<String, Failure>>>);
+
+#[derive(Debug)]
+struct Failure {
+    at: Instant,
+    why: String,
+    /// False if the responder works, and only lacks the status of one certificate.
+    is_general: bool,
+}
+
+impl Failures {
+    /// Returns a message for each responder that does not work.
+    pub(super) fn messages(&self) -> Vec<String> {
+        let all = self.lock();
+        let current = all.iter().filter(|(_, it)| it.is_general && it.at.elapsed() < FAILURE_MEMORY);
+        current.map(|(url, failure)| format!("no OCSP status from {url}: {}", failure.why)).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Failure>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) struct OcspClient {
+    pub rpc: Rpc,
+    pub gateway: CurrentGateway,
+    pub observe: Observe,
+    pub cluster_clock: ClusterClock,
+    pub fetch_order: Box<dyn Fn() -> FetchOrder + Send + Sync>,
+    pub failures: Failures,
+    /// Notified when a certificate turns out to be revoked.
+    pub updated: Arc<Notify>,
+}
+
+/// Each CA with its responders, the configured ones first.
+type Served = BTreeMap<IssuerId, (Certificate, Vec<String>)>;
+
+impl OcspClient {
+    /// Runs until the process exits.
+    pub(super) async fn run(self) {
+        let cache = self.cache().clone();
+        self.rpc.register(Method::Ocsp, move |_, request: StatusRequest| {
+            let response = respond(&cache, request);
+            async move { response }
+        });
+        let (client, permits) = (Arc::new(self), Arc::new(Semaphore::new(AUTHENTICATIONS_MAX)));
+        let (mut authentications, mut refresh) = (JoinSet::new(), JoinSet::new());
+        let (mut enforced, mut ticker) = (client.gateway.enforced(), tokio::time::interval(TICK));
+        let mut saved = Vec::new();
+        loop {
+            tokio::select! {
+                Ok(()) = enforced.changed() => client.reconfigured(),
+                requests = client.cache().responders().requests() => for request in requests {
+                    authentications.spawn(client.clone().answer(request, permits.clone()));
+                },
+                _ = ticker.tick() => if refresh.is_empty() {
+                    let gateway = client.gateway.load().clone();
+                    client.cache().save_responders(&gateway, &mut saved);
+                    refresh.spawn(client.clone().refresh(client.served(&gateway)));
+                },
+                Some(_) = authentications.join_next() => {}
+                Some(_) = refresh.join_next() => {}
+            }
+        }
+    }
+
+    fn cache(&self) -> &CrlCache {
+        self.gateway.crl_cache()
+    }
+
+    fn now_s(&self) -> i64 {
+        i64::try_from(self.cluster_clock.utc().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
+    /// Makes all statuses due, and forgets the learned responders that do not work.
+    fn reconfigured(&self) {
+        let (gateway, failures) = (self.gateway.load().clone(), std::mem::take(&mut *self.failures.lock()));
+        let works = |url: &String| failures.get(url).is_none_or(|failure| !failure.is_general);
+        let served = self.served(&gateway);
+        self.cache().statuses().reconsider(|ca| served.contains_key(&ca));
+        self.cache().responders().retain(&gateway, |source| source.urls.iter().all(works));
+    }
+
+    fn served(&self, gateway: &Gateway) -> Served {
+        let sources = gateway.revocations.sources();
+        let configured = sources.ocsp.iter().filter(|(_, it)| !it.urls.is_empty());
+        let mut served: Served = configured.map(|(id, it)| (*id, (it.ca.clone(), it.urls.clone()))).collect();
+        for source in self.cache().responders().sources(gateway) {
+            for ca in &source.certificates {
+                let (_, urls) = served.entry(IssuerId::of(ca)).or_insert_with(|| (ca.clone(), Vec::new()));
+                let learned: Vec<String> =
+                    source.urls.iter().filter(|url| !urls.contains(url)).cloned().collect();
+                urls.extend(learned);
+            }
+        }
+        served
+    }
+
+    /// Gets the status for which an authentication waits. Dropping the request ends the wait.
+    async fn answer(self: Arc<Self>, request: Request, permits: Arc<Semaphore>) {
+        let _permit = permits.acquire().await;
+        let (MissingCrl { responders, issuer, anchor, .. }, link) =
+            (&request.missing, request.missing.link());
+        if request.settled.is_closed() || !self.cache().statuses().is_due(&link, self.now_s()) {
+            return;
+        }
+        let answer = self.ask(responders, issuer, &link).await;
+        let sources = self.gateway.load().revocations.sources();
+        let is_configured =
+            |url: &String| sources.ocsp.get(&link.issuer).is_some_and(|it| it.urls.contains(url));
+        match answer {
+            Some((url, status)) => {
+                if !is_configured(url) && !self.cache().responders().learn(url, issuer, *anchor) {
+                    let why = format!(
+                        "the limit of {POINTS_MAX} OCSP responders, or of CAs for this one, is reached"
+                    );
+                    self.failed(url, issuer, why, false);
+                }
+                self.record(&link, Some(status));
+            }
+            None => self.record(&link, self.ask_other_nodes(&link).await),
+        }
+    }
+
+    /// Asks about the certificates of established tunnels whose status is due.
+    async fn refresh(self: Arc<Self>, served: Served) {
+        let wanted = self.cache().statuses().take_wanted(served.keys().copied().collect());
+        let each = futures_util::stream::iter(wanted);
+        each.for_each_concurrent(REFRESHES_MAX, |link| self.refresh_one(&served, link)).await;
+    }
+
+    async fn refresh_one(&self, served: &Served, link: PathLink) {
+        if let Some((ca, urls)) = served.get(&link.issuer) {
+            let answer = self.ask(urls, ca, &link).await;
+            self.record(&link, answer.map(|(_, status)| status));
+        }
+    }
+
+    fn record(&self, link: &PathLink, answer: Option<OcspStatus>) {
+        let statuses = self.cache().statuses();
+        let is_revoked = || statuses.get(link).is_some_and(|status| status.is_revoked);
+        let was_revoked = is_revoked();
+        statuses.record(link, answer, self.now_s());
+        if is_revoked() && !was_revoked {
+            self.updated.notify_one();
+        }
+    }
+
+    /// Returns the first verified status and the URL that gave it. URLs that have failed are tried last.
+    async fn ask<'u>(
+        &self,
+        urls: &'u [String],
+        issuer: &Certificate,
+        link: &PathLink,
+    ) -> Option<(&'u String, OcspStatus)> {
+        let failed_at =
+            |url: &String| self.failures.lock().get(url).filter(|it| it.is_general).map(|it| it.at);
+        let mut urls: Vec<&String> = urls.iter().collect();
+        urls.sort_by_cached_key(|url| failed_at(url));
+        for url in urls {
+            if failed_at(url).is_some_and(|at| at.elapsed() < PAUSE) {
+                continue;
+            }
+            match self.post(url, issuer, link).await {
+                Ok(status) => {
+                    self.observe.metrics().revocations_fetched(if status.is_revoked {
+                        "ocsp-revoked"
+                    } else {
+                        "ocsp-good"
+                    });
+                    self.failures.lock().retain(|failed, failure| failed != url || !failure.is_general);
+                    return Some((url, status));
+                }
+                Err((why, is_general)) => {
+                    self.observe.metrics().revocations_fetched("ocsp-failed");
+                    self.failed(url, issuer, why, is_general);
+                }
+            }
+        }
+        None
+    }
+
+    /// The error is the reason, and whether other certificates would get no status either.
+    async fn post(
+        &self,
+        url: &str,
+        issuer: &Certificate,
+        link: &PathLink,
+    ) -> Result<OcspStatus, (String, bool)> {
+        let address = HttpUrl::parse(url).map_err(|(why, _)| (why, true))?;
+        let mut request = OcspRequest { issuer, serial: &link.serial, nonce: [0; 16] };
+        OsRng.fill(&mut request.nonce);
+        let response = fetch::post(&address, ("application/ocsp-request", request.to_der()), LIMITS).await;
+        let response = response.map_err(|error| (error.to_string(), true))?;
+        request.verify(&response, &self.gateway.load().revocations, self.now_s()).map_err(|error| {
+            let is_particular =
+                matches!(error, OcspError::Unknown | OcspError::Refused(6) | OcspError::Validity);
+            (error.text().to_owned(), !is_particular)
+        })
+    }
+
+    fn failed(&self, url: &str, issuer: &Certificate, why: String, is_general: bool) {
+        let mut failures = self.failures.lock();
+        if failures.get(url).is_some_and(|last| last.at.elapsed() < PAUSE && (last.is_general || !is_general))
+        {
+            return;
+        }
+        if failures.len() >= POINTS_MAX && !failures.contains_key(url) {
+            failures.pop_first();
+        }
+        failures.insert(url.to_owned(), Failure { at: Instant::now(), why: why.clone(), is_general });
+        drop(failures);
+        let (authority, url) = (name_text(&issuer.subject).unwrap_or_default(), url.to_owned());
+        self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s: PAUSE.as_secs() });
+    }
+
+    /// Returns the newest usable status of any other node, so that the outcome does not depend on the node.
+    async fn ask_other_nodes(&self, link: &PathLink) -> Option<OcspStatus> {
+        let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
+        let mut calls = Vec::new();
+        for (node, _) in (self.fetch_order)().others {
+            calls.push(self.rpc.call::<StatusResponse>(node, Method::Ocsp, &request, RPC_TIMEOUT));
+        }
+        let (responses, now_s) = (join_all(calls).await, self.now_s());
+        let usable = responses
+            .into_iter()
+            .flatten()
+            .filter(|it| it.is_known && (it.is_revoked || now_s < it.next_update));
+        let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =
+            usable.max_by_key(|it| (it.this_update, it.is_revoked))?;
+        Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer })
+    }
+}
+
+fn respond(cache: &CrlCache, StatusRequest { issuer, serial }: StatusRequest) -> StatusResponse {
+    let link = issuer.try_into().ok().map(|issuer| PathLink { issuer: IssuerId(issuer), serial });
+    match link.and_then(|link| cache.statuses().get(&link)) {
+        Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer }) => {
+            StatusResponse { is_known: true, is_revoked, this_update, next_update, has_configured_signer }
+        }
+        None => StatusResponse::default(),
+    }
+}

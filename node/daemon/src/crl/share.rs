@@ -1,0 +1,211 @@
+//! Copies CRLs between nodes.
+//!
+//! ```text
+//!   list CRLs ─> URL, hash, age ─> newer than the local one? ─ download in chunks ─> verified as untrusted input
+//! ```
+//!
+//! CRLs bypass the Raft log: one may be megabytes in size and change hourly, and needs no consensus. CRLs are signed
+//! and ordered by their own contents, so all nodes converge on the same one by any path.
+
+use std::time::Duration;
+
+use ipsec::policy::Gateway;
+use node_config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
+use raft::state::NodeId;
+use raft::transport::LinkError;
+use tokio::time::Instant;
+
+use super::fetch::LIMITS;
+use crate::cluster::rpc::{Method, Rpc};
+use crate::proto::{CrlInfo, CrlRequest, CrlResponse};
+
+/// Bytes per response. Limited because urgent RPCs share the connection.
+const CHUNK_LEN: usize = 256 << 10;
+
+/// Timeout for one response from another node.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Registers the handler that serves this node's CRLs.
+pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
+    rpc.register(Method::Crl, move |_, request: CrlRequest| {
+        let response = respond(&cache, &request);
+        async move { response }
+    });
+}
+
+fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
+    let all = cache.all();
+    if request.hash.is_empty() {
+        return CrlResponse {
+            crls: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
+            piece: Vec::new(),
+            points: all.iter().filter_map(|(url, _)| cache.learned().export(url)).collect(),
+            responders: cache.responders().export_all(),
+        };
+    }
+    let wanted = all
+        .iter()
+        .find(|(_, cached)| cached.hash[..] == request.hash)
+        .map(|(_, cached)| cached.list.as_der());
+    let rest = usize::try_from(request.offset).ok().and_then(|offset| wanted?.get(offset..));
+    let piece = rest.map(|rest| rest[..rest.len().min(CHUNK_LEN)].to_vec()).unwrap_or_default();
+    CrlResponse { piece, ..CrlResponse::default() }
+}
+
+fn describe(url: &str, cached: &CachedCrl) -> CrlInfo {
+    let (this_update, _, number) = cached.list.order();
+    CrlInfo {
+        url: url.to_owned(),
+        hash: cached.hash.to_vec(),
+        len: cached.list.as_der().len() as u64,
+        this_update,
+        number: number.to_vec(),
+        seen_ms: cached
+            .confirmed_at
+            .map(|seen| u64::try_from(seen.elapsed().as_millis()).unwrap_or(u64::MAX)),
+    }
+}
+
+fn is_newer_than(info: &CrlInfo, cached: Option<&CachedCrl>) -> bool {
+    let order = (info.this_update, info.number.len(), &info.number[..]);
+    cached.is_none_or(|cached| order > cached.list.order())
+}
+
+/// Copies the CRLs that are newer on `node`. Returns the URLs whose CRL changed.
+pub async fn sync_from(
+    rpc: &Rpc,
+    node: NodeId,
+    cache: &CrlCache,
+    gateway: &Gateway,
+) -> Result<Vec<String>, LinkError> {
+    let requested_at = Instant::now();
+    let response: CrlResponse = rpc.call(node, Method::Crl, &CrlRequest::default(), RPC_TIMEOUT).await?;
+    response.points.iter().for_each(|point| cache.learned().import(point, gateway));
+    response.responders.iter().for_each(|point| cache.responders().import(point, gateway));
+    let (sources, mut changed) = (cache.sources(gateway), Vec::new());
+    for info in response.crls {
+        let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
+        if is_newer_than(&info, cache.get(&info.url).as_ref()) {
+            let octets = match pull(rpc, node, &info).await {
+                Ok(octets) => octets,
+                Err(error) => {
+                    tracing::debug!(%node, %error, "cannot download CRL from another node");
+                    continue;
+                }
+            };
+            let (cache, url, source) = (cache.clone(), info.url.clone(), source.clone());
+            let outcome =
+                tokio::task::spawn_blocking(move || cache.store(&url, &octets, &source.certificates)).await;
+            match outcome {
+                Ok(Ok(StoreOutcome::New)) => changed.push(info.url.clone()),
+                Ok(Ok(StoreOutcome::Same)) => {}
+                // The other node may currently have a different configuration.
+                Ok(Err(why)) => {
+                    tracing::debug!(%node, url = info.url, %why, "CRL from another node rejected")
+                }
+                Err(error) => tracing::warn!(%error, "CRL verification task failed"),
+            }
+        }
+        let same = cache.get(&info.url).is_some_and(|cached| cached.hash[..] == info.hash);
+        if let Some(seen) = info.seen_ms.filter(|_| same) {
+            let seen = requested_at.checked_sub(Duration::from_millis(seen));
+            seen.into_iter().for_each(|seen| cache.confirm(&info.url, seen));
+        }
+    }
+    Ok(changed)
+}
+
+async fn pull(rpc: &Rpc, node: NodeId, info: &CrlInfo) -> Result<Vec<u8>, LinkError> {
+    let failed = |why: &str| Err(LinkError::Failed(format!("the CRL from {} {why}", info.url)));
+    let Some(len) = usize::try_from(info.len).ok().filter(|len| *len <= LIMITS.octets) else {
+        return failed("is too large");
+    };
+    let mut octets = Vec::new();
+    while octets.len() < len {
+        let request = CrlRequest { hash: info.hash.clone(), offset: octets.len() as u64 };
+        let response: CrlResponse = rpc.call(node, Method::Crl, &request, RPC_TIMEOUT).await?;
+        if response.piece.is_empty() {
+            return failed("was replaced during the transfer");
+        }
+        octets.extend(response.piece);
+    }
+    Ok(octets)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::cluster::rpc::tests::TestNetwork;
+    use crate::crl::tests::{Ca, VALID_PERIOD, certificates, gateway};
+    use crate::golden;
+
+    const URL: &str = "http://pki.example.org/corp.crl";
+
+    #[tokio::test]
+    async fn large_crl_is_copied_once_in_chunks() {
+        let wire = TestNetwork::default();
+        let (local, remote) = (CrlCache::default(), CrlCache::default());
+        let (rpc, other) = (wire.connect(NodeId(1)), wire.connect(NodeId(2)));
+        register_handler(&other, remote.clone());
+        let root = Ca::root("corp");
+        let gateway = gateway(&root, &[URL]);
+        let sync = async || sync_from(&rpc, NodeId(2), &local, &gateway).await;
+        assert_eq!(sync().await, Ok(vec![]), "no CRL exists yet");
+
+        let serials: Vec<u64> = (1..30_000).collect();
+        let list = root.revoke(&serials, VALID_PERIOD);
+        assert!(list.len() > 2 * CHUNK_LEN);
+        remote.store(URL, &list, &certificates(&root)).unwrap();
+        remote
+            .store("http://nobody.example.org/", &root.revoke(&[], VALID_PERIOD), &certificates(&root))
+            .unwrap();
+        assert_eq!(sync().await, Ok(vec![URL.to_owned()]));
+        assert_eq!(local.all().len(), 1, "only configured URLs are copied");
+        assert_eq!(local.get(URL).map(|cached| cached.list.len()), Some(serials.len()));
+        assert_eq!(local.get(URL).unwrap().confirmed_at, None);
+
+        remote.confirm(URL, Instant::now());
+        assert_eq!(sync().await, Ok(vec![]));
+        assert!(local.get(URL).unwrap().confirmed_at.is_some(), "no local fetch is needed");
+
+        // An older CRL on the other node is ignored.
+        let (from, until) = VALID_PERIOD;
+        local.store(URL, &root.revoke(&[], (from + 1, until)), &certificates(&root)).unwrap();
+        assert_eq!(sync().await, Ok(vec![]));
+        assert_eq!(local.get(URL).map(|cached| cached.list.len()), Some(0));
+        wire.disconnect(NodeId(2));
+        assert!(sync().await.is_err());
+    }
+
+    /// Other nodes are trusted, but may have bugs.
+    #[test]
+    fn invalid_requests_get_empty_response() {
+        let cache = CrlCache::default();
+        let root = Ca::root("corp");
+        cache.store(URL, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
+        let hash = cache.get(URL).unwrap().hash.to_vec();
+        for (hash, offset) in [(vec![1], 0), (hash.clone(), u64::MAX), (hash, 1 << 20)] {
+            assert_eq!(respond(&cache, &CrlRequest { hash, offset }), CrlResponse::default());
+        }
+    }
+
+    #[test]
+    fn golden_lists() {
+        let request = CrlRequest { hash: vec![7; 32], offset: 262_144 };
+        let old = golden::same("asks/revocations-question.v1.bin", &request.encode_to_vec());
+        assert_eq!(CrlRequest::decode(&old[..]), Ok(request));
+        let info = CrlInfo {
+            url: URL.into(),
+            hash: vec![7; 32],
+            len: 300_000,
+            this_update: 1_780_000_000,
+            number: vec![1, 2],
+            seen_ms: Some(3),
+        };
+        let response = CrlResponse { crls: vec![info], piece: vec![5; 9], ..CrlResponse::default() };
+        let old = golden::same("asks/revocations.v1.bin", &response.encode_to_vec());
+        assert_eq!(CrlResponse::decode(&old[..]), Ok(response));
+    }
+}

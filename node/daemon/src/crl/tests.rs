@@ -1,0 +1,243 @@
+//! Tests the fetch schedule and the distribution of CRLs to all nodes.
+
+mod cache;
+
+use crypto::certificate::{Certificate, MissingCrl};
+use ipsec::policy::CrlDiscovery;
+use node_config::crl_points::POINTS_MAX;
+
+use super::*;
+pub use crate::ca::Ca;
+use crate::cluster::rpc::tests::TestNetwork;
+use crate::cluster::time::ClusterClock;
+use crate::crl::fetch::tests::{ok_response, server};
+
+/// A validity period from 2026 into the far future.
+pub const VALID_PERIOD: (u64, u64) = (1_780_000_000, 4_000_000_000);
+
+pub fn certificates(ca: &Ca) -> Vec<Certificate> {
+    Certificate::from_pem(ca.certificate.as_bytes()).unwrap()
+}
+
+/// Returns a configuration with one CA whose CRLs are at `urls`.
+pub fn gateway(ca: &Ca, urls: &[&str]) -> Gateway {
+    let source = CrlSource {
+        authority: "corp".into(),
+        certificates: certificates(ca),
+        urls: urls.iter().map(|&url| url.to_owned()).collect(),
+    };
+    Gateway { revision: 1, crl_sources: vec![Arc::new(source)], ..Gateway::default() }
+}
+
+fn new_updater(rpc: &Rpc, configuration: &Gateway, place: FetchOrder) -> CrlUpdater {
+    let gateway = CurrentGateway::default();
+    let revocations = Default::default();
+    gateway.enforce(Arc::new(Gateway { revocations, ..configuration.clone() }));
+    let mut updater =
+        CrlUpdater::new(rpc.clone(), gateway, Observe::new(), ClusterClock::default(), move || place.clone());
+    updater.reconfigured();
+    updater
+}
+
+fn events(observe: &Observe) -> Vec<String> {
+    observe.events().past().iter().map(|stamped| stamped.event.to_string()).collect()
+}
+
+//= test RV-6
+#[test]
+fn fetch_is_due_by_rank_and_crl_age() {
+    let (now, second) = (Instant::now(), Duration::from_secs(1));
+    let root = Ca::root("corp");
+    let cached = |valid_s: u64, confirmed_at: Option<Instant>| {
+        let octets = root.revoke(&[], (VALID_PERIOD.0, VALID_PERIOD.0 + valid_s));
+        let list = RevocationList::parse_all(&octets, &certificates(&root)).unwrap().remove(0);
+        CachedCrl { list: Arc::new(list), hash: [0; 32], confirmed_at }
+    };
+    let (day, minute) = (86_400, 60);
+    for (what, cached, rank, after_s, due) in [
+        ("no CRL: the leader fetches immediately", None, 0, 0, true),
+        ("no CRL: the second node waits", None, 1, 14, false),
+        ("no CRL: the second node fetches", None, 1, 15, true),
+        ("no CRL: the third node waits", None, 2, 29, false),
+        ("cached by an earlier process", Some(cached(day, None)), 0, 0, true),
+        ("recently confirmed", Some(cached(day, Some(now))), 0, 3_599, false),
+        ("confirmed an hour ago", Some(cached(day, Some(now))), 0, 3_600, true),
+        ("the leader has not fetched it", Some(cached(day, Some(now))), 1, 3_615, true),
+        ("valid for one minute", Some(cached(minute, Some(now))), 0, 10, true),
+        ("valid for ten minutes", Some(cached(10 * minute, Some(now))), 0, 74, false),
+    ] {
+        let tries = FetchState::new(now);
+        assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second), due, "{what}");
+        let in_progress = FetchState { started_at: Some(now), ..FetchState::new(now) };
+        assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second), "{what}");
+    }
+}
+
+#[test]
+fn sync_prefers_first_node_and_rotates_through_others() {
+    let requests = |others: usize| (0..9).map(|turn| sync_source(turn, others)).collect::<Vec<_>>();
+    assert_eq!(requests(1), [0; 9]);
+    assert_eq!(requests(2), [0, 0, 1, 0, 0, 1, 0, 0, 1]);
+    assert_eq!(requests(4), [0, 0, 1, 0, 0, 2, 0, 0, 3]);
+}
+
+#[tokio::test]
+async fn failed_fetches_back_off_exponentially() {
+    let root = Ca::root("corp");
+    let url = "http://pki.example.org/corp.crl";
+    let mut updater = new_updater(
+        &TestNetwork::default().connect(NodeId(1)),
+        &gateway(&root, &[url]),
+        FetchOrder::default(),
+    );
+    let mut waits = Vec::new();
+    for _ in 0..9 {
+        let start = Instant::now();
+        updater.on_task_finished(TaskResult::Fetched {
+            url: url.into(),
+            result: Err("the server returned 404".into()),
+        });
+        let tries = &updater.fetches[url];
+        waits.push((tries.next - start).as_secs());
+        assert!(!tries.is_due(None, 0, start) && tries.is_due(None, 0, tries.next));
+    }
+    assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 900, 900]);
+    let emitted = events(&updater.observe);
+    assert_eq!(
+        emitted[0],
+        r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server returned 404" again_s=10"#
+    );
+    let version = Validators::default();
+    updater
+        .on_task_finished(TaskResult::Fetched { url: url.into(), result: Ok((StoreOutcome::Same, version)) });
+    assert_eq!(updater.fetches[url].backoff, BACKOFF_MIN);
+}
+
+/// A download is verified before it is cached or shared.
+#[tokio::test]
+async fn invalid_download_leaves_cache_unchanged() {
+    let (root, namesake, other) = (Ca::root("corp"), Ca::root("corp"), Ca::root("other"));
+    for (octets, expected) in [
+        (root.revoke(&[7], VALID_PERIOD), Ok(StoreOutcome::New)),
+        (root.revoke(&[], (VALID_PERIOD.0 - 1, VALID_PERIOD.1)), Err("it is older than the CRL in force")),
+        (other.revoke(&[], VALID_PERIOD), Err("the CRL is from another CA")),
+        (namesake.revoke(&[], VALID_PERIOD), Err("the CRL's signature is invalid or unsupported")),
+        (b"<html>404</html>".to_vec(), Err("it contains no valid CRL (PEM or DER)")),
+    ] {
+        let cache = CrlCache::default();
+        let (url, _) = server(ok_response(&octets), false).await;
+        let source = gateway(&root, &[&url]).crl_sources.remove(0);
+        if expected != Ok(StoreOutcome::New) {
+            cache.store(&url, &root.revoke(&[7], VALID_PERIOD), &source.certificates).unwrap();
+        }
+        let result = fetch_one(url.clone(), Validators::default(), source, cache.clone()).await;
+        assert_eq!(result.map(|(taken, _)| taken), expected.map_err(str::to_owned));
+        assert_eq!(cache.get(&url).map(|cached| cached.list.len()), Some(1));
+    }
+}
+
+/// The leader fetches from the server once; the other nodes copy from the leader.
+//= test RV-6
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_fetches_crl_for_cluster() {
+    let root = Ca::root("corp");
+    let (url, requests) = server(ok_response(&root.revoke(&[7], VALID_PERIOD)), false).await;
+    let configuration = gateway(&root, &[&url]);
+    let issuer = IssuerId::of(&certificates(&root)[0]);
+    let wire = TestNetwork::default();
+    let mut nodes = Vec::new();
+    for me in 0..3 {
+        let others = (0..3).filter(|it| *it != me).map(|it| (NodeId(it), format!("edge-{it}"))).collect();
+        let updater =
+            new_updater(&wire.connect(NodeId(me)), &configuration, FetchOrder { rank: me as u32, others });
+        nodes.push((updater.gateway.clone(), updater.observe.clone()));
+        tokio::spawn(updater.run());
+    }
+    let start = Instant::now();
+    let has_crl =
+        |(gateway, _): &(CurrentGateway, Observe)| !gateway.load().revocations.lists_of(issuer).is_empty();
+    while !nodes.iter().all(has_crl) {
+        assert!(start.elapsed() < RANK_DELAY, "the CRL must arrive before a second node would fetch it");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert_eq!(requests.lock().unwrap().len(), 1);
+    for (place, (_, observe)) in nodes.iter().enumerate() {
+        let mut emitted = events(observe);
+        emitted.retain(|event| event.starts_with("config "));
+        let from = if place == 0 { format!("from={url}") } else { "from=edge-".to_owned() };
+        assert!(
+            emitted.len() == 1 && emitted[0].starts_with("config revocations authority=corp entries=1 "),
+            "{emitted:?}"
+        );
+        assert!(emitted[0].contains(&from), "{emitted:?}");
+    }
+}
+
+fn following(ca: &Ca) -> Gateway {
+    let mut discovery = CrlDiscovery::default();
+    discovery.authorities.add(ca.certificate.as_bytes()).unwrap();
+    Gateway { revision: 1, crl_discovery: Some(Arc::new(discovery)), ..Gateway::default() }
+}
+
+fn missing(ca: &Ca, urls: &[&str]) -> MissingCrl {
+    let issuer = certificates(ca).remove(0);
+    MissingCrl {
+        urls: urls.iter().map(|&url| url.to_owned()).collect(),
+        responders: Vec::new(),
+        serial: Vec::new(),
+        anchor: IssuerId::of(&issuer),
+        issuer,
+    }
+}
+
+/// The node of the last rank fetches at once, for any number of waiting peers, and the leader copies the CRL.
+#[tokio::test(flavor = "multi_thread")]
+async fn named_crl_is_in_force_when_the_wait_ends() {
+    let root = Ca::root("corp");
+    let (url, requests) = server(ok_response(&root.revoke(&[7], VALID_PERIOD)), false).await;
+    let (broken, attempts) = server(ok_response(b"<html>"), false).await;
+    let wire = TestNetwork::default();
+    let [leader, last] = [0, 1].map(|me| {
+        let order = FetchOrder { rank: 9 * me as u32, others: vec![(NodeId(1 - me), "other".to_owned())] };
+        let updater = new_updater(&wire.connect(NodeId(me)), &following(&root), order);
+        let gateway = updater.gateway.clone();
+        tokio::spawn(updater.run());
+        gateway
+    });
+    let (failing, mirrored) = ([missing(&root, &[&broken])], [missing(&root, &[&broken, &url])]);
+    let has_crl =
+        |gateway: &CurrentGateway| !gateway.load().revocations.lists_of(failing[0].anchor).is_empty();
+    let learned = last.crl_cache().learned();
+    learned.fetch(&failing).await;
+    assert!(!has_crl(&last));
+    tokio::join!(learned.fetch(&mirrored), learned.fetch(&mirrored));
+    assert!(has_crl(&last));
+    assert_eq!((requests.lock().unwrap().len(), attempts.lock().unwrap().len()), (1, 1));
+    let copied = async {
+        while !has_crl(&leader) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), copied).await.expect("the leader copies the CRL");
+    assert_eq!(leader.crl_cache().sources(&leader.load()).len(), 1, "only a URL that has worked is shared");
+}
+
+#[test]
+fn learned_points_are_bounded_stored_and_tied_to_their_ca() {
+    let (dir, root) = (tempfile::tempdir().unwrap(), Ca::root("corp"));
+    let (cache, point) = (CrlCache::open(dir.path()), missing(&root, &[]));
+    let url = |number: usize| format!("http://pki.example.org/{number}.crl");
+    for number in 0..=POINTS_MAX {
+        assert_eq!(cache.learned().learn(&url(number), &point.issuer, point.anchor), number < POINTS_MAX);
+    }
+    cache.store(&url(0), &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
+    for (gateway, lists) in
+        [(following(&root), 1), (following(&Ca::root("corp")), 0), (Gateway::default(), 0)]
+    {
+        let restarted = CrlCache::open(dir.path());
+        restarted.restore_points(&gateway);
+        restarted.fill(&gateway);
+        assert_eq!(gateway.revocations.lists_of(point.anchor).len(), lists);
+    }
+}

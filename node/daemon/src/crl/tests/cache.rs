@@ -1,0 +1,59 @@
+//! Tests the cache of downloaded CRLs.
+
+use crypto::certificate::{CrlError, IssuerId};
+use node_config::crl_cache::{CrlCache, CrlRejection, StoreOutcome};
+
+use super::*;
+
+const URL: &str = "http://pki.example.org/corp.crl";
+
+#[test]
+fn newest_crl_of_the_right_ca_is_kept() {
+    let (root, other) = (Ca::root("corp"), Ca::root("other"));
+    let cache = CrlCache::default();
+    let store = |bytes: &[u8]| cache.store(URL, bytes, &certificates(&root));
+    let (from, until) = VALID_PERIOD;
+    let list = root.revoke(&[7], VALID_PERIOD);
+    assert_eq!(store(&other.revoke(&[], VALID_PERIOD)), Err(CrlRejection::Bad(CrlError::UnknownIssuer)));
+    assert_eq!(store(&list), Ok(StoreOutcome::New));
+    assert_eq!(store(&list), Ok(StoreOutcome::Same));
+    assert_eq!(store(&root.revoke(&[], (from - 1, until))), Err(CrlRejection::Older));
+    assert_eq!(store(b"<html>"), Err(CrlRejection::Bad(CrlError::Malformed)));
+    assert_eq!(
+        cache.get(URL).map(|cached| cached.list.len()),
+        Some(1),
+        "rejected input leaves the cache unchanged"
+    );
+    assert_eq!(store(&root.revoke(&[7, 8], (from + 1, until))), Ok(StoreOutcome::New));
+
+    let now = Instant::now();
+    cache.confirm(URL, now);
+    cache.confirm(URL, now - Duration::from_secs(1));
+    assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), Some(now));
+    cache.mark_unconfirmed();
+    assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), None);
+}
+
+/// The CRL must be in force before any client can be admitted.
+#[test]
+fn cached_crls_are_in_force_immediately_after_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Ca::root("corp");
+    CrlCache::open(dir.path()).store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
+
+    let in_force = |gateway: &Gateway| {
+        CrlCache::open(dir.path()).fill(gateway);
+        gateway.revocations.lists_of(IssuerId::of(&gateway.crl_sources[0].certificates[0])).len()
+    };
+    assert_eq!(in_force(&gateway(&root, &[URL])), 1);
+    assert_eq!(in_force(&gateway(&root, &["http://pki.example.org/other.crl"])), 0);
+    assert_eq!(in_force(&gateway(&Ca::root("corp"), &[URL])), 0, "same CA name, different key");
+
+    let cache = CrlCache::open(dir.path());
+    cache.retain(&BTreeSet::from([URL]));
+    assert_eq!(in_force(&gateway(&root, &[URL])), 1);
+    cache.retain(&BTreeSet::new());
+    assert_eq!(in_force(&gateway(&root, &[URL])), 0);
+    CrlCache::remove(dir.path());
+    assert!(std::fs::read_dir(dir.path()).unwrap().next().is_none());
+}

@@ -1,0 +1,258 @@
+//! The cluster side of `config diff`, `apply` and `rollback`: checks a configuration against every live node, counts
+//! the tunnels that it affects, and confirms after the commit that every live node enforces it.
+//!
+//! A node of an older release reports neither its host nor the revision that it enforces. It is checked against the
+//! limits of that release, any response from it counts as confirmation, and its revoked tunnels are terminated from
+//! here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use ipsec::admission::{self, Deletion};
+use ipsec::policy::Gateway;
+use ipsec::record::Phase;
+use ipsec::types::Millis;
+use node_api::error::{Exit, UserError};
+use node_api::{ConfigImpact, ConfigPreview, ConfigRevision, SaRef};
+use node_config::GatewaySource;
+use node_config::active::conflicts;
+use node_config::active::conflicts::Conflict;
+use node_control::config::blocking;
+use node_control::{Backend, ControlResult};
+use node_observe::{Event, rfc3339};
+use raft::Cluster;
+use raft::state::{Configuration, Configure, Effect, NodeId, State};
+
+use crate::cluster::propose::propose;
+use crate::cluster::stats;
+use crate::cluster::stats::{NodeStats, StatsRequest};
+use crate::daemon::Daemon;
+use crate::daemon::commands::name_of;
+
+/// Time allowed for live nodes to enforce a committed revision.
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Additional time for each MiB of the new revision, which every node must compile, or of the previous one, whose
+/// routes it must remove.
+const ENFORCE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
+
+/// Timeout and concurrency limit for terminating revoked tunnels on nodes of an older release.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_TERMINATIONS_MAX: usize = 16;
+
+impl Daemon {
+    /// Commits `source` as a new revision and waits until every live node enforces it.
+    pub(crate) async fn configure(
+        &self,
+        source: GatewaySource,
+        comment: Option<String>,
+        if_revision: Option<u64>,
+    ) -> ControlResult<ConfigRevision> {
+        let cluster = self.member()?;
+        let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
+        if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
+            return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
+                .hint("pontoon config diff   (shows what has changed)"));
+        }
+        let replaced = cluster.state().configuration().map_or(0, |configuration| configuration.toml.len());
+        let timeout = ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (source.size().max(replaced) >> 20) as u32;
+        let configure = Configure {
+            expected_revision: current,
+            toml: source.toml,
+            files: source.files,
+            comment: comment.unwrap_or_default(),
+            at: self.clock.utc(),
+            by: self.config.name.clone(),
+        };
+        let version = self.cluster_version()?;
+        let mut commands = blocking(move || configure.commands(version)).await?;
+        let last = commands.pop().expect("a revision has a command");
+        for part in commands {
+            // Only the last part changes the configuration.
+            propose(&cluster, part).await.map_err(|error| match error.exit {
+                Exit::TimedOut => UserError::no_quorum("no response from a majority; nothing was changed")
+                    .hint("pontoon status"),
+                _ => error,
+            })?;
+        }
+        let committed = propose(&cluster, last).await?;
+        let state = cluster.state();
+        let revision = match committed.effect {
+            Effect::Configured(revision) => revision,
+            _ => current,
+        };
+        let configuration = state
+            .revision(revision)
+            .ok_or_else(|| UserError::failed("another configuration was applied at the same time"))?;
+        let about = revision_info(&state, configuration);
+        self.observe.emit(Event::ConfigApplied {
+            revision,
+            node: self.config.name.clone(),
+            comment: about.comment.clone(),
+            rollback_of: about.rollback_of,
+        });
+        self.confirm(&cluster, revision, committed.index, timeout).await?;
+        Ok(about)
+    }
+
+    /// Reports what applying `new` would do, without changing anything.
+    pub(crate) async fn preview(&self, new: Arc<Gateway>) -> ControlResult<ConfigPreview> {
+        let cluster = self.member()?;
+        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
+        let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
+        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
+        blocking(move || ConfigPreview {
+            impact: impact(&state, &old, &new, utc),
+            conflicts: new_conflicts(&state, &nodes, &old, &new),
+        })
+        .await
+    }
+
+    /// Waits until every live node enforces `revision`, which was committed at log index `index`.
+    async fn confirm(
+        &self,
+        cluster: &Cluster,
+        revision: u64,
+        index: u64,
+        timeout: Duration,
+    ) -> ControlResult<()> {
+        let state = cluster.state();
+        let probe = StatsRequest::default();
+        let live = stats::gather(cluster, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
+        let wanted = StatsRequest { applied: index, ..StatsRequest::default() };
+        let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, timeout).await;
+        // A node that has failed in the meantime is not live; it decides at its next start.
+        let silent = state.members().iter().map(|member| member.id).filter(|id| !confirmed.contains_key(id));
+        let late = stats::gather_from(silent, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
+
+        let (mut exit, mut problems) = (Exit::TimedOut, Vec::new());
+        let (mut upgraded, mut has_older) = (BTreeSet::new(), false);
+        for (&node, node_stats) in confirmed.iter().chain(&late) {
+            let name = name_of(&state, node).unwrap_or_default();
+            match (node_stats.enforced_revision, &node_stats.config_problem) {
+                (Some(enforced), _) if enforced >= revision => {
+                    upgraded.insert(node);
+                }
+                (None, _) if confirmed.contains_key(&node) => has_older = true,
+                (_, Some(problem)) => {
+                    exit = Exit::Failed;
+                    problems.push(format!("{name}: {problem}"));
+                }
+                (_, None) => problems.push(format!("{name}: not confirmed within {timeout:?}")),
+            }
+        }
+        let remaining =
+            if has_older { self.terminate_elsewhere(&upgraded, &cluster.state(), revision).await } else { 0 };
+        if remaining > 0 {
+            problems.push(format!(
+                "{remaining} revoked SAs remain on nodes of an older release; drain or upgrade those nodes"
+            ));
+        }
+        if problems.is_empty() {
+            return Ok(());
+        }
+        let error = UserError::new(
+            exit,
+            format!("revision {revision} is committed, but not in force on all live nodes"),
+        );
+        let error = error.why(problems.join("\n")).hint("pontoon status   (on the nodes named above)");
+        Err(match revision - 1 {
+            0 => error,
+            previous => error.hint(format!("pontoon config rollback {previous}")),
+        })
+    }
+
+    /// Terminates the SAs that `revision` does not admit, except on `upgraded` nodes, which do that themselves. That includes
+    /// the SAs of a failed node, because a node of an older release may take them over. Returns how many remain.
+    async fn terminate_elsewhere(&self, upgraded: &BTreeSet<NodeId>, state: &State, revision: u64) -> usize {
+        let gateway = self.gateway.load().clone();
+        if gateway.revision < revision {
+            return 0;
+        }
+        let mut revoked = Vec::new();
+        for record in state.records() {
+            if state.segment(record.segment()).owner.is_none_or(|owner| !upgraded.contains(&owner.node)) {
+                match admission::deletion(&gateway, record, self.clock.utc()) {
+                    Some(Deletion::Ike(_)) => revoked.push(SaRef::Ike(record.spi)),
+                    Some(Deletion::Children(children)) => {
+                        revoked.extend(children.into_iter().map(SaRef::Child))
+                    }
+                    None => {}
+                }
+            }
+        }
+        let mut remaining = revoked.len();
+        let requests = futures_util::stream::iter(revoked).map(|sa| self.terminate(sa));
+        let ended = requests
+            .buffer_unordered(CONCURRENT_TERMINATIONS_MAX)
+            .take_until(tokio::time::sleep(TERMINATE_TIMEOUT));
+        let mut ended = std::pin::pin!(ended);
+        while let Some(result) = ended.next().await {
+            remaining -= usize::from(result.err().is_none_or(|error| error.exit == Exit::NotFound));
+        }
+        remaining
+    }
+}
+
+pub(super) fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {
+    let same = |older: &&Arc<Configuration>| {
+        older.revision < configuration.revision
+            && older.toml == configuration.toml
+            && older.files == configuration.files
+    };
+    ConfigRevision {
+        revision: configuration.revision,
+        applied_at: rfc3339(std::time::UNIX_EPOCH + Duration::from_millis(configuration.at.0)),
+        node: configuration.by.clone(),
+        comment: (!configuration.comment.is_empty()).then(|| configuration.comment.clone()),
+        rollback_of: state.history().find(same).map(|older| older.revision),
+    }
+}
+
+/// Returns the conflicts of `new` on `nodes`, each with the names of the affected nodes. Non-fatal conflicts that `old`
+/// also has are omitted: they must not block an unrelated change, such as a revocation.
+fn new_conflicts(
+    state: &State,
+    nodes: &BTreeMap<NodeId, NodeStats>,
+    old: &Gateway,
+    new: &Gateway,
+) -> Vec<String> {
+    let members = conflicts::members(state);
+    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (&node, node_stats) in nodes.iter().filter(|(node, _)| !state.members().is_witness(**node)) {
+        let host = node_stats.host().unwrap_or_default();
+        let of = |gateway| -> BTreeSet<Conflict> {
+            let older = node_stats
+                .enforced_revision
+                .is_none()
+                .then(|| conflicts::conflicts_of_older_release(gateway));
+            conflicts::conflicts(gateway, &host, &members)
+                .into_iter()
+                .chain(older.unwrap_or_default())
+                .collect()
+        };
+        let known = of(old);
+        for conflict in of(new).into_iter().filter(|conflict| conflict.fatal || !known.contains(conflict)) {
+            found.entry(conflict.text).or_default().extend(name_of(state, node));
+        }
+    }
+    found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
+}
+
+fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> ConfigImpact {
+    let fixed_addresses_lost = super::users::addresses_lost(state, old, new);
+    let mut impact = ConfigImpact { fixed_addresses_lost, ..ConfigImpact::default() };
+    for record in state.records().filter(|record| record.phase == Phase::Established) {
+        match admission::deletion(new, record, utc) {
+            Some(Deletion::Ike(_)) => {
+                impact.tunnels_ended += 1;
+                continue;
+            }
+            Some(Deletion::Children(children)) => impact.children_ended += children.len() as u64,
+            None => {}
+        }
+        impact.tunnels_with_replaced_secret += u64::from(admission::uses_replaced_secret(old, new, record));
+    }
+    impact
+}

@@ -1,0 +1,60 @@
+//! `pontoon diagnose`: gathers the recent connection attempts of all gateways. It needs no quorum.
+
+use std::time::Duration;
+
+use node_api::diagnose::{Attempts, MissingNode};
+use node_api::error::UserError;
+use node_control::ControlResult;
+use raft::state::NodeId;
+use raft::transport::LinkError;
+use tokio::task::JoinSet;
+
+use crate::cluster::rpc::{Method, Rpc};
+use crate::daemon::Daemon;
+use crate::proto::{AttemptsRequest, AttemptsResponse};
+
+/// Time to wait for each node.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Daemon {
+    /// Registers the handler that returns this node's attempts.
+    pub fn serve_attempts(&self) {
+        let (observe, name) = (self.observe.clone(), self.config.name.clone());
+        self.rpc.register(Method::Attempts, move |_, request: AttemptsRequest| {
+            let attempts = observe.attempts().list(&name, request.peer.as_deref());
+            // Serialization cannot fail: the document has only string keys and plain values.
+            std::future::ready(AttemptsResponse {
+                attempts: serde_json::to_vec(&attempts).unwrap_or_default(),
+            })
+        });
+    }
+
+    pub(super) async fn gather_attempts(&self, peer: Option<String>) -> ControlResult<Attempts> {
+        let state = self.member()?.state();
+        let mut calls = JoinSet::new();
+        for member in state.members().iter().filter(|member| !member.witness) {
+            calls.spawn(attempts_of(self.rpc.clone(), member.id, member.name.clone(), peer.clone()));
+        }
+        let mut parts = Vec::new();
+        while let Some(part) = calls.join_next().await {
+            parts.push(part.map_err(|error| UserError::failed("cannot gather the attempts").why(error))?);
+        }
+        let mut all = Attempts::merge(peer, parts);
+        all.missing_nodes.sort_by(|a, b| a.node.cmp(&b.node));
+        Ok(all)
+    }
+}
+
+/// Returns the attempts of one node, or an empty list that names the node as missing.
+async fn attempts_of(rpc: Rpc, id: NodeId, node: String, peer: Option<String>) -> Attempts {
+    let request = AttemptsRequest { peer };
+    let why = match rpc.call::<AttemptsResponse>(id, Method::Attempts, &request, GATHER_TIMEOUT).await {
+        Ok(response) => match serde_json::from_slice(&response.attempts) {
+            Ok(attempts) => return attempts,
+            Err(_) => "its response is invalid",
+        },
+        Err(LinkError::Failed(_)) => "it runs an older release, or is starting or stopping",
+        Err(LinkError::Unreachable(_) | LinkError::TimedOut) => "it is unreachable",
+    };
+    Attempts { missing_nodes: vec![MissingNode { node, why: why.to_owned() }], ..Attempts::default() }
+}

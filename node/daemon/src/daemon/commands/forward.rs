@@ -1,0 +1,91 @@
+//! Forwards admin commands to the node that owns the SA or connection.
+//!
+//! The command and its result use the control protocol's encoding, so an error reads the same on every node. A command
+//! is forwarded only once: if the owner has changed meanwhile, the administrator gets an error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipsec::types::Segment;
+use node_api::error::UserError;
+use node_control::{Call, ControlResult, execute_call};
+use raft::state::NodeId;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::cluster::rpc::Method;
+use crate::daemon::Daemon;
+use crate::proto::{ForwardRequest, ForwardResponse};
+
+/// The CLI times out earlier; the command keeps running.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Daemon {
+    /// Executes a command on `owner`.
+    pub async fn forward<T: DeserializeOwned>(&self, owner: NodeId, call: Call) -> ControlResult<T> {
+        let failed = |why: String| {
+            UserError::failed("the owning node did not execute the command").why(why).hint("pontoon sas")
+        };
+        let call = serde_json::to_vec(&call).map_err(|error| failed(error.to_string()))?;
+        let response: Result<ForwardResponse, _> =
+            self.rpc.call(owner, Method::Command, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
+        let answer = response.map_err(|error| failed(error.to_string()))?.result;
+        let answer: ControlResult<T> =
+            serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
+        answer
+    }
+
+    /// Registers the handler for commands forwarded by other nodes.
+    pub fn serve_forwarded(self: &Arc<Self>) {
+        let daemon = Arc::downgrade(self);
+        self.rpc.register(Method::Command, move |_, request: ForwardRequest| {
+            let daemon = daemon.clone();
+            async move {
+                let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {
+                    (Ok(call), Some(daemon)) => daemon.execute_forwarded(call).await,
+                    _ => Err(UserError::failed("this node does not understand the command")),
+                };
+                // Serialization cannot fail: the document has only string keys and plain values.
+                ForwardResponse { result: serde_json::to_vec(&answer).unwrap_or_default() }
+            }
+        });
+    }
+
+    async fn execute_forwarded(&self, call: Call) -> ControlResult<Value> {
+        let (serves, what) = match &call {
+            Call::Terminate { sa } | Call::Rekey { sa } => (self.serves(*sa), sa.to_string()),
+            Call::Initiate { connection } => {
+                (self.mailboxes.get(Segment::of_connection(connection)).is_some(), connection.clone())
+            }
+            _ => return Err(UserError::failed("this command cannot be forwarded")),
+        };
+        if !serves {
+            return Err(UserError::failed(format!("the owner of {what} has just changed")).hint("try again"));
+        }
+        execute_call(self, call).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ipsec::types::Spi;
+    use node_api::SaRef;
+    use prost::Message as _;
+
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn golden_command() {
+        let call = serde_json::to_vec(&Call::Rekey { sa: SaRef::Ike(Spi(0x0700_0000_0000_0001)) }).unwrap();
+        let old = golden::same("asks/command.v1.bin", &ForwardRequest { call }.encode_to_vec());
+        let call: Call = serde_json::from_slice(&ForwardRequest::decode(&old[..]).unwrap().call).unwrap();
+        assert!(matches!(call, Call::Rekey { sa: SaRef::Ike(Spi(0x0700_0000_0000_0001)) }));
+        let answer: ControlResult<()> = Err(UserError::not_found("no SA").hint("pontoon sas"));
+        let response = ForwardResponse { result: serde_json::to_vec(&answer).unwrap() };
+        let old = golden::same("asks/command-answer.v1.bin", &response.encode_to_vec());
+        let read =
+            serde_json::from_slice::<ControlResult<()>>(&ForwardResponse::decode(&old[..]).unwrap().result);
+        assert_eq!(read.unwrap(), answer);
+    }
+}

@@ -1,0 +1,166 @@
+//! Commands on one SA. They go to the actor of its segment, or are forwarded to the node that owns it.
+
+use std::sync::Arc;
+
+use ipsec::ike::SaCommand;
+use ipsec::record::{ChildPhase, IkeRecord, Phase};
+use ipsec::types::ChildSpi;
+use node_api::error::UserError;
+use node_api::{self as api, SaRef};
+use node_control::{Call, ControlResult};
+use raft::Applied;
+use raft::state::{NodeId, State, Touched};
+use tokio::sync::oneshot;
+
+use super::{POLL_INTERVAL, name_of};
+use crate::daemon::Daemon;
+use crate::segment::Message;
+
+impl Daemon {
+    pub(super) async fn terminate_sa(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
+        let cluster = self.member()?;
+        loop {
+            let record = match self.send_to_owner(sa, terminate_command).await? {
+                Dispatched::Local(record) => record,
+                Dispatched::Remote(owner) => return self.forward(owner, Call::Terminate { sa }).await,
+            };
+            // The command is lost if the owner fails or migrates the segment; it is then sent again.
+            let epoch = cluster.state().segment(record.segment()).epoch;
+            let mut state = cluster.state();
+            while !is_terminating(&state, sa) && state.segment(record.segment()).epoch == epoch {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                state = cluster.state();
+            }
+            if is_terminating(&state, sa) {
+                return Ok(sa_result(sa, &record, &state, state.applied()));
+            }
+        }
+    }
+
+    pub(super) async fn rekey_sa(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
+        match self.send_and_await_commit(sa, rekey_command).await? {
+            Dispatched::Local(acted) => Ok(acted),
+            Dispatched::Remote(owner) => self.forward(owner, Call::Rekey { sa }).await,
+        }
+    }
+
+    /// Returns whether the actor of the SA's segment runs on this node.
+    pub fn serves(&self, sa: SaRef) -> bool {
+        let Some(cluster) = self.cluster() else { return false };
+        find_sa(&cluster.state(), sa)
+            .is_some_and(|(record, _)| self.mailboxes.get(record.segment()).is_some())
+    }
+
+    /// Sends a command to the SA's actor, if this node owns it, and waits for the next commit on that SA.
+    pub(crate) async fn send_and_await_commit(
+        &self,
+        sa: SaRef,
+        command: impl Fn(&IkeRecord, Option<ChildSpi>) -> SaCommand,
+    ) -> ControlResult<Dispatched> {
+        let cluster = self.member()?;
+        let mut applied = cluster.applied();
+        let record = match self.send_to_owner(sa, command).await? {
+            Dispatched::Local(record) => record,
+            Dispatched::Remote(owner) => return Ok(Dispatched::Remote(owner)),
+        };
+        let index = loop {
+            match applied.recv().await {
+                Ok(Applied::Command { index, touched }) if touched.contains(&Touched::Ike(record.spi)) => {
+                    break index;
+                }
+                Ok(_) => {}
+                Err(_) => break cluster.state().applied(),
+            }
+        };
+        Ok(Dispatched::Local(sa_result(sa, &record, &cluster.state(), index)))
+    }
+
+    /// Sends a command to the SA's actor, if this node owns it.
+    async fn send_to_owner(
+        &self,
+        sa: SaRef,
+        command: impl Fn(&IkeRecord, Option<ChildSpi>) -> SaCommand,
+    ) -> ControlResult<Dispatched<Arc<IkeRecord>>> {
+        let cluster = self.member()?;
+        let mut refused = None;
+        loop {
+            let state = cluster.state();
+            // A concurrent IKE SA rekey moves the Child SA to the new IKE SA, so look it up again after a rejection.
+            let found = find_sa(&state, sa).filter(|(record, _)| refused != Some(record.spi));
+            let (record, child) = found.ok_or_else(|| {
+                UserError::not_found(format!("no SA {sa}")).hint("pontoon sas   (lists them)")
+            })?;
+            let Some(mailbox) = self.mailboxes.get(record.segment()) else {
+                let owner = state.segment(record.segment()).owner.map(|owner| owner.node);
+                let elsewhere = owner.filter(|owner| *owner != cluster.node()).map(Dispatched::Remote);
+                return elsewhere.ok_or_else(|| {
+                    let segment = record.segment();
+                    UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
+                        .hint("pontoon segments")
+                });
+            };
+            let (answer, accepted) = oneshot::channel();
+            mailbox.send(Message::Command(command(&record, child), Some(answer))).await;
+            match accepted.await {
+                Ok(true) => return Ok(Dispatched::Local(record)),
+                Ok(false) => refused = Some(record.spi),
+                // The actor exited before it processed the command.
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+}
+
+/// The result of dispatching a command on an SA: handled locally, or to be forwarded to the owner.
+pub(crate) enum Dispatched<T = api::SaActionResult> {
+    Local(T),
+    Remote(NodeId),
+}
+
+fn sa_result(sa: SaRef, record: &IkeRecord, state: &State, index: u64) -> api::SaActionResult {
+    api::SaActionResult {
+        spi: sa,
+        connection: record.connection.clone(),
+        peer_id: record.peer_id.to_string(),
+        owner: state.segment(record.segment()).owner.and_then(|owner| name_of(state, owner.node)),
+        index,
+    }
+}
+
+fn terminate_command(record: &IkeRecord, child: Option<ChildSpi>) -> SaCommand {
+    match child {
+        None => SaCommand::Terminate(record.spi),
+        Some(child) => SaCommand::TerminateChild(record.spi, child),
+    }
+}
+
+/// Returns whether the SA is gone or the start of its deletion has been committed.
+fn is_terminating(state: &State, sa: SaRef) -> bool {
+    let Some((record, child)) = find_sa(state, sa) else { return true };
+    match (record.phase, child.and_then(|child| record.child(child))) {
+        (Phase::Closing { .. }, _) => true,
+        (_, Some(child)) => matches!(child.phase, ChildPhase::Closing { .. }),
+        (Phase::Replaced { successor }, None) => is_terminating(state, SaRef::Ike(successor)),
+        _ => false,
+    }
+}
+
+fn rekey_command(record: &IkeRecord, child: Option<ChildSpi>) -> SaCommand {
+    match child {
+        None => SaCommand::RekeyIke(record.spi),
+        Some(child) => SaCommand::RekeyChild(record.spi, child),
+    }
+}
+
+fn find_sa(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> {
+    match sa {
+        SaRef::Ike(spi) => {
+            // Match local SPIs first: a peer could choose an SPI that equals the local SPI of another IKE SA.
+            let theirs = || state.records().find(|record| record.peer_spi == spi);
+            state.record(spi).or_else(theirs).map(|record| (record.clone(), None))
+        }
+        SaRef::Child(spi) => {
+            state.find_child(spi).map(|(record, child)| (record.clone(), Some(child.spi_in)))
+        }
+    }
+}

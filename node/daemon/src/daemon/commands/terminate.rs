@@ -1,0 +1,173 @@
+//! `pontoon terminate --peer` and `--connection`: closes the selected IKE SAs with one log entry for each batch of segments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ipsec::policy::{IdPattern, Identity, Matching, UserName};
+use ipsec::record::{IkeRecord, Phase};
+use ipsec::types::Segment;
+use node_api::error::UserError;
+use node_api::{SaSelection, Terminated};
+use node_control::ControlResult;
+use raft::Cluster;
+use raft::blocking::run_blocking;
+use raft::state::{Command, Effect, Selection, State, Terminate};
+use tokio::time::{sleep, timeout};
+
+use super::POLL_INTERVAL;
+use crate::cluster::propose::propose;
+use crate::daemon::Daemon;
+
+/// An entry ends with the segment that brings it to this many IKE SAs.
+const BATCH_SAS: usize = 256;
+/// Each closed IKE SA costs two more commits, for its Delete. The next entry waits this long at most for those requests,
+/// so that they do not pile up before the commits of other tunnels.
+const PACE_TIMEOUT: Duration = Duration::from_millis(100);
+
+impl Daemon {
+    pub(super) async fn terminate_selected(&self, selection: SaSelection) -> ControlResult<Terminated> {
+        let cluster = self.upgraded_cluster("terminate by peer or connection").await?;
+        let (state, wanted) = (cluster.state(), selection.clone());
+        let entries = run_blocking(move || entries(&state, &wanted)).await;
+        let (mut closed, mut index) = (0, 0);
+        let mut previous = BTreeSet::new();
+        for (segments, selected) in
+            entries.map_err(|error| UserError::failed("cannot list the SAs").why(error))?
+        {
+            // The timeout only ends the pause.
+            let _ = timeout(PACE_TIMEOUT, deletes_requested(&cluster, &previous)).await;
+            previous = segments.clone();
+            let entry = Terminate { segments, selection: selected, at: self.clock.utc() };
+            let committed = propose(&cluster, Command::Terminate(entry)).await;
+            let committed = committed
+                .map_err(|error| error.hint(format!("repeat the command; it has closed {closed} IKE SAs")))?;
+            let count = if let Effect::Closed(count) = committed.effect { count } else { 0 };
+            (closed, index) = (closed + count, committed.index);
+        }
+        if closed == 0 {
+            return Err(match selection {
+                SaSelection::Peer(id) => {
+                    UserError::not_found(format!("the peer {id:?} has no established SA"))
+                        .hint("pontoon sas --peer TEXT   (also finds a part of an identity)")
+                }
+                SaSelection::Connection(name) => {
+                    UserError::not_found(format!("the connection {name:?} has no established SA"))
+                        .hint("pontoon sas --long")
+                }
+            });
+        }
+        tracing::info!(?selection, closed, "IKE SAs terminated");
+        Ok(Terminated { selection, closed, index, unanswered: self.confirm_applied(index).await? })
+    }
+}
+
+/// Returns the segments and the selection of each command that closes IKE SAs. The text of `--peer` may stand for several identities.
+fn entries(state: &State, selection: &SaSelection) -> Vec<(BTreeSet<Segment>, Selection)> {
+    let mut found: BTreeMap<Selection, Vec<Segment>> = BTreeMap::new();
+    let is_established = |record: &IkeRecord| record.phase == Phase::Established;
+    match selection {
+        SaSelection::Connection(name) => {
+            let records = state.sas().of_connection(name).filter(|record| is_established(record));
+            found.insert(
+                Selection::Connection(name.clone()),
+                records.map(|record| record.segment()).collect(),
+            );
+        }
+        SaSelection::Peer(text) => {
+            let peer = Peer::new(text);
+            for record in state.records().filter(|record| is_established(record) && peer.matches(record)) {
+                found.entry(Selection::Peer(record.peer_id.clone())).or_default().push(record.segment());
+            }
+        }
+    }
+    let commands = found.into_iter().flat_map(|(selection, sas)| {
+        batches(&sas).into_iter().map(move |segments| (segments, selection.clone()))
+    });
+    commands.collect()
+}
+
+/// Groups the segments of IKE SAs, which are in SPI order, into batches.
+fn batches(sas: &[Segment]) -> Vec<BTreeSet<Segment>> {
+    let (mut batches, mut batch, mut count) = (Vec::new(), BTreeSet::new(), 0);
+    for of_segment in sas.chunk_by(|one, next| one == next) {
+        batch.insert(of_segment[0]);
+        count += of_segment.len();
+        if count >= BATCH_SAS {
+            batches.push(std::mem::take(&mut batch));
+            count = 0;
+        }
+    }
+    batches.extend((count > 0).then_some(batch));
+    batches
+}
+
+/// The readings of the argument of `--peer`.
+struct Peer {
+    /// In lower case: the text itself, and the identity that it spells, as `sas` shows it.
+    shown: Vec<String>,
+    user: UserName,
+}
+
+impl Peer {
+    fn new(text: &str) -> Peer {
+        let spelled = Matching::First.identity(&IdPattern(text.to_owned())).map(|id| shown(&id));
+        Peer {
+            shown: spelled.into_iter().chain([text.to_lowercase()]).collect(),
+            user: UserName::of_login(text.as_bytes()),
+        }
+    }
+
+    fn matches(&self, record: &IkeRecord) -> bool {
+        self.shown.contains(&shown(&record.peer_id)) || record.managed_user().as_ref() == Some(&self.user)
+    }
+}
+
+fn shown(id: &Identity) -> String {
+    id.to_string().to_lowercase()
+}
+
+/// Returns once the owner has committed a request for every closing IKE SA of the segments.
+async fn deletes_requested(cluster: &Cluster, segments: &BTreeSet<Segment>) {
+    let is_due =
+        |record: &IkeRecord| matches!(record.phase, Phase::Closing { .. }) && record.outstanding.is_none();
+    let has_due = || {
+        let state = cluster.state();
+        segments.iter().flat_map(|&segment| state.records_of(segment)).any(|record| is_due(record))
+    };
+    while has_due() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_have_whole_segments() {
+        for (per_segment, expected) in [(0, 0), (1, 1), (3, 3), (391, 256)] {
+            let sas: Vec<Segment> = Segment::all().flat_map(|segment| vec![segment; per_segment]).collect();
+            let batches = batches(&sas);
+            assert_eq!(batches.len(), expected, "{per_segment} per segment");
+            assert!(per_segment == 0 || batches.into_iter().flatten().eq(Segment::all()));
+        }
+    }
+
+    #[test]
+    fn peer_is_the_whole_identity_in_any_case() {
+        for (typed, id, selected) in [
+            ("Anna@example.org", "anna@Example.org", true),
+            ("anna", "anna@example.org", false),
+            ("*", "anna", false),
+            ("JÜRGEN", "jürgen", true),
+            ("@gw.example.org", "gw.example.org", true),
+            ("2001:db8:0:0::1", "2001:db8::1", true),
+            ("192.0.2.0/24", "192.0.2.7", false),
+            ("O=Example,CN=dora", "O=Example, CN=Dora", true),
+            ("O=Example, CN=*", "O=Example, CN=Dora", false),
+        ] {
+            let id = Matching::Best.identity(&IdPattern(id.into())).unwrap();
+            assert_eq!(Peer::new(typed).shown.contains(&shown(&id)), selected, "{typed} {id}");
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Wires up a member's failover components: mesh datagrams, lease renewal, failure detection, takeover and elections.
+//! Started once the incarnation is committed.
+//!
+//! ```text
+//!   links ── sessions ──> mesh ── heartbeats, acks ──> heartbeat ──┬── lease ──> datapath workers
+//!     │                                                            └── monitor ──┬── takeover  (as leader)
+//!     └── closed, refused ───────────────────────────────────────────────────────┴── election  (as follower)
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use ipsec::types::Incarnation;
+use node_config::Timing;
+use node_io::clock::{Clock, SystemClock};
+use node_observe::Observe;
+use raft::state::{NodeId, addresses};
+use raft::transport::{PathState, Peers, TlsLinks};
+use raft::{Cluster, WeakCluster, transport};
+use tokio::sync::watch;
+
+use crate::cluster::mesh::{Detour, KeySource, Mesh, MeshPort, Session};
+use crate::failover::fencing::FenceTable;
+use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
+use crate::failover::liveness::PeerState;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::mirrored;
+use crate::failover::takeover::Takeovers;
+use crate::failover::{election, takeover, witness};
+use crate::runtime::actor;
+use crate::segment::NodeContext;
+
+/// Interval between metric updates.
+const METRICS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between updates of the detour through the leader, while it is in use and otherwise.
+const DETOUR_INTERVAL: Duration = Duration::from_millis(20);
+const DETOUR_IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The inputs of the failover components, in addition to the node context.
+pub struct FailoverConfig {
+    pub port: MeshPort,
+    pub links: Arc<dyn PeerLinks>,
+    pub timing: Timing,
+    /// `balance.by_load` in `node.toml`.
+    pub balance_by_load: bool,
+    /// `role = "witness"` in `node.toml`.
+    pub witness: bool,
+}
+
+impl fmt::Debug for FailoverConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "FailoverConfig({:?})", self.port)
+    }
+}
+
+/// The connections to the other nodes: their states and session keys.
+pub trait PeerLinks: Send + Sync {
+    fn peers(&self) -> watch::Receiver<Peers>;
+
+    /// Returns the session for sealing datagrams to `node`.
+    fn session_to(&self, node: NodeId) -> Option<Arc<transport::Session>>;
+
+    /// Returns the session with this ID, for opening datagrams.
+    fn session(&self, id: u64) -> Option<Arc<transport::Session>>;
+
+    /// Sets the state of all paths to `node`, so that connections leave those that have failed.
+    fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]);
+}
+
+impl PeerLinks for TlsLinks {
+    fn peers(&self) -> watch::Receiver<Peers> {
+        TlsLinks::peers(self)
+    }
+
+    fn session_to(&self, node: NodeId) -> Option<Arc<transport::Session>> {
+        TlsLinks::session_to(self, node)
+    }
+
+    fn session(&self, id: u64) -> Option<Arc<transport::Session>> {
+        TlsLinks::session(self, id)
+    }
+
+    fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
+        TlsLinks::set_paths(self, node, paths);
+    }
+}
+
+/// Starts all failover components. The node then acknowledges heartbeats, and may write while others acknowledge its
+/// own.
+pub async fn start(
+    ctx: &NodeContext,
+    incarnation: Incarnation,
+    config: FailoverConfig,
+    stop: &watch::Receiver<bool>,
+) -> io::Result<()> {
+    let FailoverConfig { port, links, timing, witness: is_witness, .. } = config;
+    let peer_monitor = ctx.monitor.clone();
+    let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
+    let me = cluster.node();
+    let fences = Arc::new(FenceTable::new(me, incarnation, SystemClock.now()));
+    let lease = worker.lease().clone();
+    let to_wake = worker.clone();
+    let parts = HeartbeatParts {
+        me,
+        incarnation,
+        lease_ms: timing.lease_ms,
+        lease,
+        fences: fences.clone(),
+        monitor: peer_monitor.clone(),
+        on_lease_regained: Box::new(move || to_wake.wake_all()),
+    };
+    let keys = Arc::new(ClusterKeys {
+        cluster: cluster.downgrade(),
+        links: links.clone(),
+        monitor: peer_monitor.clone(),
+    });
+    let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
+    let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
+    if is_witness {
+        witness::start(cluster.clone(), rpc.clone(), peer_monitor.clone(), stop);
+    } else {
+        mesh.connect_workers(&worker).await?;
+    }
+
+    takeover::register_handler(&rpc, cluster.clone(), fences);
+    let takeovers = Takeovers {
+        cluster: cluster.clone(),
+        monitor: peer_monitor.clone(),
+        rpc,
+        cluster_clock: ctx.cluster_clock.clone(),
+        lease_ms: timing.lease_ms,
+    };
+    actor::spawn_critical("takeover", stop.clone(), takeovers.run());
+    actor::spawn_critical(
+        "election",
+        stop.clone(),
+        election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()),
+    );
+    actor::spawn_critical("links-watch", stop.clone(), peer_monitor.clone().follow_links(links.peers()));
+    actor::spawn_critical(
+        "detour",
+        stop.clone(),
+        maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()),
+    );
+    actor::spawn_critical("sessions", stop.clone(), refresh_sessions(mesh.clone(), links));
+    if !is_witness {
+        let checkpoints = mirrored::send(
+            ctx.checkpoints.clone(),
+            ctx.cluster.clone(),
+            worker,
+            mesh.clone(),
+            ctx.monitor.clone(),
+        );
+        actor::spawn_critical("checkpoint-sync", stop.clone(), checkpoints);
+    }
+    actor::spawn_critical(
+        "failover-metrics",
+        stop.clone(),
+        export_metrics(ctx.observe.clone(), mesh, peer_monitor),
+    );
+    Ok(())
+}
+
+/// Makes the mesh adopt a session as soon as its connection is established.
+async fn refresh_sessions(mesh: Mesh, links: Arc<dyn PeerLinks>) {
+    let mut peers = links.peers();
+    while peers.changed().await.is_ok() {
+        mesh.refresh();
+    }
+}
+
+/// Routes packets for a silent owner through the leader, which assigns segments only to nodes that it hears. In a
+/// partial partition, the holder of the service addresses may not reach every owner. A silent node is assumed to be
+/// unreachable. The detour uses one of a packet's two hops, so a migration in such a network may lose packets.
+async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
+    let mut changes = peer_monitor.subscribe();
+    loop {
+        let (me, state, leader) = (cluster.node(), cluster.state(), cluster.status().leader);
+        let is_heard = |node: NodeId| peer_monitor.state(node) == Some(PeerState::Alive);
+        let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
+        let detour = Detour {
+            unreachable: others.filter(|node| !is_heard(*node)).collect(),
+            via: leader.filter(|leader| is_heard(*leader) && !state.members().is_witness(*leader)),
+        };
+        let interval = if detour.unreachable.is_empty() { DETOUR_IDLE_INTERVAL } else { DETOUR_INTERVAL };
+        mesh.set_detour(detour);
+        drop(state);
+        let _ = tokio::time::timeout(interval, changes.changed()).await;
+    }
+}
+
+/// Exports the mesh's drop counters and the false suspicions as metrics.
+async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor) {
+    let mut ticker = tokio::time::interval(METRICS_INTERVAL);
+    let (mut dropped, mut suspected) = (BTreeMap::new(), 0);
+    loop {
+        ticker.tick().await;
+        let metrics = observe.metrics();
+        for (reason, now) in mesh.drops() {
+            let before = dropped.insert(reason, now).unwrap_or(0);
+            if now > before {
+                metrics.esp_dropped(reason, now - before);
+            }
+        }
+        let now = peer_monitor.false_suspicions();
+        metrics.false_suspicions.inc_by(now - std::mem::replace(&mut suspected, now));
+    }
+}
+
+/// Supplies the mesh with members from the applied state and sessions from the links, and passes on the state of its
+/// paths.
+struct ClusterKeys {
+    cluster: WeakCluster,
+    links: Arc<dyn PeerLinks>,
+    monitor: PeerMonitor,
+}
+
+impl KeySource for ClusterKeys {
+    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
+        let Some(cluster) = self.cluster.upgrade() else { return Vec::new() };
+        let (me, state) = (cluster.node(), cluster.state());
+        let others = state.members().iter().filter(|member| member.id != me);
+        others.map(|member| (member.id, addresses::parse(&member.address))).collect()
+    }
+
+    fn on_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
+        self.links.set_paths(node, paths);
+        self.monitor.reachability().set_paths(node, paths);
+    }
+
+    fn outgoing(&self, node: NodeId) -> Option<Session> {
+        let session = self.links.session_to(node)?;
+        Some(Session { id: session.id, node, secret: session.key.clone() })
+    }
+
+    fn incoming(&self, id: u64) -> Option<Session> {
+        let session = self.links.session(id)?;
+        Some(Session { id, node: session.node, secret: session.key.clone() })
+    }
+}

@@ -1,0 +1,271 @@
+//! Starts a cluster member: from an opened log to a node that serves its assigned segments.
+//!
+//! ```text
+//!   recovered ─> subscribe ─> Incarnate (committed) ─> supervisor follows grants ─> placement assigns (leader)
+//! ```
+//!
+//! Every start commits a new incarnation before serving anything, so that a grant to the previous process has no effect
+//! when it is replayed from the log.
+
+use std::time::Duration;
+
+use crypto::Secret;
+use crypto::rng::{OsRng, Rng};
+use ipsec::types::{Incarnation, Millis};
+use node_api::error::UserError;
+use node_observe::Event;
+use node_steering::filter_handle::FilterHandle;
+use raft::state::{Command, NewMember, ProcessStart, Refusal, RotateCookieSecret, Touched};
+use raft::{Applied, Cluster, ProposeError, Role};
+use tokio::sync::{broadcast, watch};
+
+use crate::cluster::time::ClusterClock;
+use crate::daemon::failover::FailoverConfig;
+use crate::daemon::tasks::owner_sync;
+use crate::daemon::tasks::{balance, time_sync};
+use crate::daemon::{failover, witness};
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::placement;
+use crate::failover::placement::LeaderView;
+use crate::runtime::actor;
+use crate::runtime::actor::Mailbox;
+use crate::segment::migration::{CountLock, Migrator, MoveScheduler};
+use crate::segment::supervisor::{Mailboxes, Supervisor};
+use crate::segment::{NodeContext, accounting, half_open_sync, supervisor};
+
+/// Delay before a proposal is retried when there is no leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Interval at which the leader checks the placement, in addition to checking on each change.
+const PLACEMENT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The cookie secret length that the replicated state requires.
+const COOKIE_SECRET_LEN: usize = 32;
+
+/// Rotation interval of the cookie secret. Each stays valid for two (RFC 7296, 2.6: "change it frequently").
+const COOKIE_ROTATION_MS: u64 = 10 * 60 * 1000;
+
+/// Starts all actors of a member. Returns once the incarnation is committed and they run, and waits for a majority
+/// without a time limit. After an error the caller must stop Raft.
+pub async fn start(
+    ctx: NodeContext,
+    me: NewMember,
+    mailboxes: Mailboxes,
+    filter: FilterHandle,
+    failover_config: FailoverConfig,
+    stop: watch::Receiver<bool>,
+) -> Result<Incarnation, UserError> {
+    let (cluster, clock) = (ctx.cluster.clone(), ctx.cluster_clock.clone());
+    time_sync::register_handler(&ctx.rpc, clock.clone());
+    cluster.recovered(None).await.map_err(|error| {
+        UserError::failed("Raft stopped before this node had caught up").why(error.to_string())
+    })?;
+    // A founder may have been stopped in the middle of `init`.
+    retry_proposal(|| async {
+        cluster.finish_init(me.clone(), clock.utc()).await.map_err(|error| match error {
+            raft::OpenError::Create(error) => error,
+            other => ProposeError::Fatal(other.to_string()),
+        })
+    })
+    .await
+    .map_err(|error| UserError::failed("cannot create the cluster").why(error))?;
+    let is_witness = failover_config.witness;
+    witness::check_role(&cluster, is_witness)?;
+    ctx.gateway.inspect_host().await;
+    ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
+    if !is_witness {
+        // The incarnation attracts segments, whose inner packets the workers would drop without the directory.
+        let (filled, is_filled) = tokio::sync::oneshot::channel();
+        let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone(), filled);
+        actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
+        // If the actor has failed, the process is stopping.
+        let _ = is_filled.await;
+    }
+
+    let applied = cluster.applied();
+    // This timestamp is only informational. Clocks are synchronized afterwards, once all members are known.
+    let incarnation = commit_incarnation(&cluster, &me, clock.utc()).await.map_err(incarnation_error)?;
+    let clocks = time_sync::initial_sync(&cluster, &ctx.rpc, &clock).await;
+    let name = me.name;
+    ctx.observe.emit(Event::Incarnation { node: name.clone(), incarnation: incarnation.0 });
+
+    let peer_monitor = ctx.monitor.clone();
+    let counts = CountLock::default();
+    if !is_witness {
+        balance::start(&ctx, mailboxes.clone(), counts.clone(), failover_config.balance_by_load, &stop);
+    }
+    failover::start(&ctx, incarnation, failover_config, &stop)
+        .await
+        .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
+    let (requests, request_rx) = Mailbox::new("supervisor", supervisor::REQUEST_QUEUE_LEN);
+    let moves = Migrator::new(
+        cluster.clone(),
+        ctx.rpc.clone(),
+        ctx.worker.clone(),
+        requests,
+        ctx.migration_store.clone(),
+        filter,
+        clock.clone(),
+    );
+    half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
+    accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
+    let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
+    actor::spawn_critical("supervisor", stop.clone(), supervisor.run(applied, request_rx));
+    actor::spawn_critical(
+        "placement",
+        stop.clone(),
+        run_placement(cluster.clone(), moves, counts, peer_monitor, clock),
+    );
+    let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
+    let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
+    actor::spawn_critical("time-sync", stop.clone(), time_sync);
+    if !is_witness {
+        actor::spawn_critical(
+            "checkpoint-writer",
+            stop.clone(),
+            ctx.checkpoints.clone().run_writer(ctx.worker.clone()),
+        );
+    }
+    // Last: this marks the node as started.
+    actor::spawn_critical("membership", stop.clone(), cluster.follow_members());
+    Ok(incarnation)
+}
+
+/// Commits a new incarnation, as soon as there is a leader.
+async fn commit_incarnation(
+    cluster: &Cluster,
+    me: &NewMember,
+    at: Millis,
+) -> Result<Incarnation, ProposeError> {
+    let incarnation = Incarnation(OsRng.u64() | 1);
+    let start = ProcessStart {
+        incarnation,
+        address: me.address.clone(),
+        software: me.software.clone(),
+        max_version: me.max_version,
+        at,
+    };
+    let node = cluster.node();
+    cluster.set_incarnation(incarnation);
+    retry_proposal(|| async {
+        let expected =
+            cluster.state().members().get(node).map_or(Incarnation(0), |member| member.incarnation);
+        if expected == incarnation {
+            return Ok(incarnation);
+        }
+        let incarnate = Command::Incarnate { node, expected, start: start.clone() };
+        if cluster.state().check_supported(&incarnate).is_err() {
+            // This node may not have applied the upgrade yet.
+            cluster.barrier().await?;
+        }
+        match cluster.propose(incarnate).await {
+            // A new or lagging node may not have applied its previous incarnation yet.
+            Err(ProposeError::Refused(Refusal::IncarnationChanged { .. })) => {
+                cluster.barrier().await?;
+                Err(ProposeError::Unknown)
+            }
+            proposed => proposed.map(|_| incarnation),
+        }
+    })
+    .await
+}
+
+fn incarnation_error(error: ProposeError) -> UserError {
+    match error {
+        ProposeError::Refused(refusal @ Refusal::VersionTooLow { .. }) => {
+            UserError::failed("this node's configuration needs a newer cluster version")
+                .why(format!("a list in `advertise` {refusal}"))
+                .hint("advertise one address until `pontoon upgrade` has run")
+        }
+        error => UserError::failed("cannot commit this node's new incarnation").why(error),
+    }
+}
+
+/// Retries a proposal while there is no leader or its outcome is unknown.
+async fn retry_proposal<T, F: Future<Output = Result<T, ProposeError>>>(
+    mut attempt: impl FnMut() -> F,
+) -> Result<T, ProposeError> {
+    loop {
+        match attempt().await {
+            Err(ProposeError::NotLeader(_) | ProposeError::Unknown) => {
+                tokio::time::sleep(RETRY_INTERVAL).await
+            }
+            ended => return ended,
+        }
+    }
+}
+
+/// Runs the leader's periodic work: placing segments and rotating the cookie secret.
+async fn run_placement(
+    cluster: Cluster,
+    moves: Migrator,
+    counts: CountLock,
+    peer_monitor: PeerMonitor,
+    clock: ClusterClock,
+) {
+    let mut scheduler = MoveScheduler::new(moves);
+    let (mut applied, mut changes) = (cluster.applied(), peer_monitor.subscribe());
+    let mut ticker = tokio::time::interval(PLACEMENT_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = ticker.tick() => {}
+            () = scheduler.next_completion() => {}
+            _ = changes.changed() => {}
+            received = applied.recv() => match received {
+                Ok(Applied::Command { touched, .. })
+                    if touched.iter().all(|touched| matches!(touched, Touched::Ike(_) | Touched::Users)) => continue,
+                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(broadcast::error::RecvError::Closed) => return,
+            }
+        }
+        // An isolated node cannot tell which peers could take a segment.
+        if cluster.status().role != Role::Leader || peer_monitor.is_isolated() {
+            continue;
+        }
+        let count_lock = counts.try_lock();
+        let state = cluster.state();
+        if state.cluster().is_none() {
+            continue;
+        }
+        let (voters, liveness) = (cluster.status().voters, peer_monitor.liveness(&cluster));
+        let seen = LeaderView { voters: &voters, liveness: &liveness };
+        let now = clock.utc();
+        let plan = placement::plan(&state, seen, now);
+        for assign in plan.orphans {
+            propose(&cluster, Command::Assign(assign)).await;
+        }
+        scheduler.start(plan.moves, count_lock.is_ok());
+        drop(count_lock);
+        for set in plan.standbys {
+            propose(&cluster, Command::SetStandby(set)).await;
+        }
+        let cookies = state.cookies();
+        let age_ms = now.since(cookies.rotated_at);
+        if cookies.current.is_none() || age_ms >= COOKIE_ROTATION_MS {
+            let secret = Secret::from(OsRng.vec(COOKIE_SECRET_LEN));
+            let expected_version = cookies.version;
+            let rotate = RotateCookieSecret { expected_version, secret, at: now };
+            propose(&cluster, Command::RotateCookieSecret(rotate)).await;
+        }
+        #[cfg(feature = "next-version")]
+        sweep_tokens(&cluster, &state, now).await;
+    }
+}
+
+/// Removes expired tokens, once the cluster version that supports this is active.
+#[cfg(feature = "next-version")]
+async fn sweep_tokens(cluster: &Cluster, state: &raft::state::State, now: Millis) {
+    let (sweep, expired) = (Command::SweepTokens(now), |it: &raft::state::Token| it.expires_at <= now);
+    if state.tokens().iter().any(expired) && state.check_supported(&sweep).is_ok() {
+        tracing::info!("removing expired join tokens");
+        propose(cluster, sweep).await;
+    }
+}
+
+/// Proposes a command and only logs a failure: the next round proposes it again if it is still needed.
+async fn propose(cluster: &Cluster, command: Command) {
+    let kind = command.kind();
+    if let Err(error) = cluster.propose(command).await {
+        tracing::debug!(command = kind, %error, "proposal not committed");
+    }
+}

@@ -1,0 +1,572 @@
+//! `pontoon run`: acquires the kernel resources, opens the Raft log, and runs as a cluster member until it is stopped
+//! or an essential component fails.
+//!
+//! ```text
+//!   TUN, sockets ─> worker ─> links ─> steering ─> data directory ─┬─ Uninitialized: waits for `init`
+//!                                                                  └─ Cluster ─> member::start
+//! ```
+//!
+//! Steps that can fail for external reasons (no TUN, port in use, disk) come first, so that such errors are reported
+//! immediately and before any state changes.
+
+pub mod commands;
+pub mod failover;
+pub mod fault_injection;
+pub mod member;
+pub mod restore;
+mod startup;
+pub mod tasks;
+mod witness;
+
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crypto::Secret;
+use crypto::rng::{OsRng, Rng};
+use node_api::error::{StartError, UserError};
+use node_config::NodeConfig;
+use node_config::active::CurrentGateway;
+use node_config::crl_cache::CrlCache;
+use node_control as control;
+use node_control::Http;
+use node_datapath::{DatapathHandle, Reports};
+use node_io::LinkWatch;
+use node_observe::{Event, HealthCode, Observe, systemd};
+use node_steering::filter_handle::{FilterHandle, FilterRequest};
+use node_steering::forward::Forwarder;
+use node_steering::{RouteManager, Steering};
+use raft::state::{Draining, NewMember};
+use raft::transport::TlsLinks;
+use raft::{Cluster, Opened, Uninitialized};
+pub(crate) use startup::open_error;
+pub use startup::steering_config;
+use startup::{fatal_error, listen, open_port, options, start_datapath, steering_error};
+use tokio::sync::{Mutex, mpsc, watch};
+
+use self::commands::membership;
+use self::failover::FailoverConfig;
+use self::tasks::{carrier, filter_sync, forwarding, health, host, pmtu, watchdog};
+use crate::cluster::member_watch::MemberWatch;
+use crate::cluster::replication::ReplicationMonitor;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
+use crate::cluster::{drain, mesh};
+use crate::crl;
+use crate::daemon::tasks::health::HealthContext;
+use crate::daemon::tasks::steering::SteeringContext;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::ReplayCheckpoints;
+use crate::history::{self, History};
+use crate::radius::{RadiusClient, dynamic};
+use crate::runtime::{self, RaftRuntime, actor};
+use crate::segment::migration::MigrationStore;
+use crate::segment::supervisor::Mailboxes;
+use crate::segment::view::AddressReservations;
+use crate::segment::{NodeContext, dispatch};
+
+/// Time that a shutdown waits for other nodes to take over the segments.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Time allowed for Raft to shut down.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Daemon {
+    pub config: NodeConfig,
+    pub observe: Observe,
+    pub worker: DatapathHandle,
+    pub links: TlsLinks,
+    pub rpc: Rpc,
+    pub peer_monitor: PeerMonitor,
+    pub replication: ReplicationMonitor,
+    pub clock: ClusterClock,
+    pub mailboxes: Mailboxes,
+    pub gateway: CurrentGateway,
+    pub fingerprint_key: Secret,
+    history: History,
+    filter: FilterHandle,
+    steering_up: Arc<AtomicBool>,
+    /// Set when the handover of a stop begins, so that routers remove the node while it still relays.
+    stopping: AtomicBool,
+    pub(crate) raft: RaftRuntime,
+    /// The mesh socket, until the member takes it at start-up.
+    port: Mutex<Option<mesh::MeshPort>>,
+    pub(crate) membership: Mutex<Option<Uninitialized>>,
+    member: MemberWatch,
+    stop: watch::Sender<bool>,
+    /// Set when this node has left its cluster.
+    left_cluster: watch::Sender<bool>,
+    /// Why the member's actors could not start.
+    start_failure: watch::Sender<Option<UserError>>,
+}
+
+/// The reason for a daemon's exit without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExitReason {
+    /// A signal requested the stop.
+    Stopped,
+    /// The node left its cluster and erased its state.
+    LeftCluster,
+    /// The cluster had a discontinuity that invalidates all in-memory state.
+    Restarting,
+}
+
+/// Runs the daemon until a signal stops it. An error determines the exit status.
+pub fn run(config: NodeConfig, observe: Observe) -> Result<(), UserError> {
+    fault_injection::warn();
+    let raft = runtime::build("raft", Some(runtime::RAFT_THREADS))?;
+    let control = runtime::build("control", None)?;
+    match control.block_on(run_daemon(config, observe, RaftRuntime::of(&raft)))? {
+        ExitReason::Stopped => Ok(()),
+        ExitReason::LeftCluster | ExitReason::Restarting => Err(reexec()),
+    }
+}
+
+/// Re-executes this program with the same arguments and process ID, which discards all state and closes the TUN device,
+/// the sockets and the directory lock. Returns only on failure.
+fn reexec() -> UserError {
+    let mut arguments = std::env::args_os();
+    // An upgrade may have replaced or removed the executable.
+    let program = std::env::current_exe().ok().filter(|program| program.exists());
+    let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    if let Some(name) = arguments.next() {
+        command.arg0(name);
+    }
+    UserError::failed("cannot restart the process").why(command.args(arguments).exec())
+}
+
+async fn run_daemon(
+    config: NodeConfig,
+    observe: Observe,
+    raft: RaftRuntime,
+) -> Result<ExitReason, UserError> {
+    let (worker, reports) = start_datapath(&config).await.map_err(|error| error.user_error())?;
+    // Before the listener: after a crash the kernel closes later descriptors first, and these take long to close.
+    let lease = Duration::from_millis(config.timing.lease_ms);
+    let forwarder = config.interfaces.as_ref().map(|interfaces| Forwarder::open(&interfaces.tun, lease));
+    let (links, port) = listen(&config, &raft).await.map_err(|error| error.user_error())?;
+    let rpc = Rpc::new(Arc::new(links.clone()));
+    links.on_rpc(rpc.handler());
+    let steering = match steering_config(&config) {
+        Some(wanted) => Some(Steering::up(wanted).await.map_err(steering_error)?),
+        None => None,
+    };
+    for advice in steering.iter().flat_map(|(steering, _)| steering.advice()) {
+        tracing::warn!(setting = %advice.key, found = advice.found, fix = %advice.fix, "{}", advice.why);
+    }
+    std::fs::create_dir_all(&config.data_dir).map_err(|error| {
+        StartError::file(&config.data_dir, "create the data directory", error).user_error()
+    })?;
+    let opened = raft
+        .run(Cluster::open(options(&config, &links)))
+        .await
+        .map_err(|error| open_error(&config, error))?;
+
+    let (filter_handle, filter_requests) = FilterHandle::new();
+    let daemon = Arc::new(Daemon {
+        observe: observe.clone(),
+        worker,
+        links,
+        rpc,
+        peer_monitor: PeerMonitor::new(config.timing.suspect_ms, config.timing.probe_ms),
+        replication: ReplicationMonitor::default(),
+        clock: ClusterClock::default(),
+        port: Mutex::new(Some(port)),
+        mailboxes: Mailboxes::default(),
+        gateway: CurrentGateway::new(config.clone(), CrlCache::open(&config.data_dir)),
+        fingerprint_key: Secret::from(OsRng.vec(32)),
+        history: History::default(),
+        filter: filter_handle,
+        steering_up: Arc::default(),
+        stopping: AtomicBool::default(),
+        raft,
+        membership: Mutex::new(None),
+        member: MemberWatch::default(),
+        stop: watch::Sender::new(false),
+        left_cluster: watch::Sender::new(false),
+        start_failure: watch::Sender::new(None),
+        config,
+    });
+    daemon.links.on_join(Arc::new(membership::join_server(&daemon)));
+    let member = match opened {
+        Opened::Uninitialized(uninitialized) => {
+            tracing::info!("not a member of a cluster yet: waiting for `pontoon init` or `pontoon join`");
+            remove_leftovers(&daemon.config).await;
+            // Store this before the control socket accepts `init` or `join`.
+            *daemon.membership.lock().await = Some(uninitialized);
+            None
+        }
+        Opened::Member(cluster) => Some(cluster),
+    };
+    let stop = || daemon.stop.subscribe();
+    if let Some((forwarder, (steering, routes))) = forwarder.zip(steering) {
+        let context = forwarding::ForwardingContext {
+            gateway: daemon.gateway.clone(),
+            member: daemon.member.clone(),
+            rpc: daemon.rpc.clone(),
+            worker: daemon.worker.clone(),
+            observe,
+            ports: steering.forwarding_ports(),
+        };
+        actor::spawn_critical("forwarding", stop(), forwarding::run(forwarder, context, stop()));
+        daemon.spawn_gateway_services(steering, routes, filter_requests, reports)?;
+    } else {
+        actor::spawn_critical(
+            "configuration",
+            stop(),
+            witness::accept_configurations(daemon.gateway.clone()),
+        );
+    }
+    daemon.spawn_services().await?;
+    let mut ended = std::pin::pin!(daemon.until_stopped());
+    if let Some(cluster) = member {
+        // Without a quorum this blocks, but the node must still answer queries and handle signals.
+        tokio::select! {
+            // `ended` reports a failure.
+            _ = daemon.activate_member(cluster) => {}
+            ended = &mut ended => return ended,
+        }
+    }
+    ended.await
+}
+
+impl Daemon {
+    pub fn cluster(&self) -> Option<Cluster> {
+        self.member.get()
+    }
+
+    pub fn service_addresses(&self) -> Vec<IpAddr> {
+        let links = self.config.interfaces.iter().flat_map(|it| [&it.outside, &it.inside]);
+        links.flat_map(|link| link.addresses.iter().map(|address| address.ip)).collect()
+    }
+
+    pub fn steering_up(&self) -> bool {
+        self.steering_up.load(Ordering::Relaxed)
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// Creates the cluster `name`, unless this node is already a member of it. The flag is true if it was created now.
+    pub async fn init_cluster(&self, name: &str) -> Result<(Cluster, bool), UserError> {
+        let mut membership = self.membership.lock().await;
+        if let Some(cluster) = self.cluster() {
+            let current = cluster.identity().cluster_name.clone();
+            if current == name {
+                return Ok((cluster, false));
+            }
+            return Err(UserError::failed(format!("this node is already a member of the cluster {current}"))
+                .hint("pontoon status"));
+        }
+        witness::check_may_found(&self.config)?;
+        let uninitialized = membership
+            .take()
+            .ok_or_else(|| UserError::failed("an earlier init failed").hint("restart the daemon"))?;
+        let (new, me, at) = (name.to_owned(), self.member_info(), self.clock.utc());
+        let cluster = self
+            .raft
+            .run(async move { uninitialized.init(&new, me, at).await })
+            .await
+            .map_err(|error| open_error(&self.config, error))?;
+        self.observe.emit(Event::Initialized { cluster: name.to_owned() });
+        self.activate_member(cluster.clone()).await?;
+        Ok((cluster, true))
+    }
+
+    /// Returns this node's membership details.
+    pub(crate) fn member_info(&self) -> NewMember {
+        NewMember {
+            name: self.config.name.clone(),
+            address: self.config.advertise.to_string(),
+            software: env!("CARGO_PKG_VERSION").to_owned(),
+            max_version: raft::state::supported_version(),
+        }
+    }
+
+    /// Makes the daemon erase its cluster state and restart, after the node has left. Does nothing if it was never a
+    /// member.
+    pub(crate) fn reset_after_leave(&self) {
+        self.left_cluster.send_replace(self.cluster().is_some());
+    }
+
+    /// Starts the member's actors. A failure also stops Raft and the daemon: without actors this node could win an
+    /// election and would then serve nothing.
+    pub(crate) async fn activate_member(&self, cluster: Cluster) -> Result<(), UserError> {
+        let started = self.start_member(cluster).await;
+        self.start_failure.send_replace(started.clone().err());
+        started
+    }
+
+    async fn start_member(&self, cluster: Cluster) -> Result<(), UserError> {
+        let ctx = NodeContext {
+            cluster: cluster.clone(),
+            gateway: self.gateway.clone(),
+            worker: self.worker.clone(),
+            observe: self.observe.clone(),
+            reservations: AddressReservations::default(),
+            checkpoints: ReplayCheckpoints::open(&self.config.data_dir).with_copy_in(
+                &restore::mark_dir(&self.config),
+                cluster.identity().cluster,
+                cluster.node(),
+            ),
+            migration_store: MigrationStore::default(),
+            rpc: self.rpc.clone(),
+            monitor: self.peer_monitor.clone(),
+            cluster_clock: self.clock.clone(),
+            radius: RadiusClient::new(self.observe.clone()),
+            history: self.history.clone(),
+        };
+        self.rpc.set_node_id(cluster.node());
+        self.start_history(&ctx);
+        self.answer_usage_requests();
+        tasks::stats::register_handler(
+            &self.rpc,
+            cluster.clone(),
+            self.worker.clone(),
+            self.gateway.clone(),
+            self.peer_monitor.clone(),
+            self.mailboxes.clone(),
+        );
+        self.serve_console();
+        self.member.set(cluster);
+        self.observe.clear(HealthCode::NotMember);
+        let port = match self.port.lock().await.take() {
+            Some(port) => port,
+            // The socket was taken by an earlier membership.
+            None => open_port(&self.config).map_err(|error| error.user_error())?,
+        };
+        let failover_config = FailoverConfig {
+            port,
+            links: Arc::new(self.links.clone()),
+            timing: self.config.timing,
+            balance_by_load: self.config.balance_by_load,
+            witness: self.config.is_witness(),
+        };
+        member::start(
+            ctx,
+            self.member_info(),
+            self.mailboxes.clone(),
+            self.filter.clone(),
+            failover_config,
+            self.stop.subscribe(),
+        )
+        .await?;
+        Ok(())
+    }
+
+    /// Spawns the actors that a gateway runs whether or not it is a member.
+    fn spawn_gateway_services(
+        self: &Arc<Self>,
+        mut steering: Steering,
+        route_manager: RouteManager,
+        filter_requests: mpsc::Receiver<FilterRequest>,
+        reports: Reports,
+    ) -> Result<(), UserError> {
+        let stop = || self.stop.subscribe();
+        let (member, gateway) = (|| self.member.clone(), || self.gateway.clone());
+        let (observe, cluster_clock) = (|| self.observe.clone(), || self.clock.clone());
+        let (worker, mailboxes) = (|| self.worker.clone(), || self.mailboxes.clone());
+        actor::spawn_critical("dispatch", stop(), dispatch::run(reports, mailboxes(), observe()));
+        if let Some(filter) = steering.take_filter() {
+            actor::spawn_critical(
+                "filter-sync",
+                stop(),
+                filter_sync::run(
+                    filter,
+                    worker().directory().clone(),
+                    member(),
+                    gateway(),
+                    observe(),
+                    filter_requests,
+                ),
+            );
+        }
+        let datapath = worker();
+        let proxy = steering.neighbour_proxy(Arc::new(move || datapath.holds_lease()));
+        actor::spawn_critical("neighbour-proxy", stop(), tasks::proxy::run(proxy, member(), observe()));
+        let reconciler = steering.reconciler().map_err(steering_error)?;
+        let links = LinkWatch::open()
+            .map_err(|error| UserError::failed("cannot monitor network devices").why(error))?;
+        let host = host::HostMonitor::new(reconciler, links);
+        actor::spawn_critical("carrier", stop(), carrier::watch(host.impaired(), member(), gateway()));
+        let context = SteeringContext {
+            rpc: self.rpc.clone(),
+            member: member(),
+            worker: worker(),
+            gateway: gateway(),
+            mailboxes: mailboxes(),
+            observe: observe(),
+            is_up: self.steering_up.clone(),
+        };
+        actor::spawn_critical(
+            "steering",
+            stop(),
+            tasks::steering::run(steering, route_manager, host, context, stop()),
+        );
+        self.serve_attempts();
+        self.serve_forwarded();
+        self.serve_applied();
+        self.serve_session_timeouts();
+        self.serve_captures();
+        actor::spawn_critical(
+            "radius",
+            stop(),
+            dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()),
+        );
+        for address in self.config.outside_addresses() {
+            actor::spawn_critical("pmtu", stop(), pmtu::watch(member(), worker(), address.ip));
+        }
+        actor::spawn_critical("resolver", stop(), tasks::resolver::run(gateway()));
+        actor::spawn_critical(
+            "configuration",
+            stop(),
+            tasks::config_monitor::run(member(), gateway(), observe()),
+        );
+        let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
+        actor::spawn_critical("crl", stop(), crls);
+        Ok(())
+    }
+
+    /// Spawns the actors that every node runs whether or not it is a member.
+    async fn spawn_services(self: &Arc<Self>) -> Result<(), UserError> {
+        let stop = || self.stop.subscribe();
+        self.serve_events();
+        self.serve_log_level();
+        let context = HealthContext {
+            member: self.member.clone(),
+            worker: self.worker.clone(),
+            links: self.links.clone(),
+            rpc: self.rpc.clone(),
+            gateway: self.gateway.clone(),
+            replication: self.replication.clone(),
+            mailboxes: self.mailboxes.clone(),
+            cluster_clock: self.clock.clone(),
+            observe: self.observe.clone(),
+        };
+        actor::spawn_critical("health", stop(), health::run(context, self.config.data_dir.clone()));
+        if let Some(timeout) = watchdog::configured_timeout() {
+            let watchdog =
+                watchdog::run(timeout, self.worker.clone(), self.raft.clone(), self.peer_monitor.clone());
+            actor::spawn_critical("watchdog", stop(), watchdog);
+        }
+
+        let control =
+            control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;
+        actor::spawn_critical("control", stop(), control.serve(self.clone()));
+        if let Some(address) = self.config.http {
+            let http = Http::bind(address).await.map_err(|error| error.user_error())?;
+            actor::spawn_critical("http", stop(), http.serve(self.observe.clone(), self.clone()));
+        }
+        Ok(())
+    }
+
+    async fn until_stopped(&self) -> Result<ExitReason, UserError> {
+        let fatal = async { self.member.wait().await.fatal().await };
+        let replaced = async { self.member.wait().await.replaced(self.links.peers()).await };
+        let mut left_cluster = self.left_cluster.subscribe();
+        let mut failure = self.start_failure.subscribe();
+        let start_failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
+        let ended = tokio::select! {
+            // A fatal error of Raft also fails a start in progress, and is the more precise reason.
+            biased;
+            why = fatal => match why {
+                raft::Fatal::Restart(reason) => {
+                    tracing::warn!(reason, "restarting");
+                    Ok(ExitReason::Restarting)
+                }
+                why => {
+                    self.observe.raise(HealthCode::LogStopped, why.to_string());
+                    Err(fatal_error(&self.config, why))
+                }
+            },
+            why = replaced => Err(open_error(&self.config, why.into())),
+            Some(fault) = start_failed => Err(fault),
+            () = stop_signal() => Ok(ExitReason::Stopped),
+            Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => Ok(ExitReason::LeftCluster),
+        };
+        if !matches!(ended, Ok(ExitReason::LeftCluster | ExitReason::Restarting)) {
+            // Tell systemd early, so that it does not mistake the handover for a hang.
+            systemd::notify("STOPPING=1");
+            self.stopping.store(true, Ordering::Relaxed);
+        }
+        if matches!(ended, Ok(ExitReason::Stopped))
+            && let Some(cluster) = self.cluster().filter(Cluster::is_started)
+        {
+            // A second signal skips the handover.
+            tokio::select! {
+                () = hand_over(&cluster, &self.rpc, &self.worker, &self.observe) => {}
+                () = stop_signal() => tracing::warn!("stopped before the segments were handed over"),
+            }
+        }
+        self.history.flush().await;
+        self.stop.send_replace(true);
+        if let Some(cluster) = self.cluster()
+            && tokio::time::timeout(STOP_TIMEOUT, cluster.shutdown()).await.is_err()
+        {
+            tracing::warn!("the Raft log did not close in time; it will be recovered at the next start");
+        }
+        if matches!(ended, Ok(ExitReason::LeftCluster))
+            && let Some(cluster) = self.cluster()
+        {
+            cluster.erase().map_err(|error| open_error(&self.config, error.into()))?;
+        }
+        ended
+    }
+}
+
+impl std::fmt::Debug for Daemon {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Daemon({})", self.config.name)
+    }
+}
+
+/// Hands the segments, without packet loss, and the leadership to other nodes before a requested stop. Has no effect if
+/// this is the only voter or no other node responds.
+async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle, observe: &Observe) {
+    let node = cluster.node();
+    if cluster.status().voters.iter().all(|voter| *voter == node) {
+        return;
+    }
+    let drained = drain::drain(cluster, rpc, node, Draining::UntilStart, DRAIN_TIMEOUT).await;
+    match &drained {
+        Ok(done) => tracing::info!(segments = done.segments, took = ?done.took, "segments handed over"),
+        Err(fault) => tracing::warn!(why = fault.why, "stopping anyway: {}", fault.what),
+    }
+    if drain::transfer_leadership(cluster, rpc).await.is_some() {
+        drain::until_new_leader(cluster).await;
+    }
+    if drained.is_ok() {
+        drain::until_quiet(worker, observe.metrics()).await;
+    }
+}
+
+/// Removes the leftovers of a former membership: blackhole routes, the guard, replay checkpoints, CRLs and the history.
+async fn remove_leftovers(config: &NodeConfig) {
+    if !config.is_witness()
+        && let Err(error) = RouteManager::purge().await
+    {
+        tracing::warn!(%error, "cannot remove the routes and the guard of an earlier membership");
+    }
+    ReplayCheckpoints::remove(&config.data_dir);
+    CrlCache::remove(&config.data_dir);
+    history::remove(&config.data_dir);
+}
+
+async fn stop_signal() {
+    use tokio::signal::unix::{SignalKind, signal};
+    let terminate = async {
+        match signal(SignalKind::terminate()) {
+            Ok(mut signal) => {
+                signal.recv().await;
+            }
+            Err(_) => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        () = terminate => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+}

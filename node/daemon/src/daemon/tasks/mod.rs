@@ -1,0 +1,19 @@
+//! The daemon's background tasks. Each receives the handles that it uses.
+
+pub mod balance;
+pub mod carrier;
+pub mod config_monitor;
+pub mod filter_sync;
+pub mod forwarding;
+pub mod health;
+pub mod host;
+pub mod metering;
+pub mod owner_sync;
+pub mod peer_routes;
+pub mod pmtu;
+pub mod proxy;
+pub mod resolver;
+pub mod stats;
+pub mod steering;
+pub mod time_sync;
+pub mod watchdog;

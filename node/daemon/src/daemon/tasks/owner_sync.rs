@@ -1,0 +1,112 @@
+//! Keeps the packet workers' view of the log current: each segment's owner, and the directory of all IKE SAs. Workers
+//! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
+//! packet without an SA initiates a connection.
+
+use ipsec::types::{Segment, Spi};
+use node_config::active::CurrentGateway;
+use node_datapath::destinations::ChildRoutes;
+use node_datapath::relay::Owner;
+use node_datapath::traps::Trap;
+use node_datapath::{DatapathHandle, Stopped, WorkerCommand};
+use raft::state::{NodeId, State, Touched};
+use raft::{Applied, Cluster};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::oneshot;
+
+use crate::runtime::notifications::next_applied;
+
+/// IKE SAs per update of the directory. Workers process packets between updates.
+const SAS_PER_BATCH: usize = 256;
+
+/// Runs until the cluster shuts down or the workers stop. Signals `filled` once the directory has all SAs.
+pub async fn run(
+    cluster: Cluster,
+    worker: DatapathHandle,
+    gateway: CurrentGateway,
+    filled: oneshot::Sender<()>,
+) {
+    let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
+    let mut sync = OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default() };
+    sync.routes.update(&gateway.load());
+    let mut result = sync.sync_all(&cluster.state()).await;
+    // The caller may have stopped waiting.
+    let _ = filled.send(());
+    // Treat the configuration already in force as a change.
+    enforced.mark_changed();
+    while result.is_ok() {
+        result = tokio::select! {
+            Ok(()) = enforced.changed() => {
+                if sync.routes.update(&gateway.load()) {
+                    sync.sync_all_sas(&cluster.state()).await;
+                }
+                let traps = Trap::from_config(&gateway.load());
+                sync.worker.broadcast(|| WorkerCommand::Traps(traps.clone())).await
+            }
+            result = next_applied(&mut applied) => match result {
+                Ok(Applied::Command { touched, .. }) => sync.on_applied(&cluster.state(), &touched).await,
+                Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => sync.sync_all(&cluster.state()).await,
+                Err(RecvError::Closed) => return,
+            },
+        };
+    }
+}
+
+struct OwnerSync {
+    me: NodeId,
+    worker: DatapathHandle,
+    routes: ChildRoutes,
+}
+
+impl OwnerSync {
+    async fn sync_all(&self, state: &State) -> Result<(), Stopped> {
+        self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
+        self.sync_all_sas(state).await;
+        Ok(())
+    }
+
+    async fn sync_all_sas(&self, state: &State) {
+        let mut spis = self.worker.directory().spis();
+        spis.retain(|spi| state.record(*spi).is_none());
+        spis.extend(state.records().map(|record| record.spi));
+        self.sync_sas(state, &spis).await;
+    }
+
+    async fn on_applied(&self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
+        let of_segment = |touched: &Touched| match touched {
+            Touched::Segment(segment) => Some(*segment),
+            _ => None,
+        };
+        let of_sa = |touched: &Touched| match touched {
+            Touched::Ike(spi) => Some(*spi),
+            _ => None,
+        };
+        self.sync_owners(state, &touched.iter().filter_map(of_segment).collect::<Vec<_>>()).await?;
+        self.sync_sas(state, &touched.iter().filter_map(of_sa).collect::<Vec<_>>()).await;
+        Ok(())
+    }
+
+    async fn sync_owners(&self, state: &State, segments: &[Segment]) -> Result<(), Stopped> {
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let owner = |segment: Segment| {
+            let grant = state.segment(segment);
+            let owner = grant.owner.filter(|owner| {
+                grant.state.is_served() && state.members().is_running(owner.node, owner.incarnation)
+            })?;
+            let node = (owner.node != self.me).then_some(owner.node);
+            Some(Owner { node, epoch: grant.epoch })
+        };
+        let owners: Vec<_> = segments.iter().map(|&segment| (segment, owner(segment))).collect();
+        self.worker.broadcast(|| WorkerCommand::Owners(owners.clone())).await
+    }
+
+    async fn sync_sas(&self, state: &State, spis: &[Spi]) {
+        for batch in spis.chunks(SAS_PER_BATCH) {
+            self.worker.directory().update(batch.iter().map(|&spi| (spi, self.routes.children(state, spi))));
+            if batch.len() == SAS_PER_BATCH {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Resolves the DNS names in `remote.address` with the system's resolver, so that the IKE engine never waits for it.
+//!
+//! | a name is looked up | why |
+//! |---|---|
+//! | when the engine requests it | before each attempt to initiate, and for a new revision |
+//! | after a peer's address was compared with it | a peer that has just moved is accepted when it retransmits |
+//! | periodically | the first message of a peer usually finds its current address |
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipsec::policy::{Gateway, PeerName};
+use node_config::active::CurrentGateway;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
+
+/// Interval at which the names are checked for requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between lookups of one name that unauthenticated messages can cause.
+const CONSULTED_INTERVAL: Duration = Duration::from_secs(3);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum concurrent lookups that were requested, and as many others.
+const LOOKUPS_MAX: usize = 16;
+
+/// One DNS name of the active revision.
+#[derive(Default)]
+struct Name {
+    /// Its occurrences in the connections.
+    uses: Vec<PeerName>,
+    /// The start and the task of the last lookup.
+    last: Option<(Instant, AbortHandle)>,
+}
+
+/// Runs until dropped.
+pub async fn run(gateway: CurrentGateway) {
+    let mut enforced = gateway.enforced();
+    let [requested, background] = [(); 2].map(|()| Arc::new(Semaphore::new(LOOKUPS_MAX)));
+    loop {
+        enforced.mark_unchanged();
+        let mut names = names_of(&gateway.load());
+        let mut lookups = JoinSet::new();
+        loop {
+            while lookups.try_join_next().is_some() {}
+            for name in &mut names {
+                let is_requested = name.uses.iter().any(PeerName::is_pending);
+                if name.is_due(is_requested) {
+                    let limit = if is_requested { &requested } else { &background };
+                    let task = lookups.spawn(refresh(name.uses.clone(), limit.clone()));
+                    name.last = Some((Instant::now(), task));
+                }
+            }
+            tokio::select! {
+                // The sender lives as long as `gateway`.
+                _ = enforced.changed() => break,
+                () = tokio::time::sleep(POLL_INTERVAL), if !names.is_empty() => {}
+            }
+        }
+    }
+}
+
+impl Name {
+    fn is_due(&self, is_requested: bool) -> bool {
+        let Some((started, task)) = &self.last else { return true };
+        let consulted = self.uses.iter().any(PeerName::was_consulted);
+        let interval = if consulted { CONSULTED_INTERVAL } else { REFRESH_INTERVAL };
+        task.is_finished() && (is_requested || started.elapsed() >= interval)
+    }
+}
+
+fn names_of(gateway: &Gateway) -> Vec<Name> {
+    let mut names: BTreeMap<&str, Name> = BTreeMap::new();
+    for name in gateway.peer_names() {
+        names.entry(name.as_str()).or_default().uses.push(name.clone());
+    }
+    names.into_values().collect()
+}
+
+/// Looks one name up and stores the result in all its uses. After a failure the name has no address.
+async fn refresh(uses: Vec<PeerName>, limit: Arc<Semaphore>) {
+    let (Some(first), Ok(permit)) = (uses.first(), limit.acquire_owned().await) else { return };
+    let tickets: Vec<u64> = uses.iter().map(PeerName::begin_lookup).collect();
+    let (name, before) = (first.as_str(), first.addresses());
+    let (sender, result) = oneshot::channel();
+    let host = name.to_owned();
+    // getaddrinfo cannot be cancelled. On a thread of its own, it does not delay the shutdown of the runtime.
+    let thread = std::thread::Builder::new().name("resolver".into()).spawn(move || {
+        // The revision may have been replaced meanwhile.
+        let _ = sender.send((host.as_str(), 0).to_socket_addrs());
+        drop(permit);
+    });
+    let found = match thread {
+        Ok(_) => result.await.unwrap_or_else(|closed| Err(std::io::Error::other(closed))),
+        Err(error) => Err(error),
+    };
+    let mut addresses: Vec<IpAddr> = match found {
+        Ok(found) => found.map(|address| address.ip().to_canonical()).collect(),
+        Err(error) => {
+            if first.is_pending() || !before.is_empty() {
+                tracing::warn!(name, %error, "cannot resolve remote.address");
+            }
+            Vec::new()
+        }
+    };
+    // Servers rotate their records. In a fixed order, consecutive attempts try every address.
+    addresses.sort_unstable();
+    addresses.dedup();
+    if addresses != before && !addresses.is_empty() {
+        tracing::info!(name, ?addresses, "resolved remote.address");
+    }
+    for (name, ticket) in uses.iter().zip(tickets) {
+        name.finish_lookup(ticket, addresses.clone());
+    }
+}

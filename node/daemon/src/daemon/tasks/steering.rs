@@ -1,0 +1,201 @@
+//! The steering task: routes the configured networks, and holds the service addresses while this node owns them.
+//!
+//! ```text
+//!   a configuration is committed                      ──>  its networks are routed, then it is in force
+//!   segment 0 is served here, and the lease is valid  ──>  hold: announce, and respond to ARP/ND
+//!   it is not, or the lease has lapsed                ──>  release: stop responding
+//! ```
+//!
+//! In `announce` mode, one node holds the service addresses and responds to pings on them: the owner of segment 0. The
+//! addresses thus follow an assignment with an epoch, like every segment. The other nodes also have them on their TUN
+//! device, as the source of replies to clients, but do not announce them.
+//!
+//! Routes and addresses are handled concurrently, because probing the link for another holder is slow.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use ipsec::types::Segment;
+use node_config::active::CurrentGateway;
+use node_datapath::DatapathHandle;
+use node_observe::{HealthCode, Observe};
+use node_steering::{Entitled, Probe, RouteManager, RoutePlan, Steering, SteeringError};
+use tokio::sync::{Mutex, watch};
+
+use crate::cluster::member_watch::MemberWatch;
+use crate::cluster::rpc::Rpc;
+use crate::daemon::tasks::host::HostMonitor;
+use crate::daemon::tasks::peer_routes;
+use crate::segment::supervisor::Mailboxes;
+
+/// Interval for checking the lease. Changes of segment 0 are signalled immediately.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The same for a node with a lease and without segment 0, which has nothing to release when the lease ends.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Retry delay after an error.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval for rereading the host's settings, which an administrator may fix at run time.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The handles that the steering task uses.
+#[derive(Debug)]
+pub struct SteeringContext {
+    pub member: MemberWatch,
+    pub rpc: Rpc,
+    pub worker: DatapathHandle,
+    pub gateway: CurrentGateway,
+    pub mailboxes: Mailboxes,
+    pub observe: Observe,
+    /// Set while steering works and the host is not impaired; readiness depends on it.
+    pub is_up: Arc<AtomicBool>,
+}
+
+pub async fn run(
+    steering: Steering,
+    routes: RouteManager,
+    mut host: HostMonitor,
+    context: SteeringContext,
+    mut stop: watch::Receiver<bool>,
+) {
+    let worker = context.worker.clone();
+    let entitled = Arc::new(move || worker.holds_lease());
+    let mut task = AddressTask {
+        steering,
+        context: &context,
+        entitled,
+        impaired: host.impaired(),
+        host_checked_at: None,
+    };
+    let routes = Mutex::new(routes);
+    tokio::select! {
+        never = route(&routes, &context) => match never {},
+        never = peer_routes::run(&routes, &context) => match never {},
+        never = host.run(&routes, &context.observe) => match never {},
+        never = task.run() => match never {},
+        _ = stop.changed() => {}
+    }
+    routes.into_inner().close().await;
+    task.steering.down().await;
+}
+
+/// Routes each committed configuration and puts it in force. The previous process's blackhole routes stay until the
+/// first.
+async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infallible {
+    loop {
+        context.gateway.wait_for_pending().await;
+        let Some(next) = context.gateway.pending() else { continue };
+        let members = context.member.get().map(|cluster| peer_routes::member_addresses(&cluster.state()));
+        let routed = routes.lock().await.apply(RoutePlan::of(&next), members.unwrap_or_default()).await;
+        match routed {
+            Ok(()) => context.gateway.enforce(next),
+            Err(error) => {
+                context.observe.raise(HealthCode::Steering, error.to_string());
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+struct AddressTask<'a> {
+    steering: Steering,
+    context: &'a SteeringContext,
+    entitled: Entitled,
+    impaired: watch::Receiver<bool>,
+    host_checked_at: Option<Instant>,
+}
+
+impl AddressTask<'_> {
+    async fn run(&mut self) -> Infallible {
+        loop {
+            let wait = self.step().await;
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                () = self.context.mailboxes.address_moved() => {}
+                () = self.steering.devices_changed() => {}
+                Ok(()) = self.impaired.changed() => {}
+            }
+        }
+    }
+
+    /// Reconciles the addresses once. Returns the delay until the next step.
+    async fn step(&mut self) -> Duration {
+        let done = self.reconcile().await;
+        let observe = &self.context.observe;
+        let wait = match &done {
+            Ok(()) => {
+                // Keep the health code while a configuration still cannot be routed.
+                if self.context.gateway.pending().is_none() {
+                    observe.clear(HealthCode::Steering);
+                }
+                if (self.entitled)() && !self.serves_segment_0() { IDLE_INTERVAL } else { POLL_INTERVAL }
+            }
+            Err(error) => {
+                observe.raise(HealthCode::Steering, error.to_string());
+                RETRY_DELAY
+            }
+        };
+        self.context.is_up.store(done.is_ok() && !*self.impaired.borrow(), Ordering::Relaxed);
+        self.context.mailboxes.set_holds_addresses(self.steering.announce_stats().is_some());
+        self.check_host();
+        wait
+    }
+
+    async fn reconcile(&mut self) -> Result<(), SteeringError> {
+        self.steering.refresh(self.entitled.clone()).await?;
+        let should_hold = self.serves_segment_0() && (self.entitled)();
+        match (should_hold, self.steering.announce_stats().is_some()) {
+            (true, false) => {
+                // In a cluster, a probe could find the previous holder and would delay the failover.
+                let probe = if self.is_alone() { Probe::Send } else { Probe::Skip };
+                let held = self.steering.hold(probe, self.entitled.clone()).await;
+                // A new member may have taken the segment during the probe; its response is then no conflict.
+                if self.serves_segment_0() {
+                    held?;
+                }
+            }
+            (false, true) => self.steering.release(),
+            _ => {}
+        }
+        // All members respond for shared addresses, whether or not they own segments.
+        if self.steering.shared_stats().is_none() && (self.entitled)() {
+            self.steering.share(self.entitled.clone()).await?;
+        }
+        Ok(())
+    }
+
+    fn serves_segment_0(&self) -> bool {
+        self.context.mailboxes.get(Segment(0)).is_some()
+    }
+
+    fn is_alone(&self) -> bool {
+        self.context.member.get().is_none_or(|cluster| cluster.state().members().gateways().count() < 2)
+    }
+
+    /// Checks host settings that are harmless on a single node but break a cluster, where standbys would also respond
+    /// for the address.
+    fn check_host(&mut self) {
+        if self.host_checked_at.is_some_and(|last| last.elapsed() < HOST_CHECK_INTERVAL) {
+            return;
+        }
+        self.host_checked_at = Some(Instant::now());
+        // Reception can be checked only if another node is sending; a valid lease proves that one is up.
+        let problems = if self.is_alone() || !(self.entitled)() {
+            Vec::new()
+        } else {
+            self.steering.reception_failures()
+        };
+        self.context.observe.check(HealthCode::SteeringReception, !problems.is_empty(), || {
+            problems.iter().map(|problems| problems.text.as_str()).collect::<Vec<_>>().join("; ")
+        });
+        let advice = if self.is_alone() { Vec::new() } else { self.steering.advice() };
+        self.context.observe.check(HealthCode::SteeringSettings, !advice.is_empty(), || {
+            let texts = advice.iter().map(|advice| format!("{advice} ({})", advice.fix));
+            texts.collect::<Vec<_>>().join("; ")
+        });
+    }
+}

@@ -1,0 +1,187 @@
+//! Shares the failure detector between threads, and notifies subscribers when a peer's state changes.
+//!
+//! ```text
+//!   mesh thread ── datagrams, heartbeats, poll ──┐                   ┌──> takeover (leader), election (followers)
+//!   links ── refused ────────────────────────────┴──> PeerMonitor ───┴──> placement, status
+//! ```
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipsec::types::{Incarnation, Millis};
+use node_io::clock::{Clock, SystemClock};
+use raft::Cluster;
+use raft::state::NodeId;
+use raft::transport::{LinkState, Peers};
+use tokio::sync::watch;
+
+use crate::failover::detector::Detector;
+use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
+use crate::failover::reachability::{REPORT_AFTER, Reachability};
+
+/// A handle to the failure detector. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct PeerMonitor(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    detector: Mutex<Detector>,
+    /// A fence grant keeps other nodes from acknowledging this node.
+    fenced: AtomicBool,
+    /// This node is not acknowledged by a majority.
+    isolated: AtomicBool,
+    /// Number of heartbeat rounds.
+    rounds: AtomicU64,
+    changes: watch::Sender<()>,
+    reachability: Reachability,
+}
+
+impl PeerMonitor {
+    /// Creates a monitor that knows no peers until heartbeats start.
+    pub fn new(suspect_ms: u64, probe_ms: u64) -> PeerMonitor {
+        let detector = Mutex::new(Detector::new(suspect_ms, probe_ms));
+        PeerMonitor(Arc::new(Inner {
+            detector,
+            fenced: AtomicBool::new(false),
+            isolated: AtomicBool::new(false),
+            rounds: AtomicU64::new(0),
+            changes: watch::Sender::new(()),
+            reachability: Reachability::default(),
+        }))
+    }
+
+    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
+    }
+
+    /// Returns the state of all members, including this node.
+    pub fn liveness(&self, cluster: &Cluster) -> Liveness {
+        let mut liveness = self.detector().liveness();
+        let (me, state) = (cluster.node(), cluster.state());
+        let incarnation = state.members().get(me).map(|member| member.incarnation).unwrap_or_default();
+        let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
+        liveness.nodes.insert(me, here);
+        liveness
+    }
+
+    /// Returns a peer's state, or `None` for this node and for non-members.
+    pub fn state(&self, node: NodeId) -> Option<PeerState> {
+        self.detector().state(node)
+    }
+
+    /// Returns the state of one incarnation of `node`.
+    pub fn incarnation_state(&self, node: NodeId, incarnation: Incarnation) -> Option<PeerState> {
+        self.detector().incarnation_state(node, incarnation)
+    }
+
+    /// Returns the time when `node` was last heard.
+    pub fn last_heard(&self, node: NodeId) -> Option<Millis> {
+        self.detector().last_heard(node)
+    }
+
+    /// Returns the peers that have been silent for long enough to report.
+    pub fn unheard(&self) -> Vec<NodeId> {
+        let (detector, now) = (self.detector(), SystemClock.now());
+        let liveness = detector.liveness();
+        let is_overdue = |heard| u128::from(now.since(heard)) >= REPORT_AFTER.as_millis();
+        let is_unheard =
+            |node: &NodeId| liveness.is_silent(*node) && detector.last_heard(*node).is_some_and(is_overdue);
+        liveness.nodes.keys().copied().filter(is_unheard).collect()
+    }
+
+    pub fn reachability(&self) -> &Reachability {
+        &self.0.reachability
+    }
+
+    /// Returns how often `node` has missed datagrams, in a gap in its acknowledgements or on a failed path.
+    pub fn reconnects(&self, node: NodeId) -> u64 {
+        self.detector().reconnects(node)
+    }
+
+    /// Returns the live peers that are fenced, and so need to be unfenced.
+    pub fn fenced_peers(&self) -> Vec<NodeId> {
+        self.detector().fenced_peers()
+    }
+
+    /// Returns whether this node is fenced. A leader that the previous leader fenced must unfence itself, because no
+    /// other node will.
+    pub fn is_fenced(&self) -> bool {
+        self.0.fenced.load(Ordering::Relaxed)
+    }
+
+    /// Records whether this node is fenced. Called by the mesh thread.
+    pub fn set_fenced(&self, fenced: bool) {
+        if !self.0.fenced.swap(fenced, Ordering::Relaxed) && fenced {
+            self.0.changes.send_replace(());
+        }
+    }
+
+    /// Returns whether this node is isolated. An isolated node must not suspect others, because the fault is likely its
+    /// own.
+    pub fn is_isolated(&self) -> bool {
+        self.0.isolated.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether all peers are alive and no node is fenced or isolated. Subscribers are notified when this ends.
+    pub fn is_healthy(&self) -> bool {
+        !self.is_fenced() && !self.is_isolated() && self.detector().is_healthy()
+    }
+
+    /// Returns the number of heartbeat rounds so far, which shows that the mesh thread is running.
+    pub fn rounds(&self) -> u64 {
+        self.0.rounds.load(Ordering::Relaxed)
+    }
+
+    /// Records a heartbeat round. Called by the mesh thread.
+    pub fn record_round(&self, isolated: bool) {
+        self.0.rounds.fetch_add(1, Ordering::Relaxed);
+        if self.0.isolated.swap(isolated, Ordering::Relaxed) != isolated {
+            self.0.changes.send_replace(());
+        }
+    }
+
+    /// Returns how often a running peer was suspected.
+    pub fn false_suspicions(&self) -> u64 {
+        self.detector().false_suspicions()
+    }
+
+    /// Updates the detector, and notifies subscribers if `change` returns true.
+    pub fn update(&self, change: impl FnOnce(&mut Detector) -> bool) {
+        if change(&mut self.detector()) {
+            self.0.changes.send_replace(());
+        }
+    }
+
+    /// Returns the latest time for the detector's next poll.
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.detector().next_deadline()
+    }
+
+    /// Reports refused connections to the detector until the links shut down.
+    pub async fn follow_links(self, mut peers: watch::Receiver<Peers>) {
+        self.0.reachability.follow(peers.clone());
+        loop {
+            let now = SystemClock.now();
+            let refused: Vec<(NodeId, Millis)> = peers
+                .borrow_and_update()
+                .iter()
+                .filter(|(_, link)| link.state == LinkState::Refused)
+                .map(|(&node, link)| {
+                    (node, Millis(now.0.saturating_sub(link.since.elapsed().as_millis() as u64)))
+                })
+                .collect();
+            for (node, since) in refused {
+                self.update(|detector| detector.on_refused(node, since));
+            }
+            if peers.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn detector(&self) -> MutexGuard<'_, Detector> {
+        // Every update leaves the detector consistent, so poisoning can be ignored.
+        self.0.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

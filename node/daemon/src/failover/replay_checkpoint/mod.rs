@@ -1,0 +1,263 @@
+//! Replay checkpoints: the right edge of each Child SA's anti-replay window. After a crash, the next process treats all
+//! numbers up to the checkpoint as received (CL-14, `bounded`).
+//!
+//! ```text
+//!   workers: windows that advanced ─┬─> `table` ─┬─> `file`       every `WRITE_INTERVAL`
+//!   other nodes ────────────────────┘            └─> `mirrored`   to the other nodes
+//! ```
+//!
+//! Packets received between the last write and the crash, at most `WRITE_INTERVAL` of traffic, could be accepted again.
+//! A second copy of the file is stored beside the high-water mark, because a restored `data_dir` can have a complete
+//! log but older checkpoints.
+
+pub(crate) mod file;
+pub mod mirrored;
+mod schedule;
+mod table;
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use ipsec::types::{ChildSpi, EspSeq, Segment};
+use node_datapath::DatapathHandle;
+use raft::state::{ClusterId, NodeId, State};
+
+use self::table::{RECEIVED, Reader, Table};
+
+/// Interval between writes while there is traffic.
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Name of the file in the data directory.
+const FILE: &str = "replay.marks";
+
+/// Datagrams of checkpoints that may be deferred. This holds every checkpoint of more than 300,000 Child SAs.
+const DEFERRED_MAX: usize = 4_096;
+
+#[derive(Clone, Debug)]
+pub struct ReplayCheckpoints {
+    path: Arc<PathBuf>,
+    /// Path of the copy outside the data directory.
+    copy: Option<Arc<PathBuf>>,
+    known: Arc<Mutex<Table>>,
+    deferred: SyncSender<Vec<(ChildSpi, EspSeq)>>,
+}
+
+impl ReplayCheckpoints {
+    /// Removes the file from `data_dir`, after this node has left its cluster.
+    pub fn remove(data_dir: &Path) {
+        let path = data_dir.join(FILE);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(%error, file = %path.display(), "cannot remove the replay checkpoints");
+            }
+            _ => {}
+        }
+    }
+
+    /// Loads the previous process's checkpoints, ignoring a missing file and invalid lines.
+    pub fn open(data_dir: &Path) -> ReplayCheckpoints {
+        let (deferred, queue) = sync_channel(DEFERRED_MAX);
+        let known = Arc::new(Mutex::new(Table::new(queue)));
+        let checkpoints =
+            ReplayCheckpoints { path: Arc::new(data_dir.join(FILE)), copy: None, known, deferred };
+        checkpoints.load(&checkpoints.path);
+        checkpoints
+    }
+
+    /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
+    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
+        let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
+        self.load(&copy);
+        ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
+    }
+
+    /// Returns the highest sequence number that any process or owner is known to have received on a Child SA.
+    pub fn last(&self, child: ChildSpi) -> Option<EspSeq> {
+        self.lock().get(child)
+    }
+
+    /// Merges checkpoints from another node. A checkpoint never decreases.
+    ///
+    /// The mesh thread calls this, and its lease would expire while it waits for a preempted holder of the lock. The
+    /// checkpoints are then left to the next holder, which merges them before it reads.
+    pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
+        if let Ok(mut table) = self.known.try_lock() {
+            received.for_each(|(child, edge)| table.raise(child, edge, RECEIVED));
+        } else if let Err(TrySendError::Full(received)) = self.deferred.try_send(received.collect()) {
+            self.merge(received.into_iter(), RECEIVED);
+        }
+    }
+
+    /// Returns this node's Child SAs that have received packets since the last call. Must be called periodically.
+    pub fn take_active(&self) -> Vec<ChildSpi> {
+        self.lock().take_changed(Reader::Metering).into_iter().map(|(child, _)| child).collect()
+    }
+
+    pub fn forget(&self, child: ChildSpi) {
+        self.lock().remove(child);
+    }
+
+    /// Removes the checkpoints of Child SAs that `state` does not have. Visits only the changes since the last call.
+    pub fn clean(&self, state: &State) {
+        let children = state.sas().child_set();
+        let (before, mut gone) = self.lock().begin_cleanup(children.clone());
+        gone.retain(|&child| state.sas().ike_of(child).is_none());
+        gone.extend(children.removed_since(&before));
+        let mut table = self.lock();
+        gone.into_iter().for_each(|child| table.remove(child));
+    }
+
+    /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
+    pub async fn run_writer(self, worker: DatapathHandle) {
+        let mut ticker = tokio::time::interval(WRITE_INTERVAL);
+        let (mut files, mut failing) = (self.writers(), false);
+        loop {
+            ticker.tick().await;
+            self.collect(&worker);
+            let error = self.write(&mut files).err();
+            if !std::mem::replace(&mut failing, error.is_some())
+                && let Some((error, file)) = error
+            {
+                tracing::warn!(%error, file = %file.display(), "cannot write the replay checkpoints");
+            }
+        }
+    }
+
+    /// Merges the windows of this node's Child SAs that have advanced.
+    fn collect(&self, worker: &DatapathHandle) {
+        self.merge(
+            worker.take_advanced_edges().into_iter(),
+            &[Reader::Standby, Reader::Broadcast, Reader::File, Reader::Metering],
+        );
+    }
+
+    fn load(&self, path: &Path) {
+        self.merge(file::read(path).into_iter(), &[]);
+    }
+
+    fn merge(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
+        let mut table = self.lock();
+        edges.for_each(|(child, edge)| table.raise(child, edge, readers));
+    }
+
+    fn writers(&self) -> Vec<file::Writer> {
+        self.copy.iter().chain([&self.path]).map(|path| file::Writer::new(path.to_path_buf())).collect()
+    }
+
+    /// Brings the files up to date. A failure of one does not keep the other from being written.
+    fn write(&self, files: &mut [file::Writer]) -> Result<(), (std::io::Error, PathBuf)> {
+        let changed = self.lock().take_changed(Reader::File);
+        let all = || Segment::all().flat_map(|segment| self.lock().of_segment(segment)).collect();
+        let mut result = Ok(());
+        for file in files.iter_mut().filter(|file| !changed.is_empty() || !file.is_current()) {
+            let count = self.lock().len();
+            result = result.and(file.write(&changed, count, all).map_err(|error| (error, file.path.clone())));
+        }
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        let mut table = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        table.merge_deferred();
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    const A: ChildSpi = ChildSpi(0x0a00_0001);
+    const B: ChildSpi = ChildSpi(0x0a00_0002);
+
+    fn raise(checkpoints: &ReplayCheckpoints, child: ChildSpi, edge: u64) {
+        checkpoints.raise([(child, EspSeq(edge))].into_iter());
+    }
+
+    #[test]
+    fn only_changes_are_appended_and_survive_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        let mut files = checkpoints.writers();
+        let mut write = || {
+            checkpoints.write(&mut files).unwrap();
+            std::fs::read_to_string(dir.path().join(FILE)).unwrap()
+        };
+        raise(&checkpoints, A, 0x1_0000_0002);
+        assert_eq!(write(), "0a000001 100000002\n");
+        raise(&checkpoints, B, 9);
+        raise(&checkpoints, A, 3);
+        assert_eq!(write(), "0a000001 100000002\n0a000002 9\n");
+        checkpoints.forget(B);
+        assert_eq!(write(), "0a000001 100000002\n0a000002 9\n0a000002 0\n");
+
+        let next = ReplayCheckpoints::open(dir.path());
+        assert_eq!((next.last(A), next.last(B)), (Some(EspSeq(0x1_0000_0002)), None));
+        next.write(&mut next.writers()).unwrap();
+        let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
+        assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
+    }
+
+    #[test]
+    fn received_checkpoint_does_not_wait_for_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        let held = checkpoints.lock();
+        raise(&checkpoints, A, 7);
+        drop(held);
+        assert_eq!(checkpoints.last(A), Some(EspSeq(7)));
+        assert_eq!(checkpoints.lock().take_changed(Reader::File), [(A, EspSeq(7))]);
+    }
+
+    #[test]
+    fn file_is_rewritten_when_outdated_or_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let (checkpoints, path) = (ReplayCheckpoints::open(dir.path()), dir.path().join(FILE));
+        let mut files = checkpoints.writers();
+        for edge in 1..=100 {
+            (0..100).for_each(|child| raise(&checkpoints, ChildSpi(B.0 + child), edge));
+            checkpoints.write(&mut files).unwrap();
+        }
+        assert!(std::fs::read_to_string(&path).unwrap().lines().count() < 5_000);
+        assert_eq!(ReplayCheckpoints::open(dir.path()).last(B), Some(EspSeq(100)));
+
+        std::fs::remove_file(&path).unwrap();
+        raise(&checkpoints, A, 1);
+        assert!(checkpoints.write(&mut files).is_err());
+        checkpoints.write(&mut files).unwrap();
+        assert_eq!(file::read(&path).len(), 101);
+    }
+
+    #[test]
+    fn restored_data_dir_does_not_lower_checkpoints() {
+        let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let open =
+            || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
+        let checkpoints = open();
+        raise(&checkpoints, A, 0x90);
+        checkpoints.write(&mut checkpoints.writers()).unwrap();
+        std::fs::write(data.path().join(FILE), "0a000001 5\n").unwrap();
+        assert_eq!(open().last(A), Some(EspSeq(0x90)));
+    }
+
+    #[test]
+    fn invalid_and_incomplete_lines_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("replay.marks"), "zz 1\n0a000001 5\n\n0a000002\n0a000001 1").unwrap();
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (Some(EspSeq(5)), None));
+    }
+
+    #[test]
+    fn golden_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let edges = [(A, EspSeq(0x1_0000_0002)), (B, EspSeq(7))];
+        let now = file::text(&edges);
+        std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", now.as_bytes())).unwrap();
+        let old = ReplayCheckpoints::open(dir.path());
+        assert!(edges.iter().all(|&(child, edge)| old.last(child) == Some(edge)));
+    }
+}

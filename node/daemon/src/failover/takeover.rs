@@ -1,0 +1,403 @@
+//! Takeover, run by the leader: reassigns a silent owner's segments without ever allowing two owners.
+//!
+//! ```text
+//!   silent ──> fence grants from a majority ──> any remaining lease has expired ──> Assign ──> new owners serve
+//!     │                                                                        ^
+//!     ├── gone: nothing listens there, so nothing sends (I7 is then bounded) ──┘
+//!     └── responds again in time ──> unfence: grants and late assignments are void
+//! ```
+//!
+//! A voter's grant (`fencing`) states when it last acknowledged the owner. The owner's lease has expired `lease +
+//! margin` after the latest such time in a majority of grants; the model in `testbed` checks this. The assignment is
+//! rejected when applied if the owner was unfenced or a granting voter has restarted.
+//!
+//! An owner that is gone needs no wait: either that process has exited, or the evidence is forged. In the latter case,
+//! epochs and blocks still guarantee I1, and the bound of `replay = "bounded"` covers what both nodes accept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use ipsec::types::{Incarnation, Millis};
+use node_io::clock::{Clock, SystemClock};
+use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
+use raft::{Cluster, ProposeError, Role};
+use tokio::task::JoinSet;
+
+use crate::cluster::drain;
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::time::ClusterClock;
+use crate::failover::fencing::{FenceTable, FenceTarget, VoterView};
+use crate::failover::heartbeat::{Voters, voters};
+use crate::failover::liveness::PeerState;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::placement::{LeaderView, SegmentMove};
+use crate::failover::{placement, witness};
+use crate::proto::{FenceGrant, FenceRequest, FenceResponse};
+
+/// Timeout and retry delay for fence requests.
+const FENCE_TIMEOUT: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// Maximum interval between checks. Peer liveness is not refreshed more often than this.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Interval between checks while all nodes are healthy. A change of voters that is noticed late only delays a takeover.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A leader resigns after being isolated for this long. One that was only stalled gets responses again immediately.
+const RESIGN_AFTER: Duration = Duration::from_millis(100);
+const RESIGN_RETRY: Duration = Duration::from_secs(1);
+
+/// Margins added to a lease before it counts as expired: for two clock readings in whole milliseconds, and for up to 1%
+/// clock drift.
+const MARGIN_MS: u64 = 2;
+const DRIFT_DIVISOR: u64 = 100;
+
+#[derive(Clone, Debug)]
+pub struct Takeovers {
+    pub cluster: Cluster,
+    pub monitor: PeerMonitor,
+    pub rpc: Rpc,
+    pub cluster_clock: ClusterClock,
+    pub lease_ms: u64,
+}
+
+/// Registers the handler that grants fence requests from this voter's table.
+pub fn register_handler(rpc: &Rpc, cluster: Cluster, fences: Arc<FenceTable>) {
+    rpc.register(Method::Fence, move |_, request: FenceRequest| {
+        let (state, voters) = (cluster.state(), voters(&cluster));
+        let view = VoterView { members: state.members(), voters_at: voters.at };
+        let granted = fences.fence(request.into(), view, SystemClock.now());
+        let grant = granted.map(|granted| FenceGrant { by: granted.by.0, ago_ms: granted.ago_ms });
+        std::future::ready(FenceResponse { grant })
+    });
+}
+
+/// Evidence that a process can no longer send: the granting voters, and the voter configuration used to count them.
+#[derive(Clone, Debug, Default)]
+struct FenceEvidence {
+    grantors: Vec<(NodeId, Incarnation)>,
+    voters: Option<VotersAt>,
+}
+
+/// A fence grant as the leader records it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReceivedGrant {
+    by: Incarnation,
+    /// The time after which no lease depends on this voter's acknowledgements.
+    free_at: Millis,
+}
+
+impl Takeovers {
+    /// Runs forever, but acts only while this node is the leader.
+    pub async fn run(self) {
+        let mut changes = self.monitor.subscribe();
+        let mut in_progress: BTreeSet<NodeId> = BTreeSet::new();
+        let mut tasks: JoinSet<NodeId> = JoinSet::new();
+        let mut resign_at = None;
+        let mut voters_since = VotersSince { voters_at: VotersAt::default(), since: SystemClock.now() };
+        loop {
+            let interval = if self.monitor.is_healthy() { IDLE_INTERVAL } else { POLL_INTERVAL };
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                _ = changes.changed() => {}
+                Some(ended) = tasks.join_next() => match ended {
+                    Ok(node) => {
+                        in_progress.remove(&node);
+                    }
+                    // The failed task's node is unknown, so restart all takeovers.
+                    Err(error) => {
+                        tracing::error!(%error, "takeover task failed");
+                        tasks.shutdown().await;
+                        in_progress.clear();
+                    }
+                }
+            }
+            voters_since.update(voters(&self.cluster).at, SystemClock.now());
+            if self.cluster.status().role != Role::Leader {
+                continue;
+            }
+            if self.monitor.is_isolated() {
+                // All peers look dead to an isolated leader. A connected node should lead and take over this node's
+                // segments.
+                let due = *resign_at.get_or_insert_with(|| Instant::now() + RESIGN_AFTER);
+                if Instant::now() >= due {
+                    resign_at = Some(Instant::now() + RESIGN_RETRY);
+                    tokio::spawn(resign(self.cluster.clone(), self.rpc.clone()));
+                }
+                continue;
+            }
+            resign_at = None;
+            let state = self.cluster.state();
+            for node in self
+                .dead_owners(&state)
+                .into_iter()
+                .filter(|&node| in_progress.insert(node))
+                .collect::<Vec<_>>()
+            {
+                let takeovers = self.clone();
+                tasks.spawn(attempt(node, async move { takeovers.take_over(node, voters_since).await }));
+            }
+            // Include this node: the previous leader may have fenced it.
+            let here = self.monitor.is_fenced().then(|| self.cluster.node());
+            for node in self.monitor.fenced_peers().into_iter().chain(here) {
+                if in_progress.insert(node) {
+                    let takeovers = self.clone();
+                    tasks.spawn(attempt(node, async move { takeovers.unfence(node).await }));
+                }
+            }
+        }
+    }
+
+    /// Returns the nodes that are considered dead and still own segments.
+    fn dead_owners(&self, state: &State) -> Vec<NodeId> {
+        let is_silent = |node: NodeId| {
+            self.monitor.state(node).is_some_and(|peer_state| peer_state != PeerState::Alive)
+                && serves(state, node)
+        };
+        state.members().iter().map(|member| member.id).filter(|&node| is_silent(node)).collect()
+    }
+
+    /// Takes over the segments of `node`, unless it responds again or this node loses leadership.
+    async fn take_over(&self, node: NodeId, voters_since: VotersSince) {
+        let state = self.cluster.state();
+        let Some(member) = state.members().get(node) else { return };
+        let target =
+            FenceTarget { node, incarnation: member.incarnation, generation: member.fence_generation };
+        let Some(FenceEvidence { grantors, voters }) = self.await_fence(target, voters_since).await else {
+            return;
+        };
+        let silent_ms =
+            self.monitor.last_heard(node).map_or(0, |last_frame| SystemClock.now().since(last_frame));
+        let from = Owner { node, incarnation: target.incarnation };
+        let takeover =
+            Takeover { from, fence_generation: target.generation, granters: grantors, voters, silent_ms };
+        let state = self.cluster.state();
+        let (shifts, at) = (self.planned_takeovers(&state, node), self.cluster_clock.utc());
+        let assigns = shifts.into_iter().filter_map(|shift| assign(&state, shift, &takeover, at));
+        // Propose concurrently, so that the entries share a flush.
+        let proposed: FuturesUnordered<_> =
+            assigns.map(|assign| self.cluster.propose(Command::Assign(assign))).collect();
+        let outcomes: Vec<_> = proposed.collect().await;
+        for error in outcomes.into_iter().filter_map(Result::err) {
+            tracing::info!(%node, %error, "takeover not committed");
+        }
+    }
+
+    /// Waits until the target process can no longer send. Returns the granting voters, or none if the process is gone.
+    /// Returns `None` if it responds again or has restarted, or this node is no longer the leader.
+    async fn await_fence(&self, target: FenceTarget, mut voters_since: VotersSince) -> Option<FenceEvidence> {
+        let mut grants: BTreeMap<NodeId, ReceivedGrant> = BTreeMap::new();
+        loop {
+            let lost = self.cluster.status().role != Role::Leader
+                || self.monitor.is_isolated()
+                || !is_current(&self.cluster.state(), target);
+            match self.monitor.incarnation_state(target.node, target.incarnation) {
+                _ if lost => return None,
+                None | Some(PeerState::Alive) => return None,
+                Some(PeerState::Gone) => return Some(FenceEvidence::default()),
+                Some(PeerState::Silent) => {}
+            }
+            let voters = voters(&self.cluster);
+            voters_since.update(voters.at, SystemClock.now());
+            if let Some(free_at) = free_at(&voters, &grants) {
+                let now = SystemClock.now();
+                // The previous voters may have included a witness.
+                let longest = self.max_lease_ms(witness::allowance_ms(self.lease_ms));
+                let free_at =
+                    free_at.max(voters_since.since.after(longest + POLL_INTERVAL.as_millis() as u64));
+                if now >= free_at {
+                    assert!(!grants.contains_key(&target.node), "the owner does not fence itself");
+                    let grantors = grants.iter().map(|(&node, grant)| (node, grant.by)).collect();
+                    return Some(FenceEvidence { grantors, voters: Some(voters.at) });
+                }
+                let left = Duration::from_millis(free_at.since(now)).min(POLL_INTERVAL);
+                tokio::time::sleep(left).await;
+            } else {
+                self.request_grants(&voters, target, &mut grants).await;
+            }
+        }
+    }
+
+    /// Sends fence requests to the voters that have not granted one yet. Returns early once a majority has.
+    async fn request_grants(
+        &self,
+        voters: &Voters,
+        target: FenceTarget,
+        grants: &mut BTreeMap<NodeId, ReceivedGrant>,
+    ) {
+        let all = voters.sets.iter().flatten().copied().collect::<BTreeSet<_>>();
+        let pending = all.into_iter().filter(|voter| *voter != target.node && !grants.contains_key(voter));
+        let request = FenceRequest::from(target);
+        let mut responses: FuturesUnordered<_> = pending
+            .map(|voter| async move {
+                let response =
+                    self.rpc.call::<FenceResponse>(voter, Method::Fence, &request, FENCE_TIMEOUT).await;
+                (voter, response.ok().and_then(|response| response.grant))
+            })
+            .collect();
+        let mut any = false;
+        while let Some((voter, given)) = responses.next().await {
+            if let Some(FenceGrant { by, ago_ms }) = given {
+                let last = SystemClock.now().0.saturating_sub(ago_ms);
+                let allowance = witness::allowance_of(self.cluster.state().members(), voter, self.lease_ms);
+                let free_at = Millis(last).after(self.max_lease_ms(allowance));
+                grants.insert(voter, ReceivedGrant { by: Incarnation(by), free_at });
+                any = true;
+            }
+            if free_at(voters, grants).is_some() {
+                return;
+            }
+        }
+        if !any {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the maximum lease duration after an acknowledgement by a voter with this allowance, by the local clock.
+    fn max_lease_ms(&self, allowance_ms: u64) -> u64 {
+        let lease_ms = self.lease_ms + allowance_ms;
+        lease_ms + lease_ms / DRIFT_DIVISOR + MARGIN_MS
+    }
+
+    fn planned_takeovers(&self, state: &State, from: NodeId) -> Vec<SegmentMove> {
+        let voters = self.cluster.status().voters;
+        let liveness = self.monitor.liveness(&self.cluster);
+        let leader_view = LeaderView { voters: &voters, liveness: &liveness };
+        let plan = placement::plan(state, leader_view, self.cluster_clock.utc());
+        plan.takeovers.into_iter().filter(|shift| shift.from == from).collect()
+    }
+
+    /// Unfences a live node that some voter has fenced.
+    async fn unfence(&self, node: NodeId) {
+        let Some(fence_generation) =
+            self.cluster.state().members().get(node).map(|member| member.fence_generation)
+        else {
+            return;
+        };
+        match self.cluster.propose(Command::Unfence(Unfence { node, fence_generation })).await {
+            Ok(_) => tracing::info!(%node, "node unfenced: it is responding again"),
+            Err(ProposeError::Refused(_)) => {}
+            Err(error) => tracing::debug!(%node, %error, "cannot unfence node"),
+        }
+        // The node's probes report the change only after the voters have applied it.
+        tokio::time::sleep(FENCE_TIMEOUT).await;
+    }
+}
+
+/// Runs `work` for `node`, taking at least `RETRY_DELAY`. The next attempt starts when this one ends, so one with
+/// nothing to do, such as when no node can take the segments, would otherwise spin.
+async fn attempt(node: NodeId, work: impl Future<Output = ()>) -> NodeId {
+    let again = tokio::time::Instant::now() + RETRY_DELAY;
+    work.await;
+    if tokio::time::Instant::now() < again {
+        tokio::time::sleep_until(again).await;
+    }
+    node
+}
+
+async fn resign(cluster: Cluster, rpc: Rpc) {
+    tracing::warn!("no responses from a majority of voters: giving up leadership");
+    drain::transfer_leadership(&cluster, &rpc).await;
+}
+
+/// The time since which the voter configuration is unchanged. A lease may still depend on a majority of the previous
+/// voters, which grants from the new majority do not cover.
+#[derive(Clone, Copy, Debug)]
+struct VotersSince {
+    voters_at: VotersAt,
+    since: Millis,
+}
+
+impl VotersSince {
+    fn update(&mut self, voters_at: VotersAt, now: Millis) {
+        if self.voters_at != voters_at {
+            *self = VotersSince { voters_at, since: now };
+        }
+    }
+}
+
+pub(super) fn serves(state: &State, node: NodeId) -> bool {
+    state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served())
+}
+
+fn is_current(state: &State, target: FenceTarget) -> bool {
+    state.members().is_running(target.node, target.incarnation)
+        && state.members().get(target.node).is_some_and(|member| member.fence_generation == target.generation)
+}
+
+fn assign(state: &State, shift: SegmentMove, takeover: &Takeover, at: Millis) -> Option<Assign> {
+    let SegmentMove { to, segments, cause, .. } = shift;
+    let incarnation = state.members().get(to)?.incarnation;
+    let takeover = Some(takeover.clone());
+    Some(Assign { segments, to, incarnation, standby: None, cause, at, takeover })
+}
+
+/// Returns when all leases backed by these voters have expired, or `None` until a majority of each set has granted.
+fn free_at(voters: &Voters, grants: &BTreeMap<NodeId, ReceivedGrant>) -> Option<Millis> {
+    let of = |set: &BTreeSet<NodeId>| {
+        let free: Vec<Millis> =
+            set.iter().filter_map(|voter| grants.get(voter)).map(|grant| grant.free_at).collect();
+        (free.len() > set.len() / 2).then(|| free.into_iter().max()).flatten()
+    };
+    let each: Option<Vec<Millis>> = voters.sets.iter().map(of).collect();
+    each?.into_iter().max()
+}
+
+impl From<FenceTarget> for FenceRequest {
+    fn from(it: FenceTarget) -> FenceRequest {
+        FenceRequest { node: it.node.0, incarnation: it.incarnation.0, generation: it.generation }
+    }
+}
+
+impl From<FenceRequest> for FenceTarget {
+    fn from(it: FenceRequest) -> FenceTarget {
+        FenceTarget {
+            node: NodeId(it.node),
+            incarnation: Incarnation(it.incarnation),
+            generation: it.generation,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn expiry_needs_grants_from_majority_of_each_set() {
+        for (sets, granted, free) in [
+            (&[&[1u64, 2, 3][..]][..], &[(1u64, 100u64)][..], None),
+            (&[&[1, 2, 3]], &[(1, 100), (2, 140)], Some(140)),
+            (&[&[1, 2, 3]], &[(1, 100), (4, 140)], None),
+            (&[&[1, 2, 3, 4, 5]], &[(1, 100), (2, 90), (3, 80)], Some(100)),
+            (&[&[1, 2, 3], &[1, 4, 5]], &[(1, 100), (2, 90)], None),
+            (&[&[1, 2, 3], &[1, 4, 5]], &[(1, 100), (2, 90), (5, 170)], Some(170)),
+            (&[&[]], &[(1, 100)], None),
+        ] {
+            let sets = sets.iter().map(|set| set.iter().map(|&id| NodeId(id)).collect()).collect();
+            let grant = |&(id, at): &(u64, u64)| {
+                (NodeId(id), ReceivedGrant { by: Incarnation(id), free_at: Millis(at) })
+            };
+            let grants = granted.iter().map(grant).collect();
+            let voters = Voters { sets, ..Voters::default() };
+            assert_eq!(free_at(&voters, &grants), free.map(Millis), "{voters:?} {granted:?}");
+        }
+    }
+
+    #[test]
+    fn golden_fence_messages() {
+        let request = FenceRequest { node: 5, incarnation: 0xb1, generation: 3 };
+        let old = golden::same("asks/promise.v1.bin", &request.encode_to_vec());
+        assert_eq!(FenceRequest::decode(&old[..]), Ok(request));
+        let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57 }) };
+        let old = golden::same("asks/promised.v1.bin", &response.encode_to_vec());
+        assert_eq!(FenceResponse::decode(&old[..]), Ok(response));
+    }
+}

@@ -1,0 +1,408 @@
+//! Tests of the store and of its thread, on real sled databases.
+
+use std::path::Path;
+
+use crypto::Secret;
+use ipsec::policy::Identity;
+use ipsec::record::CloseReason;
+use ipsec::types::{Epoch, Segment};
+use node_config::history::Retention;
+use raft::state::{Carrier, State, Transition};
+use raft::{Journal, JournalEntry};
+
+use super::store::StoreError;
+use super::*;
+use crate::proto::{HistoryCopy, HistoryGap};
+use crate::test_support::until;
+
+const HOUR: u64 = 3_600_000;
+
+fn node_key(octet: u8) -> Secret {
+    Secret::from(vec![octet; 32])
+}
+
+fn open(dir: &Path) -> Store {
+    files::open(dir, &[node_key(1)]).unwrap()
+}
+
+/// Returns an IKE SA of segment 0 that was created at the time `at`.
+fn sa(spi: u64, peer: &str, at: u64) -> Carrier {
+    Carrier {
+        spi: Spi(spi),
+        established_at: Millis(at),
+        epoch: Epoch(1),
+        connection: "staff".into(),
+        peer_id: Identity::parse(peer),
+        outer: "198.51.100.7:4500".parse().unwrap(),
+        inner: vec!["10.99.0.7".parse().unwrap()],
+        is_bare: false,
+    }
+}
+
+fn entry(at: u64, transition: Transition) -> JournalEntry {
+    JournalEntry::Applied { index: at, at: Millis(at), transition }
+}
+
+fn session(spi: u64, peer: &str, start: u64, end: u64) -> [JournalEntry; 2] {
+    let ended = Transition::Ended(sa(spi, peer, start), CloseReason::PeerDeleted);
+    [entry(start, Transition::Started(sa(spi, peer, start))), entry(end, ended)]
+}
+
+/// Returns a session that is rekeyed twice, taken over, and moved.
+fn eventful() -> Vec<JournalEntry> {
+    let assigned = |epoch, node: &str| Transition::Assigned {
+        segment: Segment(0),
+        epoch: Epoch(epoch),
+        node: node.into(),
+    };
+    let last = Carrier { epoch: Epoch(2), outer: "203.0.113.9:4500".parse().unwrap(), ..sa(3, "anna", 300) };
+    vec![
+        entry(50, assigned(1, "edge-1")),
+        entry(100, Transition::Started(sa(9, "anna", 100))),
+        entry(200, Transition::Rekeyed { old: (Spi(9), Millis(100)), new: sa(2, "anna", 200) }),
+        entry(300, Transition::Rekeyed { old: (Spi(2), Millis(200)), new: sa(3, "anna", 300) }),
+        entry(400, assigned(2, "edge-2")),
+        entry(500, Transition::Moved(last.clone())),
+        entry(600, Transition::Ended(last, CloseReason::Terminated)),
+        entry(700, assigned(3, "edge-3")),
+    ]
+}
+
+fn apply(store: &mut Store, entries: &[JournalEntry]) {
+    entries.iter().for_each(|entry| store.apply(entry, Millis(1_000)).unwrap());
+}
+
+fn any() -> SessionsRequest {
+    SessionsRequest { to: u64::MAX, limit: PAGE_MAX, ..SessionsRequest::default() }
+}
+
+fn all(store: &Store) -> Vec<SessionRecord> {
+    store.search(&any()).unwrap().sessions
+}
+
+fn ids(store: &Store, query: &SessionsRequest) -> Vec<u64> {
+    store.search(query).unwrap().sessions.iter().map(SessionRecord::id).collect()
+}
+
+fn copy(from: &Store, to: &mut Store) {
+    let mut copy = HistoryCopy::default();
+    loop {
+        let page = from.export(&copy).unwrap();
+        page.sessions.into_iter().for_each(|session| to.import(session).unwrap());
+        copy.cursor = page.cursor;
+        if copy.cursor.is_empty() {
+            return;
+        }
+    }
+}
+
+#[test]
+fn one_record_spans_rekeys_moves_and_owners_and_replay_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &eventful());
+    let once = all(&store);
+    let [record] = &once[..] else { panic!("{once:?}") };
+    assert_eq!((record.id(), record.start, record.start_known), (9, 100, true));
+    assert_eq!(record.end.as_ref().map(|end| (end.at, &*end.reason)), Some((600, "terminated")));
+    assert_eq!(record.owners.iter().map(|owner| &*owner.node).collect::<Vec<_>>(), ["edge-1", "edge-2"]);
+    assert_eq!(record.addresses().collect::<Vec<_>>(), ["10.99.0.7", "198.51.100.7", "203.0.113.9"]);
+    for first in 0..eventful().len() {
+        apply(&mut store, &eventful()[first..]);
+        assert_eq!((all(&store), store.state.ended), (once.clone(), 1), "replayed from {first}");
+    }
+}
+
+#[test]
+fn node_that_missed_the_start_gets_it_from_a_copy() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (mut early, mut late) = (open(dirs[0].path()), open(dirs[1].path()));
+    apply(&mut early, &eventful()[..4]);
+    apply(&mut late, &[JournalEntry::Skipped { index: 300 }]);
+    apply(&mut late, &eventful()[4..]);
+    assert_eq!((all(&late)[0].start, all(&late)[0].start_known), (300, false));
+    assert_eq!(late.gaps(), [HistoryGap { from: 0, to: 1_000 }]);
+
+    let merged = session::merge_all([all(&early), all(&late)].concat());
+    copy(&early, &mut late);
+    apply(&mut early, &eventful()[4..]);
+    assert_eq!((all(&late), merged), (all(&early), all(&early)));
+    assert_eq!(late.db.len(), early.db.len(), "no entry of the provisional record remains");
+}
+
+#[test]
+fn snapshot_is_a_gap_only_if_it_skips_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &session(1, "anna", 10, 20));
+    apply(&mut store, &[JournalEntry::Reached { index: 25 }, JournalEntry::Skipped { index: 25 }]);
+    assert_eq!(store.gaps(), []);
+    apply(&mut store, &[JournalEntry::Skipped { index: 26 }]);
+    assert_eq!(store.gaps(), [HistoryGap { from: 20, to: 1_000 }]);
+}
+
+#[test]
+fn vanished_sa_ends_its_session_unless_it_was_rekeyed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &eventful()[1..2]);
+    store.reconcile(Segment(0), &State::default(), Millis(900)).unwrap();
+    assert_eq!((all(&store)[0].lost.as_ref().map(|lost| lost.at), store.state.ended), (Some(900), 1));
+    apply(&mut store, &eventful()[2..3]);
+    assert_eq!((all(&store)[0].ending(), store.state.ended), (None, 0));
+}
+
+#[test]
+fn bytes_are_exact_only_if_one_count_covers_the_session() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &eventful());
+    for (spi, epoch, bytes_in, to_end, expected) in [
+        (9, 1, 100, false, (100, false)),
+        (3, 1, 150, true, (150, true)),
+        (2, 1, 120, false, (150, true)),
+        (3, 2, 7, true, (157, false)),
+    ] {
+        let count = SessionBytes { epoch, bytes_in, bytes_out: 0, from_start: epoch == 1, to_end };
+        let record = store.count(Spi(spi), count, Millis(800)).unwrap().unwrap();
+        assert_eq!((record.total_bytes().unwrap().0, record.has_exact_bytes()), expected);
+    }
+}
+
+#[test]
+fn indexes_find_what_a_scan_finds_on_any_page_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    for n in 1..=120 {
+        let (peer, start) = (["anna", "Bob", "carl"][n as usize % 3], n / 2 * HOUR);
+        let entries = session(n, peer, start, start + (1 << (n % 31)));
+        apply(&mut store, &entries[..if n % 10 == 0 { 1 } else { 2 }]);
+    }
+    let everything = all(&store);
+    assert_eq!(everything.len(), 120);
+    for (peer, address, hits) in [
+        (None, None, 120),
+        (Some("bob"), None, 40),
+        (None, Some("10.99.0.7"), 120),
+        (Some("anna"), Some("198.51.100.7"), 40),
+        (Some("ann"), None, 0),
+        (None, Some("10.99.0.8"), 0),
+    ] {
+        let query = SessionsRequest { peer: peer.map(Into::into), address: address.map(Into::into), ..any() };
+        assert_eq!(ids(&store, &query).len(), hits, "{query:?}");
+        for (from, limit) in [(7 * HOUR, 1), (30 * HOUR + 1, 3), (999 * HOUR, 500)] {
+            let mut query = SessionsRequest { from, to: from + 60_000, limit, ..query.clone() };
+            let expected: Vec<u64> =
+                everything.iter().filter(|it| it.matches(&query)).map(|it| it.id()).collect();
+            let mut found = Vec::new();
+            loop {
+                found.extend(ids(&store, &query));
+                query.before = store.search(&query).unwrap().next;
+                if query.before.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(found, expected, "{query:?}");
+        }
+    }
+}
+
+#[test]
+fn retention_removes_ended_sessions_with_all_their_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &session(9, "open", 1, 2)[..1]);
+    let entries = store.db.len();
+    (1..=4).for_each(|n| apply(&mut store, &session(n, "anna", n * HOUR, n * HOUR + 5)));
+    let retention = Retention { age_ms: 10 * HOUR, sessions: 3 };
+    assert_eq!(store.expire(retention, Millis(5 * HOUR)).unwrap(), Some(Millis(12 * HOUR + 5)));
+    assert_eq!(ids(&store, &any()), [4, 3, 2, 9]);
+    assert_eq!(store.gaps(), [HistoryGap { from: 0, to: HOUR + 5 }]);
+    assert_eq!(store.expire(retention, Millis(99 * HOUR)).unwrap(), None);
+    assert_eq!((ids(&store, &any()), store.db.len()), (vec![9], entries));
+}
+
+/// sled has no background thread here, so the writes themselves must reclaim space.
+#[test]
+fn file_stops_growing_at_the_retention_limit() {
+    const KEPT: u64 = 1_000;
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    let mut sizes = Vec::new();
+    for n in 1..=12 * KEPT {
+        let spi = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let inner = vec![std::net::Ipv4Addr::from(0x0a00_0000 | (spi >> 48) as u32).into()];
+        let sa = Carrier { inner, ..sa(spi, &format!("user{}@example.org", n % 3_000), n) };
+        let ended = Transition::Ended(sa.clone(), CloseReason::PeerDeleted);
+        apply(&mut store, &[entry(n, Transition::Started(sa)), entry(n + 9, ended)]);
+        if n % 250 == 0 {
+            store.expire(Retention { age_ms: HOUR, sessions: KEPT }, Millis(n)).unwrap();
+            store.flush().unwrap();
+        }
+        if n % KEPT == 0 {
+            sizes.push(store.db.size_on_disk().unwrap() / KEPT);
+        }
+    }
+    println!("bytes on disk for each kept session: {sizes:?}");
+    assert_eq!(store.state.ended, KEPT);
+    assert!(sizes[11] < 12_000, "{sizes:?}");
+}
+
+#[test]
+fn copy_is_paged_and_skips_unchanged_sessions() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (mut full, mut empty) = (open(dirs[0].path()), open(dirs[1].path()));
+    (1..=1_200).for_each(|n| apply(&mut full, &session(n, "anna", n, n + 1)[..1 + n as usize % 2]));
+    copy(&full, &mut empty);
+    assert_eq!((empty.db.len(), all(&empty)), (full.db.len(), all(&full)));
+    assert_eq!(full.export(&HistoryCopy { from: 1_198, cursor: Vec::new() }).unwrap().sessions.len(), 4);
+}
+
+#[test]
+fn files_hide_identities_and_need_a_key_of_the_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    apply(&mut store, &session(1, "anna.example.org", 10, 20));
+    store.flush().unwrap();
+    let file = std::fs::read(dir.path().join("history/db")).unwrap();
+    for text in ["anna.example.org", "10.99.0.7", "198.51.100.7"] {
+        assert!(!file.windows(text.len()).any(|octets| octets == text.as_bytes()), "{text}");
+    }
+    // sled releases its lock some time after the drop, so each step works on a copy.
+    let mut dir = dir;
+    for (keys, opens) in [(vec![2, 1], true), (vec![2], true), (vec![1], false)] {
+        let next = tempfile::tempdir().unwrap();
+        std::fs::create_dir(next.path().join("history")).unwrap();
+        for name in ["history/db", "history/conf", "history/key"] {
+            std::fs::copy(dir.path().join(name), next.path().join(name)).unwrap();
+        }
+        match files::open(next.path(), &keys.into_iter().map(node_key).collect::<Vec<_>>()) {
+            Ok(store) => assert!(opens && all(&store).len() == 1),
+            Err(error) => assert!(!opens && matches!(error, StoreError::Damaged(_)), "{error}"),
+        }
+        dir = next;
+    }
+}
+
+/// A history with its thread, and the sending end of its journal.
+struct Running {
+    history: History,
+    journal: mpsc::Sender<JournalEntry>,
+    dropped: Arc<std::sync::atomic::AtomicU64>,
+    observe: Observe,
+}
+
+impl Running {
+    fn start(dir: &Path) -> Running {
+        let ((journal, entries), dropped) =
+            (mpsc::channel(16_384), Arc::<std::sync::atomic::AtomicU64>::default());
+        let (history, observe) = (History::default(), Observe::new());
+        history.spawn_recorder(Setup {
+            data_dir: dir.to_owned(),
+            retention: Retention { age_ms: 1_000_000 * HOUR, sessions: 10_000 },
+            node_keys: Box::new(|| Ok(vec![node_key(1)])),
+            clock: ClusterClock::default(),
+            observe: observe.clone(),
+            journal: Journal { entries, dropped: dropped.clone() },
+        });
+        Running { history, journal, dropped, observe }
+    }
+
+    /// Sends a session, and returns the whole history.
+    async fn record(&self, spi: u64) -> SessionsResponse {
+        session(spi, "anna", 10, 20).into_iter().for_each(|entry| self.journal.try_send(entry).unwrap());
+        self.history.search(any()).await
+    }
+
+    fn codes(&self) -> Vec<String> {
+        self.observe.health().into_iter().map(|health| health.code).collect()
+    }
+}
+
+#[tokio::test]
+async fn damaged_or_locked_store_is_set_aside_and_recording_continues() {
+    let garbage = vec![0x5a; 600_000];
+    let damages: [(&str, &[u8]); 6] = [
+        ("db", &garbage),
+        ("db", b""),
+        ("conf", b"this is not a configuration"),
+        ("key", b"x"),
+        ("opening", b"..."),
+        ("locked", b""),
+    ];
+    for (file, content) in damages {
+        let dir = tempfile::tempdir().unwrap();
+        let holder = open(dir.path());
+        let path = dir.path().join("history");
+        if file != "locked" {
+            // A new inode is free of the holder's lock.
+            std::fs::copy(path.join("db"), path.join("copy")).unwrap();
+            std::fs::rename(path.join("copy"), path.join("db")).unwrap();
+            std::fs::write(path.join(file), content).unwrap();
+        }
+        let running = Running::start(dir.path());
+        assert_eq!(running.record(1).await.sessions.len(), 1, "{file}");
+        // The codes are updated after each job.
+        running.record(1).await;
+        assert_eq!(running.codes(), ["history-damaged"], "{file}");
+        drop(holder);
+        std::fs::remove_dir_all(dir.path().join("history.damaged")).unwrap();
+        running.record(2).await;
+        until(|| running.codes().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn panic_replaces_the_store_and_leaves_a_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    assert_eq!(running.record(1).await.gaps, []);
+    let outcome: Option<()> = running.history.read(|_| panic!("panic requested by test")).await;
+    assert_eq!(outcome, None);
+    let after = running.record(2).await;
+    assert_eq!((after.sessions.len(), after.gaps.len()), (1, 1));
+    until(|| running.codes() == ["history-damaged"]).await;
+
+    // A second failure is not repaired at once.
+    let _: Option<()> = running.history.read(|_| panic!("panic requested by test")).await;
+    assert!(running.record(3).await.unavailable);
+    until(|| running.codes() == ["history-damaged", "history-stopped"]).await;
+    assert_eq!(running.observe.metrics().history_dropped.get(), 2);
+}
+
+#[tokio::test]
+async fn overflow_is_counted_and_leaves_a_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    running.record(1).await;
+    running.dropped.store(5, Relaxed);
+    let after = running.record(2).await;
+    assert_eq!(after.gaps.iter().map(|gap| gap.from).collect::<Vec<_>>(), [20]);
+    assert_eq!(running.observe.metrics().history_dropped.get(), 5);
+}
+
+#[tokio::test]
+async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    let (entered, is_held) = oneshot::channel();
+    let hold = running.history.read(move |_| Ok((entered.send(()), held.recv())));
+    let during_backlog = async {
+        is_held.await.unwrap();
+        let entries = (1..=1_500).flat_map(|n| session(n, "anna", n, n + 1));
+        entries.for_each(|entry| running.journal.try_send(entry).unwrap());
+        let both = |store: &mut Store| Ok((store.search(&any())?, store.export(&HistoryCopy::default())?));
+        let (pages, ()) =
+            tokio::join!(running.history.run(Priority::Urgent, false, both), async { drop(release) });
+        pages.unwrap()
+    };
+    let (_, (found, copied)) = tokio::join!(hold, during_backlog);
+    assert_eq!(found.gaps.iter().map(|gap| gap.from).collect::<Vec<_>>(), [found.sessions[0].start + 1]);
+    assert!(copied.unavailable);
+
+    let metrics = running.observe.metrics();
+    until(|| metrics.history_sessions.get() == 1_500).await;
+    assert_eq!((metrics.history_backlog.get(), metrics.history_dropped.get()), (0, 0));
+    assert_eq!(running.history.search(any()).await.gaps, []);
+}

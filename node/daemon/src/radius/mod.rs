@@ -1,0 +1,219 @@
+//! The RADIUS client (RFC 2865, 2.4 and 2.5): tries the servers in order over UDP, with retransmissions to each.
+//!
+//! ```text
+//!   segment ── request ──> authenticate ── identical retransmissions ──> server 1, silent
+//!           <─ response ──              ── new request ────────────────> server 2 ──> verified, or a counted drop
+//! ```
+//!
+//! Accounting requests (`segment::accounting`) are sent the same way, to the next port, until a server confirms them.
+//! Requests initiated by servers arrive in `dynamic` and are executed by `session_timeout`.
+//!
+//! Each request uses its own connected socket, so an attacker must guess the port and spoof the server's address. A
+//! silent server is tried last for a while, so that only one user waits for a dead server.
+
+pub mod account;
+pub mod dynamic;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crypto::rng::{OsRng, Rng};
+use ipsec::ike::{RadiusQuery, RadiusQueryError};
+use ipsec::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
+use ipsec::policy::Radius;
+use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
+use node_observe::Observe;
+use tokio::net::UdpSocket;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum concurrent Access-Requests. Further clients have to retry.
+const ACCESS_REQUESTS_MAX: usize = 256;
+
+/// Maximum concurrent Accounting-Requests. A takeover causes many at once.
+const ACCOUNTING_REQUESTS_MAX: usize = 64;
+
+/// Delay before an accounting request is retried on all servers. It doubles after each round.
+const ACCOUNTING_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const ACCOUNTING_BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// Transmissions of a request within one server's timeout. A long timeout has more, so that a lost request is repeated soon.
+const TRIES: u32 = 3;
+const RETRANSMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// Time during which a silent server is tried last.
+const DEAD_TIME: Duration = Duration::from_secs(60);
+
+/// A RADIUS client that tracks unresponsive servers. Clones share state.
+#[derive(Clone, Debug)]
+pub struct RadiusClient(Arc<ClientInner>);
+
+#[derive(Debug)]
+struct ClientInner {
+    access_permits: Semaphore,
+    accounting_permits: Semaphore,
+    /// Unresponsive servers, with the time of their latest failure.
+    silent: Mutex<HashMap<SocketAddr, Instant>>,
+    observe: Observe,
+}
+
+impl RadiusClient {
+    pub fn new(observe: Observe) -> RadiusClient {
+        let (permits, accounting_permits) =
+            (Semaphore::new(ACCESS_REQUESTS_MAX), Semaphore::new(ACCOUNTING_REQUESTS_MAX));
+        RadiusClient(Arc::new(ClientInner {
+            access_permits: permits,
+            accounting_permits,
+            silent: Mutex::default(),
+            observe,
+        }))
+    }
+
+    /// Relays an EAP message in an Access-Request. Returns the responding server and its response.
+    //= RA-10
+    pub async fn authenticate(
+        &self,
+        query: &RadiusQuery,
+    ) -> Result<(SocketAddr, AccessResponse), RadiusQueryError> {
+        let Ok(_room) = self.0.access_permits.try_acquire() else { return Err(RadiusQueryError::Overload) };
+        let RadiusQuery { radius, access, server, .. } = query;
+        let order = server.map_or_else(|| self.in_order(radius.servers.clone()), |server| vec![server]);
+        for (index, &server) in order.iter().enumerate() {
+            let timeout_ms = timeout_ms(radius, index + 1 == order.len());
+            let mut authenticator = [0; AUTHENTICATOR_LEN];
+            OsRng.fill(&mut authenticator);
+            let request = access.request(identifier(), authenticator, &radius.secret);
+            let request = request.map_err(|_| RadiusQueryError::TooLong)?;
+            let answer =
+                self.exchange(server, &request, timeout_ms, |reply| AccessResponse::from(&reply)).await;
+            if let Some(answer) = answer {
+                return Ok((server, answer));
+            }
+        }
+        Err(RadiusQueryError::Timeout)
+    }
+
+    /// Sends an Accounting-Request until a server confirms it. Returns `false` if none does within `retry_for`.
+    //= RA-7
+    pub async fn send_accounting(
+        &self,
+        radius: &Radius,
+        accounting: &Accounting,
+        retry_for: Duration,
+    ) -> bool {
+        let servers = radius.servers.iter().map(|server| SocketAddr::new(server.ip(), server.port() + 1));
+        let servers: Vec<SocketAddr> = servers.collect();
+        let (start, mut wait) = (Instant::now(), ACCOUNTING_BACKOFF_MIN);
+        loop {
+            // The semaphore is never closed.
+            let permits = self.0.accounting_permits.acquire().await;
+            for server in self.in_order(servers.clone()) {
+                let delay_s = u32::try_from(start.elapsed().as_secs()).unwrap_or(u32::MAX);
+                let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
+                    return false;
+                };
+                if self.exchange(server, &request, timeout_ms(radius, false), |_| ()).await.is_some() {
+                    return true;
+                }
+            }
+            drop(permits);
+            if start.elapsed() + wait > retry_for {
+                return false;
+            }
+            tokio::time::sleep(wait).await;
+            wait = (2 * wait).min(ACCOUNTING_BACKOFF_MAX);
+        }
+    }
+
+    /// Returns the servers in configured order, with recently silent ones last.
+    fn in_order(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        servers.sort_by_key(|server| silent.get(server).is_some_and(|since| since.elapsed() < DEAD_TIME));
+        servers
+    }
+
+    /// Returns one server's response, if any, and records whether the server is responsive.
+    async fn exchange<T>(
+        &self,
+        server: SocketAddr,
+        request: &Request,
+        timeout_ms: u64,
+        read: impl Fn(Reply<'_>) -> T,
+    ) -> Option<T> {
+        let answer = self.send_with_retries(server, request, Duration::from_millis(timeout_ms), read).await;
+        let why = match &answer {
+            Ok(_) => "timed out".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let answer = answer.ok().flatten();
+        let mut silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        if answer.is_some() {
+            if silent.remove(&server).is_some() {
+                tracing::info!(%server, "RADIUS server is responding again");
+            }
+        } else if silent.insert(server, Instant::now()).is_none() {
+            tracing::warn!(%server, why, "RADIUS server is not responding");
+        }
+        answer
+    }
+
+    async fn send_with_retries<T>(
+        &self,
+        server: SocketAddr,
+        request: &Request,
+        timeout: Duration,
+        read: impl Fn(Reply<'_>) -> T,
+    ) -> io::Result<Option<T>> {
+        let socket = connect(server).await?;
+        let mut buffer = vec![0; PACKET_LEN_MAX];
+        let tries = tries(timeout);
+        for _ in 0..tries {
+            socket.send(request.octets()).await?;
+            let deadline = Instant::now() + timeout / tries;
+            while let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await {
+                match request.open(&buffer[..received?]) {
+                    Ok(reply) => return Ok(Some(read(reply))),
+                    Err(stray) => self.0.observe.metrics().esp_dropped(stray.label(), 1),
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the timeout for one server. A second factor delays only a conversation that has begun, which has one server.
+/// A dead server therefore does not hold up the next one, or accounting, for minutes.
+fn timeout_ms(radius: &Radius, may_wait_for_user: bool) -> u64 {
+    if may_wait_for_user {
+        radius.timeout_ms
+    } else {
+        radius.timeout_ms.min(RADIUS_UNATTENDED_TIMEOUT_MS_MAX)
+    }
+}
+
+/// Returns the number of transmissions within `timeout`.
+fn tries(timeout: Duration) -> u32 {
+    let intervals = timeout.as_millis().div_ceil(RETRANSMIT_INTERVAL_MAX.as_millis());
+    u32::try_from(intervals).unwrap_or(u32::MAX).max(TRIES)
+}
+
+/// Connects a socket from an ephemeral port and the local address that routes to `server`.
+async fn connect(server: SocketAddr) -> io::Result<UdpSocket> {
+    let any: SocketAddr = match server {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let socket = UdpSocket::bind(any).await?;
+    socket.connect(server).await?;
+    Ok(socket)
+}
+
+fn identifier() -> u8 {
+    OsRng.u32() as u8
+}
+
+#[cfg(test)]
+mod tests;

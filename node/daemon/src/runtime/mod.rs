@@ -1,0 +1,49 @@
+//! The two tokio runtimes of a daemon.
+//!
+//! ```text
+//!   raft      Raft, the log's callbacks, the transport to the other nodes
+//!   control   all other actors: segments, configuration, steering, control socket
+//! ```
+//!
+//! A Raft heartbeat queued behind the key exchanges of a hundred clients triggers an election. Sharing a runtime with
+//! 64 busy actors, it takes 80 ms at the median and 220 ms at most; on its own runtime, 0.2 ms and 3 ms.
+
+pub mod actor;
+pub mod notifications;
+
+use node_api::error::{StartError, UserError};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Worker threads for Raft and its transport.
+pub const RAFT_THREADS: usize = 2;
+
+/// Builds a runtime with `threads` worker threads, or one per CPU by default.
+pub fn build(name: &str, threads: Option<usize>) -> Result<Runtime, UserError> {
+    let mut builder = Builder::new_multi_thread();
+    if let Some(threads) = threads {
+        builder.worker_threads(threads);
+    }
+    let built = builder.enable_all().thread_name(name).build();
+    built.map_err(|source| {
+        StartError::Io { operation: format!("cannot start the runtime {name}"), source }.user_error()
+    })
+}
+
+/// A handle to the runtime of Raft and its transport.
+#[derive(Clone, Debug)]
+pub struct RaftRuntime(Handle);
+
+impl RaftRuntime {
+    pub fn of(runtime: &Runtime) -> RaftRuntime {
+        RaftRuntime(runtime.handle().clone())
+    }
+
+    /// Runs `work`, and any tasks that it spawns, on the Raft runtime.
+    pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
+        match self.0.spawn(work).await {
+            Ok(done) => done,
+            // Must be a panic, not a cancellation: the runtime outlives all callers.
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! RADIUS accounting (RFC 2866) for the sessions of one segment, sent to the servers that admitted the users.
+//!
+//! ```text
+//!   record appears ─> Start      periodically ─> Interim-Update      record closes or is removed ─> Stop
+//!                          immediately, and every second: changed accounts ──> standby
+//! ```
+//!
+//! A session keeps one id for its lifetime, across owners. A node that takes over a recent session sends an
+//! Interim-Update immediately and no Start, so the server learns of the session even if the Start was lost with the
+//! previous owner. The standby holds the accounts as of one second ago, including those with an unconfirmed Stop. A
+//! crash therefore loses at most the counts since then, and may duplicate a Stop but does not lose it.
+//!
+//! Idle sessions cost nothing between their Interim-Updates: their counters are not read until the worker reports a packet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use ipsec::esp::{ChildStats, MigratedChild};
+use ipsec::policy::Radius;
+use ipsec::radius::{StatusType, Usage};
+use ipsec::record::{CloseReason, Guard, IkeRecord, Phase, Session};
+use ipsec::types::{ChildSpi, Millis, Segment, Spi};
+use node_datapath::DatapathHandle;
+use node_io::clock::{Clock, SystemClock};
+use raft::state::{NodeId, State};
+use tokio::task::JoinHandle;
+
+use crate::cluster::rpc::{Method, Rpc};
+use crate::proto::AccountingAck;
+pub use crate::proto::AccountingUpdate;
+use crate::radius::account::Account;
+use crate::segment::NodeContext;
+use crate::segment::migration::{MigratedSegment, MigrationStore};
+
+/// Interval for reading the counters and updating the standby.
+const SYNC_INTERVAL_MS: u64 = 1_000;
+
+/// The standby discards mirrored accounts after this long without an update from the owner.
+pub const MIRRORED_ACCOUNTS_TTL_MS: u64 = 5 * SYNC_INTERVAL_MS;
+
+/// Timeout for the standby's response.
+const SYNC_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The Interim-Update interval if the server specifies none, and its minimum (RFC 2869, 5.16).
+const INTERIM_MS: u64 = 600_000;
+const INTERIM_MS_MIN: u64 = 60_000;
+
+/// Retry periods for Start and Interim-Update, and for Stop.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+const STOP_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
+
+/// Delay before reading the counters, to include packets still in a worker when a Child SA ends.
+const SETTLE_DELAY: Duration = Duration::from_millis(20);
+
+/// Registers the handler that stores the updates that this node receives as a standby.
+pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
+    rpc.register(Method::Accounting, move |_, update: AccountingUpdate| {
+        if let Ok(segment) = u8::try_from(update.segment) {
+            migration_store.update_accounts(Segment(segment), update, SystemClock.now());
+        }
+        async { AccountingAck {} }
+    });
+}
+
+/// The accounting state of one segment in one epoch.
+pub struct Accounts {
+    guard: Guard,
+    sessions: BTreeMap<Spi, TrackedSession>,
+    /// The sessions that have not ended, by their current IKE SA.
+    by_ike: BTreeMap<Spi, Spi>,
+    /// The same sessions, by the time of their next Interim-Update.
+    interims: BTreeSet<(Millis, Spi)>,
+    /// The sessions that each tick visits: those with recent packets or changes, and those with an unconfirmed Stop.
+    polled: BTreeSet<Spi>,
+    /// The sessions that have changed or were removed since the last update of the standby.
+    unsynced: BTreeSet<Spi>,
+    next_tick_at: Millis,
+    sync_task: Option<(NodeId, JoinHandle<bool>)>,
+}
+
+struct TrackedSession {
+    account: Account,
+    radius: Arc<Radius>,
+    /// The IKE SA that currently carries the session.
+    ike_spi: Spi,
+    /// Usage counted by previous owners and by deleted Child SAs.
+    base_usage: Usage,
+    children: BTreeMap<ChildSpi, Arc<ChildStats>>,
+    interim_ms: u64,
+    interim_due: Millis,
+    /// The latest request task. Each waits for its predecessor, so requests are sent in order.
+    send_task: Option<JoinHandle<()>>,
+    ended: bool,
+}
+
+impl Accounts {
+    pub fn new(guard: Guard) -> Accounts {
+        Accounts {
+            guard,
+            sessions: BTreeMap::new(),
+            by_ike: BTreeMap::new(),
+            interims: BTreeSet::new(),
+            polled: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
+            next_tick_at: Millis(0),
+            sync_task: None,
+        }
+    }
+
+    /// Resumes accounting after a change of owner. `migrated` holds the accounts received from the previous owner.
+    pub fn resume(&mut self, context: &NodeContext, state: &State, migrated: &MigratedSegment) {
+        let mut inherited: BTreeMap<u64, Account> =
+            migrated.accounts.iter().map(|it| (it.id, it.clone())).collect();
+        for (record, session) in state.records_of(self.guard.segment).filter_map(active_session) {
+            let before = inherited.remove(&session.id.0).map(|account| account.usage());
+            // A planned move transfers the Child SA counters, which `before` also includes.
+            let carried = record.children.iter().filter_map(|child| migrated.children.get(&child.spi_in));
+            let carried =
+                carried.map(|&MigratedChild { packets_in, octets_in, packets_out, octets_out, .. }| Usage {
+                    packets_in,
+                    octets_in,
+                    packets_out,
+                    octets_out,
+                });
+            self.track(context, record, session, carried.fold(before.unwrap_or_default(), difference));
+        }
+        // The remaining sessions have ended, but their Stop may not have reached a server.
+        for account in inherited.into_values() {
+            let Some(radius) = accounting_servers(context, &account.radius) else { continue };
+            let (id, before) = (Spi(account.id), account.usage());
+            let mut tracked = TrackedSession::new(account, radius, before);
+            tracked.end(context, None);
+            self.sessions.insert(id, tracked);
+            self.polled.insert(id);
+        }
+    }
+
+    /// Returns the IKE SAs of the sessions that are active according to the local state.
+    pub fn active_ike_sas(&self) -> impl Iterator<Item = Spi> {
+        self.by_ike.keys().copied()
+    }
+
+    /// Handles a changed or removed IKE SA record.
+    pub fn on_record_changed(&mut self, context: &NodeContext, state: &State, spi: Spi) {
+        if let Some((record, session)) = state.record(spi).and_then(active_session) {
+            return self.track(context, record, session, Usage::default());
+        }
+        let Some(id) = self.by_ike.remove(&spi) else { return };
+        // A rekey moves the session to another IKE SA of this segment.
+        if let Some((record, session)) = state.sas().of_session(id).find_map(active_session) {
+            return self.track(context, record, session, Usage::default());
+        }
+        if let Some(tracked) = self.sessions.get_mut(&id) {
+            self.interims.remove(&(tracked.interim_due, id));
+            tracked.end(context, Some(close_reason(state, spi)));
+            self.polled.insert(id);
+            self.next_tick_at = Millis(0);
+        }
+    }
+
+    /// Resumes reading the counters of the sessions of these Child SAs.
+    pub fn on_active(&mut self, state: &State, children: &[ChildSpi]) {
+        let records = children.iter().filter_map(|&child| state.find_child(child));
+        self.polled.extend(records.filter_map(|(record, _)| Some(record.session.as_ref()?.id)));
+    }
+
+    /// Starts tracking a session, or updates it. For a new one, `before` is the usage that its counters lack.
+    fn track(&mut self, context: &NodeContext, record: &IkeRecord, session: &Session, before: Usage) {
+        if let Some(tracked) = self.sessions.get_mut(&session.id) {
+            if !tracked.ended {
+                self.by_ike.remove(&tracked.ike_spi);
+                self.by_ike.insert(record.spi, session.id);
+            }
+            tracked.update(&context.worker, record, session);
+            self.polled.insert(session.id);
+            self.unsynced.insert(session.id);
+            return;
+        }
+        let Some(radius) = accounting_servers(context, &session.radius) else { return };
+        let mut tracked = TrackedSession::new(Account::new(record, session), radius, before);
+        tracked.update(&context.worker, record, session);
+        let age_ms = context.cluster_clock.utc().since(session.since);
+        tracked.interim_due = SystemClock.now().after(tracked.interim_ms - age_ms % tracked.interim_ms);
+        if session.epoch == self.guard.epoch {
+            tracked.send(context, StatusType::Start, RETRY_PERIOD);
+        } else if u128::from(age_ms) < RETRY_PERIOD.as_millis() {
+            tracked.send(context, StatusType::Interim, RETRY_PERIOD);
+        }
+        self.by_ike.insert(record.spi, session.id);
+        self.interims.insert((tracked.interim_due, session.id));
+        self.polled.insert(session.id);
+        self.unsynced.insert(session.id);
+        self.sessions.insert(session.id, tracked);
+        // Update the standby immediately, however short the session is.
+        self.next_tick_at = Millis(0);
+    }
+
+    /// Returns when `tick` is next due, or `None` if there are no sessions to account for.
+    pub fn next_tick(&self) -> Option<Millis> {
+        (!self.sessions.is_empty() || !self.unsynced.is_empty()).then_some(self.next_tick_at)
+    }
+
+    pub fn tick(&mut self, context: &NodeContext) {
+        let now = SystemClock.now();
+        if self.next_tick().is_none_or(|next| next > now) {
+            return;
+        }
+        self.next_tick_at = now.after(SYNC_INTERVAL_MS);
+        self.poll();
+        while let Some(&(due, id)) = self.interims.first().filter(|(due, _)| *due <= now) {
+            self.interims.remove(&(due, id));
+            if let Some(tracked) = self.sessions.get_mut(&id) {
+                tracked.send(context, StatusType::Interim, RETRY_PERIOD);
+                self.interims.insert((tracked.interim_due, id));
+                self.polled.insert(id);
+            }
+        }
+        self.sync_standby(context);
+    }
+
+    /// Reads the counters of the polled sessions. Stops polling the idle ones, and removes those with a confirmed Stop.
+    fn poll(&mut self) {
+        self.polled.retain(|id| {
+            let Some(tracked) = self.sessions.get_mut(id) else { return false };
+            if tracked.is_confirmed() {
+                self.sessions.remove(id);
+                self.unsynced.insert(*id);
+                return false;
+            }
+            if tracked.ended {
+                return true;
+            }
+            let before = tracked.account.usage();
+            tracked.update_usage();
+            if tracked.account.usage() != before {
+                self.unsynced.insert(*id);
+                return true;
+            }
+            // The counters are read once more after the watch begins, for a packet that passed in between.
+            tracked.children.values().filter(|stats| !stats.watch()).count() > 0
+        });
+    }
+
+    /// Returns the accounts for the target of a planned move. Both nodes send unconfirmed Stops, since either may
+    /// crash.
+    pub fn hand_over(&mut self) -> Vec<Account> {
+        self.sessions.retain(|_, tracked| !tracked.is_confirmed());
+        self.sessions.values_mut().for_each(TrackedSession::update_usage);
+        self.sessions.values().map(|tracked| tracked.account.clone()).collect()
+    }
+
+    /// Sends an update even if nothing has changed, so that the standby's copy does not expire.
+    fn sync_standby(&mut self, context: &NodeContext) {
+        let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else {
+            // The next standby gets all accounts.
+            self.sync_task = None;
+            return self.unsynced.clear();
+        };
+        let full = match self.sync_task.take() {
+            Some((to, task)) if !task.is_finished() => {
+                self.sync_task = Some((to, task));
+                return;
+            }
+            Some((to, task)) => to != standby || !matches!(task.now_or_never(), Some(Ok(true))),
+            None => true,
+        };
+        let mut ids = std::mem::take(&mut self.unsynced);
+        if full {
+            ids.extend(self.sessions.keys());
+        }
+        let accounts = ids.iter().filter_map(|id| Some(self.sessions.get(id)?.account.clone())).collect();
+        let ended = ids.iter().filter(|id| !self.sessions.contains_key(id)).map(|id| id.0).collect();
+        let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
+        let rpc = context.rpc.clone();
+        let task = tokio::spawn(async move {
+            rpc.call::<AccountingAck>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
+        });
+        self.sync_task = Some((standby, task));
+    }
+}
+
+impl TrackedSession {
+    fn new(account: Account, radius: Arc<Radius>, base_usage: Usage) -> TrackedSession {
+        TrackedSession {
+            ike_spi: Spi(account.id),
+            account,
+            radius,
+            base_usage,
+            children: BTreeMap::new(),
+            interim_ms: INTERIM_MS,
+            interim_due: Millis(0),
+            send_task: None,
+            ended: false,
+        }
+    }
+
+    fn update(&mut self, worker: &DatapathHandle, record: &IkeRecord, session: &Session) {
+        self.ike_spi = record.spi;
+        self.interim_ms = session.interim_ms.map_or(INTERIM_MS, |ms| ms.max(INTERIM_MS_MIN));
+        for child in &record.children {
+            self.children.entry(child.spi_in).or_insert_with(|| worker.stats(child.spi_in));
+        }
+        let usage = self.account.usage();
+        self.account = Account::new(record, session);
+        self.account.set_usage(usage);
+        // Add the usage of deleted Child SAs exactly once.
+        let gone = |spi: &ChildSpi| record.child(*spi).is_none();
+        for (_, stats) in self.children.extract_if(.., |spi, _| gone(spi)) {
+            self.base_usage = sum(self.base_usage, read(&stats));
+        }
+    }
+
+    /// Returns the usage of the current Child SAs.
+    fn child_usage(&self) -> Usage {
+        self.children.values().map(|stats| read(stats)).fold(Usage::default(), sum)
+    }
+
+    fn update_usage(&mut self) {
+        self.account.set_usage(sum(self.base_usage, self.child_usage()));
+    }
+
+    fn end(&mut self, context: &NodeContext, why: Option<CloseReason>) {
+        self.ended = true;
+        self.send(context, StatusType::Stop(why), STOP_RETRY_PERIOD);
+    }
+
+    /// Returns whether the session has ended and its Stop was confirmed or given up.
+    fn is_confirmed(&self) -> bool {
+        self.ended && self.send_task.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    fn send(&mut self, context: &NodeContext, moment: StatusType, retry_for: Duration) {
+        self.interim_due = SystemClock.now().after(self.interim_ms);
+        let (earlier, servers) = (self.send_task.take(), context.radius.clone());
+        let address = context.gateway.load().addresses.first().copied();
+        let (radius, mut account) = (self.radius.clone(), self.account.clone());
+        let (before, children) = (self.base_usage, self.children.clone());
+        let now = context.cluster_clock.utc();
+        self.send_task = Some(tokio::spawn(async move {
+            tokio::time::sleep(SETTLE_DELAY).await;
+            let counted = children.values().map(|stats| read(stats)).fold(before, sum);
+            account.set_usage(counted);
+            if let Some(earlier) = earlier {
+                // Its outcome is irrelevant: this request supersedes it.
+                let _ = earlier.await;
+            }
+            let Some(accounting) = account.to_accounting(moment, address, now) else { return };
+            if !servers.send_accounting(&radius, &accounting, retry_for).await {
+                tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
+            }
+        }));
+    }
+}
+
+/// Returns the record and its session, unless the IKE SA is closing.
+fn active_session(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
+    let session = record.session.as_ref()?;
+    (!matches!(record.phase, Phase::Closing { .. })).then_some((record, session))
+}
+
+/// Returns why an IKE SA is closing. For a removed SA, a stored response means that the peer deleted it.
+fn close_reason(state: &State, spi: Spi) -> CloseReason {
+    match state.record(spi).map(|record| record.phase) {
+        Some(Phase::Closing { why }) => why,
+        _ if state.tombstone(spi).is_some_and(|tombstone| !tombstone.octets.is_empty()) => {
+            CloseReason::PeerDeleted
+        }
+        _ => CloseReason::PeerSilent,
+    }
+}
+
+/// Returns the named RADIUS section if it has accounting enabled.
+fn accounting_servers(context: &NodeContext, name: &str) -> Option<Arc<Radius>> {
+    context.gateway.load().radius(name).filter(|radius| radius.accounting).cloned()
+}
+
+fn read(stats: &ChildStats) -> Usage {
+    Usage {
+        packets_in: stats.packets_in.load(Relaxed),
+        octets_in: stats.octets_in.load(Relaxed),
+        packets_out: stats.packets_out.load(Relaxed),
+        octets_out: stats.octets_out.load(Relaxed),
+    }
+}
+
+fn sum(one: Usage, other: Usage) -> Usage {
+    combine(one, other, u64::saturating_add)
+}
+
+fn difference(one: Usage, other: Usage) -> Usage {
+    combine(one, other, u64::saturating_sub)
+}
+
+fn combine(one: Usage, other: Usage, of: fn(u64, u64) -> u64) -> Usage {
+    Usage {
+        packets_in: of(one.packets_in, other.packets_in),
+        octets_in: of(one.octets_in, other.octets_in),
+        packets_out: of(one.packets_out, other.packets_out),
+        octets_out: of(one.octets_out, other.octets_out),
+    }
+}
+
+impl std::fmt::Debug for Accounts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Accounts({:?}, {} sessions)", self.guard, self.sessions.len())
+    }
+}
+
+#[cfg(test)]
+mod tests;

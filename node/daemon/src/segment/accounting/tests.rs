@@ -1,0 +1,194 @@
+//! Tests the accounting of a session across a change of owner, a rekey and its end.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use crypto::hash::md5;
+use ipsec::record::{Change, Guard, Step};
+use ipsec::types::Revision;
+use node_config::{GatewaySource, compile};
+use raft::state::{Assign, Cause, Command};
+use tokio::net::UdpSocket;
+
+use super::*;
+use crate::golden;
+use crate::segment::tests::{SEGMENT, established};
+use crate::test_support::{end, member, until};
+
+const SECRET: &str = "between us and nobody else";
+
+/// Binds an accounting socket. Also returns the matching authentication address, one port lower.
+async fn server() -> (UdpSocket, SocketAddr) {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, SocketAddr::new(address.ip(), address.port() - 1))
+}
+
+/// Receives and confirms the next request, and returns its attributes. Skips retransmissions of `last`, which occur on
+/// a busy machine.
+async fn receive_request(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8, Vec<u8>> {
+    let mut buffer = [0; 4_096];
+    let (length, from) = loop {
+        let received = tokio::time::timeout(Duration::from_secs(20), server.recv_from(&mut buffer)).await;
+        let (length, from) = received.expect("no accounting request received").unwrap();
+        if buffer[..length] != **last {
+            break (length, from);
+        }
+    };
+    *last = buffer[..length].to_vec();
+    let (request, mut at, mut attributes) = (&buffer[..length], 20, BTreeMap::new());
+    while at < length {
+        let end = at + usize::from(request[at + 1]);
+        attributes.insert(request[at], request[at + 2..end].to_vec());
+        at = end;
+    }
+    let authenticator = md5(&[&[5, request[1], 0, 20], &request[4..20], SECRET.as_bytes()]);
+    server.send_to(&[&[5, request[1], 0, 20][..], &authenticator].concat(), from).await.unwrap();
+    attributes
+}
+
+fn gateway(server: SocketAddr) -> String {
+    format!(
+        r#"version = 1
+[radius.corp]
+servers = "{server}"
+secret = "{SECRET}"
+accounting = true
+[connections.staff]
+local  = {{ id = "gw", auth = "psk" }}
+remote = {{ id = "*", auth = "psk" }}
+[connections.staff.children.net]
+local_ts = "10.10.0.0/24"
+remote_ts = "10.20.0.0/24"
+[secrets.all]
+ids = "*"
+psk = "a pre-shared key of some length"
+"#
+    )
+}
+
+//= test RA-7
+//= test RA-11
+#[tokio::test(flavor = "multi_thread")]
+async fn session_keeps_its_id_across_move_and_rekey() {
+    let dir = tempfile::tempdir().unwrap();
+    let (shared, routes, stop) = member(dir.path()).await;
+    until(|| routes.served() == Segment::COUNT).await;
+    let ((server, address), mut last) = (server().await, Vec::new());
+    let source = GatewaySource { toml: gateway(address), ..GatewaySource::default() };
+    shared.gateway.enforce(Arc::new(compile(&source, 1).unwrap()));
+
+    let cluster = shared.cluster.clone();
+    let grant = || cluster.state().segment(SEGMENT);
+    let owner = grant().owner.unwrap();
+    let change = async |spi: Spi, steps| {
+        let guard = Guard { segment: SEGMENT, epoch: grant().epoch, incarnation: owner.incarnation };
+        let revision = cluster.state().record(spi).map_or(Revision(0), |record| record.revision);
+        let change = Change { guard, spi, revision, at: SystemClock.utc(), steps };
+        cluster.propose(Command::Sa(change)).await.unwrap();
+    };
+    let session = Session {
+        id: established().spi,
+        epoch: grant().epoch,
+        radius: "corp".into(),
+        user: b"Alice".to_vec(),
+        class: vec![b"abc".to_vec()],
+        since: SystemClock.utc(),
+        until: None,
+        interim_ms: None,
+    };
+    // Otherwise the SAs would have expired and be closed.
+    let now = SystemClock.utc();
+    let mut first = IkeRecord { session: Some(session), established_at: now, ..established() };
+    first.children[0].established_at = now;
+    change(first.spi, vec![Step::Establish(Box::new(first.clone()))]).await;
+    let start = receive_request(&server, &mut last).await;
+    let status = |attributes: &BTreeMap<u8, Vec<u8>>| attributes[&40][3];
+    assert_eq!(status(&start), 1);
+    assert_eq!((&start[&1][..], &start[&25][..]), (&b"Alice"[..], &b"abc"[..]));
+
+    let assign = Command::Assign(Assign {
+        segments: vec![(SEGMENT, grant().epoch)],
+        to: owner.node,
+        incarnation: owner.incarnation,
+        standby: None,
+        cause: Cause::Moved,
+        at: SystemClock.utc(),
+        takeover: None,
+    });
+    cluster.propose(assign).await.unwrap();
+    let interim = receive_request(&server, &mut last).await;
+    assert_eq!(status(&interim), 3, "the next owner sends Interim-Update, not Start");
+
+    let new_spi = Spi(first.spi.0 + 1);
+    let successor = IkeRecord { spi: new_spi, children: vec![], session: None, ..first.clone() };
+    change(first.spi, vec![Step::AddIke(Box::new(successor)), Step::Inherit { by: new_spi }]).await;
+    change(first.spi, vec![Step::Remove { why: CloseReason::Rekeyed }]).await;
+    change(new_spi, vec![Step::Remove { why: CloseReason::PeerSilent }]).await;
+    let stop_request = receive_request(&server, &mut last).await;
+    assert_eq!(
+        (status(&stop_request), stop_request[&49][3]),
+        (2, 2),
+        "the next request is a Stop with cause Lost-Carrier"
+    );
+    for attributes in [&interim, &stop_request] {
+        assert_eq!(attributes[&44], start[&44], "same Acct-Session-Id");
+        assert_eq!((&attributes[&25], &attributes[&32]), (&start[&25], &start[&32]));
+    }
+    end(&shared, &stop).await;
+}
+
+#[test]
+fn golden_accounts_update() {
+    let account = Account {
+        id: 0x0700_0000_1234_5678,
+        radius: "corp".into(),
+        user: b"Anna".to_vec(),
+        class: vec![vec![1, 2]],
+        gateway: "gw.example.org".into(),
+        called: "192.0.2.1".into(),
+        calling: "198.51.100.7".into(),
+        addresses: vec!["10.99.0.7".into(), "2001:db8::7".into()],
+        since: 1_700_000_000_000,
+        packets_in: 1,
+        octets_in: 5_000_000_000,
+        packets_out: 3,
+        octets_out: 4,
+    };
+    let attributes = account.to_accounting(StatusType::Interim, None, Millis(1_700_000_060_999)).unwrap();
+    assert_eq!(
+        (attributes.session_time_s, attributes.usage, attributes.addresses.len()),
+        (60, account.usage(), 2)
+    );
+    assert!(
+        Account { calling: "nobody".into(), ..account.clone() }
+            .to_accounting(StatusType::Start, None, Millis(0))
+            .is_none()
+    );
+    let book = AccountingUpdate { segment: 7, full: true, accounts: vec![account], ended: vec![9] };
+    let old = golden::same("asks/accounts.v1.bin", &prost::Message::encode_to_vec(&book));
+    assert_eq!(<AccountingUpdate as prost::Message>::decode(&old[..]), Ok(book));
+}
+
+#[test]
+fn idle_session_is_not_polled_and_a_changed_one_is_synced() {
+    let (id, stats) = (Spi(7), Arc::new(ChildStats::default()));
+    let source =
+        GatewaySource { toml: gateway((Ipv4Addr::LOCALHOST, 1812).into()), ..GatewaySource::default() };
+    let radius = compile(&source, 1).unwrap().radius("corp").unwrap().clone();
+    let mut tracked =
+        TrackedSession::new(Account { id: id.0, ..Account::default() }, radius, Usage::default());
+    tracked.children.insert(ChildSpi(0x0700_0001), stats.clone());
+    let incarnation = ipsec::types::Incarnation(1);
+    let mut accounts = Accounts::new(Guard { segment: SEGMENT, epoch: ipsec::types::Epoch(1), incarnation });
+    accounts.sessions.insert(id, tracked);
+    accounts.polled.insert(id);
+    // The packets so far, and whether the session is then polled and has changed.
+    for (packets, expected) in [(1, (true, true)), (1, (true, false)), (2, (true, true)), (2, (false, false))]
+    {
+        stats.packets_out.store(packets, Relaxed);
+        accounts.poll();
+        assert_eq!((accounts.polled.contains(&id), accounts.unsynced.remove(&id)), expected);
+    }
+    assert!(stats.watch(), "the worker reports the next packet");
+    assert_eq!(accounts.sessions[&id].account.packets_out, 2);
+}

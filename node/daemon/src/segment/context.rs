@@ -1,0 +1,48 @@
+//! The handles that the supervisor passes to every segment actor.
+
+use ipsec::types::Segment;
+use node_config::active::CurrentGateway;
+use node_datapath::DatapathHandle;
+use node_io::worker_of;
+use node_observe::Observe;
+use node_observe::usage::Tallies;
+use raft::Cluster;
+
+use super::migration::MigrationStore;
+use super::view::AddressReservations;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::ReplayCheckpoints;
+use crate::history::History;
+use crate::radius::RadiusClient;
+
+/// The handles that all segment actors of a node share.
+#[derive(Clone)]
+pub struct NodeContext {
+    pub cluster: Cluster,
+    pub gateway: CurrentGateway,
+    pub worker: DatapathHandle,
+    pub observe: Observe,
+    pub reservations: AddressReservations,
+    pub checkpoints: ReplayCheckpoints,
+    pub migration_store: MigrationStore,
+    pub rpc: Rpc,
+    pub monitor: PeerMonitor,
+    pub cluster_clock: ClusterClock,
+    pub radius: RadiusClient,
+    pub history: History,
+}
+
+impl NodeContext {
+    /// Returns the traffic counters of the worker that serves `segment`.
+    pub(super) fn tallies(&self, segment: Segment) -> Tallies {
+        self.observe.metrics().usage().tallies(worker_of(segment, self.worker.worker_count()))
+    }
+}
+
+impl std::fmt::Debug for NodeContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NodeContext(node {:?})", self.cluster.node())
+    }
+}

@@ -1,0 +1,133 @@
+//! Dispatches reports from the packet workers to the segment actors.
+//!
+//! Datagrams never wait here: if a mailbox is full they are dropped and counted, and the peer retransmits. The worker
+//! is never blocked.
+
+use std::collections::BTreeMap;
+
+use ipsec::datagram::Datagram;
+use ipsec::esp;
+use ipsec::ike::{self, SaCommand, StartTrigger};
+use ipsec::types::{ChildSpi, EspSeq, Segment};
+use node_datapath::traps::Trap;
+use node_datapath::{Reports, WorkerReport};
+use node_observe::{Observe, Queue};
+use raft::state::BlockRequest;
+
+use crate::segment::Message;
+use crate::segment::supervisor::Mailboxes;
+
+/// Runs until the workers stop, which ends the process.
+pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe) {
+    let mut dispatcher = Dispatcher { mailboxes, observe };
+    while let Some(report) = reports.recv().await {
+        match report {
+            WorkerReport::Ike(datagrams) => dispatcher.datagrams(datagrams),
+            WorkerReport::Events(events) => dispatcher.events(events).await,
+            WorkerReport::TrapsTriggered(traps) => dispatcher.initiate_trapped(traps),
+            WorkerReport::Failed(why) => {
+                tracing::error!(why, "the packet worker has failed");
+                return;
+            }
+        }
+    }
+}
+
+struct Dispatcher {
+    mailboxes: Mailboxes,
+    observe: Observe,
+}
+
+impl Dispatcher {
+    fn datagrams(&mut self, datagrams: Vec<Datagram>) {
+        let mut by_segment: BTreeMap<Segment, Vec<Datagram>> = BTreeMap::new();
+        let mut malformed = 0;
+        for datagram in datagrams {
+            match ike::segment_of(datagram.peer, &datagram.octets) {
+                Some(segment) => by_segment.entry(segment).or_default().push(datagram),
+                None => malformed += 1,
+            }
+        }
+        let metrics = self.observe.metrics();
+        metrics.esp_dropped("ike_malformed", malformed);
+        for (segment, datagrams) in by_segment {
+            let count = datagrams.len() as u64;
+            match self.mailboxes.get(segment) {
+                Some(mailbox) => {
+                    if mailbox.try_send(Message::Datagrams(datagrams)).is_err() {
+                        metrics.queue_dropped(Queue::Ike, count);
+                    }
+                }
+                None => metrics.esp_dropped("not_owned", count),
+            }
+        }
+    }
+
+    /// Requests the initiation of connections for which packets are waiting. If a mailbox is full, the next packet
+    /// retries.
+    fn initiate_trapped(&self, traps: Vec<Trap>) {
+        for trap in traps {
+            let start = Message::Start {
+                connection: trap.connection.to_string(),
+                caller: StartTrigger::Packet,
+                answer: None,
+            };
+            if let Some(mailbox) = self.mailboxes.get(trap.segment)
+                && mailbox.try_send(start).is_err()
+            {
+                tracing::debug!(connection = %trap.connection, "cannot initiate connection: segment mailbox is full");
+            }
+        }
+    }
+
+    async fn events(&mut self, events: Vec<esp::Event>) {
+        let mut needs: BTreeMap<Segment, Vec<BlockRequest>> = BTreeMap::new();
+        let mut active: BTreeMap<Segment, Vec<ChildSpi>> = BTreeMap::new();
+        for event in events {
+            match event {
+                esp::Event::NeedBlock { ike, child, count } => {
+                    let wanted = BlockRequest { ike, child, count, upto: EspSeq(0) };
+                    needs.entry(child.segment()).or_default().push(wanted);
+                }
+                esp::Event::NeedClaim { ike, child, upto } => {
+                    let wanted = BlockRequest { ike, child, count: 0, upto };
+                    needs.entry(child.segment()).or_default().push(wanted);
+                }
+                esp::Event::PeerMoved { ike, peer, .. } => {
+                    self.send(ike.segment(), Message::PeerMoved { ike, peer }).await;
+                }
+                esp::Event::SoftLimit { ike, child } | esp::Event::Stranded { ike, child } => {
+                    self.send(ike.segment(), Message::Command(SaCommand::RekeyChild(ike, child), None)).await;
+                }
+                esp::Event::HardLimit { ike, child } => {
+                    self.send(ike.segment(), Message::Command(SaCommand::TerminateChild(ike, child), None))
+                        .await;
+                }
+                //= ES-27
+                esp::Event::Audit { reason, child, number, peer } => {
+                    tracing::info!(reason = reason.label(), %child, number, %peer, "packet refused");
+                }
+                esp::Event::UnknownSpi { child, peer } => {
+                    tracing::info!(reason = "unknown_spi", %child, %peer, "packet refused");
+                    // Only a hint, so it may be dropped if the mailbox is full.
+                    let _ =
+                        self.mailboxes.get(child.segment()).map(|to| to.try_send(Message::UnknownSpi(child)));
+                }
+                esp::Event::Active { child } => active.entry(child.segment()).or_default().push(child),
+                esp::Event::FirstInbound { .. } => {}
+            }
+        }
+        for (segment, needs) in needs {
+            self.send(segment, Message::NeedNumbers(needs)).await;
+        }
+        for (segment, children) in active {
+            self.send(segment, Message::Active(children)).await;
+        }
+    }
+
+    async fn send(&self, segment: Segment, message: Message) {
+        if let Some(mailbox) = self.mailboxes.get(segment) {
+            mailbox.send(message).await;
+        }
+    }
+}

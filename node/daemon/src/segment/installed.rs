@@ -1,0 +1,124 @@
+//! An IKE SA as the packet worker has it, and the commands that bring the worker from one version to the next.
+//!
+//! A Child SA is installed with only the selectors that the active configuration admits. One that is not admitted stays
+//! installed without selectors, to keep its sealing key and replay window for a rollback.
+
+use std::sync::Arc;
+
+use ipsec::admission::{self, Denial};
+use ipsec::esp::{Install, Replay};
+use ipsec::policy::{Gateway, Routing, Sizing};
+use ipsec::record::{Block, ChildRecord, IkeRecord};
+use ipsec::types::{ChildSpi, Millis};
+use node_datapath::SegmentStats;
+use node_observe::usage::Tallies;
+use raft::state::State;
+
+pub(super) struct Installed {
+    /// Shared with the replicated state.
+    record: Arc<IkeRecord>,
+    /// The Child SAs whose selectors differ from the record's.
+    restricted: Vec<(ChildRecord, Denial)>,
+    /// The Child SAs whose routing is not the default.
+    routed: Vec<(ChildSpi, Routing)>,
+    sizing: Sizing,
+}
+
+impl Installed {
+    /// Restricts `record` to what `gateway` admits at the time `utc`.
+    pub fn new(record: &Arc<IkeRecord>, gateway: &Gateway, utc: Millis) -> Installed {
+        let connection = (!record.children.is_empty()).then(|| admission::admit(gateway, record, utc));
+        let restrict = |child: &ChildRecord| {
+            let ((local_ts, remote_ts), denial) = match connection? {
+                Ok(connection) => (admission::restricted(connection, record, child)?, Denial::Children),
+                Err(denial) => (Default::default(), denial),
+            };
+            Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial))
+        };
+        let route = |child: &ChildRecord| {
+            let policy = connection?.ok()?.children.iter().find(|policy| policy.name == child.name)?;
+            let routing = admission::routing(Some(&policy.routing), record);
+            (routing != Routing::default()).then_some((child.spi_in, routing))
+        };
+        Installed {
+            routed: record.children.iter().filter_map(route).collect(),
+            record: record.clone(),
+            sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
+            restricted: record.children.iter().filter_map(restrict).collect(),
+        }
+    }
+
+    pub fn record(&self) -> &IkeRecord {
+        &self.record
+    }
+
+    /// Returns the Child SAs with their admitted selectors.
+    pub fn children(&self) -> impl Iterator<Item = &ChildRecord> {
+        self.record.children.iter().map(|child| self.restriction(child.spi_in).map_or(child, |(it, _)| it))
+    }
+
+    /// Returns the Child SAs that are new or have changed since `before`, with empty replay windows. A stale Child SA
+    /// is never installed: its sequence numbers and replay window may have been rolled back.
+    pub fn installs(
+        &self,
+        before: Option<&Installed>,
+        state: &State,
+        gateway: &Gateway,
+        stats: &SegmentStats,
+        tallies: &Tallies,
+    ) -> Vec<Install> {
+        let (record, mut installs) = (&self.record, Vec::new());
+        for child in self.children().filter(|child| !state.stale().has_child(child.spi_in)) {
+            let known =
+                before.and_then(|before| before.children().find(|known| known.spi_in == child.spi_in));
+            if known == Some(child)
+                && before.is_some_and(|before| {
+                    before.record.path == record.path
+                        && before.routed == self.routed
+                        && before.sizing == self.sizing
+                })
+            {
+                continue;
+            }
+            self.log_changes(known, child, gateway.revision);
+            let connection = gateway.connection(&record.connection);
+            let policy =
+                connection.and_then(|it| it.children.iter().find(|policy| policy.name == child.name));
+            installs.push(Install {
+                ike: record.spi,
+                child: child.clone(),
+                routing: self
+                    .routed
+                    .iter()
+                    .find(|it| it.0 == child.spi_in)
+                    .map(|it| it.1.clone())
+                    .unwrap_or_default(),
+                path: record.path,
+                rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
+                sizing: self.sizing,
+                replay: Replay::Fresh,
+                stats: stats.get_or_create(child.spi_in),
+                tally: connection.map(|connection| tallies.of(&connection.name)),
+            });
+        }
+        installs
+    }
+
+    fn log_changes(&self, known: Option<&ChildRecord>, child: &ChildRecord, revision: u64) {
+        if let Some((_, denial)) = self.restriction(child.spi_in)
+            && known
+                .is_none_or(|known| known.local_ts != child.local_ts || known.remote_ts != child.remote_ts)
+        {
+            let reason = denial.text();
+            tracing::info!(ike = %self.record.spi, child = %child.spi_in, revision, reason, "dropping traffic that the configuration does not admit");
+        }
+        if known.is_none_or(|known| known.block != child.block) {
+            let Block { epoch, first, last } = child.block;
+            tracing::debug!(target: "pontoon::block", spi_out = %child.spi_out, %epoch, %first, %last, "block granted");
+        }
+    }
+
+    fn restriction(&self, spi_in: ChildSpi) -> Option<&(ChildRecord, Denial)> {
+        self.restricted.iter().find(|(child, _)| child.spi_in == spi_in)
+    }
+}

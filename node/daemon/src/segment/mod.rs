@@ -1,0 +1,558 @@
+//! The actor for one owned segment in one epoch. It drives the IKE engine, commits the engine's decisions, and keeps
+//! the datapath in sync with the SA records.
+//!
+//! ```text
+//!   datagrams, commands, changed records, timeouts ─> Endpoint ─> Action
+//!        send    ─────────────────────────────────────────────> worker
+//!        commit  ─> Cluster::commit ─> sync_record: install or remove in the worker, then the opened replies
+//!        query   ─> a RADIUS server ─> Endpoint ─> Action
+//! ```
+//!
+//! Replies follow their installs through the same queue, so a Child SA can receive before its peer learns of it (RFC
+//! 7296, 2.8). Commits for different IKE SAs run concurrently and share a flush; each IKE SA has at most one in flight.
+//! A commit with an unknown outcome keeps its IKE SA busy until a barrier resolves it.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crypto::rng::OsRng;
+use ipsec::datagram::Datagram;
+use ipsec::ike::{Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, Ticket};
+use ipsec::limits;
+use ipsec::radius::AccessResponse;
+use ipsec::record::{self, Change, Guard, Path, Step};
+use ipsec::types::{ChildSpi, Millis, Segment, Spi};
+use node_datapath::WorkerCommand;
+use node_datapath::relay::Owner;
+use node_io::clock::{Clock, SystemClock};
+use node_observe::attempts::report_unverified;
+use node_observe::ike_events;
+use raft::state::{BlockRequest, Command, NodeId, Refusal, Reserve, State, Touched};
+use raft::{Applied, ProposeError};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use self::accounting::Accounts;
+use self::inherited::Inherited;
+use self::installed::Installed;
+use self::meters::Meters;
+use self::migration::MigratedSegment;
+use self::migration::wire::Part;
+use self::view::{AddressReservation, SegmentView};
+use crate::cluster::rpc::Method;
+
+pub mod accounting;
+mod context;
+mod datapath_sync;
+pub mod dispatch;
+pub mod half_open_sync;
+mod inherited;
+mod installed;
+mod message;
+mod message_log;
+mod meters;
+pub mod migration;
+pub mod peer_routes;
+pub mod supervisor;
+pub mod view;
+
+pub use context::NodeContext;
+pub use message::Message;
+
+/// Capacity of a segment actor's mailbox. When it is full, datagrams are dropped and other messages wait.
+pub const MAILBOX_CAPACITY: usize = 512;
+
+/// Time that a planned move waits for in-flight commits.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Delay before retrying the barrier that resolves a proposal's outcome.
+const BARRIER_RETRY: Duration = Duration::from_millis(50);
+
+pub struct SegmentActor {
+    context: NodeContext,
+    guard: Guard,
+    endpoint: Endpoint,
+    /// The IKE SAs as the worker has them.
+    installed: HashMap<Spi, Installed>,
+    /// The Child SAs of pending local requests that the worker expects, by IKE SA.
+    expected: HashMap<Spi, ChildSpi>,
+    commits: JoinSet<Completion>,
+    /// Whether a request for sequence numbers is in flight.
+    reserving: bool,
+    wanted: HashMap<ChildSpi, BlockRequest>,
+    half_open_reported: i64,
+    accounts: Accounts,
+    meters: Meters,
+}
+
+/// The result of a background task of the actor.
+enum Completion {
+    Change {
+        spi: Spi,
+        outcome: CommitOutcome,
+        events: Vec<ipsec::ike::Event>,
+        reservation: AddressReservation,
+        started_at: Instant,
+    },
+    Reserve,
+    /// The change was not proposed: another local segment had reserved its addresses. That reservation has now ended.
+    AddressConflict(Spi),
+    /// A held message whose CRLs have arrived or failed.
+    Crls(Box<CrlWait>),
+    /// A RADIUS result. It is awaited with the proposals, so it is discarded when the segment changes owner.
+    Radius {
+        ticket: Ticket,
+        result: Result<(SocketAddr, AccessResponse), RadiusQueryError>,
+    },
+}
+
+enum CommitOutcome {
+    Applied {
+        index: u64,
+        datagrams: Vec<Datagram>,
+    },
+    /// The change was not applied.
+    Refused(ProposeError),
+    /// The outcome was unknown; the record now reflects it. The peer gets the reply when it retransmits.
+    Resolved,
+}
+
+impl SegmentActor {
+    /// Runs the actor of a segment that the worker already serves. Loading the IKE SAs competes with the first packets
+    /// after a takeover, so it waits until `start_at` unless a message arrives earlier.
+    async fn start(
+        context: NodeContext,
+        inherited: Arc<Inherited>,
+        start_at: tokio::time::Instant,
+        mut mailbox: mpsc::Receiver<Message>,
+    ) {
+        let first = tokio::select! {
+            message = mailbox.recv() => match message {
+                Some(message) => Some(message),
+                None => return,
+            },
+            () = tokio::time::sleep_until(start_at) => None,
+        };
+        let actor = SegmentActor::new(context, &inherited).await;
+        // It holds an old version of the whole state.
+        drop(inherited);
+        actor.run(first, mailbox).await;
+    }
+
+    /// Starts the engine, and records what the worker has installed or will install.
+    async fn new(context: NodeContext, inherited: &Inherited) -> SegmentActor {
+        let Inherited { guard, state, migrated, since, .. } = inherited;
+        let expected = inherited.records().filter_map(|it| Some((it.spi, it.requested_child()?))).collect();
+        let endpoint = engine(&context, guard.segment, &expected, |ctx| {
+            let mut endpoint = Endpoint::new(*guard, ctx);
+            for (exported, ago_ms) in &migrated.ike {
+                if let Err(error) = endpoint.import(exported, ago_ms + ctx.now.since(*since), ctx) {
+                    tracing::warn!(segment = %guard.segment, %error, "cannot decode IKE state from the previous owner");
+                }
+            }
+            endpoint
+        });
+        let mut actor = SegmentActor {
+            context,
+            guard: *guard,
+            endpoint,
+            installed: inherited.records().map(|record| (record.spi, inherited.installed(record))).collect(),
+            expected,
+            commits: JoinSet::new(),
+            reserving: false,
+            wanted: HashMap::new(),
+            half_open_reported: 0,
+            accounts: Accounts::new(*guard),
+            meters: Meters::new(guard.epoch, state, migrated),
+        };
+        if state.holds(guard) {
+            actor.accounts.resume(&actor.context, state, migrated);
+        }
+        actor.commit_peer_moves(state, migrated).await;
+        actor
+    }
+
+    /// Commits peer address changes that the previous owner observed but did not commit.
+    async fn commit_peer_moves(&mut self, state: &State, migrated: &MigratedSegment) {
+        for record in state.records_of(self.guard.segment) {
+            let carried = record.children.iter().filter_map(|child| migrated.children.get(&child.spi_in));
+            if let Some(moved) = carried.filter(|it| it.confirmed).find(|it| it.peer != record.path.peer) {
+                self.handle_message(Message::PeerMoved { ike: record.spi, peer: moved.peer }).await;
+            }
+        }
+    }
+
+    /// Stops for a planned move. Waits only briefly for in-flight commits: whether or not they apply, the peer
+    /// retransmits.
+    async fn close(mut self, to: NodeId, answer: oneshot::Sender<Part>) {
+        self.settle(SETTLE_TIMEOUT).await;
+        let Guard { segment, epoch, .. } = self.guard;
+        // The last epoch cannot be moved, since it has no successor.
+        let Some(next) = epoch.next() else { return };
+        let next = Owner { node: Some(to), epoch: next };
+        let (closed, result) = oneshot::channel();
+        self.send_to_worker(vec![WorkerCommand::Close { segment, next, closed }]).await;
+        // No response means that the worker has stopped and the process is exiting.
+        let Ok(closed) = result.await else { return };
+        let ike = self.engine(|endpoint, ctx| endpoint.export(ctx));
+        // If the requester has given up, the segment is reclaimed in a new epoch.
+        let accounts = self.accounts.hand_over();
+        let meters = self.meters.hand_over(self.installed.keys().copied());
+        let _ = answer.send(Part { accounts, meters, ..Part::new(segment, epoch, closed, &ike) });
+    }
+
+    /// Waits for in-flight commits. The worker keeps running and the supervisor sends no more updates, so this follows
+    /// the log itself, to keep a deleted Child SA from carrying packets (I5).
+    async fn settle(&mut self, timeout: Duration) {
+        let deadline = tokio::time::Instant::now() + timeout;
+        let (mut applied, segment) = (self.context.cluster.applied(), self.guard.segment);
+        let is_in_segment =
+            |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
+        let mut has_changes = true;
+        while !self.commits.is_empty() {
+            if std::mem::take(&mut has_changes) {
+                self.sync_all().await;
+            }
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(deadline) => return,
+                result = applied.recv() => has_changes = match result {
+                    Ok(Applied::Command { touched, .. }) => touched.iter().any(is_in_segment),
+                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => true,
+                    Err(RecvError::Closed) => return,
+                },
+                completion = self.commits.join_next() => {
+                    let Some(Ok(completion)) = completion else { return };
+                    self.wanted.clear();
+                    self.on_completion(completion).await;
+                }
+            }
+        }
+    }
+
+    /// Mirrors half-open IKE SAs to the standby, so that their clients need only a retransmission if this node crashes.
+    /// Best effort: if the link is slow or down, the client has to start over.
+    fn mirror(&mut self) {
+        let Some(fresh) = self.engine(|endpoint, ctx| endpoint.export_changed(ctx)) else { return };
+        let Some(standby) = self.context.cluster.state().segment(self.guard.segment).standby else { return };
+        let rpc = self.context.rpc.clone();
+        let half_open = half_open_sync::HalfOpen::new(self.guard.segment, &fresh);
+        tokio::spawn(async move {
+            let result: Result<half_open_sync::HalfOpenAck, _> =
+                rpc.call(standby, Method::HalfOpenSync, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
+            if let Err(error) = result {
+                tracing::debug!(%standby, %error, "cannot mirror half-open IKE SAs");
+            }
+        });
+    }
+
+    /// Handles `first`, and then runs until the mailbox closes.
+    async fn run(mut self, mut first: Option<Message>, mut mailbox: mpsc::Receiver<Message>) {
+        loop {
+            let timeout = self.endpoint.next_timeout().into_iter().chain(self.accounts.next_tick()).min();
+            let next = async { if first.is_some() { first.take() } else { mailbox.recv().await } };
+            tokio::select! {
+                message = next => match message {
+                    Some(Message::Close { to, answer }) => return self.close(to, answer).await,
+                    Some(message) => self.handle_message(message).await,
+                    None => return,
+                },
+                // If a task panics, the actor exits, because the task's outcome is unknown.
+                Some(completion) = self.commits.join_next() => match completion {
+                    Ok(completion) => self.on_completion(completion).await,
+                    Err(error) => return tracing::error!(%error, "commit task failed"),
+                },
+                () = sleep_until_deadline(timeout) => {}
+            }
+            self.handle_timeouts().await;
+            self.mirror();
+            self.accounts.tick(&self.context);
+            self.report_half_open();
+        }
+    }
+
+    /// Updates the gauge, which covers all segments, by this segment's change.
+    fn report_half_open(&mut self) {
+        let now = self.endpoint.half_open() as i64;
+        self.context.observe.metrics().ike_half_open.inc_by(now - self.half_open_reported);
+        self.half_open_reported = now;
+    }
+
+    async fn handle_message(&mut self, message: Message) {
+        match message {
+            Message::Datagrams(datagrams) => {
+                for datagram in datagrams {
+                    message_log::received(&self.context.cluster, &datagram);
+                    let action = self.engine(|endpoint, ctx| endpoint.handle(&datagram, ctx));
+                    report_unverified(&self.context.observe, &action, &datagram, &self.context.gateway);
+                    self.execute(action).await;
+                }
+            }
+            Message::Touched(spi) => self.on_record_changed(spi).await,
+            Message::TouchedAll => self.sync_all().await,
+            Message::NeedNumbers(needs) => {
+                needs.into_iter().for_each(|wanted| self.queue_reservation(wanted));
+                self.reserve();
+            }
+            Message::PeerMoved { ike, peer } => {
+                let action = self.engine(|endpoint, ctx| {
+                    let path = ctx.view.record(ike)?.path;
+                    endpoint.peer_moved(ike, Path { peer, ..path }, ctx)
+                });
+                if let Some(action) = action {
+                    self.execute(action).await;
+                }
+            }
+            Message::Active(children) => self.accounts.on_active(&self.context.cluster.state(), &children),
+            Message::UnknownSpi(child) => self.unknown_spi(child),
+            Message::Command(command, answer) => {
+                let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));
+                // The requester may be gone.
+                let _ = answer.map(|answer| answer.send(accepted));
+            }
+            Message::Start { connection, caller, answer } => {
+                let accepted = self.engine(|endpoint, ctx| endpoint.start(&connection, caller, ctx));
+                let _ = answer.map(|answer| answer.send(accepted));
+            }
+            Message::ReportBytes(spis) => self.meters.report(&self.context, spis),
+            Message::ReadBytes(spis, answer) => drop(answer.send(self.meters.read(&self.context, spis))),
+            // Handled in `run`.
+            Message::Close { .. } => {}
+            Message::Reconfigured => self.reconfigured().await,
+            Message::HandshakeKeys(spi, answer) => drop(answer.send(self.endpoint.handshake_keys(spi))),
+            Message::CheckCertificates(answer) => {
+                let more = self.engine(|endpoint, ctx| endpoint.check_certificates(ctx));
+                // The requester may be gone.
+                let _ = answer.send(more);
+            }
+            #[cfg(test)]
+            Message::Panic => panic!("panic requested by test"),
+        }
+    }
+
+    async fn handle_timeouts(&mut self) {
+        while let Some(action) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
+            self.execute(action).await;
+        }
+    }
+
+    async fn execute(&mut self, action: Action) {
+        match action {
+            Action::Drop(reason) => self.context.observe.metrics().esp_dropped(reason.label(), 1),
+            Action::Wait => {}
+            Action::Send { datagrams, events } => {
+                self.send_to_worker(vec![WorkerCommand::Send(datagrams)]).await;
+                ike_events::report_all(&self.context.observe, events, 0);
+            }
+            Action::Commit(decision) => self.commit(decision),
+            Action::Keepalive(paths) => self.send_to_worker(vec![WorkerCommand::Keepalive(paths)]).await,
+            Action::AwaitCrls(wait) => self.await_crls(wait),
+            Action::QueryRadius(query) => self.query_radius(*query),
+        }
+    }
+
+    fn await_crls(&mut self, wait: Box<CrlWait>) {
+        let cache = self.context.gateway.crl_cache().clone();
+        self.commits.spawn(async move {
+            cache.fetch(&wait.missing).await;
+            Completion::Crls(wait)
+        });
+    }
+
+    fn query_radius(&mut self, query: RadiusQuery) {
+        let client = self.context.radius.clone();
+        self.commits.spawn(async move {
+            Completion::Radius { ticket: query.ticket, result: client.authenticate(&query).await }
+        });
+    }
+
+    /// Proposes the change. `on_completion` continues when the outcome is known.
+    fn commit(&mut self, Decision { change, replies, events }: Decision) {
+        let (spi, addresses) = (change.spi, addresses_of(&change));
+        let Some(reservation) = self.context.reservations.reserve(addresses.clone()) else {
+            let reservations = self.context.reservations.clone();
+            self.commits.spawn(async move {
+                reservations.released(&addresses).await;
+                Completion::AddressConflict(spi)
+            });
+            return;
+        };
+        self.meters.on_decision(&change, &events);
+        let cluster = self.context.cluster.clone();
+        let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
+        let routing = adds_child.then(|| (self.context.rpc.clone(), self.context.gateway.load().clone()));
+        self.commits.spawn(async move {
+            let started_at = Instant::now();
+            let outcome = match cluster.commit(change, replies).await {
+                Ok((index, datagrams)) => {
+                    if let Some((rpc, gateway)) = routing {
+                        peer_routes::wait(&cluster, &rpc, &gateway, spi, index).await;
+                    }
+                    CommitOutcome::Applied { index, datagrams }
+                }
+                Err(ProposeError::Unknown) => {
+                    while cluster.barrier().await.is_err() {
+                        tokio::time::sleep(BARRIER_RETRY).await;
+                    }
+                    CommitOutcome::Resolved
+                }
+                Err(error) => CommitOutcome::Refused(error),
+            };
+            Completion::Change { spi, outcome, events, reservation, started_at }
+        });
+    }
+
+    async fn on_completion(&mut self, completion: Completion) {
+        let (spi, outcome, events, reservation, started_at) = match completion {
+            Completion::Reserve => {
+                self.reserving = false;
+                return self.reserve();
+            }
+            Completion::AddressConflict(spi) => return self.retry_address(spi).await,
+            Completion::Crls(wait) => {
+                let action = self.engine(|endpoint, ctx| endpoint.crls_settled(*wait, ctx));
+                return self.execute(action).await;
+            }
+            Completion::Radius { ticket, result } => {
+                let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
+                return self.execute(action).await;
+            }
+            Completion::Change { spi, outcome, events, reservation, started_at } => {
+                (spi, outcome, events, reservation, started_at)
+            }
+        };
+        drop(reservation);
+        match outcome {
+            CommitOutcome::Applied { index, datagrams } => {
+                self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
+                let mut commands = self.sync_record(&self.context.cluster.state(), spi);
+                commands.push(WorkerCommand::Send(datagrams));
+                self.send_to_worker(commands).await;
+                self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
+                ike_events::report_all(&self.context.observe, events, index);
+            }
+            CommitOutcome::Resolved => {
+                self.on_record_changed(spi).await;
+                self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
+            }
+            CommitOutcome::Refused(error) => {
+                tracing::debug!(%spi, %error, "IKE SA change was rejected");
+                match error {
+                    ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
+                        self.retry_address(spi).await;
+                    }
+                    _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
+                }
+            }
+        }
+    }
+
+    /// Decides again after another client has taken the inner address.
+    async fn retry_address(&mut self, spi: Spi) {
+        if let Some(action) = self.engine(|endpoint, ctx| endpoint.retry_after_conflict(spi, ctx)) {
+            self.execute(action).await;
+        }
+    }
+
+    /// Queues a request for sequence numbers. The latest request for each direction wins.
+    fn queue_reservation(&mut self, wanted: BlockRequest) {
+        let known = self.wanted.entry(wanted.child).or_insert(wanted);
+        known.ike = wanted.ike;
+        known.upto = known.upto.max(wanted.upto);
+        if wanted.count > 0 {
+            known.count = wanted.count;
+        }
+    }
+
+    /// Proposes the queued requests in one entry. Later requests wait until it completes.
+    fn reserve(&mut self) {
+        if self.reserving || self.wanted.is_empty() {
+            return;
+        }
+        self.reserving = true;
+        let children = self.wanted.drain().map(|(_, wanted)| wanted).take(RESERVE_BATCH_MAX).collect();
+        let command = Command::Reserve(Reserve { guard: self.guard, children });
+        let cluster = self.context.cluster.clone();
+        self.commits.spawn(async move {
+            // Whatever the outcome, the worker repeats any request that was not granted.
+            if let Err(error) = cluster.propose(command).await {
+                tracing::debug!(%error, "cannot reserve sequence numbers");
+            }
+            Completion::Reserve
+        });
+    }
+
+    /// Sends commands to the worker. A stopped worker reports its own failure, which ends the process.
+    async fn send_to_worker(&self, commands: Vec<WorkerCommand>) {
+        message_log::sent(&self.context.cluster, &commands);
+        if self.context.worker.send(self.guard.segment, commands).await.is_err() {
+            tracing::debug!(segment = %self.guard.segment, "the packet worker has stopped");
+        }
+    }
+
+    fn engine<T>(&mut self, run: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> T) -> T {
+        let endpoint = &mut self.endpoint;
+        engine(&self.context, self.guard.segment, &self.expected, |ctx| run(endpoint, ctx))
+    }
+}
+
+impl Drop for SegmentActor {
+    fn drop(&mut self) {
+        self.context.observe.metrics().ike_half_open.dec_by(self.half_open_reported);
+    }
+}
+
+impl std::fmt::Debug for SegmentActor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SegmentActor({:?}, {:?})", self.guard, self.endpoint)
+    }
+}
+
+/// Maximum Child SAs in one request for sequence numbers.
+const RESERVE_BATCH_MAX: usize = 256;
+
+const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH_MAX);
+
+/// Calls the engine with the current time, randomness, policy and state.
+fn engine<T>(
+    context: &NodeContext,
+    segment: Segment,
+    requested: &HashMap<Spi, ChildSpi>,
+    run: impl FnOnce(&mut Context<'_>) -> T,
+) -> T {
+    let gateway = context.gateway.load();
+    let view = SegmentView {
+        state: context.cluster.state(),
+        segment,
+        reservations: &context.reservations,
+        requested,
+        worker: &context.worker,
+    };
+    let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
+    run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })
+}
+
+fn addresses_of(change: &Change) -> Vec<IpAddr> {
+    let of_step = |step: &Step| match step {
+        Step::Establish(record) => record.inner_addresses.clone(),
+        _ => Vec::new(),
+    };
+    change.steps.iter().flat_map(of_step).collect()
+}
+
+/// Sleeps until the deadline, or forever if there is none.
+async fn sleep_until_deadline(deadline: Option<Millis>) {
+    match deadline {
+        Some(deadline) => {
+            let exported = deadline.since(SystemClock.now());
+            tokio::time::sleep(Duration::from_millis(exported)).await;
+        }
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

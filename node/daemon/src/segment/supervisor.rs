@@ -1,0 +1,533 @@
+//! Supervises the segment actors: one for each segment that the log assigns to this process, in that epoch.
+//!
+//! ```text
+//!   Applied ─> grant names (this node, this incarnation), new epoch ─> stop the old actor, start a new one
+//!           └> grant names another owner                            ─> stop, Unserve
+//!   a segment actor panics ─> Unserve ─> Assign to this node, epoch + 1 ─> as above
+//!   a planned move         ─> Close: the actor stops, its epoch ends here ─> another node's grant, or Reclaim
+//! ```
+//!
+//! A grant for another incarnation of this node is an old one, replayed from the log, and starts nothing. The rest of
+//! the node finds a segment's actor through `Mailboxes`, whose entries change only here.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use ipsec::record::Guard;
+use ipsec::types::{Epoch, Incarnation, Millis, Segment};
+use node_datapath::WorkerCommand;
+use node_io::clock::{Clock, SystemClock};
+use node_observe::{self as observe, Event};
+use raft::Applied;
+use raft::state::{Assign, Cause, Command, Grant, NodeId, Touched};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Notify, broadcast, mpsc, oneshot};
+use tokio::task::{Id, JoinSet};
+
+use crate::runtime::actor::Mailbox;
+use crate::runtime::notifications::next_applied;
+use crate::segment::inherited::Inherited;
+use crate::segment::migration::wire::Part;
+use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
+
+/// Delay before retrying a reassignment that was rejected or whose outcome is unknown.
+const REASSIGN_RETRY: Duration = Duration::from_millis(200);
+
+/// Spacing of the starts of actors, for each IKE SA that they load: several times the CPU time that it takes.
+const START_DELAY_PER_SA: Duration = Duration::from_micros(40);
+
+/// The mailboxes of the segment actors running on this node.
+#[derive(Clone)]
+pub struct Mailboxes(Arc<Table>);
+
+struct Table {
+    mailboxes: [ArcSwapOption<Mailbox<Message>>; Segment::COUNT],
+    leaving: [AtomicBool; Segment::COUNT],
+    address_moved: Notify,
+    holds_addresses: AtomicBool,
+}
+
+impl Default for Mailboxes {
+    fn default() -> Self {
+        let mailboxes = [const { ArcSwapOption::const_empty() }; Segment::COUNT];
+        let leaving = [const { AtomicBool::new(false) }; Segment::COUNT];
+        let (address_moved, holds_addresses) = (Notify::new(), AtomicBool::new(false));
+        Mailboxes(Arc::new(Table { mailboxes, leaving, address_moved, holds_addresses }))
+    }
+}
+
+impl Mailboxes {
+    pub fn get(&self, segment: Segment) -> Option<Mailbox<Message>> {
+        self.0.mailboxes[usize::from(segment.0)].load().as_deref().cloned()
+    }
+
+    /// Returns whether the segment is closed here for a move that has not completed.
+    pub fn is_leaving(&self, segment: Segment) -> bool {
+        self.0.leaving[usize::from(segment.0)].load(Ordering::Relaxed)
+    }
+
+    fn set_leaving(&self, segment: Segment, leaving: bool) {
+        self.0.leaving[usize::from(segment.0)].store(leaving, Ordering::Relaxed);
+    }
+
+    /// Returns the number of segments served here.
+    pub fn served(&self) -> usize {
+        self.0.mailboxes.iter().filter(|route| route.load().is_some()).count()
+    }
+
+    /// Waits until this node starts or stops serving segment 0, which carries the service addresses. Supports one
+    /// waiter.
+    pub async fn address_moved(&self) {
+        self.0.address_moved.notified().await;
+    }
+
+    /// Returns whether this node has announced the service addresses to its neighbours. Lags slightly behind segment 0.
+    pub fn holds_addresses(&self) -> bool {
+        self.0.holds_addresses.load(Ordering::Relaxed)
+    }
+
+    pub fn set_holds_addresses(&self, holds: bool) {
+        self.0.holds_addresses.store(holds, Ordering::Relaxed);
+    }
+
+    fn set(&self, segment: Segment, mailbox: Option<Mailbox<Message>>) {
+        self.0.mailboxes[usize::from(segment.0)].store(mailbox.map(Arc::new));
+        if segment == Segment(0) {
+            self.0.address_moved.notify_one();
+        }
+    }
+}
+
+impl std::fmt::Debug for Mailboxes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Mailboxes({} served)", self.served())
+    }
+}
+
+/// A request from a planned move (`migration`).
+#[derive(Debug)]
+pub enum SupervisorRequest {
+    /// Stops the actors of these segments, in the given epochs, and returns the state for the next owner. Omits
+    /// segments that are not served in that epoch or whose actor fails.
+    Close { segments: Vec<(Segment, Epoch)>, to: NodeId, answer: oneshot::Sender<Vec<Part>> },
+    /// Reassigns closed segments to this node in new epochs, unless another node owns them. Responds once all are
+    /// settled.
+    Reclaim { segments: Vec<(Segment, Epoch)>, answer: oneshot::Sender<()> },
+}
+
+/// Capacity of the request queue.
+pub const REQUEST_QUEUE_LEN: usize = 16;
+
+pub struct Supervisor {
+    context: NodeContext,
+    me: NodeId,
+    incarnation: Incarnation,
+    mailboxes: Mailboxes,
+    running: BTreeMap<Segment, Epoch>,
+    /// Segments closed for a planned move, with the epoch that has ended here.
+    closed: BTreeMap<Segment, Epoch>,
+    /// The epoch in which each segment's actor last started.
+    started: BTreeMap<Segment, Epoch>,
+    /// Each segment's owner in its latest grant, reported as the source of a handover.
+    owners: BTreeMap<Segment, NodeId>,
+    actors: JoinSet<()>,
+    /// The time at which the newest actor loads its IKE SAs.
+    last_start: tokio::time::Instant,
+    /// The segment and epoch of each actor task.
+    segments: HashMap<Id, (Segment, Epoch)>,
+}
+
+impl Supervisor {
+    pub fn new(context: NodeContext, incarnation: Incarnation, mailboxes: Mailboxes) -> Supervisor {
+        let me = context.cluster.node();
+        Supervisor {
+            context,
+            me,
+            incarnation,
+            mailboxes,
+            running: BTreeMap::new(),
+            closed: BTreeMap::new(),
+            started: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            actors: JoinSet::new(),
+            last_start: tokio::time::Instant::now(),
+            segments: HashMap::new(),
+        }
+    }
+
+    /// Runs until the cluster shuts down. Subscribe `applied` before proposing the incarnation, so that no grant is
+    /// missed.
+    pub async fn run(
+        mut self,
+        mut applied: broadcast::Receiver<Applied>,
+        mut requests: mpsc::Receiver<SupervisorRequest>,
+    ) {
+        let mut enforced = self.context.gateway.enforced();
+        self.reconcile_all().await;
+        loop {
+            tokio::select! {
+                Ok(()) = enforced.changed() => {
+                    self.reconcile_all().await;
+                    self.broadcast(|| Message::Reconfigured).await;
+                }
+                notification = next_applied(&mut applied) => match notification {
+                    Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
+                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
+                        self.reconcile_all().await;
+                        self.follow_configuration().await;
+                        self.broadcast(|| Message::TouchedAll).await;
+                    }
+                    Err(RecvError::Closed) => return,
+                },
+                Some(request) = requests.recv() => self.handle_request(request).await,
+                Some(ended) = self.actors.join_next_with_id() => {
+                    let (id, how) = match ended {
+                        Ok((id, ())) => (id, None),
+                        Err(error) => (error.id(), Some(error.to_string())),
+                    };
+                    self.on_actor_exit(id, how).await;
+                }
+            }
+        }
+    }
+
+    async fn on_applied(&mut self, touched: &[Touched]) {
+        let mut grants = Vec::new();
+        for touched in touched {
+            match *touched {
+                Touched::Segment(segment) => grants.push(segment),
+                Touched::Ike(spi) => {
+                    if let Some(mailbox) = self.mailboxes.get(spi.segment()) {
+                        mailbox.send(Message::Touched(spi)).await;
+                    }
+                }
+                Touched::Users => {}
+                Touched::Configuration => self.follow_configuration().await,
+                Touched::Certificates => {}
+                Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
+            }
+        }
+        self.reconcile(&grants).await;
+    }
+
+    /// Selects the newest revision. No takeover waits for its compilation, unless there is no revision to serve meanwhile.
+    async fn follow_configuration(&mut self) {
+        let follow = self.context.gateway.clone().follow_off_runtime(self.context.cluster.state());
+        if self.context.gateway.load().revision == 0 {
+            follow.await;
+        } else {
+            tokio::spawn(follow);
+        }
+    }
+
+    async fn reconcile_all(&mut self) {
+        let all: Vec<Segment> = Segment::all().collect();
+        self.reconcile(&all).await;
+    }
+
+    /// Starts and stops actors to match the grants of these segments.
+    async fn reconcile(&mut self, segments: &[Segment]) {
+        let (start_time, now) = (Instant::now(), SystemClock.now());
+        let state = self.context.cluster.state();
+        let mut started: BTreeMap<(Cause, Option<NodeId>), (usize, Grant)> = BTreeMap::new();
+        for &segment in segments {
+            let grant = state.segment(segment);
+            let before = match grant.owner {
+                Some(owner) => self.owners.insert(segment, owner.node),
+                None => self.owners.remove(&segment),
+            };
+            if self.closed.get(&segment).is_some_and(|&epoch| epoch >= grant.epoch) {
+                continue;
+            }
+            if self.closed.remove(&segment).is_some() {
+                self.mailboxes.set_leaving(segment, false);
+            }
+            let is_owned = grant.state.is_served()
+                && grant
+                    .owner
+                    .is_some_and(|owner| (owner.node, owner.incarnation) == (self.me, self.incarnation));
+            match self.running.get(&segment) {
+                Some(&epoch) if is_owned && epoch == grant.epoch => continue,
+                Some(_) => self.stop(segment).await,
+                None => {}
+            }
+            // A segment starts only once a configuration is in force, but is never stopped for lack of one: a stopped
+            // epoch cannot resume.
+            if is_owned && self.context.gateway.may_serve() {
+                self.start(segment, grant.epoch).await;
+                started.entry((grant.cause, before)).or_insert((0, grant)).0 += 1;
+            }
+        }
+        self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
+        for ((cause, from), (count, grant)) in started {
+            // After a restart, a segment with no known previous owner belonged to this node.
+            let from = from.or((cause == Cause::Restarted).then_some(self.me));
+            let name = |node: NodeId| state.members().get(node).map(|member| member.name.clone());
+            self.context.observe.emit(Event::Handover {
+                from: from.and_then(name),
+                to: name(self.me).unwrap_or_default(),
+                segments: count as u32,
+                cause: cause_of(cause),
+                detect_ms: grant.silent_ms as f64,
+                commit_ms: self.commit_ms(grant, from, now) as f64,
+                resume_ms: start_time.elapsed().as_micros() as f64 / 1e3,
+            });
+        }
+    }
+
+    /// Returns the time from the decision until it was applied here. After a silent owner, this is the local time since
+    /// its last frame minus the detection time. Otherwise it is measured in cluster time.
+    fn commit_ms(&self, grant: Grant, from: Option<NodeId>, now: Millis) -> u64 {
+        let last_frame = from.and_then(|node| self.context.monitor.last_heard(node));
+        match last_frame.filter(|_| grant.cause == Cause::NodeSilent && grant.silent_ms > 0) {
+            Some(last_frame) => now.since(last_frame).saturating_sub(grant.silent_ms),
+            None => {
+                let applied = self.context.cluster_clock.utc().0.saturating_sub(SystemClock.now().since(now));
+                applied.saturating_sub(grant.since.0)
+            }
+        }
+    }
+
+    async fn start(&mut self, segment: Segment, epoch: Epoch) {
+        // An actor's IKE IV counters start at zero, so a second actor in one epoch would repeat IVs (I1).
+        assert_ne!(
+            self.started.insert(segment, epoch),
+            Some(epoch),
+            "segment {segment} started twice in one epoch"
+        );
+        let guard = Guard { segment, epoch, incarnation: self.incarnation };
+        let (mailbox, receiver) = Mailbox::new("segment", MAILBOX_CAPACITY);
+        let inherited = Inherited::serve(&self.context, guard).await;
+        let sas = u32::try_from(inherited.state.sas().count([segment]).ike).unwrap_or(u32::MAX);
+        self.last_start = self.last_start.max(tokio::time::Instant::now()) + START_DELAY_PER_SA * sas;
+        let task = self.actors.spawn(SegmentActor::start(
+            self.context.clone(),
+            inherited,
+            self.last_start,
+            receiver,
+        ));
+        self.segments.insert(task.id(), (segment, epoch));
+        self.running.insert(segment, epoch);
+        self.mailboxes.set(segment, Some(mailbox));
+    }
+
+    /// Closes the mailbox, which stops the actor. Its in-flight proposals are rejected when applied.
+    async fn stop(&mut self, segment: Segment) {
+        self.running.remove(&segment);
+        self.mailboxes.set(segment, None);
+        if self.context.worker.send(segment, vec![WorkerCommand::Unserve { segment }]).await.is_err() {
+            tracing::debug!(%segment, "the packet worker has stopped");
+        }
+    }
+
+    /// Handles the exit of an actor. One that was not stopped has panicked, and its segment is unserved until an
+    /// assignment with a new epoch is applied.
+    async fn on_actor_exit(&mut self, id: Id, how: Option<String>) {
+        let Some((segment, epoch)) = self.segments.remove(&id) else { return };
+        if self.running.get(&segment) != Some(&epoch) {
+            return;
+        }
+        tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), "segment actor exited unexpectedly");
+        self.context.observe.metrics().actor_restarts.inc();
+        self.stop(segment).await;
+        tokio::spawn(self.reclaim(segment, epoch, Cause::ActorFailed));
+    }
+
+    /// Proposes assigning the segment to this node until this node or the leader has given it a new epoch.
+    fn reclaim(
+        &self,
+        segment: Segment,
+        epoch: Epoch,
+        cause: Cause,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let cluster = self.context.cluster.clone();
+        let assign = Command::Assign(Assign {
+            segments: vec![(segment, epoch)],
+            to: self.me,
+            incarnation: self.incarnation,
+            standby: cluster.state().segment(segment).standby,
+            cause,
+            at: self.context.cluster_clock.utc(),
+            takeover: None,
+        });
+        async move {
+            while cluster.state().segment(segment).epoch == epoch {
+                if cluster.propose(assign.clone()).await.is_err() {
+                    tokio::time::sleep(REASSIGN_RETRY).await;
+                }
+            }
+        }
+    }
+
+    async fn handle_request(&mut self, request: SupervisorRequest) {
+        match request {
+            SupervisorRequest::Close { segments, to, answer } => {
+                let mut parts = JoinSet::new();
+                for (segment, epoch) in segments {
+                    if self.running.get(&segment) != Some(&epoch) {
+                        continue;
+                    }
+                    let Some(mailbox) = self.mailboxes.get(segment) else { continue };
+                    self.running.remove(&segment);
+                    self.mailboxes.set(segment, None);
+                    self.closed.insert(segment, epoch);
+                    self.mailboxes.set_leaving(segment, true);
+                    parts.spawn(async move {
+                        let (answer, part) = oneshot::channel();
+                        mailbox.send(Message::Close { to, answer }).await;
+                        part.await.ok()
+                    });
+                }
+                self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
+                tokio::spawn(async move {
+                    let parts: Vec<Part> = parts.join_all().await.into_iter().flatten().collect();
+                    // The requester may be gone; closed segments are reclaimed when they are found closed.
+                    let _ = answer.send(parts);
+                });
+            }
+            SupervisorRequest::Reclaim { segments, answer } => {
+                let mut again = JoinSet::new();
+                let state = self.context.cluster.state();
+                for (segment, epoch) in segments {
+                    // A later grant has ended this epoch already, and may have started a new actor here.
+                    if state.segment(segment).epoch != epoch {
+                        continue;
+                    }
+                    // Also reclaim segments whose actor Close never reached: nothing else would restart them.
+                    self.running.remove(&segment);
+                    self.mailboxes.set(segment, None);
+                    self.closed.insert(segment, epoch);
+                    self.mailboxes.set_leaving(segment, true);
+                    // Only an administrator's move pins a segment against balancing.
+                    let is_pinned = state.segment(segment).cause == Cause::Moved;
+                    let cause = if is_pinned { Cause::Moved } else { Cause::Rebalanced };
+                    again.spawn(self.reclaim(segment, epoch, cause));
+                }
+                tokio::spawn(async move {
+                    again.join_all().await;
+                    let _ = answer.send(());
+                });
+            }
+        }
+    }
+
+    async fn broadcast(&self, message: impl Fn() -> Message) {
+        for mailbox in self.running.keys().filter_map(|&segment| self.mailboxes.get(segment)) {
+            mailbox.send(message()).await;
+        }
+    }
+}
+
+impl std::fmt::Debug for Supervisor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Supervisor({} of {} segments running)", self.running.len(), Segment::COUNT)
+    }
+}
+
+fn cause_of(cause: Cause) -> observe::Cause {
+    match cause {
+        Cause::Created => observe::Cause::Join,
+        Cause::Restarted => observe::Cause::Restart,
+        Cause::ActorFailed => observe::Cause::Actor,
+        Cause::NodeSilent => observe::Cause::Failure,
+        Cause::Drained => observe::Cause::Drain,
+        Cause::Rebalanced => observe::Cause::Rebalance,
+        Cause::Moved => observe::Cause::Manual,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use ipsec::types::Segment;
+    use raft::state::SetStandby;
+
+    use super::*;
+    use crate::test_support::{configure, end, enforce, member, until};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn panicked_actor_restarts_in_new_epoch() {
+        let dir = tempfile::tempdir().unwrap();
+        let (context, mailboxes, stop) = member(dir.path()).await;
+        until(|| mailboxes.served() == Segment::COUNT).await;
+        let (broken, other) = (Segment(7), Segment(8));
+        let epoch = |segment| context.cluster.state().segment(segment).epoch;
+        let (before, unaffected) = (epoch(broken), epoch(other));
+
+        mailboxes.get(broken).unwrap().send(Message::Panic).await;
+        until(|| epoch(broken) > before).await;
+        assert_eq!(context.cluster.state().segment(broken).cause, Cause::ActorFailed);
+        until(|| mailboxes.served() == Segment::COUNT).await;
+        assert_eq!(epoch(broken).0, before.0 + 1, "one assignment, not several");
+        assert_eq!(epoch(other), unaffected);
+        end(&context, &stop).await;
+    }
+
+    /// Otherwise the first packets for its clients would leave in cleartext (I8).
+    #[test]
+    fn segments_start_only_after_networks_are_routed() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = async || {
+            let (context, mailboxes, stop) = member(dir.path()).await;
+            let state = context.cluster.state();
+            (context, mailboxes, stop, state)
+        };
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(async {
+            let (context, mailboxes, stop, state) = start().await;
+            assert!(context.gateway.is_up_to_date(&state), "no configuration is committed or in force");
+            until(|| mailboxes.served() == Segment::COUNT).await;
+            configure(&context).await;
+            assert_eq!(context.gateway.load().revision, 0, "committed but not in force");
+            assert!(!context.gateway.is_up_to_date(&context.cluster.state()));
+            // Running actors continue when their grant is reconciled again.
+            let standby =
+                Command::SetStandby(SetStandby { segments: vec![(Segment(3), Epoch(1))], standby: None });
+            context.cluster.propose(standby).await.unwrap();
+            context.cluster.barrier().await.unwrap();
+            assert_eq!(mailboxes.served(), Segment::COUNT);
+            enforce(&context);
+            assert_eq!(context.gateway.load().revision, 1);
+            assert!(context.gateway.is_up_to_date(&context.cluster.state()));
+            end(&context, &stop).await;
+        });
+        drop(runtime);
+        // After a restart, the configuration is in the log but the previous process's routes are gone.
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(async {
+            let (context, mailboxes, stop, _) = start().await;
+            let is_owned = || context.cluster.state().segment(Segment(255)).epoch == Epoch(2);
+            until(is_owned).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert_eq!(mailboxes.served(), 0);
+            enforce(&context);
+            until(|| mailboxes.served() == Segment::COUNT).await;
+            end(&context, &stop).await;
+        });
+    }
+
+    /// The log still holds the grants of the previous incarnation.
+    #[test]
+    fn each_start_gets_new_incarnation_and_epochs() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut seen = Vec::new();
+        for _ in 0..3 {
+            // One runtime per start: dropping it stops the actors, like a process exit.
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            seen.push(runtime.block_on(async {
+                let (context, mailboxes, stop) = member(dir.path()).await;
+                until(|| mailboxes.served() == Segment::COUNT).await;
+                let grant = context.cluster.state().segment(Segment(0));
+                end(&context, &stop).await;
+                (grant.owner.unwrap().incarnation, grant.epoch)
+            }));
+        }
+        let (incarnations, epochs): (Vec<_>, Vec<_>) = seen.into_iter().unzip();
+        assert_eq!(epochs, [Epoch(1), Epoch(2), Epoch(3)]);
+        assert!(incarnations[0] != incarnations[1] && incarnations[1] != incarnations[2]);
+    }
+}

@@ -1,0 +1,246 @@
+//! Tests a second actor, run beside the node's own, against state that changes underneath it.
+
+use crypto::Secret;
+use crypto::cipher::{Cipher, Protection};
+use crypto::kex::Group;
+use crypto::prf::Prf;
+use ipsec::policy::{AdditionalKe, IkeProposal};
+use ipsec::record::{
+    Block, ChildRecord, CloseReason, IkeKeys, IkeRecord, NewChild, Outstanding, PeerSupports, Phase, Purpose,
+    Side,
+};
+use ipsec::types::{MessageId, Revision};
+use raft::Cluster;
+use raft::state::{Assign, Cause, NodeId};
+
+use super::*;
+use crate::test_support::records::{child, path};
+use crate::test_support::{configure, end, enforce, member, until};
+
+pub(crate) const SEGMENT: Segment = Segment(7);
+const IKE: Spi = Spi((7 << 56) | 1);
+
+pub(crate) fn established() -> IkeRecord {
+    let protection = Protection::new(Cipher::AesGcm128, None).unwrap();
+    let secret = |len| Secret::from(vec![7; len]);
+    let (key, cipher_key) = (|| secret(32), || secret(protection.encr_key_len()));
+    IkeRecord {
+        spi: IKE,
+        peer_spi: Spi(1),
+        initiator: Side::Peer,
+        connection: "staff".into(),
+        local_id: ipsec::policy::Identity::parse("gw"),
+        peer_id: ipsec::policy::Identity::parse("alice"),
+        path: path(),
+        suite: IkeProposal::new(protection, Prf::HmacSha256, Group::Curve25519).into(),
+        keys: IkeKeys {
+            d: key(),
+            ai: secret(0),
+            ar: secret(0),
+            ei: cipher_key(),
+            er: cipher_key(),
+            pi: key(),
+            pr: key(),
+        },
+        established_at: Millis(1),
+        revision: Revision(0),
+        phase: Phase::Established,
+        next_request: MessageId(0),
+        outstanding: None,
+        expected: MessageId(2),
+        last_reply: None,
+        synchronised: None,
+        children: vec![ChildRecord {
+            spi_in: ChildSpi((7 << 24) | 1),
+            block: Block::NONE,
+            ..child(Block::NONE)
+        }],
+        inner_addresses: Vec::new(),
+        peer_supports: PeerSupports::default(),
+        mobility: None,
+        session: None,
+        auth_lifetime: None,
+        follow_up: None,
+        certified: None,
+        secrets: Vec::new(),
+    }
+}
+
+/// Commits `record` as the segment's owner, and returns the owner's guard.
+async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
+    let grant = cluster.state().segment(SEGMENT);
+    let guard = Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
+    let steps = vec![Step::Establish(Box::new(record))];
+    let change = Change { guard, spi: IKE, revision: Revision(0), at: Millis(1), steps };
+    cluster.propose(Command::Sa(change)).await.unwrap();
+    guard
+}
+
+async fn second_actor(context: &NodeContext, guard: Guard) -> SegmentActor {
+    SegmentActor::new(context.clone(), &*Inherited::serve(context, guard).await).await
+}
+
+fn next_epoch(guard: Guard, to: NodeId) -> Command {
+    Command::Assign(Assign {
+        segments: vec![(guard.segment, guard.epoch)],
+        to,
+        incarnation: guard.incarnation,
+        standby: None,
+        cause: Cause::Moved,
+        at: Millis(2),
+        takeover: None,
+    })
+}
+
+/// A reconnected node applies all missed entries in one batch; the blocks in them belong to the next owner.
+#[tokio::test(flavor = "multi_thread")]
+async fn actor_ignores_records_after_its_epoch() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
+    let guard = establish(&cluster, established()).await;
+    let before = cluster.state();
+    let mut actor = second_actor(&context, guard).await;
+    assert_eq!(actor.installed.len(), 1);
+    actor.installed.clear();
+    assert_eq!(actor.sync_record(&before, IKE).len(), 1);
+
+    cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
+    let after = cluster.state();
+    let block = |state: &State| state.record(IKE).unwrap().children[0].block;
+    assert!(block(&after) != block(&before), "the next epoch gets a new block");
+    assert!(actor.sync_record(&after, IKE).is_empty());
+    assert!(second_actor(&context, guard).await.installed.is_empty());
+    end(&context, &stop).await;
+}
+
+/// The entry is applied locally before the leader reports its outcome.
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_actor_removes_deleted_child_sas() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
+    let guard = establish(&cluster, established()).await;
+    let mut actor = second_actor(&context, guard).await;
+    assert_eq!(actor.installed.len(), 1);
+    actor.commits.spawn(async move {
+        // The node's own actor may change the record concurrently.
+        while let Some(revision) = cluster.state().record(IKE).map(|record| record.revision) {
+            let steps = vec![Step::Remove { why: CloseReason::Superseded }];
+            let _ = cluster
+                .propose(Command::Sa(Change { guard, spi: IKE, revision, at: Millis(2), steps }))
+                .await;
+        }
+        cluster.barrier().await.unwrap();
+        Completion::Reserve
+    });
+    actor.settle(Duration::from_secs(30)).await;
+    assert!(actor.installed.is_empty());
+    end(&context, &stop).await;
+}
+
+/// Otherwise packets that the peer sends right after its response are lost, since the response is not committed yet.
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_expects_requested_child_sa() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
+    let requested = ChildSpi((7 << 24) | 0x200);
+    let child = NewChild {
+        name: "net".into(),
+        spi_in: requested,
+        nonce: vec![1; 32],
+        private: None,
+        additional: AdditionalKe::NONE,
+    };
+    let purpose = Purpose::NewChild(Box::new(child));
+    let outstanding = Some(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose });
+    let record = IkeRecord { next_request: MessageId(1), outstanding, ..established() };
+    let guard = establish(&cluster, record).await;
+    let mut actor = second_actor(&context, guard).await;
+    assert_eq!(actor.expected, HashMap::from([(IKE, requested)]), "a new owner also expects it");
+    assert!(actor.engine(|_, ctx| ctx.view.child_spi_taken(requested)), "no other Child SA may get its SPI");
+    let mut commands = Vec::new();
+    actor.expect(IKE, Some(requested), &mut commands);
+    assert!(commands.is_empty(), "the command is sent only once");
+    actor.expect(IKE, None, &mut commands);
+    assert!(matches!(commands[..], [WorkerCommand::Expect { ike: IKE, child: None }]));
+    end(&context, &stop).await;
+}
+
+/// A newer revision than the one in force here may have admitted the SA.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    configure(&context).await;
+    let cluster = context.cluster.clone();
+    let guard = establish(&cluster, established()).await;
+    let phase = || cluster.state().record(IKE).unwrap().phase;
+    let mut actor = second_actor(&context, guard).await;
+    actor.handle_timeouts().await;
+    assert!(actor.commits.is_empty());
+    let installed = actor.installed[&IKE].children().next().unwrap();
+    assert!(
+        installed.local_ts.is_empty() && installed.remote_ts.is_empty(),
+        "the SA carries no traffic meanwhile"
+    );
+    cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
+    assert_eq!(phase(), Phase::Established);
+    enforce(&context);
+    until(|| phase() == Phase::Closing { why: CloseReason::Unconfigured }).await;
+    assert!(cluster.state().record(IKE).unwrap().children.is_empty());
+    end(&context, &stop).await;
+}
+
+/// Only the old IKE SA is reported before the Child SA is deleted from the new one.
+#[tokio::test(flavor = "multi_thread")]
+async fn child_sa_is_removed_after_moving_to_a_rekeyed_ike_sa() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let guard = establish(&context.cluster, established()).await;
+    let mut actor = second_actor(&context, guard).await;
+    let mut state = State::clone(&context.cluster.state());
+    let apply = |state: &mut State, spi, steps| {
+        let revision = state.record(spi).unwrap().revision;
+        let change = Change { guard, spi, revision, at: Millis(2), steps };
+        state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+    };
+    let (new, spi_in) = (Spi(IKE.0 + 1), established().children[0].spi_in);
+    let rekeyed = IkeRecord { spi: new, children: Vec::new(), ..established() };
+    apply(&mut state, IKE, vec![Step::AddIke(Box::new(rekeyed)), Step::Inherit { by: new }]);
+    assert!(matches!(&actor.sync_record(&state, IKE)[..], [WorkerCommand::Install(it)] if it.ike == new));
+    apply(&mut state, new, vec![Step::RemoveChild { spi_in, why: CloseReason::PeerDeleted }]);
+    assert!(
+        matches!(actor.sync_record(&state, new)[..], [WorkerCommand::Remove { child }] if child == spi_in)
+    );
+    end(&context, &stop).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let guard = establish(&context.cluster, established()).await;
+    let mut state = State::clone(&context.cluster.state());
+    let checkpoints = crate::failover::replay_checkpoint::ReplayCheckpoints::open(&dir.path().join("other"));
+    let children = [established().children[0].spi_in, ChildSpi((7 << 24) | 0x999)];
+    checkpoints.raise(children.map(|child| (child, ipsec::types::EspSeq(5))).into_iter());
+    let kept = |state: &State| {
+        checkpoints.clean(state);
+        children.map(|child| checkpoints.last(child).is_some())
+    };
+    assert_eq!(kept(&state), [true, false]);
+    let steps = vec![Step::Remove { why: CloseReason::PeerDeleted }];
+    let change =
+        Change { guard, spi: IKE, revision: state.record(IKE).unwrap().revision, at: Millis(2), steps };
+    state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+    assert_eq!(kept(&state), [false, false]);
+    end(&context, &stop).await;
+}

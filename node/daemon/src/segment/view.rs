@@ -1,0 +1,228 @@
+//! The IKE engine's view of one segment: the replicated state, plus datapath statistics.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipsec::ike::{CookieSecrets, View};
+use ipsec::policy::{Identity, ManagedUser, Pool, UserName};
+use ipsec::record::{IkeRecord, Tombstone};
+use ipsec::types::{ChildSpi, Millis, Segment, Spi};
+use node_datapath::DatapathHandle;
+use raft::state::State;
+use tokio::sync::Notify;
+
+/// Inner addresses in this node's pending proposals. Without this reservation, two segments deciding concurrently could
+/// choose the same address, and one client would have to retry.
+#[derive(Clone, Debug, Default)]
+pub struct AddressReservations(Arc<Addresses>);
+
+#[derive(Debug, Default)]
+struct Addresses {
+    reserved: Mutex<BTreeSet<IpAddr>>,
+    /// Notified when addresses are released.
+    released: Notify,
+}
+
+impl AddressReservations {
+    /// Reserves all of `addresses`. Returns `None`, and reserves nothing, if another proposal holds any of them.
+    pub fn reserve(&self, addresses: Vec<IpAddr>) -> Option<AddressReservation> {
+        let mut reserved = self.lock();
+        if addresses.iter().any(|address| reserved.contains(address)) {
+            return None;
+        }
+        reserved.extend(&addresses);
+        drop(reserved);
+        Some(AddressReservation { reservations: self.clone(), addresses })
+    }
+
+    /// Waits until none of `addresses` is reserved. The replicated state then shows their holders.
+    pub async fn released(&self, addresses: &[IpAddr]) {
+        loop {
+            // Register before checking, so that no release is missed.
+            let released = self.0.released.notified();
+            if !addresses.iter().any(|&address| self.contains(address)) {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        self.lock().contains(&address)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<IpAddr>> {
+        self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Keeps addresses reserved until dropped. The proposal's task holds it, so they are also released if the task is
+/// aborted with its actor.
+#[derive(Debug)]
+pub struct AddressReservation {
+    reservations: AddressReservations,
+    addresses: Vec<IpAddr>,
+}
+
+impl Drop for AddressReservation {
+    fn drop(&mut self) {
+        let mut reserved = self.reservations.lock();
+        self.addresses.iter().for_each(|address| {
+            reserved.remove(address);
+        });
+        drop(reserved);
+        self.reservations.0.released.notify_waiters();
+    }
+}
+
+pub struct SegmentView<'a> {
+    pub state: Arc<State>,
+    pub segment: Segment,
+    pub reservations: &'a AddressReservations,
+    /// The inbound SPIs that outstanding requests offer, by IKE SA. The state indexes them only after the response.
+    pub requested: &'a HashMap<Spi, ChildSpi>,
+    pub worker: &'a DatapathHandle,
+}
+
+impl std::fmt::Debug for SegmentView<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SegmentView(segment {}, applied {})", self.segment, self.state.applied())
+    }
+}
+
+impl View for SegmentView<'_> {
+    fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
+        self.state.record(spi).cloned()
+    }
+
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
+        self.state.tombstone(spi).cloned()
+    }
+
+    fn records(&self) -> Vec<Arc<IkeRecord>> {
+        self.state.records_of(self.segment).cloned().collect()
+    }
+
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi> {
+        self.state.sas().ike_of(child)
+    }
+
+    fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
+        sas_of(&self.state, connection, Some(peer)).cloned().collect()
+    }
+
+    fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {
+        sas_of(&self.state, connection, None).cloned().collect()
+    }
+
+    fn ike_spi_taken(&self, spi: Spi) -> bool {
+        self.state.record(spi).is_some() || self.state.tombstone(spi).is_some()
+    }
+
+    fn child_spi_taken(&self, spi: ChildSpi) -> bool {
+        self.state.find_child(spi).is_some() || self.requested.values().any(|&requested| requested == spi)
+    }
+
+    fn is_stale_ike(&self, spi: Spi) -> bool {
+        self.state.stale().has_ike(spi)
+    }
+
+    fn is_stale_child(&self, spi: ChildSpi) -> bool {
+        self.state.stale().has_child(spi)
+    }
+
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool {
+        self.state.stale().has_requested(spi)
+    }
+
+    fn free_address(
+        &self,
+        pool: &Pool,
+        peer: &Identity,
+        requested: Option<IpAddr>,
+        v4: bool,
+    ) -> Option<IpAddr> {
+        let users = self.state.users();
+        let busy = |address: IpAddr| users.is_fixed(address) || self.reservations.contains(address);
+        self.state.leases().free_address(pool.leasable(v4), peer, requested, self.segment, &busy)
+    }
+
+    fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>> {
+        self.record(self.state.leases().holder(address)?)
+    }
+
+    fn user(&self, name: &UserName) -> Option<&ManagedUser> {
+        self.state.users().get(name)
+    }
+
+    fn cookie_secrets(&self) -> CookieSecrets {
+        let cookies = self.state.cookies();
+        let numbered = |version: u32, secret: &Option<crypto::Secret>| {
+            secret.as_ref().map(|secret| (version as u8, secret.clone()))
+        };
+        CookieSecrets {
+            current: numbered(cookies.version, &cookies.current),
+            previous: numbered(cookies.version.wrapping_sub(1), &cookies.previous),
+        }
+    }
+
+    fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
+        let last_ms = self.worker.known_stats(child)?.last_inbound_ms.load(Ordering::Relaxed);
+        (last_ms != 0).then_some(Millis(last_ms))
+    }
+
+    fn is_newest(&self, revision: u64) -> bool {
+        self.state.configuration().is_some_and(|newest| newest.revision == revision)
+    }
+}
+
+/// Returns the IKE SAs of a connection with `peer`, in all segments. With `None`, matches any peer.
+pub fn sas_of<'a>(
+    state: &'a State,
+    connection: &'a str,
+    peer: Option<&Identity>,
+) -> impl Iterator<Item = &'a Arc<IkeRecord>> + use<'a> {
+    let spis = peer.map(|peer| state.records_of_peer(peer).map(|record| record.spi).collect::<Vec<_>>());
+    let of_any = spis.is_none().then(|| state.sas().of_connection(connection));
+    let of_peer = spis.into_iter().flatten().filter_map(|spi| state.record(spi));
+    of_peer.filter(move |record| record.connection == connection).chain(of_any.into_iter().flatten())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reservation_is_atomic_and_released_on_drop() {
+        let reserved = AddressReservations::default();
+        let ip = |last: u8| IpAddr::from([10, 99, 0, last]);
+        let reservation = reserved.reserve(vec![ip(1), ip(2)]).unwrap();
+        assert!(reserved.reserve(vec![ip(3), ip(2)]).is_none(), "one address is already reserved");
+        assert!(!reserved.contains(ip(3)), "a failed reservation holds nothing");
+        drop(reservation);
+        assert!(reserved.reserve(vec![ip(3), ip(2)]).is_some());
+        assert!(!reserved.contains(ip(2)));
+    }
+
+    #[tokio::test]
+    async fn released_waits_for_the_requested_addresses() {
+        let reserved = AddressReservations::default();
+        let ip = |last: u8| IpAddr::from([10, 99, 0, last]);
+        reserved.released(&[ip(1)]).await;
+        let (reservation, other) =
+            (reserved.reserve(vec![ip(1)]).unwrap(), reserved.reserve(vec![ip(2)]).unwrap());
+        let addresses = [ip(1)];
+        let mut released = std::pin::pin!(reserved.released(&addresses));
+        let mut waits = async || {
+            let within = std::time::Duration::from_millis(20);
+            tokio::time::timeout(within, released.as_mut()).await.is_err()
+        };
+        assert!(waits().await);
+        drop(other);
+        assert!(waits().await, "an unrelated address was released");
+        drop(reservation);
+        assert!(!waits().await);
+    }
+}

@@ -1,0 +1,69 @@
+//! The destinations that each IKE SA of the cluster carries, from its record and the `routes` and `priority` of the
+//! configuration. The directory, the filter of `shared-mac` and kernel forwarding all derive their entries from here.
+
+use std::collections::HashMap;
+
+use ipsec::admission;
+use ipsec::policy::{Gateway, Routing, Selector};
+use ipsec::record::{ChildPhase, ChildRecord};
+use ipsec::types::Spi;
+use raft_state::State;
+
+/// A range of destinations, and the rank of its SA among the others with that range: the lowest carries the packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Destination {
+    pub selector: Selector,
+    pub priority: u32,
+}
+
+/// The routing of the children that do not have the default, by connection and child name.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ChildRoutes(HashMap<String, HashMap<String, Routing>>);
+
+impl From<Selector> for Destination {
+    fn from(selector: Selector) -> Destination {
+        Destination { selector, priority: Routing::DEFAULT_PRIORITY }
+    }
+}
+
+impl ChildRoutes {
+    /// Follows a configuration. Returns true if the destinations of any SA may have changed.
+    pub fn update(&mut self, gateway: &Gateway) -> bool {
+        let mut next = ChildRoutes::default();
+        for connection in &gateway.connections {
+            for child in connection.children.iter().filter(|child| child.routing != Routing::default()) {
+                let children = next.0.entry(connection.name.clone()).or_default();
+                children.insert(child.name.clone(), child.routing.clone());
+            }
+        }
+        std::mem::replace(self, next) != *self
+    }
+
+    /// Returns the Child SAs of an IKE SA, each with its routing.
+    pub fn children<'a>(&self, state: &'a State, spi: Spi) -> Vec<(&'a ChildRecord, Routing)> {
+        let Some(record) = state.record(spi) else { return Vec::new() };
+        let configured = self.0.get(&record.connection);
+        let routing =
+            |child: &ChildRecord| admission::routing(configured.and_then(|it| it.get(&child.name)), record);
+        record.children.iter().map(|child| (child, routing(child))).collect()
+    }
+
+    /// Returns the destinations of an IKE SA, or none if it is gone.
+    pub fn destinations(&self, state: &State, spi: Spi) -> Vec<Destination> {
+        let mut all: Vec<Destination> = Vec::new();
+        for (child, routing) in self.children(state, spi).into_iter().filter(|(child, _)| sends(child)) {
+            let selectors = routing.destinations(&child.remote_ts);
+            all.extend(
+                selectors.iter().map(|&selector| Destination { selector, priority: routing.priority }),
+            );
+        }
+        all.sort_unstable_by_key(|it| (it.selector, it.priority));
+        all.dedup_by_key(|it| it.selector);
+        all
+    }
+}
+
+/// Returns false for a Child SA that is being deleted, on which nothing is sent.
+pub(super) fn sends(child: &ChildRecord) -> bool {
+    !matches!(child.phase, ChildPhase::Closing { .. })
+}

@@ -1,0 +1,345 @@
+//! Outbound processing: seals inner packets from the TUN device directly into a send batch, or relays them to the node
+//! that serves their SA.
+//!
+//! ```text
+//!   (super-)packet ─ select ─> Child SA ─┬─ fits ───────────────> segments ─> seal ─> slot ─> one run, one send
+//!                                        ├─ no sequence number ─> waits for the next block
+//!                                        └─ too long ───────────> ICMP to the sender, or fragmented
+//! ```
+//!
+//! The segments of a super-packet have equal sizes and one route, so they are sent in one call (UDP_SEGMENT).
+
+use std::io;
+
+use ipsec::datagram::Datagram;
+use ipsec::esp::pmtu::{self, Fragments, TooLong};
+use ipsec::esp::{DropReason, Flow, Sealer, tunnel};
+use ipsec::mutants::Mutant;
+use ipsec::record::Side;
+use ipsec::types::{ChildSpi, Millis};
+use ipsec::wire::Class;
+use node_io::clock::Clock;
+use node_io::{Route, Segments};
+
+use super::counters::LocalCounters;
+use super::held::Forwarded;
+use super::ports::{self, Port};
+use super::tap::{Envelope, Taps};
+use super::waiting::WaitQueues;
+use super::worker::{EventLoop, WorkerCore};
+use crate::lease::LeaseSnapshot;
+
+/// Maximum ICMP errors per loop iteration. Other senders get theirs when they retry.
+const REPLIES_PER_ITERATION: usize = 8;
+
+/// Maximum ICMP errors per second.
+const REPLIES_PER_SECOND: u64 = 200;
+
+impl<C: Clock> EventLoop<C> {
+    /// Processes one batch from the TUN device. Returns false if the device was empty.
+    pub fn process_outbound(&mut self, now: Millis) -> io::Result<bool> {
+        let packets = self.inside.receive(&mut self.read)?;
+        self.moderation.on_read(now, None, packets);
+        // Without traps, a packet that its destination's only SA does not admit is dropped wherever it is processed.
+        let exact = !self.core.traps.is_empty();
+        let directory = self.directory.read();
+        self.flows.clear();
+        self.flows.extend((0..packets).map(|index| {
+            let flow = Flow::of(self.read.packet(index)).ok()?;
+            let segment = directory.segment(&flow, exact);
+            let foreign =
+                segment.filter(|segment| self.core.shared_mac.inside && !self.core.serves(*segment));
+            Some((flow, segment, foreign.is_some_and(|segment| directory.may_be_shared(&flow, segment, now))))
+        }));
+        drop(directory);
+        let EventLoop { core, read, flows, .. } = self;
+        for (index, found) in flows.iter().enumerate() {
+            let (Some((flow, segment, seen_by_all)), Ok(mut packets)) = (found, read.segments(index)) else {
+                core.stats.drops.count(DropReason::Malformed);
+                continue;
+            };
+            let Some(segment) = segment.filter(|segment| !core.serves(*segment)) else {
+                core.send(now, flow, &mut packets);
+                continue;
+            };
+            while let Some(packet) = packets.next() {
+                core.pass_on_inner(segment, flow.tos, *seen_by_all, packet);
+            }
+        }
+        Ok(packets > 0)
+    }
+
+    /// Writes this iteration's ICMP errors to the TUN device.
+    pub fn write_replies(&mut self) {
+        let has_lease = self.core.holds_lease();
+        let replies = &mut self.core.replies;
+        if replies.ranges.is_empty() {
+            return;
+        }
+        for range in replies.ranges.drain(..) {
+            self.coalescer.push(&replies.octets, range);
+        }
+        if has_lease {
+            self.inside.send(&mut replies.octets, &mut self.coalescer);
+        } else {
+            self.coalescer.clear();
+        }
+        replies.octets.clear();
+    }
+}
+
+impl<C: Clock> WorkerCore<C> {
+    /// Sends the packets of one flow.
+    pub fn send<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
+        self.install_for_destination(flow.destination, now);
+        if let Err(reason) = self.try_send(now, flow, packets) {
+            if reason == DropReason::NoPolicy && self.trap(now, flow, packets) {
+                return;
+            }
+            self.stats.drops.add(reason, packets.remaining() as u64);
+            if Mutant::InClear.is_injected()
+                && let Some(packet) = packets.next()
+            {
+                let to = std::net::SocketAddr::new(flow.destination, 0);
+                self.send_ike(now, &Datagram::new(self.ports[0].local, to, packet.to_vec()));
+            }
+        }
+    }
+
+    /// Sends the packets that waited for sequence numbers of `child`.
+    pub fn resume(&mut self, child: ChildSpi, now: Millis) {
+        if !self.waiting.contains(child) {
+            return;
+        }
+        for packet in self.waiting.take(child) {
+            match Flow::of(&packet) {
+                Ok(flow) => self.send(now, &flow, &mut SinglePacket(Some(&packet))),
+                Err(_) => self.stats.drops.count(DropReason::Malformed),
+            }
+        }
+    }
+
+    /// Seals and queues the packets. On error, the caller counts the remaining packets as dropped.
+    fn try_send<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) -> Result<(), DropReason> {
+        let index = self.table.select(flow)?;
+        let mut sealer = self.table.sealer(index, now)?;
+        let child = sealer.child().spi_in();
+        let port_index = ports::for_esp(&self.ports, sealer.path()).ok_or(DropReason::NoSocket)?;
+        if let Some(mtu) = self.ports[port_index].batch.take_refusal(sealer.path().peer) {
+            sealer.lower_path_mtu(mtu);
+        }
+        let mut sender = FlowSender {
+            port: &mut self.ports[port_index],
+            route: Route { peer: sealer.path().peer, tos: tunnel::outer_tos(flow.tos) },
+            dont_fragment: flow.dont_fragment && sealer.child().copies_df(),
+            stats: &mut self.stats,
+            taps: &mut self.taps,
+            now,
+            clock: &self.clock,
+            lease: &self.lease,
+            forwarded: self.watched.get_mut(child.segment()),
+        };
+        let mtu = sealer.child().inner_mtu();
+        if packets.longest() > mtu {
+            match pmtu::too_long(flow, packets.longest()) {
+                TooLong::SendIcmp => {
+                    if let Some(packet) = packets.next() {
+                        self.replies.too_big(now, packet, flow, mtu);
+                        sender.stats.drops.count(DropReason::TooBig);
+                    }
+                    return Err(DropReason::TooBig);
+                }
+                TooLong::Fragment => return sender.seal_fragments(&mut sealer, packets, mtu),
+                TooLong::FragmentOuter => sender.dont_fragment = false,
+            }
+        }
+        let mut parked = self.waiting.contains(child);
+        while let Some(packet) = packets.next() {
+            let outcome = if parked { Err(DropReason::Block) } else { sender.seal(&mut sealer, packet) };
+            match outcome {
+                Ok(()) => sender.record_forwarded(packet),
+                Err(DropReason::Block) => {
+                    parked = true;
+                    sender.park(&mut self.waiting, child, now, packet);
+                }
+                Err(reason) => sender.stats.drops.count(reason),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A lending iterator over the packets of one flow.
+pub(super) trait Packets {
+    fn next(&mut self) -> Option<&[u8]>;
+    fn longest(&self) -> usize;
+    /// Returns the number of remaining packets.
+    fn remaining(&self) -> usize;
+    /// Returns whether another node relayed the packets to this one.
+    fn is_relayed(&self) -> bool {
+        false
+    }
+}
+
+impl Packets for Segments<'_> {
+    fn next(&mut self) -> Option<&[u8]> {
+        Segments::next(self).map(|segment| &*segment)
+    }
+
+    fn longest(&self) -> usize {
+        Segments::longest(self)
+    }
+
+    fn remaining(&self) -> usize {
+        self.len()
+    }
+}
+
+pub(super) struct SinglePacket<'a>(pub Option<&'a [u8]>);
+
+impl Packets for SinglePacket<'_> {
+    fn next(&mut self) -> Option<&[u8]> {
+        self.0.take()
+    }
+
+    fn longest(&self) -> usize {
+        self.0.map_or(0, <[u8]>::len)
+    }
+
+    fn remaining(&self) -> usize {
+        usize::from(self.0.is_some())
+    }
+}
+
+/// A packet relayed from another node.
+pub(super) struct RelayedPacket<'a>(pub SinglePacket<'a>);
+
+impl Packets for RelayedPacket<'_> {
+    fn next(&mut self) -> Option<&[u8]> {
+        self.0.next()
+    }
+
+    fn longest(&self) -> usize {
+        self.0.longest()
+    }
+
+    fn remaining(&self) -> usize {
+        self.0.remaining()
+    }
+
+    fn is_relayed(&self) -> bool {
+        true
+    }
+}
+
+/// The output port and route for the packets of one flow.
+struct FlowSender<'a, C> {
+    port: &'a mut Port,
+    route: Route,
+    /// The DF bit of the outer packets (RFC 4301, 8.1).
+    dont_fragment: bool,
+    stats: &'a mut LocalCounters,
+    taps: &'a mut Taps,
+    now: Millis,
+    clock: &'a C,
+    lease: &'a LeaseSnapshot,
+    /// The record of forwarded packets, if the segment is about to migrate.
+    forwarded: Option<&'a mut Forwarded>,
+}
+
+impl<C: Clock> FlowSender<'_, C> {
+    fn seal(&mut self, sealer: &mut Sealer<'_>, packet: &[u8]) -> Result<(), DropReason> {
+        let room = sealer.sealed_len(packet.len());
+        if self.port.batch.slot(room).is_none() {
+            self.flush();
+        }
+        let (carries, local, Route { peer, tos }) = (self.port.carries, self.port.local, self.route);
+        let slot = self.port.batch.slot(room).ok_or(DropReason::TooBig)?;
+        let len = sealer.seal(packet, slot)?;
+        let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos };
+        self.taps.offer(self.now, Class::Esp { spi: sealer.child().spi_in() }, &slot[..len], envelope);
+        self.port.batch.commit_with_df(self.route, len, self.dont_fragment);
+        self.stats.packets_out += 1;
+        self.stats.octets_out += packet.len() as u64;
+        self.stats.traffic.count(sealer.child().spi_in().segment(), packet.len());
+        Ok(())
+    }
+
+    /// Fragments oversized packets and seals the fragments.
+    //= ES-20
+    fn seal_fragments<P: Packets>(
+        &mut self,
+        sealer: &mut Sealer<'_>,
+        packets: &mut P,
+        mtu: usize,
+    ) -> Result<(), DropReason> {
+        let mut fragment = [0; 2_048];
+        while let Some(packet) = packets.next() {
+            let room = mtu.min(fragment.len());
+            let Some(mut fragments) = Fragments::new(packet, room) else {
+                self.stats.drops.count(DropReason::TooBig);
+                continue;
+            };
+            while let Some(len) = fragments.next_into(&mut fragment) {
+                if let Err(reason) = self.seal(sealer, &fragment[..len]) {
+                    // Losing one fragment loses the whole packet.
+                    self.stats.drops.count(reason);
+                    break;
+                }
+            }
+            self.record_forwarded(packet);
+        }
+        Ok(())
+    }
+
+    fn record_forwarded(&mut self, packet: &[u8]) {
+        if let Some(forwarded) = &mut self.forwarded {
+            forwarded.record(packet);
+        }
+    }
+
+    fn park(&mut self, waiting: &mut WaitQueues<ChildSpi>, child: ChildSpi, now: Millis, packet: &[u8]) {
+        if waiting.push(child, now, packet) {
+            self.stats.block_waits += 1;
+        } else {
+            self.stats.drops.count(DropReason::Block);
+        }
+    }
+
+    fn flush(&mut self) {
+        if self.lease.holds(self.clock.now()) {
+            self.port.outside.send(&mut self.port.batch);
+        } else {
+            self.stats.drops.add(DropReason::NoLease, self.port.batch.len() as u64);
+            self.port.batch.clear();
+        }
+    }
+}
+
+/// Rate-limited ICMP errors for the inside (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f).
+#[derive(Debug, Default)]
+pub(super) struct IcmpReplies {
+    octets: Vec<u8>,
+    ranges: Vec<std::ops::Range<usize>>,
+    second: u64,
+    in_second: u64,
+}
+
+impl IcmpReplies {
+    fn too_big(&mut self, now: Millis, packet: &[u8], flow: &Flow, mtu: usize) {
+        if self.second != now.0 / 1_000 {
+            (self.second, self.in_second) = (now.0 / 1_000, 0);
+        }
+        if self.ranges.len() == REPLIES_PER_ITERATION || self.in_second == REPLIES_PER_SECOND {
+            return;
+        }
+        let start = self.octets.len();
+        self.octets.resize(start + pmtu::ICMP_LEN_MAX, 0);
+        let len = pmtu::too_big_reply(packet, flow, mtu, &mut self.octets[start..]);
+        self.octets.truncate(start + len.unwrap_or(0));
+        if let Some(len) = len {
+            self.ranges.push(start..start + len);
+            self.in_second += 1;
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! A worker's sockets, looked up by local address and protocol.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use ipsec::record::Path;
+use ipsec::wire;
+use node_io::{Outside, SendBatch};
+
+/// The protocols that a socket carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortKind {
+    /// UDP 500: IKE.
+    Ike,
+    /// UDP 4500: IKE after the non-ESP marker, ESP, and keepalives.
+    NatT,
+    /// IP protocol 50.
+    Esp,
+}
+
+/// A socket with its local address and its pending send batch.
+pub struct Port {
+    /// The address that peers see. The port number applies only to UDP.
+    pub local: SocketAddr,
+    pub carries: PortKind,
+    pub(super) outside: Box<dyn Outside>,
+    pub(super) batch: SendBatch,
+}
+
+impl Port {
+    pub fn new(local: SocketAddr, carries: PortKind, outside: Box<dyn Outside>) -> Port {
+        Port { local, carries, outside, batch: SendBatch::new() }
+    }
+}
+
+/// Classifies a datagram received on a port of this kind.
+pub(super) fn classify(carries: PortKind, datagram: &[u8]) -> wire::Class {
+    match carries {
+        PortKind::Ike => wire::classify(wire::Port::Ike, datagram),
+        PortKind::NatT => wire::classify(wire::Port::NatT, datagram),
+        PortKind::Esp => wire::classify_esp(datagram),
+    }
+}
+
+/// Returns the port with this service address and kind.
+pub(super) fn find(ports: &[Port], local: IpAddr, carries: PortKind) -> Option<&Port> {
+    ports.iter().find(|port| port.carries == carries && port.local.ip() == local)
+}
+
+/// Returns the index of the port that sends the ESP packets of `path`.
+pub(super) fn for_esp(ports: &[Port], path: &Path) -> Option<usize> {
+    ports.iter().position(|port| match port.carries {
+        PortKind::NatT => path.encapsulates() && port.local == path.local,
+        PortKind::Esp => !path.encapsulates() && port.local.ip() == path.local.ip(),
+        PortKind::Ike => false,
+    })
+}
+
+/// Returns the index of the port that sends IKE messages from `local`.
+pub(super) fn for_ike(ports: &[Port], local: SocketAddr) -> Option<usize> {
+    ports.iter().position(|port| port.carries != PortKind::Esp && port.local == local)
+}
+
+impl fmt::Debug for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Port({} {:?})", self.local, self.carries)
+    }
+}

@@ -1,0 +1,513 @@
+//! A worker thread's event loop: executes commands, reads the sockets and the TUN device, sends reports, then waits.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ipsec::datagram::Datagram;
+use ipsec::esp::{Arrival, DropReason, Event, Flow, Table};
+use ipsec::record::{Path, Side};
+use ipsec::types::{ChildSpi, Millis, Segment};
+use ipsec::wire::Class;
+use node_io::clock::Clock;
+use node_io::{Coalescer, InnerBatch, Inside, KeptSegments, Poller, RecvBatch, Route};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TryRecvError;
+
+use super::admitted::Admitted;
+use super::backlog::Backlog;
+use super::counters::{Counters, LocalCounters};
+use super::directory::Directory;
+use super::early::EarlyPackets;
+use super::handle::{SharedMacSides, Worker};
+use super::held::{ForwardedLog, HeldPackets};
+use super::inbound::Inbox;
+use super::message::{WorkerCommand, WorkerReport};
+use super::moderation::{self, Moderation};
+use super::outbound::IcmpReplies;
+use super::ports::{self, Port, PortKind};
+use super::relay::frame::RelayPayload;
+use super::relay::inlet::{Frames, Inlet, Outlet};
+use super::relay::{Relay, RelayDrop};
+use super::tap::{Envelope, Taps};
+use super::traps::Traps;
+use super::waiting::WaitQueues;
+use crate::lease::{Lease, LeaseSnapshot};
+
+/// Maximum command batches per loop iteration, so that packets are not starved.
+const COMMANDS_PER_ITERATION: usize = 64;
+
+/// Maximum wait between iterations while packets are queued or events wait for room in the report queue.
+const POLL_INTERVAL_MS: u32 = 10;
+
+/// Minimum interval between audit events, so that a flood of bad packets yields one event and a count.
+const AUDIT_INTERVAL_MS: u64 = 100;
+
+/// Maximum batches read when emptying a source: more than a full kernel buffer holds.
+const DRAIN_BATCHES_MAX: usize = 1_024;
+
+/// DSCP CS6, "internetwork control", for IKE (RFC 4594, 3.1).
+const IKE_TOS: u8 = 0xc0;
+
+/// The worker's ends of the queues.
+pub(super) struct Queues {
+    pub commands: mpsc::Receiver<Vec<WorkerCommand>>,
+    pub reports: mpsc::Sender<WorkerReport>,
+    /// Set by a thread that wakes the worker, and cleared before the commands are read.
+    pub woken: Arc<AtomicBool>,
+    pub lease: Lease,
+    pub directory: Directory,
+    /// The index of this worker, and its inlet to all workers.
+    pub index: usize,
+    pub inlet: Inlet,
+}
+
+/// The worker state that both directions share.
+pub(super) struct WorkerCore<C> {
+    pub table: Table,
+    pub backlog: Backlog,
+    pub ports: Vec<Port>,
+    pub waiting: WaitQueues<ChildSpi>,
+    pub traps: Traps,
+    pub taps: Taps,
+    pub stats: LocalCounters,
+    pub replies: IcmpReplies,
+    pub relay: Relay,
+    pub held: HeldPackets,
+    pub early: EarlyPackets,
+    pub watched: ForwardedLog,
+    pub shared_mac: SharedMacSides,
+    /// The segments whose outer packets the socket filters pass if they come by the shared MAC address.
+    pub admitted: Admitted,
+    /// The socket filters need updating. Initially true, so that a worker without segments receives nothing.
+    pub served_changed: bool,
+    pub clock: C,
+    /// Nothing is written without a valid lease.
+    pub lease: LeaseSnapshot,
+}
+
+/// A worker's event loop, with its I/O buffers.
+pub(super) struct EventLoop<C> {
+    pub core: WorkerCore<C>,
+    pub inside: Box<dyn Inside>,
+    pub received: RecvBatch,
+    pub read: InnerBatch,
+    pub arrivals: Vec<Arrival>,
+    pub coalescer: Coalescer,
+    pub inbox: Inbox,
+    pub moderation: Moderation,
+    pub outlet: Outlet,
+    pub from_link: Frames,
+    pub directory: Directory,
+    /// For each packet in `read` its flow, its segment, and whether every node may have it; `None` if it is malformed.
+    pub flows: Vec<Option<(Flow, Option<Segment>, bool)>>,
+    queues: Queues,
+    counters: Arc<Counters>,
+    audited: Option<Millis>,
+}
+
+/// The sources that may be readable.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Sources<'a> {
+    All,
+    /// Poller tokens: the port indices, followed by one for the TUN device and one for the relay link.
+    Some(&'a [u32]),
+}
+
+/// The action after a loop iteration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Wait for input, with an optional timeout in milliseconds.
+    Wait(Option<u32>),
+    /// Exit, because the command queue is closed.
+    Exit,
+}
+
+impl<C: Clock> EventLoop<C> {
+    pub fn new(
+        worker: Worker,
+        clock: C,
+        counters: Arc<Counters>,
+        queues: Queues,
+        outlet: Outlet,
+    ) -> std::io::Result<EventLoop<C>> {
+        let Worker { mut ports, inside, shared_mac } = worker;
+        let relay = Relay::new(queues.index, queues.inlet.clone());
+        if Segment::all().any(|segment| relay.is_other_workers(segment)) {
+            // Every raw socket receives a copy of each packet.
+            let own = KeptSegments::of(Segment::all().filter(|segment| !relay.is_other_workers(*segment)));
+            for port in ports.iter_mut().filter(|port| port.carries == PortKind::Esp) {
+                port.outside.set_filter(&own, false)?;
+            }
+        }
+        let coalescer = Coalescer::new(inside.offload());
+        Ok(EventLoop {
+            core: WorkerCore {
+                table: Table::new(),
+                backlog: Backlog::new(queues.directory.clone()),
+                ports,
+                waiting: WaitQueues::default(),
+                traps: Traps::default(),
+                taps: Taps::default(),
+                stats: LocalCounters { traffic: counters.traffic.clone(), ..LocalCounters::default() },
+                replies: IcmpReplies::default(),
+                relay,
+                held: HeldPackets::default(),
+                early: EarlyPackets::default(),
+                watched: ForwardedLog::default(),
+                shared_mac,
+                admitted: Admitted::default(),
+                served_changed: true,
+                clock,
+                lease: LeaseSnapshot::new(queues.lease.clone()),
+            },
+            inside,
+            received: RecvBatch::new(),
+            read: InnerBatch::new(),
+            arrivals: Vec::with_capacity(2_048),
+            coalescer,
+            inbox: Inbox::default(),
+            moderation: Moderation::default(),
+            outlet,
+            from_link: Frames::default(),
+            directory: queues.directory.clone(),
+            flows: Vec::new(),
+            queues,
+            counters,
+            audited: None,
+        })
+    }
+
+    /// Runs until the command queue closes, or until a socket or the TUN device fails, which is reported.
+    pub fn run(mut self, poller: &Poller) {
+        if let Err(error) = self.register(poller).and_then(|()| self.run_loop(poller)) {
+            tracing::error!(%error, "datapath worker failed");
+            // The queue may be full of packet reports, but this one must not be lost.
+            let _ = self.queues.reports.blocking_send(WorkerReport::Failed(error.to_string()));
+        }
+    }
+
+    fn register(&self, poller: &Poller) -> std::io::Result<()> {
+        for (index, port) in self.core.ports.iter().enumerate() {
+            if let Some(fd) = port.outside.fd() {
+                poller.add(fd, index as u32)?;
+            }
+        }
+        self.inside.fd().map_or(Ok(()), |fd| poller.add(fd, self.core.ports.len() as u32))
+    }
+
+    fn run_loop(&mut self, poller: &Poller) -> std::io::Result<()> {
+        let mut timeout = None;
+        loop {
+            let ready = poller.wait(timeout)?;
+            match self.run_once(Sources::Some(ready.tokens()))? {
+                Next::Wait(ms) => timeout = ms,
+                Next::Exit => return Ok(()),
+            }
+            let pauses = self.moderation.should_pause(self.core.clock.now(), self.core.stats.packets());
+            if pauses && timeout != Some(0) {
+                std::thread::sleep(moderation::PAUSE);
+            }
+            let relay = &mut self.core.relay;
+            if std::mem::take(&mut relay.link_changed)
+                && let Some(link) = &relay.link
+            {
+                let token = self.core.ports.len() as u32 + 1;
+                link.fds().into_iter().try_for_each(|fd| poller.add(fd, token))?;
+            }
+        }
+    }
+
+    /// Runs one iteration: commands, then outer, relayed and inner packets, then reports.
+    pub fn run_once(&mut self, sources: Sources<'_>) -> std::io::Result<Next> {
+        let now = self.core.clock.now();
+        let Some(more_commands) = self.process_commands(now)? else { return Ok(Next::Exit) };
+        self.update_socket_filters(now)?;
+        self.process_released(now);
+        if self.core.lease.refresh(now) {
+            // Confirm `Open` only with a lease: otherwise the owner would close the segment while this node discards
+            // its packets.
+            self.core.held.notify_opened(now);
+            self.process_packets(sources, now)?;
+        } else {
+            self.discard_queued()?;
+        }
+        let has_backlog = self.core.install_backlog(now);
+        let late = self.core.held.expire(now);
+        self.core.stats.relay[RelayDrop::Held as usize] += late;
+        let childless = self.core.early.expire(now);
+        self.core.stats.drops.add(DropReason::UnknownSpi, childless);
+        let stale = self.core.waiting.expire(now);
+        self.core.stats.drops.add(DropReason::Block, stale);
+        let untrapped = self.core.traps.expire(now);
+        self.core.stats.drops.add(DropReason::NoPolicy, untrapped);
+        for child in self.core.waiting.keys() {
+            self.core.table.request_block(child, now);
+        }
+        self.core.flush();
+        self.core.flush_relay();
+        self.write_replies();
+        let has_pending = self.report(now)
+            | (self.core.waiting.len() > 0)
+            | !self.core.traps.is_idle()
+            | !self.core.held.is_empty()
+            | !self.core.early.is_idle();
+        self.publish();
+        Ok(Next::Wait(if more_commands {
+            Some(0)
+        } else if has_backlog {
+            Some(1)
+        } else if has_pending {
+            Some(POLL_INTERVAL_MS)
+        } else {
+            None
+        }))
+    }
+
+    /// Processes packets from the sockets, from other nodes and from the TUN device.
+    fn process_packets(&mut self, sources: Sources<'_>, now: Millis) -> std::io::Result<()> {
+        let ports = self.core.ports.len();
+        for port in 0..ports {
+            if sources.contains(port) {
+                self.process_inbound(port, now)?;
+            }
+        }
+        self.process_inlet(now);
+        if sources.contains(ports + 1) {
+            self.process_link(now)?;
+        }
+        if sources.contains(ports) {
+            self.process_outbound(now)?;
+        }
+        Ok(())
+    }
+
+    /// Discards all queued packets. Used without a lease and at the start of a new one, since other nodes may have
+    /// processed them.
+    //= CL-48
+    fn discard_queued(&mut self) -> std::io::Result<()> {
+        let mut discarded = self.core.waiting.clear() + self.core.traps.clear() + self.core.early.clear();
+        for port in &mut self.core.ports {
+            for _ in 0..DRAIN_BATCHES_MAX {
+                match port.outside.receive(&mut self.received)? {
+                    0 => break,
+                    datagrams => discarded += datagrams as u64,
+                }
+            }
+        }
+        for _ in 0..DRAIN_BATCHES_MAX {
+            match self.inside.receive(&mut self.read)? {
+                0 => break,
+                packets => discarded += packets as u64,
+            }
+        }
+        if let Some(link) = &mut self.core.relay.link {
+            let mut left = DRAIN_BATCHES_MAX;
+            while left > 0 && link.receive(&mut self.received, &mut self.from_link)? {
+                discarded += self.from_link.ranges.len() as u64;
+                self.from_link.clear();
+                left -= 1;
+            }
+        }
+        if let Some(frames) = self.outlet.take() {
+            discarded += frames.ranges.len() as u64;
+            self.outlet.recycle(frames);
+        }
+        self.core.stats.drops.add(DropReason::NoLease, discarded);
+        Ok(())
+    }
+
+    /// In mode `shared-mac`, restricts the frames to the shared address to the served and opened segments.
+    fn update_socket_filters(&mut self, now: Millis) -> std::io::Result<()> {
+        let core = &mut self.core;
+        if !core.shared_mac.outside || !std::mem::take(&mut core.served_changed) {
+            return Ok(());
+        }
+        for port in &mut core.ports {
+            // A datagram reaches only one worker's UDP socket, so a misdirected one must pass to be handed off.
+            let is_wanted = |segment: &Segment| match core.relay.is_other_workers(*segment) {
+                true => port.carries != PortKind::Esp,
+                false => core.table.served(*segment).is_some() || core.held.is_open(*segment),
+            };
+            let may_relay =
+                |segment: &Segment| port.carries != PortKind::Esp || !core.relay.is_other_workers(*segment);
+            let kept = KeptSegments::of(Segment::all().filter(is_wanted))
+                .or_unicast(Segment::all().filter(may_relay));
+            port.outside.set_filter(&kept, port.carries == PortKind::NatT)?;
+        }
+        core.admitted.set(|segment| core.table.served(segment).is_some() || core.held.is_open(segment), now);
+        Ok(())
+    }
+
+    /// Executes queued commands. Returns whether more may be waiting, or `None` if the queue is closed.
+    fn process_commands(&mut self, now: Millis) -> std::io::Result<Option<bool>> {
+        self.queues.woken.store(false, Ordering::SeqCst);
+        for _ in 0..COMMANDS_PER_ITERATION {
+            match self.queues.commands.try_recv() {
+                Ok(commands) => {
+                    if commands.iter().any(WorkerCommand::needs_catch_up) {
+                        self.catch_up(now)?;
+                    }
+                    commands.into_iter().for_each(|command| self.core.execute(command, now));
+                }
+                Err(TryRecvError::Empty) => return Ok(Some(false)),
+                Err(TryRecvError::Disconnected) => return Ok(None),
+            }
+        }
+        Ok(Some(true))
+    }
+
+    /// Processes all packets received so far on the sides in mode `shared-mac`; see `WorkerCommand::needs_catch_up`.
+    fn catch_up(&mut self, now: Millis) -> std::io::Result<()> {
+        let SharedMacSides { outside, inside } = self.core.shared_mac;
+        if !self.core.holds_lease() {
+            return Ok(());
+        }
+        self.process_inlet(now);
+        let ports = if outside { self.core.ports.len() } else { 0 };
+        for port in 0..ports {
+            let mut left = DRAIN_BATCHES_MAX;
+            while left > 0 && self.process_inbound(port, now)? {
+                left -= 1;
+            }
+        }
+        let mut left = if inside { DRAIN_BATCHES_MAX } else { 0 };
+        while left > 0 && self.process_outbound(now)? {
+            left -= 1;
+        }
+        self.core.flush_relay();
+        Ok(())
+    }
+
+    /// Sends IKE messages and events to the control side. Returns true if events are still waiting for room.
+    fn report(&mut self, now: Millis) -> bool {
+        if let Some(batch) = self.inbox.take(&self.queues.reports, &mut self.core.stats) {
+            // Another worker may have filled the queue since the check.
+            if let Err(error) = self.queues.reports.try_send(WorkerReport::Ike(batch))
+                && let WorkerReport::Ike(batch) = error.into_inner()
+            {
+                self.core.stats.drops.add(DropReason::IkeOverload, batch.len() as u64);
+            }
+        }
+        let triggered = self.core.traps.take_triggered();
+        if !triggered.is_empty() {
+            // If the queue is full, a later packet reports the trap again.
+            let _ = self.queues.reports.try_send(WorkerReport::TrapsTriggered(triggered));
+        }
+        if !self.core.table.has_events() {
+            return false;
+        }
+        let Ok(room) = self.queues.reports.try_reserve() else { return true };
+        let mut may_audit = self.audited.is_none_or(|last| now.since(last) >= AUDIT_INTERVAL_MS);
+        let mut events: Vec<Event> = Vec::new();
+        for event in self.core.table.events() {
+            if matches!(event, Event::UnknownSpi { .. } | Event::Audit { .. }) {
+                if !may_audit {
+                    continue;
+                }
+                (may_audit, self.audited) = (false, Some(now));
+            }
+            events.push(event);
+        }
+        if !events.is_empty() {
+            room.send(WorkerReport::Events(events));
+        }
+        false
+    }
+
+    /// Fills the report queue and returns the number of reports added.
+    #[cfg(test)]
+    pub fn fill_reports(&self) -> usize {
+        (0..).take_while(|_| self.queues.reports.try_send(WorkerReport::Events(vec![])).is_ok()).count()
+    }
+
+    fn publish(&mut self) {
+        let core = &mut self.core;
+        self.counters.edges.append(core.table.advanced_edges());
+        let mut drops = core.table.drops().clone();
+        drops.merge(&core.stats.drops);
+        self.counters.publish(&core.stats, core.waiting.len(), &drops);
+        let mut io = *self.inside.drops();
+        core.ports.iter().for_each(|port| io.merge(port.outside.drops()));
+        core.relay.link.iter().for_each(|link| io.merge(&link.drops()));
+        self.counters.publish_io(&io);
+    }
+}
+
+impl<C: Clock> WorkerCore<C> {
+    /// Holds a packet for a segment that is migrating to this node.
+    pub fn hold(&mut self, segment: Segment, payload: RelayPayload, tos: u8, packet: &[u8]) {
+        if !self.held.hold(segment, payload, tos, packet) {
+            self.stats.count_relay(RelayDrop::Held);
+        }
+    }
+
+    pub(super) fn send_ike(&mut self, now: Millis, datagram: &Datagram) {
+        let Some(index) = ports::for_ike(&self.ports, datagram.local) else {
+            return self.stats.drops.count(DropReason::NoSocket);
+        };
+        let marker: &[u8] = match self.ports[index].carries {
+            PortKind::NatT => &ipsec::spec::NON_ESP_MARKER,
+            _ => &[],
+        };
+        let len = marker.len() + datagram.octets.len();
+        if self.ports[index].batch.slot(len).is_none() {
+            self.flush_port(index);
+        }
+        let port = &mut self.ports[index];
+        let (carries, local, peer) = (port.carries, port.local, datagram.peer);
+        let Some(slot) = port.batch.slot(len) else { return self.stats.drops.count(DropReason::TooBig) };
+        slot[..marker.len()].copy_from_slice(marker);
+        slot[marker.len()..].copy_from_slice(&datagram.octets);
+        let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos: IKE_TOS };
+        self.taps.offer(now, Class::Ike { at: marker.len() }, slot, envelope);
+        port.batch.commit(Route { peer: datagram.peer, tos: IKE_TOS }, len);
+        self.stats.ike_out += 1;
+    }
+
+    pub(super) fn send_keepalive(&mut self, path: &Path) {
+        let Some(index) = ports::for_esp(&self.ports, path) else {
+            return self.stats.drops.count(DropReason::NoSocket);
+        };
+        let keepalive = [ipsec::spec::NAT_KEEPALIVE];
+        if self.ports[index].batch.slot(keepalive.len()).is_none() {
+            self.flush_port(index);
+        }
+        self.ports[index].batch.push(Route { peer: path.peer, tos: 0 }, &keepalive);
+    }
+
+    /// Sends the pending batch of every port.
+    pub fn flush(&mut self) {
+        for index in 0..self.ports.len() {
+            self.flush_port(index);
+        }
+    }
+
+    /// Sends one port's pending batch, or drops it if the lease is not valid now.
+    //= CL-18
+    pub fn flush_port(&mut self, index: usize) {
+        if self.ports[index].batch.is_empty() {
+            return;
+        }
+        let has_lease = self.holds_lease();
+        let port = &mut self.ports[index];
+        if has_lease {
+            port.outside.send(&mut port.batch);
+        } else {
+            self.stats.drops.add(DropReason::NoLease, port.batch.len() as u64);
+            port.batch.clear();
+        }
+    }
+
+    pub fn holds_lease(&self) -> bool {
+        self.lease.holds(self.clock.now())
+    }
+}
+
+impl Sources<'_> {
+    fn contains(self, index: usize) -> bool {
+        match self {
+            Sources::All => true,
+            Sources::Some(tokens) => tokens.contains(&(index as u32)),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Health codes: a stable name, a severity and a remedy for each problem that a node can report.
+//!
+//! The task that detects a problem raises and clears its code. `status`, `/healthz`, `/readyz`, the event log and
+//! `pontoon_health{code}` all read the same set. A new code also needs an entry in `node/dist/alerts.yml` and in
+//! `docs/monitoring.md`; `node/tests/it/alerts.rs` checks both.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use node_api as api;
+use node_api::Severity;
+
+macro_rules! health_codes {
+    ($($variant:ident, $name:literal, $severity:ident, $fix:literal;)+) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum HealthCode { $($variant),+ }
+
+        impl HealthCode {
+            pub const ALL: &[HealthCode] = &[$(HealthCode::$variant),+];
+
+            /// Stable: scripts and alerts match it.
+            pub fn name(self) -> &'static str {
+                match self { $(HealthCode::$variant => $name),+ }
+            }
+
+            pub fn severity(self) -> Severity {
+                match self { $(HealthCode::$variant => Severity::$severity),+ }
+            }
+
+            pub fn fix(self) -> &'static str {
+                match self { $(HealthCode::$variant => $fix),+ }
+            }
+        }
+    };
+}
+
+health_codes! {
+    NoQuorum, "no-quorum", Critical, "repair the network or start the nodes that are down; if the majority is lost for good, run `pontoon recover`";
+    NoLeader, "no-leader", Critical, "wait for the election; if no leader appears, run `pontoon members` on every node";
+    DigestMismatch, "digest-mismatch", Critical, "stop the node that differs, keep a copy of its data_dir, and join it again as a new node";
+    LogStopped, "log-stopped", Critical, "restart the node; if the log stops again, run `pontoon doctor` and check the disk";
+    DiskFull, "disk-full", Critical, "free space on the file system of data_dir";
+    Steering, "steering", Critical, "correct the reported problem, then run `pontoon doctor`";
+    SteeringFilter, "steering-filter", Critical, "the kernel rejected the packet filter of shared-mac: run `pontoon doctor`, then restart the node";
+    SteeringReception, "steering-reception", Critical, "configure the bridge or switch between the nodes to forward the reported frames, or use announce steering";
+    TunDown, "tun-down", Critical, "run `pontoon doctor`; if the device stays down, restart the node";
+    CutOff, "cut-off", Critical, "correct the reported problem; without a carrier, check the cable and the switch port; other nodes serve meanwhile";
+    SegmentsUnowned, "segments-unowned", Critical, "start a node that is down, or run `pontoon undrain` on a drained one";
+    ConfigUnusable, "config-unusable", Critical, "correct the reported problem on the host or in gateway.toml; other nodes take over its segments meanwhile";
+    ConfigNotEnforced, "config-not-enforced", Warning, "correct the reported problem on the host, or apply a corrected gateway.toml";
+    CertificateExpired, "certificate-expired", Critical, "renew the gateway certificate and run `pontoon config apply`; clients reject it until then";
+    SteeringSettings, "steering-settings", Warning, "set the reported sysctl, also in /etc/sysctl.d/, then run `pontoon doctor`";
+    NeighbourProxy, "neighbour-proxy", Warning, "correct the reported problem; until then hosts on the inside link cannot reach clients with an address in their subnet";
+    GuardMissing, "guard-missing", Warning, "load nf_tables; until then only blackhole routes prevent cleartext after a crash";
+    RouteConflict, "route-conflict", Warning, "remove the reported route, or narrow the pool or remote_ts";
+    Removed, "removed", Critical, "run `pontoon leave` on this node to delete its state; it can then join again";
+    NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";
+    NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";
+    EvenVoters, "even-voters", Warning, "add a gateway or a witness with `pontoon token create` and `pontoon join`, or run `pontoon members promote NODE` for a learner";
+    TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon events`; check the peer and the route to it";
+    NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
+    PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
+    Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
+    CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
+    LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/restore.md)";
+    StaleSas, "stale-sas", Warning, "wait until the SAs are rekeyed; if a disk was restored, check `pontoon config show`";
+    VoterLagging, "voter-lagging", Warning, "stop no other node until it has caught up; if it does not, check its disk and its link to the leader";
+    Starting, "starting", Warning, "wait; if the other nodes are down, start them";
+    DiskSlow, "disk-slow", Warning, "run `pontoon doctor`; use a disk with power-loss protection";
+    HistoryDamaged, "history-damaged", Warning, "check the disk, delete the reported directory, and run `pontoon sessions`; tunnels are not affected";
+    HistoryStopped, "history-stopped", Warning, "free space in data_dir or correct the reported problem; tunnels are not affected";
+    BlockWaits, "block-waits", Warning, "commits are too slow for this traffic: check pontoon_raft_commit_seconds";
+    QueueDrops, "queue-drops", Warning, "the node is overloaded: check its CPU and commit times, add nodes, or move segments away";
+    HalfOpenFlood, "half-open-flood", Warning, "cookies limit the flood of IKE_SA_INIT requests; filter the source if it continues";
+    ActorRestarted, "actor-restarted", Warning, "this is a bug: report it with the error from the log";
+    CapabilityMissing, "capability-missing", Warning, "run the daemon with the shipped systemd unit, which grants the capabilities";
+    Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";
+    ClocksDiffer, "clocks-differ", Warning, "set that node's clock and synchronize it with NTP; tunnels are not affected";
+    MixedVersions, "mixed-versions", Info, "finish the upgrade so that all nodes run the same release";
+    Relaying, "relaying", Info, "correct the reported problem (docs/deployment.md); until then the slower relay carries these packets";
+    UpgradeDue, "upgrade-due", Info, "run `pontoon upgrade` once you no longer need to downgrade";
+    RevocationsMissing, "revocations-missing", Warning, "find the cause in `pontoon events`; until then, `revocation` decides whether unchecked certificates are accepted";
+    RevocationsEnding, "revocations-ending", Warning, "have the CA publish a new CRL before the current one expires";
+    CertificateExpiring, "certificate-expiring", Warning, "renew the gateway certificate and run `pontoon config apply`; tunnels stay up";
+    CaExpired, "ca-expired", Warning, "replace or remove the CA certificate in [authorities] and run `pontoon config apply`";
+    CaExpiring, "ca-expiring", Warning, "add the new CA certificate to [authorities] and reissue the peers' certificates";
+    PoolFull, "pool-full", Warning, "add addresses to the pool; new clients get no tunnel until one is free";
+    PoolNearlyFull, "pool-nearly-full", Warning, "add addresses to the pool";
+    RadiusRejections, "radius-rejections", Warning, "`pontoon events` names the attribute; remove it on the server or list it in ignore_attributes";
+    RadiusUnenforced, "radius-unenforced", Warning, "run `pontoon config apply` to reject such users; list attributes that do not matter in ignore_attributes";
+    LegacySuites, "legacy-suites", Info, "configure stronger proposals on the clients, then remove \"legacy\" from gateway.toml";
+    NoConfig, "no-configuration", Info, "pontoon config apply gateway.toml";
+}
+
+impl HealthCode {
+    /// Returns true if `/readyz` fails while this code is raised.
+    ///
+    /// The exceptions are raised on all nodes at once while established tunnels still work. A load balancer that removed
+    /// every node for them would turn a partial outage into a total one.
+    pub fn blocks_readiness(self) -> bool {
+        use HealthCode::{CertificateExpired, DigestMismatch, SegmentsUnowned};
+        self.severity() == Severity::Critical
+            && !matches!(self, CertificateExpired | DigestMismatch | SegmentsUnowned)
+    }
+}
+
+/// The currently raised health codes.
+#[derive(Debug, Default)]
+pub struct HealthSet {
+    raised: Mutex<BTreeMap<HealthCode, String>>,
+}
+
+impl HealthSet {
+    /// Raises a code. Returns true if it was not already raised.
+    pub fn raise(&self, code: HealthCode, text: String) -> bool {
+        self.lock().insert(code, text).is_none()
+    }
+
+    /// Clears a code. Returns true if it was raised.
+    pub fn clear(&self, code: HealthCode) -> bool {
+        self.lock().remove(&code).is_some()
+    }
+
+    /// Returns the raised codes, most severe first.
+    pub fn list(&self) -> Vec<api::Health> {
+        let raised = self.lock();
+        let mut list: Vec<_> = raised.iter().collect();
+        list.sort_by_key(|(code, _)| (code.severity(), **code));
+        list.into_iter()
+            .map(|(code, text)| api::Health {
+                code: code.name().to_owned(),
+                severity: code.severity(),
+                text: text.clone(),
+                fix: code.fix().to_owned(),
+            })
+            .collect()
+    }
+
+    /// Returns the first raised code that blocks readiness, with its text.
+    pub fn unready(&self) -> Option<String> {
+        let raised = self.lock();
+        let (code, text) = raised.iter().find(|(code, _)| code.blocks_readiness())?;
+        Some(format!("{}: {text}", code.name()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<HealthCode, String>> {
+        self.raised.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_have_unique_names_and_fixes() {
+        let mut names: Vec<_> = HealthCode::ALL.iter().map(|code| code.name()).collect();
+        names.sort_unstable();
+        names.dedup();
+        assert_eq!(names.len(), HealthCode::ALL.len());
+        assert!(HealthCode::ALL.iter().all(|code| !code.fix().is_empty()));
+    }
+
+    #[test]
+    fn list_is_sorted_by_severity() {
+        let set = HealthSet::default();
+        assert!(set.raise(HealthCode::NoConfig, "no gateway configuration yet".into()));
+        assert!(set.raise(HealthCode::NoQuorum, "1 of 3 voters up".into()));
+        assert!(!set.raise(HealthCode::NoQuorum, "1 of 3 voters up".into()));
+        let codes: Vec<_> = set.list().into_iter().map(|health| health.code).collect();
+        assert_eq!(codes, ["no-quorum", "no-configuration"]);
+        assert!(set.clear(HealthCode::NoQuorum));
+        assert!(!set.clear(HealthCode::NoQuorum));
+    }
+}

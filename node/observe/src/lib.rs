@@ -1,0 +1,120 @@
+//! The node's observability: events, metrics and health codes.
+//!
+//! ```text
+//!   actors ── emit(Event) ──> Observe ──┬── a log line
+//!                                       ├── counters
+//!                                       └── the ring ──> `pontoon events`, /, tests
+//! ```
+//!
+//! Each occurrence is reported once, as an `Event`, from which the log line, counters and event history derive.
+//! Per-packet counts go directly to `Metrics`, in batches.
+
+mod admin_event;
+pub mod attempts;
+mod event;
+mod health;
+pub mod ike_events;
+pub mod logging;
+mod metrics;
+pub mod proto;
+pub mod radius_restrictions;
+mod ring;
+mod session_totals;
+pub mod systemd;
+pub mod usage;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+pub use admin_event::AdminEvent;
+pub use event::{Cause, Event, TimestampedEvent, format_event_line, rfc3339};
+pub use health::{HealthCode, HealthSet};
+pub use metrics::{Direction, HandoverPhase, Metrics, Queue};
+use node_api as api;
+pub use ring::{EVENTS_KEPT, Events, Follower};
+pub use session_totals::SessionTotals;
+
+/// A handle to the node's events, metrics and health. Cheap to clone; clones share their state.
+#[derive(Clone, Debug)]
+pub struct Observe {
+    shared: Arc<ObserveInner>,
+}
+
+#[derive(Debug)]
+struct ObserveInner {
+    attempts: attempts::AttemptLog,
+    metrics: Metrics,
+    events: Events,
+    health: HealthSet,
+}
+
+impl Default for Observe {
+    fn default() -> Observe {
+        Observe::new()
+    }
+}
+
+impl Observe {
+    pub fn new() -> Observe {
+        let shared = ObserveInner {
+            attempts: attempts::AttemptLog::default(),
+            metrics: Metrics::new(),
+            events: Events::new(EVENTS_KEPT),
+            health: HealthSet::default(),
+        };
+        Observe { shared: Arc::new(shared) }
+    }
+
+    /// Logs, counts, stores and broadcasts an event.
+    pub fn emit(&self, event: Event) {
+        event.log();
+        self.shared.metrics.count(&event);
+        self.shared.events.push(TimestampedEvent { at: SystemTime::now(), event });
+    }
+
+    pub fn attempts(&self) -> &attempts::AttemptLog {
+        &self.shared.attempts
+    }
+
+    pub fn metrics(&self) -> &Metrics {
+        &self.shared.metrics
+    }
+
+    pub fn events(&self) -> &Events {
+        &self.shared.events
+    }
+
+    /// Returns the raised health codes, most severe first.
+    pub fn health(&self) -> Vec<api::Health> {
+        self.shared.health.list()
+    }
+
+    /// Returns the first raised code that makes this node unfit to receive traffic, with its text.
+    pub fn unready(&self) -> Option<String> {
+        self.shared.health.unready()
+    }
+
+    /// Raises a health code. If it is already raised, only its text is updated.
+    pub fn raise(&self, code: HealthCode, text: impl Into<String>) {
+        let text = text.into();
+        if self.shared.health.raise(code, text.clone()) {
+            self.emit(Event::HealthRaised { code, text });
+        }
+    }
+
+    /// Clears a health code, if it is raised.
+    pub fn clear(&self, code: HealthCode) {
+        if self.shared.health.clear(code) {
+            self.emit(Event::HealthCleared { code });
+        }
+    }
+
+    /// Raises `code` if `is_failing`, and clears it otherwise. `text` is called only when raising.
+    pub fn check<T: Into<String>>(&self, code: HealthCode, is_failing: bool, text: impl FnOnce() -> T) {
+        if is_failing {
+            self.raise(code, text());
+        } else {
+            self.clear(code);
+        }
+    }
+}

@@ -1,0 +1,584 @@
+//! The metrics in docs/monitoring.md, as OpenMetrics: one prefix, base units, bounded labels, no peer names.
+//!
+//! Label values are `&'static str`, so no packet can create a new series; `usage` adds configured names.
+//! Workers add per-packet counts in batches, `count` derives counts from events, and each gauge is set by the actor
+//! that owns its value.
+
+use std::fmt;
+use std::time::Duration;
+
+use ipsec::esp::DropReason;
+use node_io as io;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::{Family, MetricConstructor};
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::{Registry, Unit};
+
+use super::event::{Cause, Event};
+use super::health::HealthCode;
+use super::usage::UsageMeter;
+
+type Label = [(&'static str, &'static str); 1];
+type WorkerLabel = [(&'static str, u64); 1];
+type TwoLabels = [(&'static str, &'static str); 2];
+
+const SIDES: [&str; 2] = ["outside", "inside"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    In,
+    Out,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandoverPhase {
+    /// From the last message received from the owner to the takeover decision.
+    Detect,
+    /// From the decision to its commit.
+    Commit,
+    /// From the commit to the first packet that can pass.
+    Resume,
+}
+
+/// The bounded queues of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Queue {
+    /// IKE messages that wait for their segment's actor.
+    Ike,
+    /// Inner packets that wait for the next block of sequence numbers.
+    Block,
+    /// Packets that wait for a worker's TUN.
+    Tun,
+    /// Packets that wait for a worker's outer socket.
+    Outside,
+    /// Commands that wait for the log.
+    Log,
+}
+
+pub struct Metrics {
+    registry: Registry,
+    pub quorum_spare_nodes: Gauge,
+    pub raft_is_leader: Gauge,
+    pub raft_term: Gauge,
+    pub raft_applied_index: Gauge,
+    pub segments_owned: Gauge,
+    pub ike_sas: Gauge,
+    pub ike_half_open: Gauge,
+    pub child_sas: Gauge,
+    pub esp_relayed_packets: Counter,
+    pub esp_block_waits: Counter,
+    pub state_digest_mismatch: Gauge,
+    pub false_suspicions: Counter,
+    pub actor_restarts: Counter,
+    pub radius_rejections: Counter,
+    pub history_backlog: Gauge,
+    pub history_dropped: Counter,
+    pub history_received: Counter,
+    pub history_sessions: Gauge,
+    http_dropped: Family<Label, Counter>,
+    raft_commit: Histogram,
+    log_fsync: Histogram,
+    ike_reply_wait: Histogram,
+    handover_seconds: Family<Label, Histogram, Buckets>,
+    handovers: Family<Label, Counter>,
+    ike_exchanges: Family<TwoLabels, Counter>,
+    ike_refusals: Family<Label, Counter>,
+    esp_packets: Family<Label, Counter>,
+    esp_bytes: Family<Label, Counter>,
+    esp_dropped: Family<Label, Counter>,
+    worker_bytes: Family<WorkerLabel, Counter>,
+    worker_handoffs: Family<WorkerLabel, Counter>,
+    forwarded_packets: Family<Label, Counter>,
+    forwarded_bytes: Family<Label, Counter>,
+    forwarding_peers: Family<Label, Gauge>,
+    link_refused: Family<Label, Counter>,
+    queue_length: Family<Label, Gauge>,
+    queue_dropped: Family<Label, Counter>,
+    revocations_fetched: Family<Label, Counter>,
+    health: Family<Label, Gauge>,
+    usage: UsageMeter,
+}
+
+/// Histogram buckets that double from 50 us to about 26 s: fine enough for a commit, wide enough for a handover.
+#[derive(Clone)]
+struct Buckets;
+
+impl MetricConstructor<Histogram> for Buckets {
+    fn new_metric(&self) -> Histogram {
+        Histogram::new((0..20).map(|power| 50e-6 * f64::from(1u32 << power)))
+    }
+}
+
+impl Default for Metrics {
+    fn default() -> Metrics {
+        Metrics::new()
+    }
+}
+
+impl Metrics {
+    pub fn new() -> Metrics {
+        let metrics = Metrics {
+            registry: Registry::with_prefix("pontoon"),
+            quorum_spare_nodes: Gauge::default(),
+            raft_is_leader: Gauge::default(),
+            raft_term: Gauge::default(),
+            raft_applied_index: Gauge::default(),
+            segments_owned: Gauge::default(),
+            ike_sas: Gauge::default(),
+            ike_half_open: Gauge::default(),
+            child_sas: Gauge::default(),
+            esp_relayed_packets: Counter::default(),
+            esp_block_waits: Counter::default(),
+            state_digest_mismatch: Gauge::default(),
+            false_suspicions: Counter::default(),
+            actor_restarts: Counter::default(),
+            radius_rejections: Counter::default(),
+            history_backlog: Gauge::default(),
+            history_dropped: Counter::default(),
+            history_received: Counter::default(),
+            history_sessions: Gauge::default(),
+            http_dropped: Family::default(),
+            raft_commit: Buckets.new_metric(),
+            log_fsync: Buckets.new_metric(),
+            ike_reply_wait: Buckets.new_metric(),
+            handover_seconds: Family::new_with_constructor(Buckets),
+            handovers: Family::default(),
+            ike_exchanges: Family::default(),
+            ike_refusals: Family::default(),
+            esp_packets: Family::default(),
+            esp_bytes: Family::default(),
+            esp_dropped: Family::default(),
+            worker_bytes: Family::default(),
+            worker_handoffs: Family::default(),
+            forwarded_packets: Family::default(),
+            forwarded_bytes: Family::default(),
+            forwarding_peers: Family::default(),
+            link_refused: Family::default(),
+            queue_length: Family::default(),
+            queue_dropped: Family::default(),
+            revocations_fetched: Family::default(),
+            health: Family::default(),
+            usage: UsageMeter::default(),
+        };
+        metrics.prime();
+        metrics.register()
+    }
+
+    /// Returns the counts for each connection and pool.
+    pub fn usage(&self) -> &UsageMeter {
+        &self.usage
+    }
+
+    /// Records the time from proposing a command to applying it.
+    pub fn record_commit_time(&self, time: Duration) {
+        self.raft_commit.observe(time.as_secs_f64());
+    }
+
+    pub fn record_fsync_time(&self, time: Duration) {
+        self.log_fsync.observe(time.as_secs_f64());
+    }
+
+    /// Records how long a finished IKE reply waited for its commit.
+    pub fn record_ike_reply_wait(&self, time: Duration) {
+        self.ike_reply_wait.observe(time.as_secs_f64());
+    }
+
+    /// Counts an exchange. `exchange` is its RFC 7296 name in lower case; `result` is `ok` or the failure reason.
+    pub fn ike_exchange(&self, exchange: &'static str, result: &'static str) {
+        self.ike_exchanges.get_or_create(&[("exchange", exchange), ("result", result)]).inc();
+    }
+
+    pub fn ike_refusals(&self, cause: ipsec::ike::Cause, count: u64) {
+        self.ike_refusals.get_or_create(&[("cause", cause.code())]).inc_by(count);
+    }
+
+    /// Counts a batch of processed ESP packets. `octets` is the total size of the inner packets.
+    pub fn esp(&self, direction: Direction, packets: u64, octets: u64) {
+        let label = [("direction", direction.name())];
+        self.esp_packets.get_or_create(&label).inc_by(packets);
+        self.esp_bytes.get_or_create(&label).inc_by(octets);
+    }
+
+    /// Counts the inner bytes that a worker has processed, and the packets that it has handed off to other workers.
+    pub fn worker(&self, worker: usize, bytes: u64, handoffs: u64) {
+        let label = [("worker", worker as u64)];
+        self.worker_bytes.get_or_create(&label).inc_by(bytes);
+        self.worker_handoffs.get_or_create(&label).inc_by(handoffs);
+    }
+
+    /// Counts dropped packets, and also counts them for their queue if the reason is an overflow.
+    pub fn esp_dropped(&self, reason: &'static str, packets: u64) {
+        self.esp_dropped.get_or_create(&[("reason", reason)]).inc_by(packets);
+        let overflows = [
+            (DropReason::IkeOverload.label(), Queue::Ike),
+            (DropReason::Block.label(), Queue::Block),
+            (io::Drop::ReceiveQueue.as_str(), Queue::Outside),
+            (io::Drop::SendQueue.as_str(), Queue::Outside),
+        ];
+        if let Some((_, queue)) = overflows.into_iter().find(|(label, _)| *label == reason) {
+            self.queue_dropped(queue, packets);
+        }
+    }
+
+    /// Counts packets that the kernel forwarded to their owner. `side` is one of `SIDES`.
+    pub fn kernel_forwarded(&self, side: &'static str, packets: u64, bytes: u64) {
+        self.forwarded_packets.get_or_create(&[("side", side)]).inc_by(packets);
+        self.forwarded_bytes.get_or_create(&[("side", side)]).inc_by(bytes);
+    }
+
+    /// Returns the number of packets that the kernel has forwarded since startup.
+    pub fn kernel_forwarded_packets(&self) -> u64 {
+        SIDES.iter().map(|side| self.forwarded_packets.get_or_create(&[("side", side)]).get()).sum()
+    }
+
+    pub fn kernel_forwarding_peers(&self, side: &'static str, peers: usize) {
+        self.forwarding_peers.get_or_create(&[("side", side)]).set(peers as i64);
+    }
+
+    /// Counts HTTP connections that were closed early. `reason` is `limit`, `timeout` or `error`.
+    pub fn http_dropped(&self, reason: &'static str, connections: u64) {
+        self.http_dropped.get_or_create(&[("reason", reason)]).inc_by(connections);
+    }
+
+    /// Returns the number of entries dropped at `queue` since startup.
+    pub fn dropped_at(&self, queue: Queue) -> u64 {
+        self.queue_dropped.get_or_create(&[("queue", queue.name())]).get()
+    }
+
+    pub fn queue_length(&self, queue: Queue, length: usize) {
+        self.queue_length
+            .get_or_create(&[("queue", queue.name())])
+            .set(i64::try_from(length).unwrap_or(i64::MAX));
+    }
+
+    /// Counts connections from other hosts that were refused or closed.
+    pub fn link_refused(&self, reason: &'static str, connections: u64) {
+        self.link_refused.get_or_create(&[("reason", reason)]).inc_by(connections);
+    }
+
+    pub fn queue_dropped(&self, queue: Queue, dropped: u64) {
+        self.queue_dropped.get_or_create(&[("queue", queue.name())]).inc_by(dropped);
+    }
+
+    /// Counts a CRL download. `result` is `new`, `same` or `failed`.
+    pub fn revocations_fetched(&self, result: &'static str) {
+        self.revocations_fetched.get_or_create(&[("result", result)]).inc();
+    }
+
+    /// Updates the metrics that derive from an event.
+    pub fn count(&self, event: &Event) {
+        match event {
+            Event::Handover { cause, detect_ms, commit_ms, resume_ms, .. } => {
+                self.handovers.get_or_create(&[("cause", cause.name())]).inc();
+                for (phase, millis) in [
+                    (HandoverPhase::Detect, detect_ms),
+                    (HandoverPhase::Commit, commit_ms),
+                    (HandoverPhase::Resume, resume_ms),
+                ] {
+                    self.handover_seconds.get_or_create(&[("phase", phase.name())]).observe(millis / 1e3);
+                }
+            }
+            Event::IkeUp { connection, .. } => self.usage.count_setup(connection),
+            Event::HealthRaised { code, .. } => self.set_health(*code, 1),
+            Event::HealthCleared { code } => self.set_health(*code, 0),
+            _ => {}
+        }
+    }
+
+    /// Encodes all metrics as OpenMetrics text.
+    pub fn encode(&self) -> Result<String, fmt::Error> {
+        let mut text = String::new();
+        encode(&mut text, &self.registry)?;
+        Ok(text)
+    }
+
+    fn set_health(&self, code: HealthCode, value: i64) {
+        self.health.get_or_create(&[("code", code.name())]).set(value);
+    }
+
+    /// Creates all series with known labels at zero, so that rates have a baseline.
+    fn prime(&self) {
+        for direction in [Direction::In, Direction::Out] {
+            self.esp(direction, 0, 0);
+        }
+        self.worker(0, 0, 0);
+        ipsec::ike::Cause::ALL.iter().for_each(|cause| self.ike_refusals(*cause, 0));
+        for side in SIDES {
+            self.kernel_forwarded(side, 0, 0);
+            self.kernel_forwarding_peers(side, 0);
+        }
+        for reason in ["limit", "timeout", "error"] {
+            self.http_dropped(reason, 0);
+        }
+        for queue in Queue::ALL {
+            self.queue_length(queue, 0);
+            self.queue_dropped(queue, 0);
+        }
+        for reason in raft_base::LinkRefusal::ALL {
+            self.link_refused(reason.label(), 0);
+        }
+        for result in ["new", "same", "failed"] {
+            self.revocations_fetched.get_or_create(&[("result", result)]).inc_by(0);
+        }
+        for cause in Cause::ALL {
+            self.handovers.get_or_create(&[("cause", cause.name())]).inc_by(0);
+        }
+        for phase in [HandoverPhase::Detect, HandoverPhase::Commit, HandoverPhase::Resume] {
+            drop(self.handover_seconds.get_or_create(&[("phase", phase.name())]));
+        }
+        for &code in HealthCode::ALL {
+            self.set_health(code, 0);
+        }
+    }
+
+    fn register(mut self) -> Metrics {
+        let registry = &mut self.registry;
+        registry.register(
+            "build",
+            "Build information",
+            Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]),
+        );
+        registry.register(
+            "quorum_spare_nodes",
+            "Additional voter failures that the cluster tolerates",
+            self.quorum_spare_nodes.clone(),
+        );
+        registry.register("raft_is_leader", "1 on the Raft leader", self.raft_is_leader.clone());
+        registry.register("raft_term", "Raft term", self.raft_term.clone());
+        registry.register("raft_applied_index", "Last applied log index", self.raft_applied_index.clone());
+        registry.register_with_unit(
+            "raft_commit",
+            "Time from proposing a command to applying it",
+            Unit::Seconds,
+            self.raft_commit.clone(),
+        );
+        registry.register_with_unit(
+            "log_fsync",
+            "Duration of one fdatasync of the log",
+            Unit::Seconds,
+            self.log_fsync.clone(),
+        );
+        registry.register("segments_owned", "Segments that this node owns", self.segments_owned.clone());
+        registry.register_with_unit(
+            "handover",
+            "Time that a segment had no owner during a handover, by phase",
+            Unit::Seconds,
+            self.handover_seconds.clone(),
+        );
+        registry.register("handovers", "Handovers to this node, by cause", self.handovers.clone());
+        registry.register("ike_sas", "IKE SAs of the segments that this node owns", self.ike_sas.clone());
+        registry.register("ike_half_open", "Half-open IKE SAs on this node", self.ike_half_open.clone());
+        registry.register("ike_exchanges", "IKE exchanges, by result", self.ike_exchanges.clone());
+        registry.register("ike_refusals", "Failed IKE attempts, by cause", self.ike_refusals.clone());
+        registry.register_with_unit(
+            "ike_reply_wait",
+            "Time that a finished IKE reply waited for its commit",
+            Unit::Seconds,
+            self.ike_reply_wait.clone(),
+        );
+        registry.register(
+            "child_sas",
+            "Child SAs of the segments that this node owns",
+            self.child_sas.clone(),
+        );
+        registry.register("esp_packets", "ESP packets processed", self.esp_packets.clone());
+        registry.register(
+            "esp_bytes",
+            "Bytes of inner packets in processed ESP packets",
+            self.esp_bytes.clone(),
+        );
+        registry.register("esp_dropped_packets", "Packets dropped, by reason", self.esp_dropped.clone());
+        registry.register(
+            "esp_relayed_packets",
+            "Packets relayed to the owner of their segment",
+            self.esp_relayed_packets.clone(),
+        );
+        registry.register(
+            "kernel_forwarded_packets",
+            "Packets that the kernel forwarded to the owner of their segment",
+            self.forwarded_packets.clone(),
+        );
+        registry.register(
+            "kernel_forwarded_bytes",
+            "Bytes of the IP packets that the kernel forwarded to the owner of their segment",
+            self.forwarded_bytes.clone(),
+        );
+        registry.register(
+            "kernel_forwarding_peers",
+            "Nodes to which the kernel can forward",
+            self.forwarding_peers.clone(),
+        );
+        registry.register(
+            "esp_block_waits",
+            "Times that packets waited for the next block of sequence numbers",
+            self.esp_block_waits.clone(),
+        );
+        registry.register("worker_bytes", "Bytes of inner packets, by worker", self.worker_bytes.clone());
+        registry.register(
+            "worker_handoffs",
+            "Packets that a worker handed off to the worker of their segment",
+            self.worker_handoffs.clone(),
+        );
+        registry.register(
+            "link_refused",
+            "Connections between nodes that were refused, by reason",
+            self.link_refused.clone(),
+        );
+        registry.register("queue_length", "Entries in a bounded queue", self.queue_length.clone());
+        registry.register("queue_dropped", "Entries dropped at a full queue", self.queue_dropped.clone());
+        registry.register(
+            "state_digest_mismatch",
+            "Nodes whose digest differs from this node's at the same applied index",
+            self.state_digest_mismatch.clone(),
+        );
+        registry.register(
+            "false_suspicions",
+            "Times that this node suspected a peer that then responded without having restarted",
+            self.false_suspicions.clone(),
+        );
+        registry.register(
+            "revocations_fetched",
+            "CRL download attempts, by result",
+            self.revocations_fetched.clone(),
+        );
+        registry.register(
+            "actor_restarts",
+            "Segment tasks that failed and were restarted",
+            self.actor_restarts.clone(),
+        );
+        registry.register(
+            "radius_restriction_rejections",
+            "Users rejected for a RADIUS restriction that is not enforced",
+            self.radius_rejections.clone(),
+        );
+        registry.register("history_backlog", "Updates queued for the history", self.history_backlog.clone());
+        registry.register(
+            "history_dropped",
+            "Updates that the session history dropped",
+            self.history_dropped.clone(),
+        );
+        registry.register(
+            "history_received",
+            "Byte counts that other owners have sent to the history",
+            self.history_received.clone(),
+        );
+        registry.register(
+            "history_ended_sessions",
+            "Ended sessions in the history",
+            self.history_sessions.clone(),
+        );
+        registry.register(
+            "http_dropped_connections",
+            "HTTP connections that were closed early, by reason",
+            self.http_dropped.clone(),
+        );
+        registry.register("health", "1 for each health code that is raised", self.health.clone());
+        registry.register_collector(Box::new(self.usage.clone()));
+        self
+    }
+}
+
+impl fmt::Debug for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Metrics")
+    }
+}
+
+impl Direction {
+    pub fn name(self) -> &'static str {
+        match self {
+            Direction::In => "in",
+            Direction::Out => "out",
+        }
+    }
+}
+
+impl HandoverPhase {
+    pub fn name(self) -> &'static str {
+        match self {
+            HandoverPhase::Detect => "detect",
+            HandoverPhase::Commit => "commit",
+            HandoverPhase::Resume => "resume",
+        }
+    }
+}
+
+impl Queue {
+    pub const ALL: [Queue; 5] = [Queue::Ike, Queue::Block, Queue::Tun, Queue::Outside, Queue::Log];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Queue::Ike => "ike",
+            Queue::Block => "block",
+            Queue::Tun => "tun",
+            Queue::Outside => "outside",
+            Queue::Log => "log",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documented_metrics_are_exported() {
+        let metrics = Metrics::new();
+        metrics.record_commit_time(Duration::from_millis(1));
+        metrics.ike_exchange("ike_auth", "ok");
+        metrics.esp_dropped("replay", 3);
+        metrics.count(&Event::Handover {
+            from: None,
+            to: "a".into(),
+            segments: 256,
+            cause: Cause::Restart,
+            detect_ms: 0.0,
+            commit_ms: 2.0,
+            resume_ms: 1.0,
+        });
+        let text = metrics.encode().unwrap();
+        for series in [
+            r#"pontoon_build_info{version="#,
+            "pontoon_quorum_spare_nodes 0",
+            "pontoon_raft_is_leader 0",
+            "pontoon_raft_term 0",
+            "pontoon_raft_applied_index 0",
+            "pontoon_raft_commit_seconds_count 1",
+            "pontoon_log_fsync_seconds_count 0",
+            "pontoon_segments_owned 0",
+            r#"pontoon_handover_seconds_count{phase="detect"} 1"#,
+            r#"pontoon_handovers_total{cause="restart"} 1"#,
+            "pontoon_ike_sas 0",
+            "pontoon_ike_half_open 0",
+            r#"pontoon_ike_exchanges_total{exchange="ike_auth",result="ok"} 1"#,
+            "pontoon_ike_reply_wait_seconds_count 0",
+            "pontoon_child_sas 0",
+            r#"pontoon_esp_packets_total{direction="in"} 0"#,
+            r#"pontoon_esp_bytes_total{direction="out"} 0"#,
+            r#"pontoon_esp_dropped_packets_total{reason="replay"} 3"#,
+            "pontoon_esp_relayed_packets_total 0",
+            "pontoon_esp_block_waits_total 0",
+            r#"pontoon_queue_length{queue="ike"} 0"#,
+            r#"pontoon_queue_dropped_total{queue="block"} 0"#,
+            "pontoon_state_digest_mismatch 0",
+            r#"pontoon_revocations_fetched_total{result="failed"} 0"#,
+            r#"pontoon_health{code="no-quorum"} 0"#,
+        ] {
+            assert!(text.lines().any(|line| line.starts_with(series)), "{series} is missing in\n{text}");
+        }
+        assert!(text.ends_with("# EOF\n"));
+    }
+
+    #[test]
+    fn health_gauge_is_one_while_raised() {
+        let metrics = Metrics::new();
+        let line = |value: i32| format!("pontoon_health{{code=\"tun-down\"}} {value}");
+        metrics.count(&Event::HealthRaised { code: HealthCode::TunDown, text: String::new() });
+        assert!(metrics.encode().unwrap().contains(&line(1)));
+        metrics.count(&Event::HealthCleared { code: HealthCode::TunDown });
+        assert!(metrics.encode().unwrap().contains(&line(0)));
+    }
+}

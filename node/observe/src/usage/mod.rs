@@ -1,0 +1,102 @@
+//! The use of each connection and each pool, and its export with a bounded number of labels.
+//!
+//! SAs and leases are counted from the changes to the replicated state (`raft_state::SaCounter`). Traffic and set-ups
+//! are counted by the node that handles them and are never handed over, so a segment that moves changes no counter.
+
+mod counters;
+mod export;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipsec::esp::Tally;
+use ipsec::policy::Gateway;
+use raft_state::{LeaseCounter, NodeId, PoolCount, SaCount, SaCounter, State};
+
+use self::counters::Counters;
+use crate::proto::ConnectionTotals;
+
+/// The number of connections, and of pools, that have a label of their own: the first ones in the configuration.
+pub const LABELLED_MAX: usize = 1_000;
+
+/// The label of the sum of all further connections or pools. It is not a valid name.
+pub const OVERFLOW_LABEL: &str = "(other)";
+
+/// A node's counts for each connection and pool. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct UsageMeter {
+    levels: Arc<Mutex<Levels>>,
+    /// Locked separately, because workers need it to install a Child SA.
+    counters: Arc<Mutex<Counters>>,
+}
+
+/// The counts that derive from the replicated state.
+#[derive(Debug, Default)]
+struct Levels {
+    gateway: Arc<Gateway>,
+    owned: SaCounter,
+    cluster: SaCounter,
+    leases: LeaseCounter,
+}
+
+/// The source of one worker's tallies.
+#[derive(Clone, Debug)]
+pub struct Tallies {
+    meter: UsageMeter,
+    worker: usize,
+}
+
+impl UsageMeter {
+    /// Takes in the changes to the active configuration and to the state of the node `me` since the last call.
+    pub fn follow(&self, gateway: &Arc<Gateway>, state: &State, me: NodeId) {
+        let mut levels = lock(&self.levels);
+        if gateway.revision > levels.gateway.revision {
+            levels.gateway = gateway.clone();
+            let labelled = gateway.connections.iter().take(LABELLED_MAX).map(|it| it.name.clone()).collect();
+            lock(&self.counters).relabel(labelled, gateway);
+        }
+        lock(&self.counters).drop_removed();
+        let is_owned = |segment| state.segment(segment).owner.is_some_and(|owner| owner.node == me);
+        levels.owned.follow(state.sas(), is_owned);
+        levels.cluster.follow(state.sas(), |_| true);
+        levels.leases.follow(gateway, state.leases());
+        levels.leases.follow_fixed(state.users(), state.leases());
+    }
+
+    /// Counts an IKE SA that this node has established.
+    pub fn count_setup(&self, connection: &str) {
+        lock(&self.counters).count_setup(connection);
+    }
+
+    pub fn tallies(&self, worker: usize) -> Tallies {
+        Tallies { meter: self.clone(), worker }
+    }
+
+    /// Returns what this node has counted since its start, by connection.
+    pub fn totals(&self) -> BTreeMap<String, ConnectionTotals> {
+        lock(&self.counters).totals()
+    }
+
+    /// Returns the SAs in the whole cluster for each connection of `gateway`.
+    pub fn cluster_sas(&self, gateway: &Gateway) -> Vec<SaCount> {
+        let levels = lock(&self.levels);
+        gateway.connections.iter().map(|connection| levels.cluster.get(&connection.name)).collect()
+    }
+
+    pub fn pools(&self) -> Vec<PoolCount> {
+        lock(&self.levels).leases.pools().to_vec()
+    }
+}
+
+impl Tallies {
+    /// Returns the tally in which the worker counts the packets of `connection`.
+    pub fn of(&self, connection: &str) -> Arc<Tally> {
+        lock(&self.meter.counters).tally(connection, self.worker)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,141 @@
+//! A CA in a directory, which needs no daemon: its certificate, its key, its CRL and the records of what it has issued.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use crypto::Secret;
+use node_api::error::{UserError, describe_io_error};
+use node_api::{CertificateRecord, CertificateRequest};
+use raft_state::IssuedCertificate;
+use serde::{Deserialize, Serialize};
+
+use super::files::{self, PUBLIC, SECRET};
+use super::{Authority, Issued, record};
+
+pub const CERTIFICATE: &str = "ca.pem";
+pub const KEY: &str = "ca.key";
+pub const CRL: &str = "ca.crl";
+pub const RECORDS: &str = "issued.json";
+
+/// The size limit of each of these files, in bytes.
+const FILE_LEN_MAX: u64 = 64 << 20;
+
+/// An open CA directory. Other processes wait to open it until it is dropped.
+#[derive(Debug)]
+pub struct Directory {
+    pub path: PathBuf,
+    pub authority: Authority,
+    /// Oldest first.
+    pub records: Vec<IssuedCertificate>,
+    _lock: File,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RecordsFile {
+    certificates: Vec<CertificateRecord>,
+}
+
+impl Directory {
+    /// Creates a CA with the common name `name`. Never replaces one.
+    pub fn create(path: &Path, name: &str, days: u32, now_s: u64) -> Result<Directory, UserError> {
+        let (certificate, key) = Authority::create(name, days, now_s)?;
+        files::create_dir(path)?;
+        let lock = lock(path)?;
+        if let Some(found) =
+            [KEY, CERTIFICATE, CRL, RECORDS].iter().find(|name| files::exists(&path.join(name)))
+        {
+            return Err(UserError::failed(format!(
+                "{} exists; nothing was written",
+                path.join(found).display()
+            ))
+            .why("a new CA would not accept the certificates of the old one")
+            .hint("name another directory with --dir"));
+        }
+        files::write(&path.join(KEY), key.as_bytes(), SECRET)?;
+        files::write(&path.join(CERTIFICATE), certificate.as_bytes(), PUBLIC)?;
+        let mut directory = Directory::read(path, lock)?;
+        directory.revoke(&[], now_s)?;
+        Ok(directory)
+    }
+
+    pub fn has_ca(path: &Path) -> bool {
+        files::exists(&path.join(KEY))
+    }
+
+    pub fn open(path: &Path) -> Result<Directory, UserError> {
+        if !Directory::has_ca(path) {
+            return Err(UserError::not_found(format!("there is no CA in {}", path.display()))
+                .hint(format!("pontoon pki init --dir {}", path.display())));
+        }
+        Directory::read(path, lock(path)?)
+    }
+
+    fn read(path: &Path, lock: File) -> Result<Directory, UserError> {
+        let (certificate, key) = (read(&path.join(CERTIFICATE))?, read(&path.join(KEY))?);
+        let authority = Authority::load(without_bom(&certificate), without_bom(&key))
+            .map_err(|why| UserError::usage(format!("cannot use the CA in {}", path.display())).why(why))?;
+        Ok(Directory { path: path.to_owned(), authority, records: records(path)?, _lock: lock })
+    }
+
+    /// Issues and records a certificate.
+    pub fn issue(&mut self, request: &CertificateRequest, now_s: u64) -> Result<Issued, UserError> {
+        let issued =
+            self.authority.issue(request, record::issue_time(self.records.iter(), &request.name, now_s))?;
+        self.records.push(issued.record.clone());
+        self.save()?;
+        Ok(issued)
+    }
+
+    /// Marks the certificates with the serial numbers of `revoked`, and writes a new CRL.
+    pub fn revoke(&mut self, revoked: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
+        for record in
+            self.records.iter_mut().filter(|it| revoked.iter().any(|other| other.serial == it.serial))
+        {
+            record.revoked_at.get_or_insert(now_s);
+        }
+        // The CRL first: a record that is not marked yet can be revoked again.
+        files::write(&self.path.join(CRL), self.authority.crl(&self.records, now_s)?.as_bytes(), PUBLIC)?;
+        self.save()
+    }
+
+    fn save(&self) -> Result<(), UserError> {
+        let file = RecordsFile { certificates: self.records.iter().map(record::to_json).collect() };
+        let text = serde_json::to_string_pretty(&file)
+            .map_err(|error| UserError::failed("cannot serialize the certificate records").why(error))?;
+        files::write(&self.path.join(RECORDS), (text + "\n").as_bytes(), PUBLIC)
+    }
+}
+
+/// Reads the records in the directory `path`. There are none if it has no such file.
+pub fn records(path: &Path) -> Result<Vec<IssuedCertificate>, UserError> {
+    let path = path.join(RECORDS);
+    if !files::exists(&path) {
+        return Ok(Vec::new());
+    }
+    let invalid = |why: String| UserError::usage(format!("cannot use {}", path.display())).why(why);
+    let file: RecordsFile =
+        serde_json::from_slice(without_bom(&read(&path)?)).map_err(|error| invalid(error.to_string()))?;
+    file.certificates.iter().map(record::from_json).collect::<Result<_, _>>().map_err(invalid)
+}
+
+fn lock(path: &Path) -> Result<File, UserError> {
+    File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(|error| {
+        UserError::failed(format!("cannot lock {}", path.display())).why(describe_io_error(&error))
+    })
+}
+
+fn read(path: &Path) -> Result<Secret, UserError> {
+    let unreadable = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
+    let mut bytes = Vec::new();
+    let len = File::open(path).and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes));
+    match len.map_err(|error| unreadable(describe_io_error(&error)))? as u64 {
+        0..=FILE_LEN_MAX => Ok(bytes.into()),
+        _ => Err(unreadable(format!("the file exceeds {FILE_LEN_MAX} bytes"))),
+    }
+}
+
+fn without_bom(file: &Secret) -> &[u8] {
+    file.as_bytes().strip_prefix("\u{feff}".as_bytes()).unwrap_or(file.as_bytes())
+}

@@ -1,0 +1,74 @@
+//! Converts the record of a certificate between its replicated form and its JSON form.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use node_api::{CertificateKind, CertificateRecord, CertificateRequest};
+use raft_state::IssuedCertificate;
+
+use super::check_request;
+
+/// The last second that RFC 3339 can express.
+const TIME_MAX_S: u64 = 253_402_300_799;
+/// RFC 5280, 4.1.2.2.
+const SERIAL_LEN_MAX: usize = 20;
+
+pub fn to_json(record: &IssuedCertificate) -> CertificateRecord {
+    CertificateRecord {
+        name: record.name.clone(),
+        kind: kind(record),
+        serial: hex::encode(&record.serial),
+        issuer: hex::encode(record.issuer),
+        alternative_names: record.alternative_names.clone(),
+        issued_at: format_time(record.issued_at),
+        expires_at: format_time(record.expires_at),
+        revoked_at: record.revoked_at.map(format_time),
+    }
+}
+
+/// Validates and converts a record. The error names the invalid field.
+pub fn from_json(record: &CertificateRecord) -> Result<IssuedCertificate, String> {
+    let invalid = |field: &str| format!("the record of {:?} has an invalid {field}", record.name);
+    let time = |text: &str, field: &str| {
+        let since = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        since.map(|since| since.as_secs()).ok_or_else(|| invalid(field))
+    };
+    let is_serial =
+        |bytes: &Vec<u8>| bytes.len() <= SERIAL_LEN_MAX && bytes.first().is_some_and(|first| *first != 0);
+    let issuer = hex::decode(&record.issuer).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+    let converted = IssuedCertificate {
+        issuer: issuer.ok_or_else(|| invalid("issuer"))?,
+        serial: hex::decode(&record.serial).ok().filter(is_serial).ok_or_else(|| invalid("serial"))?,
+        name: record.name.clone(),
+        alternative_names: record.alternative_names.clone(),
+        is_gateway: record.kind == CertificateKind::Gateway,
+        issued_at: time(&record.issued_at, "issued_at")?,
+        expires_at: time(&record.expires_at, "expires_at")?,
+        revoked_at: record.revoked_at.as_deref().map(|text| time(text, "revoked_at")).transpose()?,
+    };
+    check_request(&renewal(&converted)).map_err(|_| invalid("name"))?;
+    Ok(converted)
+}
+
+/// Returns the request for a successor with the same names and the default lifetime.
+pub fn renewal(record: &IssuedCertificate) -> CertificateRequest {
+    let alternative_names = record.alternative_names.clone();
+    CertificateRequest { alternative_names, ..crate::request(&record.name, kind(record)) }
+}
+
+/// Returns the time of issue for a new certificate of `name`: `now_s`, but after all its others, which orders them.
+pub fn issue_time<'a>(records: impl Iterator<Item = &'a IssuedCertificate>, name: &str, now_s: u64) -> u64 {
+    /// A record from further in the future came from a wrong clock, and must not delay the new certificate's validity.
+    const AHEAD_MAX_S: u64 = 600;
+    let earlier =
+        records.filter(|it| it.name.eq_ignore_ascii_case(name) && it.issued_at < now_s + AHEAD_MAX_S);
+    earlier.map(|it| it.issued_at + 1).fold(now_s, u64::max)
+}
+
+fn kind(record: &IssuedCertificate) -> CertificateKind {
+    if record.is_gateway { CertificateKind::Gateway } else { CertificateKind::User }
+}
+
+/// Formats Unix seconds as RFC 3339.
+pub fn format_time(seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(TIME_MAX_S))).to_string()
+}

@@ -1,0 +1,89 @@
+//! Chooses the gateway's best proposals that a client supports. Each writer knows what its client supports.
+
+use crypto::cipher::{Integ, Protection};
+use crypto::kex::Group;
+use crypto::prf::Prf;
+use ipsec::policy::{Child, Connection, EspProposal, IkeProposal};
+use ipsec::record::{EspSuite, IkeSuite};
+use node_api::error::UserError;
+use node_api::profile::ClientKind;
+use node_config::words;
+
+use super::{android, apple, windows};
+
+/// Proposals that all four clients support.
+const COMMON_IKE: &str = "aes256gcm16-prfsha384-ecp384";
+const COMMON_ESP: &str = "aes256gcm16";
+
+/// Legacy algorithms come last. So do post-quantum ones, because strongSwan 5 rejects a file that names them.
+pub(super) fn ike(client: ClientKind, connection: &Connection) -> Result<IkeProposal, UserError> {
+    let is_classic = |it: &IkeProposal| it.additional.is_none() && !is_post_quantum(it.group);
+    let supported = connection.ike.iter().filter(|it| match client {
+        ClientKind::Swanctl => true,
+        ClientKind::Android => is_classic(it) && android::supports(it.protection, Some(it.prf)),
+        ClientKind::Apple => is_classic(it) && has_one_hash(it) && apple::ike(it).is_some(),
+        ClientKind::Windows => is_classic(it) && has_one_hash(it) && windows::ike(it).is_some(),
+    });
+    let best = supported.min_by_key(|it| (it.is_legacy(), !is_classic(it)));
+    best.copied()
+        .ok_or_else(|| unsupported(client, "ike", &format!("connections.{}", connection.name), COMMON_IKE))
+}
+
+/// Where the gateway leaves the group for rekeys to the peer, that of `ike` gives perfect forward secrecy.
+pub(super) fn esp(
+    client: ClientKind,
+    connection: &Connection,
+    child: &Child,
+    ike: &IkeProposal,
+) -> Result<EspProposal, UserError> {
+    // The gateway accepts these two groups only where a proposal names them.
+    let open_group = Some(ike.group).filter(|group| !matches!(group, Group::Modp1024 | Group::Ecp521));
+    let is_classic = |it: &EspProposal| it.additional.is_none() && !it.group.is_some_and(is_post_quantum);
+    let proposals = child.esp.iter().map(|it| EspProposal { group: it.group.or(open_group), ..*it });
+    let supported = proposals.filter(|it| match client {
+        ClientKind::Swanctl => true,
+        _ if !is_classic(it) || it.esn == Some(true) => false,
+        ClientKind::Android => android::supports(it.protection, None),
+        ClientKind::Apple => apple::esp(it).is_some(),
+        ClientKind::Windows => windows::esp(it).is_some(),
+    });
+    let best = supported.min_by_key(|it| (it.is_legacy(), !is_classic(it), it.esn == Some(true)));
+    let table = format!("connections.{}.children.{}", connection.name, child.name);
+    best.ok_or_else(|| unsupported(client, "esp", &table, COMMON_ESP))
+}
+
+pub(super) fn ike_text(proposal: &IkeProposal) -> String {
+    let IkeProposal { protection, prf, group, additional } = *proposal;
+    words::ike(&IkeSuite { protection, prf, group, additional })
+}
+
+pub(super) fn esp_text(proposal: &EspProposal) -> String {
+    let EspProposal { protection, group, additional, esn } = *proposal;
+    words::esp(&EspSuite { protection, group, additional, esn: esn == Some(true) })
+}
+
+/// Returns the PRF with the hash of the integrity algorithm, or `None` for an AEAD.
+pub(super) fn hash_of(protection: Protection) -> Option<Prf> {
+    protection.integ().map(|integ| match integ {
+        Integ::HmacSha1_96 => Prf::HmacSha1,
+        Integ::HmacSha256_128 => Prf::HmacSha256,
+        Integ::HmacSha384_192 => Prf::HmacSha384,
+        Integ::HmacSha512_256 => Prf::HmacSha512,
+        Integ::AesXcbc96 => Prf::AesXcbc,
+        Integ::AesCmac96 => Prf::AesCmac,
+    })
+}
+
+/// Apple and Windows have one setting for both the integrity algorithm and the PRF.
+fn has_one_hash(proposal: &IkeProposal) -> bool {
+    hash_of(proposal.protection).is_none_or(|hash| hash == proposal.prf)
+}
+
+fn is_post_quantum(group: Group) -> bool {
+    matches!(group, Group::MlKem512 | Group::MlKem768 | Group::MlKem1024)
+}
+
+fn unsupported(client: ClientKind, key: &str, table: &str, common: &str) -> UserError {
+    UserError::usage(format!("{} supports none of the {key} proposals of [{table}]", client.product()))
+        .hint(format!("add \"{common}\" to its {key}, and run pontoon config apply"))
+}

@@ -1,0 +1,199 @@
+//! Policy routing for addresses that are both behind a tunnel and reached without one (docs/routing.md).
+//!
+//! ```text
+//!   rule 32763   own IKE, ESP and packets to members ─> table 213   the main table as it is without pontoon's routes
+//!   rule 32764   the same packets ────────────────────> main        so that they never reach table 214
+//!   rule 32765   packets from a `local_ts` ───────────> table 214   the outer addresses of connected peers: TUN, blackhole
+//! ```
+//!
+//! The rules come just before the main table, so an administrator's rules with lower numbers apply first. Like the
+//! blackholes, rules and tables outlive the process. Nothing is installed unless the configuration needs it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipsec::esp::flow::protocol::{ESP, UDP};
+use ipsec::policy::Network;
+use ipsec::spec::{PORT_IKE, PORT_NAT_T};
+use node_io::netlink::policy::{Packets, Rule, TABLE_MAIN, TableRoute};
+use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
+
+use super::ranges::{Ranges, host, supernets};
+use super::route_plan::RoutePlan;
+use super::{METRIC_BLACKHOLE, METRIC_OPEN};
+
+const TABLE_DIRECT: u8 = 213;
+const TABLE_PEERS: u8 = 214;
+const PRIORITY_DIRECT: u32 = 32_763;
+const PRIORITY_MAIN: u32 = 32_764;
+const PRIORITY_PEERS: u32 = 32_765;
+
+/// The rules and tables that should exist. The default is none.
+#[derive(Debug, Default)]
+pub(super) struct Bypass {
+    rules: BTreeSet<Rule>,
+    /// The destinations of table 213.
+    direct: BTreeSet<Network>,
+    /// The destinations of table 214; `None` keeps those that it has.
+    peers: Option<BTreeSet<IpAddr>>,
+}
+
+impl Bypass {
+    /// `routed` are the addresses that the main table routes into the TUN.
+    pub(super) fn new(
+        plan: &RoutePlan,
+        routed: &Ranges,
+        members: &[IpAddr],
+        peers: Option<&BTreeSet<IpAddr>>,
+    ) -> Bypass {
+        let members = if plan.bypasses { members } else { &[] };
+        let mut bypass = Bypass { peers: peers.cloned(), ..Bypass::default() };
+        let mut add = |priority, table, packets: &[Packets]| {
+            bypass.rules.extend(packets.iter().map(|&packets| Rule { priority, table, packets }));
+        };
+        let inside: Vec<IpAddr> = members.iter().copied().filter(|member| routed.contains(*member)).collect();
+        for ipv6 in [false, true] {
+            let of_family = |address: &IpAddr| address.is_ipv6() == ipv6;
+            let to = |members: &[IpAddr]| {
+                members.iter().copied().filter(of_family).map(Packets::OwnTo).collect::<Vec<_>>()
+            };
+            let outer = [(UDP, Some(PORT_IKE)), (UDP, Some(PORT_NAT_T)), (ESP, None)]
+                .map(|(protocol, port)| Packets::Own { ipv6, protocol, port });
+            add(PRIORITY_DIRECT, TABLE_DIRECT, &to(&inside));
+            if plan.peer_networks.iter().any(|network| of_family(&network.address)) {
+                add(PRIORITY_DIRECT, TABLE_DIRECT, &outer);
+            }
+            let sources = plan.peer_sources.iter().filter(|network| of_family(&network.address));
+            let sources: Vec<Packets> = sources.copied().map(Packets::From).collect();
+            if !sources.is_empty() {
+                add(PRIORITY_MAIN, TABLE_MAIN, &[&outer[..], &to(members)].concat());
+                add(PRIORITY_PEERS, TABLE_PEERS, &sources);
+            }
+        }
+        bypass.direct = plan.peer_networks.iter().copied().chain(inside.into_iter().map(host)).collect();
+        bypass
+    }
+
+    /// Returns the members to which an earlier process left a bypass.
+    pub(super) async fn inherited_members(netlink: &Netlink) -> Result<Vec<IpAddr>, NetlinkError> {
+        let member = |rule: Rule| match rule.packets {
+            Packets::OwnTo(ip) => Some(ip),
+            _ => None,
+        };
+        Ok(netlink.rules().await?.into_iter().filter_map(member).collect())
+    }
+
+    /// Removes all rules and tables.
+    pub(super) async fn purge(netlink: &Netlink) -> Result<(), NetlinkError> {
+        let none = Bypass { peers: Some(BTreeSet::new()), ..Bypass::default() };
+        none.enforce(netlink, None).await?.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Makes the kernel's rules and tables equal to these. Continues after a change that fails, and returns the errors.
+    pub(super) async fn enforce(
+        &self,
+        netlink: &Netlink,
+        tun: Option<u32>,
+    ) -> Result<Vec<NetlinkError>, NetlinkError> {
+        let rules: BTreeSet<Rule> = netlink.rules().await?.into_iter().collect();
+        if rules.is_empty() && self.rules.is_empty() {
+            return Ok(Vec::new());
+        }
+        let direct = Ranges::of(self.direct.iter().copied());
+        let is_relevant = |route: &TableRoute, protocol: u8| match route.table {
+            TABLE_MAIN => {
+                let to = route.route.to;
+                let is_tunnel = protocol == ROUTE_PROTOCOL || Some(route.route.via) == tun.map(Via::Link);
+                !is_tunnel && direct.overlaps(to.first(), to.last())
+            }
+            table => protocol == ROUTE_PROTOCOL && [TABLE_DIRECT, TABLE_PEERS].contains(&table),
+        };
+        let (foreign, found): (BTreeSet<_>, BTreeSet<_>) =
+            netlink.table_routes(is_relevant).await?.into_iter().partition(|route| route.table == TABLE_MAIN);
+        let mut wanted = direct_routes(&self.direct, &foreign);
+        if self.rules.iter().any(|rule| rule.table == TABLE_PEERS) {
+            wanted.extend(self.peer_routes(&found, tun));
+        }
+
+        let mut errors = Vec::new();
+        for route in wanted.difference(&found) {
+            errors.extend(netlink.put_table_route(*route).await.err());
+        }
+        for rule in self.rules.difference(&rules) {
+            errors.extend(netlink.add_rule(*rule).await.err());
+        }
+        // A route that has changed its next hop was replaced above.
+        let key = |route: &TableRoute| (route.table, route.route.to, route.route.metric);
+        let kept: BTreeSet<_> = wanted.iter().map(key).collect();
+        for route in found.iter().filter(|route| !kept.contains(&key(route))) {
+            errors.extend(netlink.remove_table_route(*route).await.err());
+        }
+        for rule in rules.difference(&self.rules) {
+            errors.extend(netlink.remove_rule(*rule).await.err());
+        }
+        Ok(errors)
+    }
+
+    fn peer_routes(&self, found: &BTreeSet<TableRoute>, tun: Option<u32>) -> Vec<TableRoute> {
+        let Some(peers) = &self.peers else {
+            return found.iter().filter(|route| route.table == TABLE_PEERS).copied().collect();
+        };
+        let hops = [Some((Via::Blackhole, METRIC_BLACKHOLE)), tun.map(|tun| (Via::Link(tun), METRIC_OPEN))];
+        let routes = |&peer: &IpAddr| {
+            hops.into_iter().flatten().map(move |(via, metric)| TableRoute {
+                table: TABLE_PEERS,
+                route: Route { to: host(peer), via, metric },
+                router: None,
+            })
+        };
+        peers.iter().flat_map(routes).collect()
+    }
+}
+
+/// Returns the routes that reach `networks` as the `foreign` routes do. Where these have no route, a blackhole keeps
+/// ESP from being encapsulated again.
+fn direct_routes(networks: &BTreeSet<Network>, foreign: &BTreeSet<TableRoute>) -> BTreeSet<TableRoute> {
+    let mut best: BTreeMap<Network, TableRoute> = BTreeMap::new();
+    for route in foreign {
+        let known = best.entry(route.route.to).or_insert(*route);
+        if route.route.metric < known.route.metric {
+            *known = *route;
+        }
+    }
+    let covering = |to: Network| supernets(to.address).filter(move |wider| wider.prefix <= to.prefix);
+    let nested = best.keys().filter(|to| covering(**to).any(|wider| networks.contains(&wider)));
+    let copy = |&to: &Network| {
+        let found = covering(to).find_map(|wider| best.get(&wider));
+        let (via, router) = found.map_or((Via::Blackhole, None), |found| (found.route.via, found.router));
+        TableRoute { table: TABLE_DIRECT, route: Route { to, via, metric: METRIC_OPEN }, router }
+    };
+    networks.iter().chain(nested).map(copy).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use node_config::networks::network;
+
+    use super::*;
+
+    #[test]
+    fn direct_routes_follow_the_best_foreign_route() {
+        let route = |table, to: &str, via, metric| TableRoute {
+            table,
+            route: Route { to: network(to).unwrap(), via, metric },
+            router: None,
+        };
+        let foreign =
+            [("0.0.0.0/0", 1, 200), ("0.0.0.0/0", 2, 100), ("10.20.5.0/24", 3, 0), ("10.30.0.0/15", 4, 0)]
+                .map(|(to, link, metric)| route(TABLE_MAIN, to, Via::Link(link), metric));
+        let networks = ["10.20.0.0/16", "10.31.0.7", "fd00::/64"].map(|text| network(text).unwrap());
+        let expected = [
+            ("10.20.0.0/16", Via::Link(2)),
+            ("10.20.5.0/24", Via::Link(3)),
+            ("10.31.0.7", Via::Link(4)),
+            ("fd00::/64", Via::Blackhole),
+        ]
+        .map(|(to, via)| route(TABLE_DIRECT, to, via, METRIC_OPEN));
+        assert_eq!(direct_routes(&networks.into(), &foreign.into()), BTreeSet::from(expected));
+    }
+}

@@ -1,0 +1,190 @@
+//! Checks the host against the configuration, without changing anything.
+
+use std::net::IpAddr;
+
+use ipsec::policy::Network;
+use node_config::networks::masked;
+use node_io::netlink::{Address, Link, Netlink};
+
+use super::{
+    Config, Device, MTU_MIN, Mode, RELAY_HEADERS_V4, RELAY_HEADERS_V6, ServiceAddress, Side, SteeringError,
+};
+
+/// Looks up a device by name. `setting` is the configuration key to cite in the error.
+pub(super) async fn device(
+    netlink: &Netlink,
+    name: &str,
+    setting: &'static str,
+) -> Result<Link, SteeringError> {
+    netlink.link(name).await?.ok_or_else(|| SteeringError::NoDevice { device: name.to_owned(), setting })
+}
+
+/// Returns the devices of both sides that are up, once per mode, with the service addresses that they can answer for.
+/// Appends to `errors` every problem with a side or one of its addresses. `tun` is the index of the TUN device.
+pub(super) async fn devices(
+    netlink: &Netlink,
+    config: &Config,
+    addresses: &[Address],
+    tun: Option<u32>,
+    errors: &mut Vec<SteeringError>,
+) -> Vec<Device> {
+    let mut devices: Vec<Device> = Vec::new();
+    for (section, side) in [("outside", &config.outside), ("inside", &config.inside)] {
+        let link = match side_link(netlink, section, side).await {
+            Ok(link) => link,
+            Err(error) => {
+                errors.push(error);
+                continue;
+            }
+        };
+        let (mut ips, mut own) = (Vec::new(), Vec::new());
+        for service in &side.addresses {
+            match own_address(service, (section, side.mode), &link, addresses, tun) {
+                Ok(found) => {
+                    ips.push(service.ip);
+                    own.extend(found);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        if side.mode == Mode::External {
+            let usable = addresses.iter().filter(|own| own.link == link.index && !own.tentative);
+            own = usable.map(|own| own.ip).collect();
+        }
+        match devices.iter_mut().find(|known| (known.link.index, known.mode) == (link.index, side.mode)) {
+            Some(known) => {
+                known.ips.extend(ips);
+                own.retain(|ip| !known.own.contains(ip));
+                known.own.extend(own);
+            }
+            None => {
+                let connected = addresses.iter().filter(|own| own.link == link.index);
+                let subnets = connected.map(|own| masked(own.ip, own.prefix)).collect();
+                devices.push(Device { link, mode: side.mode, ips, own, subnets });
+            }
+        }
+    }
+    devices
+}
+
+/// Returns the device of a side. It must be up, and must be Ethernet if neighbours resolve service addresses on it.
+async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Result<Link, SteeringError> {
+    let setting = if section == "outside" { "outside.device" } else { "inside.device" };
+    let link = device(netlink, &side.device, setting).await?;
+    if !link.up {
+        return Err(SteeringError::DeviceDown { device: link.name });
+    }
+    if side.mode != Mode::External && link.mac.is_none() && !side.addresses.is_empty() {
+        return Err(SteeringError::NotEthernet { device: link.name, section });
+    }
+    Ok(link)
+}
+
+/// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. The
+/// other modes also fail if the service address is on any device but the TUN.
+fn own_address(
+    service: &ServiceAddress,
+    (section, mode): (&'static str, Mode),
+    link: &Link,
+    addresses: &[Address],
+    tun: Option<u32>,
+) -> Result<Option<IpAddr>, SteeringError> {
+    let elsewhere = |own: &&Address| own.ip == service.ip && tun.is_some_and(|tun| own.link != tun);
+    if let Some(own) = addresses.iter().find(elsewhere).filter(|_| mode != Mode::External) {
+        let device = if own.link == link.index { link.name.clone() } else { format!("device {}", own.link) };
+        return Err(SteeringError::AddressInstalled { ip: service.ip, device, section });
+    }
+    match addresses.iter().find(|own| own.link == link.index && in_subnet(service, own)) {
+        None if mode != Mode::External => {
+            Err(SteeringError::NoOwnAddress { device: link.name.clone(), service: *service })
+        }
+        found => Ok(found.map(|own| own.ip)),
+    }
+}
+
+/// Returns the TUN's MTU: the configured one, or less if a relayed packet of that size would not fit a link between
+/// the nodes. A link is skipped while no device has its address, which may be translated or not yet configured.
+//= CL-39
+pub(super) async fn tun_mtu(
+    netlink: &Netlink,
+    config: &Config,
+    addresses: &[Address],
+    tun: u32,
+) -> Result<u32, SteeringError> {
+    let mut mtu = config.mtu;
+    // The TUN has an `advertise` address too if that is also a service address.
+    for own in addresses.iter().filter(|own| own.link != tun && config.cluster_addresses.contains(&own.ip)) {
+        let headers = if own.ip.is_ipv6() { RELAY_HEADERS_V6 } else { RELAY_HEADERS_V4 };
+        mtu = mtu.min(netlink.mtu(own.link).await?.saturating_sub(headers).max(MTU_MIN));
+    }
+    Ok(mtu)
+}
+
+/// Checks that `networks` can be routed into the TUN without cutting the node off.
+pub(super) async fn networks(
+    netlink: &Netlink,
+    networks: &[Network],
+    config: &Config,
+) -> Result<(), SteeringError> {
+    let on_link: Vec<ServiceAddress> = netlink
+        .addresses()
+        .await?
+        .into_iter()
+        .map(|own| ServiceAddress { ip: own.ip, prefix: own.prefix })
+        .chain([&config.outside, &config.inside].into_iter().flat_map(|side| side.addresses.clone()))
+        .collect();
+    for network in networks {
+        if network.prefix == 0 {
+            return Err(SteeringError::DefaultRoute { network: *network });
+        }
+        // A host address on the TUN or loopback device has no subnet to cut off. A service address is checked with the
+        // prefix of its side.
+        let is_cut_off = |own: &&ServiceAddress| {
+            network.contains(own.ip) && network.prefix >= own.prefix && own.prefix < host_prefix(own.ip)
+        };
+        if let Some(own) = on_link.iter().find(is_cut_off) {
+            return Err(SteeringError::ContainsNodeAddress { network: *network, ip: own.ip });
+        }
+    }
+    Ok(())
+}
+
+fn in_subnet(service: &ServiceAddress, own: &Address) -> bool {
+    own.ip != service.ip && common_bits(service.ip, own.ip).is_some_and(|bits| bits >= service.prefix)
+}
+
+/// Returns the length of the common prefix of two addresses, or `None` if their families differ.
+fn common_bits(a: IpAddr, b: IpAddr) -> Option<u8> {
+    match (a, b) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => Some((u32::from(a) ^ u32::from(b)).leading_zeros() as u8),
+        (IpAddr::V6(a), IpAddr::V6(b)) => Some((u128::from(a) ^ u128::from(b)).leading_zeros() as u8),
+        _ => None,
+    }
+}
+
+fn host_prefix(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { 32 } else { 128 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_address_must_be_in_service_subnet() {
+        for (service, prefix, own, fits) in [
+            ("192.0.2.1", 24, "192.0.2.11", true),
+            ("192.0.2.1", 24, "192.0.2.1", false),
+            ("192.0.2.1", 24, "192.0.3.11", false),
+            ("192.0.2.1", 32, "192.0.2.11", false),
+            ("192.0.2.1", 0, "10.0.0.1", true),
+            ("2001:db8::1", 64, "2001:db8::ffff", true),
+            ("2001:db8::1", 64, "fe80::1", false),
+            ("192.0.2.1", 0, "2001:db8::1", false),
+        ] {
+            let service = ServiceAddress { ip: service.parse().unwrap(), prefix };
+            let own = Address { link: 1, ip: own.parse().unwrap(), prefix: 24, tentative: false };
+            assert_eq!(in_subnet(&service, &own), fits, "{service:?} {own:?}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Steering errors and their suggested fixes.
+
+use std::fmt;
+use std::io;
+use std::net::IpAddr;
+
+use ipsec::policy::Network;
+use node_io::netlink::NetlinkError;
+
+use super::{ServiceAddress, SysctlAdvice};
+
+#[derive(Debug)]
+pub enum SteeringError {
+    /// A configured device does not exist.
+    NoDevice { device: String, setting: &'static str },
+    /// A configured device is administratively down.
+    DeviceDown { device: String },
+    /// A configured device is up but has no carrier.
+    NoCarrier { device: String },
+    /// The device has no MAC address, so ARP and ND do not apply to it.
+    NotEthernet { device: String, section: &'static str },
+    /// The node has no address on the device in the subnet of the service address.
+    NoOwnAddress { device: String, service: ServiceAddress },
+    /// A service address is an address of the host, whose kernel would answer for it in place of pontoon.
+    AddressInstalled { ip: IpAddr, device: String, section: &'static str },
+    /// Another host on the link has the service address.
+    AddressTaken { ip: IpAddr, device: String, by: [u8; 6] },
+    /// The kernel would not forward packets between the clients and the protected network.
+    NotForwarding(SysctlAdvice),
+    /// Routing everything into the TUN would take the node off the network.
+    DefaultRoute { network: Network },
+    /// A network that contains an address of this node.
+    ContainsNodeAddress { network: Network, ip: IpAddr },
+    /// A capability is missing.
+    NotPermitted { doing: String, capability: &'static str },
+    /// The kernel rejected a netlink request.
+    Netlink(NetlinkError),
+    /// The nftables filter that `shared-mac` needs cannot be installed.
+    Filter(io::Error),
+    /// A setting of the host makes `shared-mac` fail.
+    Setting(SysctlAdvice),
+    /// A packet socket operation failed.
+    Packet { doing: String, source: io::Error },
+}
+
+impl SteeringError {
+    /// Returns the suggested fix: a command or a setting.
+    pub fn fix(&self) -> Option<String> {
+        match self {
+            SteeringError::NoDevice { setting, .. } => Some(format!("correct {setting} in node.toml")),
+            SteeringError::DeviceDown { device } => Some(format!("ip link set {device} up")),
+            SteeringError::NotEthernet { section, .. } => {
+                Some(format!("set {section}.steering = \"external\""))
+            }
+            SteeringError::NoOwnAddress { device, service } => {
+                Some(format!("ip address add <node address>/{} dev {device}", service.prefix))
+            }
+            SteeringError::AddressInstalled { section, .. } => Some(format!(
+                "to serve on the host's own address, set {section}.steering = \"external\"; otherwise set \
+                 {section}.address to an unused address"
+            )),
+            SteeringError::AddressTaken { .. } => {
+                Some("choose a service address in node.toml that no other host uses".into())
+            }
+            SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => Some(advice.fix.clone()),
+            SteeringError::Filter(_) => Some(
+                "use Linux 5.12 or later with nf_tables (modprobe nf_tables), or steering = \"announce\""
+                    .into(),
+            ),
+            SteeringError::DefaultRoute { .. } | SteeringError::ContainsNodeAddress { .. } => {
+                Some("narrow the peer's networks in gateway.toml".into())
+            }
+            SteeringError::NotPermitted { capability, .. } => {
+                Some(format!("run as root, or with AmbientCapabilities={capability}"))
+            }
+            SteeringError::NoCarrier { .. } | SteeringError::Netlink(_) | SteeringError::Packet { .. } => {
+                None
+            }
+        }
+    }
+
+    /// Classifies an error of the packet filter.
+    pub(super) fn filter(source: io::Error) -> SteeringError {
+        match source.kind() {
+            io::ErrorKind::PermissionDenied => SteeringError::NotPermitted {
+                doing: "create a packet filter".into(),
+                capability: "CAP_NET_ADMIN",
+            },
+            _ => SteeringError::Filter(source),
+        }
+    }
+
+    /// Classifies an error of a packet socket.
+    pub(super) fn packet(doing: String, source: io::Error) -> SteeringError {
+        match source.kind() {
+            io::ErrorKind::PermissionDenied => {
+                SteeringError::NotPermitted { doing, capability: "CAP_NET_RAW" }
+            }
+            _ => SteeringError::Packet { doing, source },
+        }
+    }
+}
+
+impl From<NetlinkError> for SteeringError {
+    fn from(error: NetlinkError) -> SteeringError {
+        // EACCES is not about capabilities: IPv6 is disabled on the device.
+        match error.source.raw_os_error() {
+            Some(libc::EPERM) => {
+                SteeringError::NotPermitted { doing: error.operation, capability: "CAP_NET_ADMIN" }
+            }
+            _ => SteeringError::Netlink(error),
+        }
+    }
+}
+
+impl fmt::Display for SteeringError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SteeringError::NoDevice { device, setting } => {
+                write!(f, "there is no device {device} ({setting})")
+            }
+            SteeringError::DeviceDown { device } => write!(f, "the device {device} is down"),
+            SteeringError::NoCarrier { device } => write!(f, "{device} has no carrier"),
+            SteeringError::NotEthernet { device, .. } => {
+                write!(
+                    f,
+                    "{device} is not an Ethernet device: neighbours cannot resolve the service address \
+                     on it"
+                )
+            }
+            SteeringError::NoOwnAddress { device, service } => write!(
+                f,
+                "this node has no address on {device} in the subnet of {}/{}",
+                service.ip, service.prefix
+            ),
+            SteeringError::AddressInstalled { ip, device, .. } => {
+                write!(f, "the service address {ip} is already installed on {device} of this node")
+            }
+            SteeringError::AddressTaken { ip, device, by } => {
+                write!(f, "the service address {ip} is in use on {device} by ")?;
+                write_mac(f, by)
+            }
+            SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => write!(f, "{advice}"),
+            SteeringError::Filter(error) => {
+                write!(f, "cannot create the packet filter for shared-mac: {error}")
+            }
+            SteeringError::DefaultRoute { network } => {
+                write!(f, "{network} is a default route: tunnelling it would cut this node off the network")
+            }
+            SteeringError::ContainsNodeAddress { network, ip } => {
+                write!(f, "{network} contains {ip}, an address of this node")
+            }
+            SteeringError::NotPermitted { doing, capability } => {
+                write!(f, "not permitted to {doing}: {capability} is missing")
+            }
+            SteeringError::Netlink(error) => write!(f, "{error}"),
+            SteeringError::Packet { doing, source } => write!(f, "cannot {doing}: {source}"),
+        }
+    }
+}
+
+impl std::error::Error for SteeringError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            SteeringError::Netlink(error) => Some(&error.source),
+            SteeringError::Packet { source, .. } | SteeringError::Filter(source) => Some(source),
+            _ => None,
+        }
+    }
+}
+
+fn write_mac(f: &mut fmt::Formatter<'_>, mac: &[u8; 6]) -> fmt::Result {
+    for (at, octet) in mac.iter().enumerate() {
+        write!(f, "{}{octet:02x}", if at == 0 { "" } else { ":" })?;
+    }
+    Ok(())
+}

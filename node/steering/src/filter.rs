@@ -1,0 +1,408 @@
+//! Mode `shared-mac`: the nftables filter that selects, from the frames that every node receives, those to forward into
+//! this node's TUN.
+//!
+//! ```text
+//!   frame to the shared address ─┬─ ping to a service address: segment 0 owned? else drop
+//!                                ├─ inner destination ─> map ─> segment ─> owned? ─> PACKET_HOST: forwarded
+//!                                └─ all else: not forwarded, because it arrived in a multicast frame
+//! ```
+//!
+//! The kernel forwards no packet from a multicast frame unless a rule sets its type to `PACKET_HOST`. The rules do so
+//! only for owned segments, so each packet is forwarded once, by the node that can seal it. Packets to the service
+//! address itself are filtered at the sockets (`io::filter`), except pings, which the kernel answers.
+//!
+//! A takeover changes only the set of owned segments, in one transaction, however many clients are affected.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use ipsec::policy::Selector;
+use ipsec::types::{Segment, Spi};
+use node_datapath::destinations::Destination;
+use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
+
+use super::ranges::octets;
+
+const TABLE: &str = "pontoon";
+const CHAIN: &str = "shared";
+const OWNED: &str = "owned";
+
+/// The host and network maps of one address family, and the position of the destination address in its header.
+#[derive(Clone, Copy)]
+struct Family {
+    hosts: &'static str,
+    sites: &'static str,
+    key: Key,
+    protocol: libc::c_int,
+    destination_at: u32,
+    len: u32,
+    echo: (libc::c_int, u8),
+}
+
+const FAMILIES: [Family; 2] = [
+    Family {
+        hosts: "hosts4",
+        sites: "sites4",
+        key: Key::Ipv4,
+        protocol: libc::NFPROTO_IPV4,
+        destination_at: 16,
+        len: 4,
+        echo: (libc::IPPROTO_ICMP, 8),
+    },
+    Family {
+        hosts: "hosts6",
+        sites: "sites6",
+        key: Key::Ipv6,
+        protocol: libc::NFPROTO_IPV6,
+        destination_at: 24,
+        len: 16,
+        echo: (libc::IPPROTO_ICMPV6, 128),
+    },
+];
+
+/// linux/if_packet.h
+const PACKET_HOST: u32 = 0;
+const PACKET_MULTICAST: u8 = 2;
+
+/// The nftables table and a copy of its contents.
+#[derive(Debug)]
+pub struct Filter {
+    table: Table,
+    owned: BTreeSet<Segment>,
+    /// The IKE SAs that reach each address. The last has the lowest priority value, and is the newest of these.
+    hosts: BTreeMap<IpAddr, Vec<Spi>>,
+    sites: BTreeMap<(IpAddr, IpAddr), Vec<Spi>>,
+    selectors: BTreeMap<Spi, Vec<Destination>>,
+}
+
+impl Filter {
+    /// Creates the filter for the named devices, with no owned segments and no SAs.
+    pub(super) fn open(devices: &BTreeSet<&str>) -> io::Result<Filter> {
+        let mut table = Table::create(TABLE)?;
+        let mut changes = vec![
+            Change::Chain { name: CHAIN, hook: Hook::Prerouting },
+            Change::Set { name: OWNED, key: Key::Number, value: None, kind: SetKind::Plain },
+        ];
+        for Family { hosts, sites, key, .. } in FAMILIES {
+            changes.push(Change::Set { name: hosts, key, value: Some(Key::Number), kind: SetKind::Plain });
+            changes.push(Change::Set {
+                name: sites,
+                key,
+                value: Some(Key::Number),
+                kind: SetKind::Intervals,
+            });
+        }
+        for device in devices {
+            changes.extend(FAMILIES.iter().flat_map(|family| family.rules(device)));
+        }
+        table.commit(&changes)?;
+        let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
+        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), selectors: BTreeMap::new() })
+    }
+
+    /// Empties all sets. After a failed update the kernel's sets are unknown, so they must be filled again from the start.
+    pub fn clear(&mut self) -> io::Result<()> {
+        let sets = FAMILIES.iter().flat_map(|family| [family.hosts, family.sites]).chain([OWNED]);
+        self.table.commit(&sets.map(|set| Change::Clear { set }).collect::<Vec<_>>())?;
+        self.owned.clear();
+        self.hosts.clear();
+        self.sites.clear();
+        self.selectors.clear();
+        Ok(())
+    }
+
+    /// Replaces the set of segments whose packets are forwarded.
+    pub fn set_owned(&mut self, owned: BTreeSet<Segment>) -> io::Result<()> {
+        let elements = |segments: &mut dyn Iterator<Item = &Segment>| -> Vec<Element> {
+            segments.map(|segment| Element::key(number_of(*segment))).collect()
+        };
+        let removed = elements(&mut self.owned.difference(&owned));
+        let added = elements(&mut owned.difference(&self.owned));
+        self.table.commit(&[
+            Change::Take { set: OWNED, elements: removed },
+            Change::Put { set: OWNED, elements: added },
+        ])?;
+        self.owned = owned;
+        Ok(())
+    }
+
+    /// Sets the segments that receive packets to these networks while no SA covers them.
+    pub fn set_traps(
+        &mut self,
+        of_segments: impl Iterator<Item = (Segment, Vec<Selector>)>,
+    ) -> io::Result<()> {
+        self.set_remote_selectors(of_segments.map(|(segment, remote)| (trap_spi(segment), remote)))
+    }
+
+    /// Replaces the remote selectors of these IKE SAs. An empty list removes the SA.
+    pub fn set_remote_selectors(
+        &mut self,
+        sas: impl Iterator<Item = (Spi, Vec<impl Into<Destination>>)>,
+    ) -> io::Result<()> {
+        let mut before: BTreeMap<IpAddr, Option<Segment>> = BTreeMap::new();
+        let mut sites_changed = false;
+        for (spi, remote) in sas {
+            let gone = self.selectors.remove(&spi).unwrap_or_default();
+            let remote: Vec<Destination> = remote.into_iter().map(Into::into).collect();
+            for destination @ Destination { selector, .. } in gone.iter().chain(&remote) {
+                if is_host(selector) {
+                    before
+                        .entry(selector.start)
+                        .or_insert_with(|| segment_of(self.hosts.get(&selector.start)));
+                } else {
+                    sites_changed |= !(gone.contains(destination) && remote.contains(destination));
+                }
+            }
+            for destination in &gone {
+                self.remove_selector(&destination.selector, spi);
+            }
+            for destination in &remote {
+                self.add_selector(destination, spi);
+            }
+            if !remote.is_empty() {
+                self.selectors.insert(spi, remote);
+            }
+        }
+        let mut changes = Vec::new();
+        for (index, family) in FAMILIES.iter().enumerate() {
+            let (mut removed, mut added) = (Vec::new(), Vec::new());
+            for (&ip, &was) in before.iter().filter(|(ip, _)| ip.is_ipv6() == (index == 1)) {
+                let now = segment_of(self.hosts.get(&ip));
+                if was != now {
+                    removed.extend(was.map(|_| Element::key(octets(ip))));
+                    added.extend(now.map(|segment| to_segment(octets(ip), segment)));
+                }
+            }
+            changes.push(Change::Take { set: family.hosts, elements: removed });
+            changes.push(Change::Put { set: family.hosts, elements: added });
+            if sites_changed {
+                let of_family = self.sites.iter().filter(|((start, _), _)| start.is_ipv6() == (index == 1));
+                changes.push(Change::Clear { set: family.sites });
+                changes.push(Change::Put { set: family.sites, elements: intervals(of_family) });
+            }
+        }
+        self.table.commit(&changes)
+    }
+
+    fn add_selector(&mut self, Destination { selector, priority }: &Destination, spi: Spi) {
+        let is_preferred = |other: &Spi| {
+            let mut destinations = self.selectors.get(other).into_iter().flatten();
+            let range = (selector.start, selector.end);
+            *other != trap_spi(other.segment())
+                && destinations
+                    .any(|it| (it.selector.start, it.selector.end) == range && it.priority < *priority)
+        };
+        let sas = match is_host(selector) {
+            true => self.hosts.entry(selector.start).or_default(),
+            false => self.sites.entry((selector.start, selector.end)).or_default(),
+        };
+        if !sas.contains(&spi) {
+            // An SA takes precedence over a trap.
+            let place = if spi == trap_spi(spi.segment()) {
+                0
+            } else {
+                sas.iter().position(is_preferred).unwrap_or(sas.len())
+            };
+            sas.insert(place, spi);
+        }
+    }
+
+    fn remove_selector(&mut self, selector: &Selector, spi: Spi) {
+        if is_host(selector) {
+            if let Some(sas) = self.hosts.get_mut(&selector.start) {
+                sas.retain(|other| *other != spi);
+                if sas.is_empty() {
+                    self.hosts.remove(&selector.start);
+                }
+            }
+        } else if let Some(sas) = self.sites.get_mut(&(selector.start, selector.end)) {
+            sas.retain(|other| *other != spi);
+            if sas.is_empty() {
+                self.sites.remove(&(selector.start, selector.end));
+            }
+        }
+    }
+}
+
+impl Family {
+    fn rules(&self, device: &str) -> Vec<Change> {
+        let multicast_match = || {
+            let [load, compare] = Expression::device(libc::NFT_META_IIFNAME, device);
+            vec![
+                load,
+                compare,
+                Expression::Meta(libc::NFT_META_PKTTYPE as u32),
+                Expression::Is(vec![PACKET_MULTICAST]),
+                Expression::Meta(libc::NFT_META_NFPROTO as u32),
+                Expression::Is(vec![self.protocol as u8]),
+            ]
+        };
+        let destination = || Expression::Network { at: self.destination_at, len: self.len };
+        let rule = |more: Vec<Expression>| Change::Rule {
+            chain: CHAIN,
+            expressions: multicast_match().into_iter().chain(more).collect(),
+        };
+        let (protocol, kind) = self.echo;
+        let echo = || {
+            vec![
+                Expression::DestinationType,
+                Expression::Is(u32::from(libc::RTN_LOCAL).to_ne_bytes().to_vec()),
+                Expression::Meta(libc::NFT_META_L4PROTO as u32),
+                Expression::Is(vec![protocol as u8]),
+                Expression::Transport { at: 0, len: 1 },
+                Expression::Is(vec![kind]),
+            ]
+        };
+        let segment_0 = vec![Expression::Load(number_of(Segment(0))), Expression::In(OWNED)];
+        let accept_owned = |map| {
+            let set_host_type = Expression::SetPacketType(PACKET_HOST);
+            vec![
+                destination(),
+                Expression::Map(map),
+                // The kernel resets the priority when it forwards the packet.
+                Expression::SetMeta(libc::NFT_META_PRIORITY as u32),
+                Expression::Meta(libc::NFT_META_PRIORITY as u32),
+                Expression::In(OWNED),
+                set_host_type,
+                Expression::Accept,
+            ]
+        };
+        vec![
+            rule([echo(), segment_0, vec![Expression::Accept]].concat()),
+            rule([echo(), vec![Expression::Drop]].concat()),
+            rule(accept_owned(self.hosts)),
+            // A host entry of another node's segment overrides a network of an owned segment.
+            rule(vec![destination(), Expression::In(self.hosts), Expression::Drop]),
+            rule(accept_owned(self.sites)),
+        ]
+    }
+}
+
+/// Returns the placeholder SPI for a segment's traps. Real SPIs also have bits set below the segment.
+fn trap_spi(segment: Segment) -> Spi {
+    Spi(u64::from(segment.0) << 56)
+}
+
+fn is_host(selector: &Selector) -> bool {
+    selector.start == selector.end
+}
+
+fn segment_of(sas: Option<&Vec<Spi>>) -> Option<Segment> {
+    sas?.last().map(|spi| spi.segment())
+}
+
+fn number_of(segment: Segment) -> Vec<u8> {
+    u32::from(segment.0).to_ne_bytes().to_vec()
+}
+
+fn to_segment(key: Vec<u8>, segment: Segment) -> Element {
+    Element::entry(key, number_of(segment))
+}
+
+type Site<'a> = (&'a (IpAddr, IpAddr), &'a Vec<Spi>);
+
+/// Converts networks of one family to the disjoint intervals that the kernel requires. Where two overlap, the narrower
+/// wins.
+fn intervals<'a>(sites: impl Iterator<Item = Site<'a>>) -> Vec<Element> {
+    let mut v6 = false;
+    let sites: Vec<(u128, u128, Segment)> = sites
+        .filter_map(|(&(start, end), sas)| {
+            v6 = start.is_ipv6();
+            Some((number(start), number(end), segment_of(Some(sas))?))
+        })
+        .collect();
+    let last = if v6 { u128::MAX } else { u128::from(u32::MAX) };
+    let key = |at: u128| if v6 { at.to_be_bytes().to_vec() } else { (at as u32).to_be_bytes().to_vec() };
+    // For each boundary address, the networks that start there and those that end just before it.
+    let mut bounds: BTreeMap<u128, (Vec<usize>, Vec<usize>)> = BTreeMap::new();
+    for (index, &(start, end, _)) in sites.iter().enumerate() {
+        bounds.entry(start).or_default().0.push(index);
+        if end < last {
+            bounds.entry(end + 1).or_default().1.push(index);
+        }
+    }
+    let mut open: BTreeSet<(u128, usize)> = BTreeSet::new();
+    let (mut elements, mut current) = (Vec::new(), None);
+    for (at, (begin, over)) in bounds {
+        let width = |index: usize| (sites[index].1 - sites[index].0, index);
+        for index in over {
+            open.remove(&width(index));
+        }
+        open.extend(begin.into_iter().map(width));
+        let now = open.first().map(|&(_, index)| sites[index].2);
+        if now != current {
+            elements.extend(current.map(|_| Element { key: key(at), value: None, is_end: true }));
+            elements.extend(now.map(|segment| to_segment(key(at), segment)));
+            current = now;
+        }
+    }
+    elements
+}
+
+fn number(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => u32::from(ip).into(),
+        IpAddr::V6(ip) => ip.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn sites(ranges: &[(u32, u32)]) -> BTreeMap<(IpAddr, IpAddr), Vec<Spi>> {
+        let spi = |at: usize| Spi((at as u64 + 1) << 56);
+        let ip = |at: u32| IpAddr::V4(at.into());
+        ranges.iter().enumerate().map(|(at, &(start, end))| ((ip(start), ip(end)), vec![spi(at)])).collect()
+    }
+
+    /// Models the kernel's lookup in the elements.
+    fn lookup(elements: &[Element], address: u32) -> Option<u32> {
+        let below = elements.iter().take_while(|element| element.key[..] <= address.to_be_bytes()[..]);
+        let value = below.last().filter(|element| !element.is_end)?.value.clone()?;
+        Some(u32::from_ne_bytes(value.try_into().unwrap()))
+    }
+
+    #[test]
+    fn nested_networks_map_to_innermost_segment() {
+        let sites = sites(&[(0, u32::MAX), (10, 20), (15, 17), (21, 30)]);
+        let elements = intervals(sites.iter());
+        for (address, segment) in [
+            (0, 1),
+            (9, 1),
+            (10, 2),
+            (14, 2),
+            (15, 3),
+            (17, 3),
+            (18, 2),
+            (20, 2),
+            (21, 4),
+            (31, 1),
+            (u32::MAX, 1),
+        ] {
+            assert_eq!(lookup(&elements, address), Some(segment), "{address}");
+        }
+        assert!(intervals(std::iter::empty()).is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn narrowest_range_wins_for_every_address(
+            ranges in prop::collection::vec((0u32..60, 0u32..20), 0..8),
+            address in 0u32..90,
+        ) {
+            let ranges: BTreeSet<(u32, u32)> = ranges.into_iter().map(|(start, len)| (start, start + len)).collect();
+            let ranges: Vec<_> = ranges.into_iter().collect();
+            let expected = ranges
+                .iter()
+                .enumerate()
+                .filter(|(_, (start, end))| (*start..=*end).contains(&address))
+                .min_by_key(|(at, (start, end))| (end - start, *at))
+                .map(|(at, _)| at as u32 + 1);
+            prop_assert_eq!(lookup(&intervals(sites(&ranges).iter()), address), expected);
+        }
+    }
+}

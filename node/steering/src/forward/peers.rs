@@ -1,0 +1,295 @@
+//! Proves that forwarded frames reach another member. No I/O.
+//!
+//! ```text
+//!   RPC: both nodes learn the other's MAC addresses ─> probe to that address ─> its kernel returns it ─> proven
+//!                  ^                                       ^── every 250 ms ──────────────────────────────┤
+//!                  └────────────────────────── four probes without a reply, a new address, or a restart ──┘
+//! ```
+//!
+//! A probe resembles the most demanding forwarded frame: it fills the MTU, and its source address is not the sender's.
+//! Only a running daemon's table returns it, and only to a MAC address whose frames that table never forwards. A node of
+//! a release without kernel forwarding answers neither the RPC nor a probe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use crypto::rng::{OsRng, Rng};
+use ipsec::types::Incarnation;
+use node_io::offload::Sum;
+use node_io::packet::TEST_PROTOCOL;
+use raft_state::NodeId;
+
+use super::{Ingress, Mac, PerSide, Port};
+
+/// The interval at which `Peers::tick` must be called.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Consecutive probes that may stay unanswered.
+const PROBES_MAX: u8 = 4;
+
+/// Ticks between two exchanges with a node that has an unproven side.
+const EXCHANGE_TICKS: u8 = 4;
+
+/// The dummy address of RFC 7600 and an address for documentation (RFC 5737). A probe crosses no router.
+pub(super) const PROBE_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+const PROBE_DESTINATION: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 254);
+
+/// The minimum length of an Ethernet frame without its check sequence.
+pub(super) const FRAME_LEN_MIN: usize = 60;
+const ETHERNET_LEN: usize = 14;
+const IPV4_LEN: usize = 20;
+
+/// A probe to the MAC address of another member, or its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    pub side: Ingress,
+    pub mac: Mac,
+    /// A random number for each address of each process, which only that address has received.
+    pub nonce: u64,
+}
+
+impl Probe {
+    pub(super) fn frame(&self, port: &Port) -> Vec<u8> {
+        let len = u16::try_from(port.mtu).unwrap_or(u16::MAX);
+        let [high, low] = len.to_be_bytes();
+        let fixed = [0x45, 0, high, low, 0, 0, 0x40, 0, 1, TEST_PROTOCOL, 0, 0];
+        let mut header = [&fixed[..], &PROBE_SOURCE.octets(), &PROBE_DESTINATION.octets()].concat();
+        let sum = Sum::default().octets(&header).checksum();
+        header[10..12].copy_from_slice(&sum);
+        let (ethertype, nonce) = ((libc::ETH_P_IP as u16).to_be_bytes(), self.nonce.to_be_bytes());
+        let mut frame = [&self.mac[..], &port.mac, &ethertype, &header, &nonce, &[self.side as u8]].concat();
+        frame.resize(FRAME_LEN_MIN.max(ETHERNET_LEN + usize::from(len)), 0);
+        frame
+    }
+
+    /// Parses a returned probe. Returns `None` for another frame.
+    pub fn parse_reply(frame: &[u8]) -> Option<Probe> {
+        let (nonce, rest) = frame.get(ETHERNET_LEN + IPV4_LEN..)?.split_first_chunk()?;
+        let side = *Ingress::ALL.get(usize::from(*rest.first()?))?;
+        Some(Probe { side, mac: frame.get(6..12)?.try_into().ok()?, nonce: u64::from_be_bytes(*nonce) })
+    }
+}
+
+/// The other members and the state of the path to each.
+#[derive(Debug, Default)]
+pub struct Peers(BTreeMap<NodeId, Peer>);
+
+#[derive(Debug, Default)]
+struct Peer {
+    incarnation: Incarnation,
+    paths: PerSide<Option<Path>>,
+    /// Ticks until the next exchange is allowed.
+    exchange_in: u8,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Path {
+    probe: Probe,
+    probes_left: u8,
+    state: PathState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PathState {
+    Unproven,
+    Proven,
+    /// The node answers the RPC, but none of the probes after it.
+    Blocked,
+}
+
+impl Peers {
+    /// Sets the other members. A restarted member is unproven, since it may run another release.
+    pub fn set_members(&mut self, members: &BTreeMap<NodeId, Incarnation>) {
+        self.0.retain(|node, _| members.contains_key(node));
+        for (node, incarnation) in members {
+            let peer = self.0.entry(*node).or_default();
+            if std::mem::replace(&mut peer.incarnation, *incarnation) != *incarnation {
+                peer.reset();
+            }
+        }
+    }
+
+    /// Withdraws all proofs, after this node's own ports have changed.
+    pub fn reset(&mut self) {
+        self.0.values_mut().for_each(Peer::reset);
+    }
+
+    /// Returns the nodes with which addresses must be exchanged now, for the sides on which this node has a port.
+    pub fn take_exchanges(&mut self, ports: &PerSide<Option<Port>>) -> Vec<NodeId> {
+        let mut due = Vec::new();
+        for (node, peer) in &mut self.0 {
+            let is_idle = |side| peer.paths[side].is_none_or(|path: Path| path.probes_left == 0);
+            if peer.exchange_in == 0 && ports.iter().any(|(side, _)| is_idle(side)) {
+                peer.exchange_in = EXCHANGE_TICKS;
+                due.push(*node);
+            }
+        }
+        due
+    }
+
+    /// Records the addresses that a member has reported, and returns the probes to send. Returns `None` for a node that
+    /// is not a member.
+    pub fn on_addresses(&mut self, node: NodeId, macs: PerSide<Option<Mac>>) -> Option<Vec<Probe>> {
+        let peer = self.0.get_mut(&node)?;
+        for side in Ingress::ALL {
+            let known = peer.paths[side].filter(|path| Some(path.probe.mac) == macs[side]);
+            let mut path = known.or_else(|| macs[side].map(|mac| Path::new(side, mac)));
+            if let Some(path) = path.as_mut().filter(|path| path.probes_left == 0) {
+                path.probes_left = PROBES_MAX;
+            }
+            peer.paths[side] = path;
+        }
+        Some(peer.paths.iter().map(|(_, path)| path.probe).collect())
+    }
+
+    /// Records that a node did not answer the RPC. It is down or of an earlier release, which other health codes report.
+    pub fn on_no_answer(&mut self, node: NodeId) {
+        let paths = self.0.get_mut(&node).into_iter().flat_map(|peer| peer.paths.0.iter_mut().flatten());
+        paths.filter(|path| path.state != PathState::Proven).for_each(Path::reset);
+    }
+
+    /// Records a returned probe. Returns true if it proves a path that was not proven.
+    pub fn on_reply(&mut self, reply: Probe) -> bool {
+        let mut paths = self.0.values_mut().filter_map(|peer| peer.paths[reply.side].as_mut());
+        paths.find(|path| path.probe == reply).is_some_and(|path| {
+            path.probes_left = PROBES_MAX;
+            std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven
+        })
+    }
+
+    /// Advances by `PROBE_INTERVAL`, and returns the probes to send. Probes are counted instead of time, so that a pause
+    /// of this process withdraws no proof.
+    pub fn tick(&mut self) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        for peer in self.0.values_mut() {
+            peer.exchange_in = peer.exchange_in.saturating_sub(1);
+            for path in peer.paths.0.iter_mut().flatten().filter(|path| path.probes_left > 0) {
+                path.probes_left -= 1;
+                probes.push(path.probe);
+                if path.probes_left == 0 {
+                    let was_proven = path.state == PathState::Proven;
+                    path.state = if was_proven { PathState::Unproven } else { PathState::Blocked };
+                }
+            }
+        }
+        probes
+    }
+
+    /// Returns every address that a member has reported, proven or not.
+    pub fn macs(&self) -> BTreeSet<Mac> {
+        self.0.values().flat_map(|peer| peer.paths.iter()).map(|(_, path)| path.probe.mac).collect()
+    }
+
+    /// Returns the nodes to which frames may be forwarded on a side.
+    pub fn proven(&self, side: Ingress) -> BTreeMap<NodeId, Mac> {
+        self.in_state(side, PathState::Proven).collect()
+    }
+
+    /// Returns the nodes that run and offer an address on a side, but that no probe reaches.
+    pub fn blocked(&self, side: Ingress) -> impl Iterator<Item = NodeId> {
+        self.in_state(side, PathState::Blocked).map(|(node, _)| node)
+    }
+
+    fn in_state(&self, side: Ingress, state: PathState) -> impl Iterator<Item = (NodeId, Mac)> {
+        let paths = self.0.iter().filter_map(move |(node, peer)| Some((*node, peer.paths[side]?)));
+        paths.filter(move |(_, path)| path.state == state).map(|(node, path)| (node, path.probe.mac))
+    }
+}
+
+impl Peer {
+    fn reset(&mut self) {
+        self.exchange_in = 0;
+        self.paths.0.iter_mut().flatten().for_each(Path::reset);
+    }
+}
+
+impl Path {
+    fn new(side: Ingress, mac: Mac) -> Path {
+        Path { probe: Probe { side, mac, nonce: OsRng.u64() }, probes_left: 0, state: PathState::Unproven }
+    }
+
+    /// Keeps only the address, which remains a member's.
+    fn reset(&mut self) {
+        *self = Path::new(self.probe.side, self.probe.mac);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Mode;
+
+    const NODE: NodeId = NodeId(2);
+    const MAC: Mac = [2, 0, 0, 0, 0, 2];
+    const SIDE: Ingress = Ingress::Outside;
+
+    fn port() -> Port {
+        let (name, addresses) = ("eth0".into(), Vec::new());
+        Port { name, mode: Mode::Announce, index: 2, mac: [2, 0, 0, 0, 0, 1], mtu: 1_500, addresses }
+    }
+
+    fn exchanges(peers: &mut Peers) -> Vec<NodeId> {
+        peers.take_exchanges(&PerSide([Some(port()), None]))
+    }
+
+    fn report(peers: &mut Peers, mac: Mac) -> Probe {
+        peers.on_addresses(NODE, PerSide([Some(mac), None])).unwrap()[0]
+    }
+
+    fn proven() -> (Peers, Probe) {
+        let mut peers = Peers::default();
+        peers.set_members(&BTreeMap::from([(NODE, Incarnation(1))]));
+        assert_eq!(exchanges(&mut peers), [NODE]);
+        let probe = report(&mut peers, MAC);
+        assert!(peers.proven(SIDE).is_empty(), "a reported address is not yet proven");
+        assert!(!peers.on_reply(Probe { nonce: !probe.nonce, ..probe }));
+        assert!(peers.on_reply(probe));
+        assert_eq!(peers.proven(SIDE), BTreeMap::from([(NODE, MAC)]));
+        (peers, probe)
+    }
+
+    #[test]
+    fn proof_lasts_while_probes_return() {
+        let (mut peers, probe) = proven();
+        for _ in 0..3 * PROBES_MAX {
+            assert_eq!(peers.tick(), [probe]);
+            assert!(!peers.on_reply(probe) && exchanges(&mut peers).is_empty());
+        }
+        (0..PROBES_MAX).for_each(|_| drop(peers.tick()));
+        assert!(peers.proven(SIDE).is_empty() && peers.tick().is_empty());
+        assert_eq!(peers.blocked(SIDE).count(), 0, "the node may be down");
+        assert_eq!(exchanges(&mut peers), [NODE]);
+        report(&mut peers, MAC);
+        (0..PROBES_MAX).for_each(|_| drop(peers.tick()));
+        assert_eq!(peers.blocked(SIDE).collect::<Vec<_>>(), [NODE]);
+        peers.on_no_answer(NODE);
+        assert_eq!(peers.blocked(SIDE).count(), 0);
+    }
+
+    #[test]
+    fn restart_and_new_address_withdraw_the_proof() {
+        let (mut peers, probe) = proven();
+        peers.set_members(&BTreeMap::from([(NODE, Incarnation(3))]));
+        assert!(!peers.on_reply(probe) && peers.proven(SIDE).is_empty());
+        assert_eq!(peers.macs(), BTreeSet::from([MAC]), "its frames are still not forwarded");
+        assert_eq!(exchanges(&mut peers), [NODE]);
+        peers.on_no_answer(NODE);
+        assert!(peers.tick().is_empty(), "a node of an earlier release gets no probe");
+
+        let (mut peers, probe) = proven();
+        report(&mut peers, [2, 0, 0, 0, 0, 9]);
+        assert!(!peers.on_reply(probe) && peers.proven(SIDE).is_empty());
+        assert_eq!(peers.on_addresses(NodeId(7), PerSide([Some(MAC), None])), None, "not a member");
+    }
+
+    #[test]
+    fn probe_fills_the_mtu_and_truncated_replies_are_ignored() {
+        let probe = Probe { side: Ingress::Inside, mac: MAC, nonce: 7 };
+        let mut frame = probe.frame(&port());
+        assert_eq!(frame.len(), 1_514);
+        frame.copy_within(..6, 6);
+        assert_eq!(Probe::parse_reply(&frame), Some(probe));
+        assert!((0..ETHERNET_LEN + IPV4_LEN + 9).all(|len| Probe::parse_reply(&frame[..len]).is_none()));
+    }
+}

@@ -1,0 +1,315 @@
+//! The fail-closed guard: an nftables table that drops packets to tunnel networks unless they go into the TUN.
+//!
+//! ```text
+//!   forward:  to the TUN ─> accept                             in direct_forward ─> accept   in protected ─> drop
+//!   output:   to the TUN or lo ─> accept   IKE, ESP ─> accept   in direct_output  ─> accept   in protected ─> drop
+//! ```
+//!
+//! Network managers remove routes that they did not add, but not firewall tables. The table has no owner, so it survives a
+//! crash and a stop. The `direct` sets hold the destinations of more specific routes, such as a LAN inside a wide
+//! `remote_ts`, which are not reached through a tunnel.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipsec::policy::Network;
+use ipsec::spec::{PORT_IKE, PORT_NAT_T};
+use node_io::netlink::{Route, Via};
+use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
+
+use super::METRIC_OPEN;
+use super::ranges::{Ranges, octets, predecessor, successor, supernets};
+
+const TABLE: &str = "pontoon_guard";
+const FORWARD: &str = "forward";
+const OUTPUT: &str = "output";
+
+/// ICMPv6 types (RFC 4861, 4.3 and 4.4).
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+
+/// The sets of one address family, and the position of the destination address in its header.
+struct Family {
+    protected: &'static str,
+    direct_forward: &'static str,
+    direct_output: &'static str,
+    key: Key,
+    protocol: libc::c_int,
+    destination: Expression,
+    highest: IpAddr,
+}
+
+const FAMILIES: [Family; 2] = [
+    Family {
+        protected: "protected4",
+        direct_forward: "direct_forward4",
+        direct_output: "direct_output4",
+        key: Key::Ipv4,
+        protocol: libc::NFPROTO_IPV4,
+        destination: Expression::Network { at: 16, len: 4 },
+        highest: IpAddr::V4(Ipv4Addr::from_bits(u32::MAX)),
+    },
+    Family {
+        protected: "protected6",
+        direct_forward: "direct_forward6",
+        direct_output: "direct_output6",
+        key: Key::Ipv6,
+        protocol: libc::NFPROTO_IPV6,
+        destination: Expression::Network { at: 24, len: 16 },
+        highest: IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)),
+    },
+];
+
+/// The content of the guard's sets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Policy {
+    protected: Ranges,
+    direct_forward: Ranges,
+    direct_output: Ranges,
+}
+
+impl Policy {
+    /// Protects `networks`, except where one of the `foreign` routes is preferred to the route into the TUN. A route
+    /// through a router on the device `outside` never exempts forwarded packets: that would be cleartext on the outside.
+    ///
+    /// Also returns the conflicts: such routes, and routes that replace a whole network.
+    pub(super) fn new(networks: &[Network], foreign: &[Route], outside: Option<u32>) -> (Policy, Vec<Route>) {
+        let known: BTreeSet<Network> = networks.iter().copied().collect();
+        let is_preferred = |route: &&Route| {
+            let mut wider = supernets(route.to.address).filter(|wider| wider.prefix <= route.to.prefix);
+            let network = wider.find(|wider| known.contains(wider));
+            network.is_some_and(|network| network != route.to || route.metric < METRIC_OPEN)
+        };
+        let preferred: Vec<&Route> =
+            foreign.iter().filter(|route| route.via != Via::Blackhole).filter(is_preferred).collect();
+        let leaves = |route: &Route| Some(route.via) == outside.map(Via::Gateway);
+        let direct = |exempts: &dyn Fn(&Route) -> bool| {
+            let tunnels = networks.iter().map(|network| (*network, METRIC_OPEN, false));
+            let others = preferred.iter().map(|route| (route.to, route.metric, exempts(route)));
+            let mut layers: Vec<(Network, u32, bool)> = tunnels.chain(others).collect();
+            // The route that the kernel selects comes last, and overwrites the others.
+            layers.sort_by_key(|(to, metric, exempt)| (to.prefix, Reverse(*metric), !*exempt));
+            let mut direct = Ranges::default();
+            for (to, _, exempt) in layers {
+                if exempt {
+                    direct.insert(to.first(), to.last())
+                } else {
+                    direct.remove(to.first(), to.last())
+                }
+            }
+            direct
+        };
+        let policy = Policy {
+            protected: Ranges::of(networks.iter().copied()),
+            direct_forward: direct(&|route| !leaves(route)),
+            direct_output: direct(&|_| true),
+        };
+        let conflicts = preferred.into_iter().filter(|route| leaves(route) || known.contains(&route.to));
+        (policy, conflicts.copied().collect())
+    }
+
+    /// Lets the node's own packets to these addresses pass.
+    pub(super) fn exempt_own(&mut self, addresses: &[IpAddr]) {
+        for &ip in addresses.iter().filter(|ip| self.protected.contains(**ip)) {
+            self.direct_output.insert(ip, ip);
+        }
+    }
+}
+
+/// Keeps the kernel's table equal to a `Policy`.
+#[derive(Debug)]
+pub(super) struct Guard {
+    tun: String,
+    /// Opened on first use and again after an error, since nf_tables may be loaded later.
+    table: Option<Table>,
+    /// The policy last written, and the kernel's description of the chains and rules at that time.
+    written: Option<(Policy, Vec<Vec<u8>>)>,
+}
+
+impl Guard {
+    pub(super) fn new(tun: &str) -> Guard {
+        Guard { tun: tun.to_owned(), table: None, written: None }
+    }
+
+    /// Deletes the table if it exists. Without nf_tables it cannot exist.
+    pub(super) fn remove() -> io::Result<()> {
+        let Ok(mut table) = Table::persistent(TABLE) else { return Ok(()) };
+        if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
+    }
+
+    /// Returns the addresses that an earlier process left protected. Fails with `NotFound` if there is no table.
+    pub(super) fn inherited() -> io::Result<Ranges> {
+        Ok(read(&mut Table::persistent(TABLE)?)?.protected)
+    }
+
+    /// Writes the table unless the kernel has it exactly as `policy` requires.
+    pub(super) fn enforce(&mut self, policy: Policy) -> io::Result<()> {
+        let mut table = self.table.take().map_or_else(|| Table::persistent(TABLE), Ok)?;
+        let written = self.written.as_ref().filter(|(written, _)| *written == policy);
+        let is_intact = written.is_some_and(|(_, rules)| {
+            table.describe(&[FORWARD, OUTPUT]).is_ok_and(|found| found == *rules)
+                && read(&mut table).is_ok_and(|found| found == policy)
+        });
+        if !is_intact {
+            table.replace(&content(&policy, &self.tun))?;
+            if written.is_some() {
+                tracing::warn!(table = TABLE, "nftables guard was changed or removed; restored it");
+            }
+            self.written = Some((policy, table.describe(&[FORWARD, OUTPUT])?));
+        }
+        self.table = Some(table);
+        Ok(())
+    }
+}
+
+fn content(policy: &Policy, tun: &str) -> Vec<Change> {
+    let rule = |chain, matches: &[Expression], verdict| Change::Rule {
+        chain,
+        expressions: [matches, &[verdict]].concat(),
+    };
+    let to_device = |name| Expression::device(libc::NFT_META_OIFNAME, name);
+    let protocol = |number: libc::c_int| {
+        vec![Expression::Meta(libc::NFT_META_L4PROTO as u32), Expression::Is(vec![number as u8])]
+    };
+    let mut content = vec![
+        Change::Chain { name: FORWARD, hook: Hook::Forward },
+        Change::Chain { name: OUTPUT, hook: Hook::Output },
+        rule(FORWARD, &to_device(tun), Expression::Accept),
+        rule(OUTPUT, &to_device(tun), Expression::Accept),
+        rule(OUTPUT, &to_device("lo"), Expression::Accept),
+        // A peer's outer address may lie inside its own `remote_ts`.
+        rule(OUTPUT, &protocol(libc::IPPROTO_ESP), Expression::Accept),
+    ];
+    for port in [PORT_IKE, PORT_NAT_T] {
+        let from_port =
+            vec![Expression::Transport { at: 0, len: 2 }, Expression::Is(port.to_be_bytes().to_vec())];
+        content.push(rule(OUTPUT, &[protocol(libc::IPPROTO_UDP), from_port].concat(), Expression::Accept));
+    }
+    // Such a peer may also be a neighbour, or be the router.
+    for kind in [NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT] {
+        let of_kind = vec![Expression::Transport { at: 0, len: 1 }, Expression::Is(vec![kind])];
+        content.push(rule(OUTPUT, &[protocol(libc::IPPROTO_ICMPV6), of_kind].concat(), Expression::Accept));
+    }
+    for family in &FAMILIES {
+        for (name, ranges) in [
+            (family.protected, &policy.protected),
+            (family.direct_forward, &policy.direct_forward),
+            (family.direct_output, &policy.direct_output),
+        ] {
+            content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
+            content.push(Change::Put { set: name, elements: family.elements(ranges) });
+        }
+        for (chain, direct) in [(FORWARD, family.direct_forward), (OUTPUT, family.direct_output)] {
+            content.push(rule(chain, &family.destination_in(direct), Expression::Accept));
+            content.push(rule(chain, &family.destination_in(family.protected), Expression::Drop));
+        }
+    }
+    content
+}
+
+fn read(table: &mut Table) -> io::Result<Policy> {
+    let mut policy = Policy::default();
+    for family in &FAMILIES {
+        family.add_ranges(&table.elements(family.protected)?, &mut policy.protected);
+        family.add_ranges(&table.elements(family.direct_forward)?, &mut policy.direct_forward);
+        family.add_ranges(&table.elements(family.direct_output)?, &mut policy.direct_output);
+    }
+    Ok(policy)
+}
+
+impl Family {
+    fn destination_in(&self, set: &'static str) -> [Expression; 4] {
+        [
+            Expression::Meta(libc::NFT_META_NFPROTO as u32),
+            Expression::Is(vec![self.protocol as u8]),
+            self.destination.clone(),
+            Expression::In(set),
+        ]
+    }
+
+    /// Encodes each range as its first address and the address after its last. A range at the top of the address space
+    /// has no end element.
+    fn elements(&self, ranges: &Ranges) -> Vec<Element> {
+        let element = |ip: IpAddr, is_end| Element { key: octets(ip), value: None, is_end };
+        let own = ranges.iter().filter(|(first, _)| first.is_ipv4() == self.highest.is_ipv4());
+        let bounds = own.map(|(first, last)| {
+            [Some(element(first, false)), successor(last).map(|end| element(end, true))]
+        });
+        bounds.flatten().flatten().collect()
+    }
+
+    /// The inverse of `elements`, for elements in ascending order.
+    fn add_ranges(&self, elements: &[Element], ranges: &mut Ranges) {
+        let address = |element: &Element| match self.highest {
+            IpAddr::V4(_) => <[u8; 4]>::try_from(&element.key[..]).ok().map(IpAddr::from),
+            IpAddr::V6(_) => <[u8; 16]>::try_from(&element.key[..]).ok().map(IpAddr::from),
+        };
+        for (at, start) in elements.iter().enumerate().filter(|(_, element)| !element.is_end) {
+            let last =
+                elements.get(at + 1).map_or(Some(self.highest), |end| address(end).and_then(predecessor));
+            if let Some((first, last)) = address(start).zip(last).filter(|(first, last)| first <= last) {
+                ranges.insert(first, last);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OUTSIDE: u32 = 2;
+    const INSIDE: u32 = 3;
+
+    fn network(text: &str) -> Network {
+        let (address, prefix) = text.split_once('/').unwrap();
+        Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() }
+    }
+
+    #[test]
+    fn only_routes_that_the_kernel_prefers_are_exempt() {
+        let networks = ["10.0.0.0/8", "10.10.0.128/25", "172.16.1.0/24", "172.16.2.0/24"].map(network);
+        let foreign = [
+            ("0.0.0.0/0", Via::Gateway(OUTSIDE), 0),
+            ("10.10.0.0/24", Via::Link(INSIDE), 100),
+            ("10.11.0.0/16", Via::Gateway(INSIDE), 0),
+            ("10.11.5.0/24", Via::Gateway(OUTSIDE), 0),
+            ("10.12.0.0/24", Via::Link(OUTSIDE), 0),
+            ("172.16.0.0/12", Via::Gateway(INSIDE), 0),
+            ("172.16.1.0/24", Via::Gateway(INSIDE), METRIC_OPEN),
+            ("172.16.2.0/24", Via::Gateway(INSIDE), 0),
+        ]
+        .map(|(to, via, metric)| Route { to: network(to), via, metric });
+        let (policy, conflicts) = Policy::new(&networks, &foreign, Some(OUTSIDE));
+        for (ip, forward, output) in [
+            ("10.1.0.1", false, false),
+            ("10.10.0.9", true, true),
+            ("10.10.0.200", false, false),
+            ("10.11.0.1", true, true),
+            ("10.11.5.1", false, true),
+            ("10.12.0.1", true, true),
+            ("172.16.1.1", false, false),
+            ("172.16.2.1", true, true),
+        ] {
+            let ip = ip.parse().unwrap();
+            assert!(policy.protected.contains(ip), "{ip}");
+            assert_eq!(
+                (policy.direct_forward.contains(ip), policy.direct_output.contains(ip)),
+                (forward, output),
+                "{ip}"
+            );
+        }
+        assert_eq!(conflicts, [foreign[3], foreign[7]]);
+    }
+
+    #[test]
+    fn ranges_survive_the_conversion_to_set_elements() {
+        let ranges =
+            Ranges::of(["0.0.0.0/8", "10.0.0.7/32", "240.0.0.0/4", "fd00::/64", "ff00::/8"].map(network));
+        let mut back = Ranges::default();
+        FAMILIES.iter().for_each(|family| family.add_ranges(&family.elements(&ranges), &mut back));
+        assert_eq!(back, ranges);
+    }
+}

@@ -1,0 +1,232 @@
+//! Checks a node's host requirements: capabilities, sysctls and the kernel version. `pontoon doctor` prints these
+//! checks, and the daemon runs the same ones.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipsec::spec::PORT_IKE;
+use node_io::netlink::Netlink;
+
+use super::sysctl::{self, Impact, Read};
+use super::{Config, MTU_DEFAULT, Mode, Side, SteeringError, check};
+
+/// Bit in the capability mask, name, purpose.
+const CAPABILITIES: [(u32, &str, &str); 3] = [
+    (12, "CAP_NET_ADMIN", "TUN, addresses, routes, nftables"),
+    (CAP_NET_BIND_SERVICE, "CAP_NET_BIND_SERVICE", "UDP port 500"),
+    (13, "CAP_NET_RAW", "ESP without UDP, ARP, neighbour discovery"),
+];
+const CAP_NET_BIND_SERVICE: u32 = 10;
+
+const LINUX_UDP_GRO: (u32, u32) = (5, 0);
+const LINUX_OWNED_TABLES: (u32, u32) = (5, 12);
+const LINUX_TUN_USO: (u32, u32) = (6, 2);
+
+/// The result of one check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    Met {
+        text: String,
+    },
+    /// `fatal`: the node cannot work without it.
+    Unmet {
+        text: String,
+        fix: String,
+        fatal: bool,
+    },
+}
+
+/// Checks the effective capabilities of this process.
+pub fn capabilities() -> Vec<Requirement> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    check_capabilities(&status, sysctl::read("net.ipv4.ip_unprivileged_port_start"))
+}
+
+/// Checks the sysctls for `config`, or without one for a device that is created with the defaults.
+pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
+    let side = || Side { device: "default".into(), addresses: Vec::new(), mode: Mode::Announce };
+    let any = Config {
+        tun: "default".into(),
+        mtu: MTU_DEFAULT,
+        cluster_addresses: Vec::new(),
+        outside: side(),
+        inside: side(),
+    };
+    check_sysctls(config.unwrap_or(&any), &sysctl::read)
+}
+
+/// Changes the sysctls that `sysctls` reports as unmet, until the next boot. Returns the changes as `key=value`.
+pub fn correct_sysctls(config: &Config) -> Result<Vec<String>, String> {
+    sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)])
+        .iter()
+        .filter_map(sysctl::Sysctl::correct)
+        .collect()
+}
+
+/// Checks the host's addresses against the service addresses, and returns only what is unmet.
+pub fn addresses(config: &Config) -> Vec<Requirement> {
+    let inspect = async {
+        let (netlink, mut errors) = (Netlink::open()?, Vec::new());
+        // No device has the index 0.
+        let tun = netlink.link(&config.tun).await?.map_or(0, |tun| tun.index);
+        check::devices(&netlink, config, &netlink.addresses().await?, Some(tun), &mut errors).await;
+        Ok::<_, SteeringError>(errors)
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let errors = runtime.map_err(|error| error.to_string());
+    let errors = errors.and_then(|runtime| runtime.block_on(inspect).map_err(|error| error.to_string()));
+    let about_address = |error: SteeringError| {
+        let applies =
+            matches!(error, SteeringError::AddressInstalled { .. } | SteeringError::NoOwnAddress { .. });
+        applies.then(|| unmet(error.to_string(), error.fix().unwrap_or_default(), true))
+    };
+    match errors {
+        Ok(errors) => errors.into_iter().filter_map(about_address).collect(),
+        Err(error) => vec![unmet(format!("cannot check the addresses: {error}"), "ip address", false)],
+    }
+}
+
+/// Checks the version of the running kernel.
+pub fn kernel(config: Option<&Config>) -> Requirement {
+    let shared_mac =
+        config.is_some_and(|config| [config.outside.mode, config.inside.mode].contains(&Mode::SharedMac));
+    check_kernel(fs::read_to_string("/proc/sys/kernel/osrelease").ok().as_deref(), shared_mac)
+}
+
+pub(super) fn unmet(text: impl Into<String>, fix: impl Into<String>, fatal: bool) -> Requirement {
+    Requirement::Unmet { text: text.into(), fix: fix.into(), fatal }
+}
+
+/// `status` is the text of /proc/self/status. Ports from `unprivileged_from` up need no capability; containers set it to 0.
+fn check_capabilities(status: &str, unprivileged_from: Option<u32>) -> Vec<Requirement> {
+    let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let Some(effective) = mask.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()) else {
+        return vec![unmet("cannot read the capabilities of this process", "mount /proc", false)];
+    };
+    let check = |(bit, name, purpose): (u32, &str, &str)| {
+        if effective & (1 << bit) != 0 {
+            Requirement::Met { text: format!("{name} ({purpose})") }
+        } else if bit == CAP_NET_BIND_SERVICE && unprivileged_from.is_some_and(|port| port <= PORT_IKE.into())
+        {
+            Requirement::Met { text: format!("{name} is not needed: {purpose} is unprivileged here") }
+        } else {
+            let setcap = format!("setcap {}+ep $(command -v pontoon)", name.to_lowercase());
+            unmet(
+                format!("{name} is missing ({purpose})"),
+                format!("run as root or as the service, or: {setcap}"),
+                true,
+            )
+        }
+    };
+    CAPABILITIES.map(check).to_vec()
+}
+
+/// The pools are not known here. IPv4 is taken as needed, and IPv6 only if `config` has such an address: `config apply`
+/// refuses an IPv6 pool that a node cannot forward.
+fn check_sysctls(config: &Config, read: Read<'_>) -> Vec<Requirement> {
+    let check = |setting: &sysctl::Sysctl| match setting.advice(read) {
+        None => Requirement::Met { text: format!("{} is suitable", setting.key()) },
+        Some(advice) => unmet(advice.to_string(), advice.fix, setting.impact != Impact::Cluster),
+    };
+    let mut checks: Vec<Requirement> =
+        sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)]).iter().map(check).collect();
+    checks.dedup();
+    checks
+}
+
+fn check_kernel(release: Option<&str>, shared_mac: bool) -> Requirement {
+    let Some(release) = release.map(str::trim) else {
+        return unmet("cannot read the kernel release", "mount /proc", false);
+    };
+    let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+    let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
+    if version < LINUX_UDP_GRO {
+        unmet(format!("Linux {release} is too old: no UDP_SEGMENT and UDP_GRO"), "Linux 5.12 or later", true)
+    } else if version < LINUX_OWNED_TABLES {
+        let text = format!("Linux {release} has no owned nftables tables, which shared-mac needs");
+        unmet(text, "Linux 5.12 or later", shared_mac)
+    } else if version < LINUX_TUN_USO {
+        unmet(
+            format!("Linux {release}: no UDP segmentation offload on TUN, so UDP costs more CPU"),
+            "Linux 6.2 or later",
+            false,
+        )
+    } else {
+        Requirement::Met {
+            text: format!("Linux {release}: UDP_SEGMENT, UDP_GRO, TUN offloads, owned nftables tables"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ServiceAddress;
+
+    /// `o` for met, `w` for a warning, `F` for fatal.
+    fn states(checks: &[Requirement]) -> String {
+        let state = |check: &Requirement| match check {
+            Requirement::Met { .. } => 'o',
+            Requirement::Unmet { fatal, .. } => {
+                if *fatal {
+                    'F'
+                } else {
+                    'w'
+                }
+            }
+        };
+        checks.iter().map(state).collect()
+    }
+
+    #[test]
+    fn capabilities_are_read_from_the_mask() {
+        for (mask, unprivileged_from, expected) in [
+            ("000001ffffffffff", 1024, "ooo"),
+            ("0000000000001400", 1024, "ooF"),
+            ("0000000000003000", 1024, "oFo"),
+            ("0000000000003000", 0, "ooo"),
+            ("0", 1024, "FFF"),
+            ("", 1024, "w"),
+        ] {
+            let status = format!("Name:\tx\nCapEff:\t{mask}\nCapBnd:\t0\n");
+            assert_eq!(states(&check_capabilities(&status, Some(unprivileged_from))), expected, "{mask}");
+        }
+    }
+
+    #[test]
+    fn kernel_defaults_fail_or_warn_depending_on_configuration() {
+        let config = |mode| {
+            let side = || Side { device: "eth0".into(), addresses: Vec::new(), mode };
+            Config {
+                tun: "pontoon0".into(),
+                mtu: MTU_DEFAULT,
+                cluster_addresses: Vec::new(),
+                outside: side(),
+                inside: side(),
+            }
+        };
+        // IPv4 forwarding twice, (IPv6 forwarding, disable_ipv6,) (drop_unicast twice,) arp_ignore, arp_announce, rp_filter.
+        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(0))), "FFwwo");
+        assert_eq!(states(&check_sysctls(&config(Mode::SharedMac), &|_| Some(0))), "FFooFFo");
+        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(1))), "oooww");
+        let mut with_ipv6 = config(Mode::Announce);
+        with_ipv6.inside.addresses.push(ServiceAddress { ip: "2001:db8::1".parse().unwrap(), prefix: 64 });
+        assert_eq!(states(&check_sysctls(&with_ipv6, &|_| Some(0))), "FFFowwo");
+    }
+
+    #[test]
+    fn kernel_versions() {
+        for (release, shared_mac, expected) in [
+            ("6.18.0-rc1+", true, "o"),
+            ("6.2.0", true, "o"),
+            ("6.1.0-28-amd64", true, "w"),
+            ("5.12.0", true, "w"),
+            ("5.10.0-30-amd64", true, "F"),
+            ("5.10.0-30-amd64", false, "w"),
+            ("4.19.0", false, "F"),
+            ("strange", false, "F"),
+        ] {
+            assert_eq!(states(&[check_kernel(Some(release), shared_mac)]), expected, "{release}");
+        }
+    }
+}

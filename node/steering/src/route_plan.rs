@@ -1,0 +1,82 @@
+//! Derives from a configuration what the kernel must route: the networks behind tunnels, the sources of the node's own
+//! packets to them, and the parts that `bypass` needs. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipsec::policy::{Connection, Dialect, Gateway, Network, Selector};
+use node_config::networks::{cover, masked};
+
+use super::ranges::{Ranges, host};
+
+#[derive(Clone, Debug, Default)]
+pub struct RoutePlan {
+    /// The pools and the routed destinations of children, each with the local selectors of the children that carry it.
+    networks: BTreeMap<Network, Vec<Selector>>,
+    /// Whether the node's outer traffic may bypass the routes. Version 1 refuses configurations that need it.
+    pub(super) bypasses: bool,
+    /// The routed networks that may contain the outer address of a peer.
+    pub(super) peer_networks: BTreeSet<Network>,
+    /// The sources whose packets to the outer address of a connected peer belong into its tunnel.
+    pub(super) peer_sources: BTreeSet<Network>,
+}
+
+impl RoutePlan {
+    pub fn of(gateway: &Gateway) -> RoutePlan {
+        let mut plan = RoutePlan { bypasses: gateway.dialect >= Dialect::V2, ..RoutePlan::default() };
+        let mut of_pool: BTreeMap<&str, BTreeSet<Selector>> = BTreeMap::new();
+        let mut sources = Ranges::default();
+        for connection in &gateway.connections {
+            let routes_peers = connection.routes_unknown_peers(gateway.dialect);
+            for child in &connection.children {
+                let local = child.local_selectors(&gateway.addresses);
+                let destinations = connection.destinations(child, gateway.dialect);
+                for network in destinations.iter().filter_map(|it| cover(it.start, it.end)).flatten() {
+                    plan.networks.entry(network).or_default().extend(local.iter());
+                }
+                for pool in &connection.pools {
+                    of_pool.entry(pool).or_default().extend(local.iter());
+                }
+                if routes_peers && child.has_dynamic_remote() {
+                    local.iter().for_each(|selector| sources.insert(selector.start, selector.end));
+                }
+            }
+        }
+        plan.peer_sources = sources.networks().flat_map(halve_default).collect();
+        if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
+            plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());
+        }
+        for pool in &gateway.pools {
+            let local = Vec::from_iter(of_pool.remove(pool.name.as_str()).unwrap_or_default());
+            pool.addresses
+                .iter()
+                .for_each(|network| plan.networks.entry(*network).or_default().extend(&local));
+        }
+        if plan.bypasses {
+            let routed = Ranges::of(plan.networks.keys().copied());
+            let peers = gateway.connections.iter().flat_map(|connection| connection.remote_address.hosts());
+            plan.peer_networks.extend(peers.filter(|peer| routed.contains(*peer)).map(host));
+        }
+        plan
+    }
+
+    /// Returns the networks to route into the TUN.
+    pub fn networks(&self) -> Vec<Network> {
+        self.networks.keys().copied().collect()
+    }
+
+    /// Returns the first of the node's `addresses` from which a tunnel carries packets to `network`.
+    pub(super) fn source(&self, network: Network, addresses: &[IpAddr]) -> Option<IpAddr> {
+        let local = self.networks.get(&network)?;
+        let mut of_family = addresses.iter().copied().filter(|ip| ip.is_ipv4() == network.address.is_ipv4());
+        of_family.find(|ip| local.iter().any(|selector| (selector.start..=selector.end).contains(ip)))
+    }
+}
+
+/// Splits a default route in two. The kernel takes a request to remove a rule without a source for any of these rules.
+fn halve_default(network: Network) -> Vec<Network> {
+    match network.prefix {
+        0 => vec![masked(network.first(), 1), masked(network.last(), 1)],
+        _ => vec![network],
+    }
+}

@@ -1,0 +1,258 @@
+//! Routes for the networks behind tunnels: into the TUN while the node runs, and to a blackhole otherwise.
+//!
+//! ```text
+//!   10.99.0.0/16  dev TUN    metric 50          vanishes with the process
+//!                 blackhole  metric 4000000     stays, as does the nftables guard
+//! ```
+//!
+//! A route into the TUN names an address of this node within `local_ts` as the source of the node's own packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use futures_util::future::join_all;
+use ipsec::policy::Network;
+use node_io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
+
+use super::bypass::Bypass;
+use super::guard::{Guard, Policy};
+use super::ranges::Ranges;
+use super::route_plan::RoutePlan;
+use super::{Config, SteeringError, check, log_cleanup_error, sysctl};
+
+/// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
+pub const METRIC_OPEN: u32 = 50;
+pub const METRIC_BLACKHOLE: u32 = 4_000_000;
+
+/// The route protocol of earlier versions. Calico uses it too, so only a blackhole with `METRIC_BLACKHOLE` is pontoon's.
+const LEGACY_PROTOCOL: u8 = 80;
+
+/// Requests that are sent before their acknowledgements are read. These must fit the socket's receive buffer.
+const BATCH_MAX: usize = 30;
+
+/// The routes and the guard of this node.
+#[derive(Debug)]
+pub struct RouteManager {
+    netlink: Netlink,
+    config: Config,
+    guard: Guard,
+    networks: Vec<Network>,
+    source: Source,
+    plan: RoutePlan,
+    /// The `advertise` addresses of the members.
+    members: Vec<IpAddr>,
+    /// The outer addresses of connected peers that are routed into their tunnels; `None` while they are unknown.
+    peers: Option<BTreeSet<IpAddr>>,
+}
+
+/// The origin of `RouteManager::networks`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Unknown,
+    /// The blackholes and guard of an earlier process. These networks stay blocked, and are not routed into the TUN.
+    Inherited,
+    Configured,
+}
+
+/// The result of one reconciliation with the kernel.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    /// Number of missing routes that were added.
+    pub(super) added: usize,
+    /// Routes that could not be added or removed.
+    pub(super) errors: Vec<NetlinkError>,
+    /// Why the guard is not in place.
+    pub(super) guard: Option<io::Error>,
+    /// Routes of other programs that divert traffic from a tunnel.
+    pub(super) conflicts: Vec<Route>,
+}
+
+impl RouteManager {
+    pub(super) fn new(netlink: Netlink, config: Config) -> RouteManager {
+        RouteManager {
+            netlink,
+            guard: Guard::new(&config.tun),
+            config,
+            networks: Vec::new(),
+            source: Source::Unknown,
+            plan: RoutePlan::default(),
+            members: Vec::new(),
+            peers: None,
+        }
+    }
+
+    /// Routes these networks (pools and peers' networks) into the TUN, with blackholes for when the TUN is gone.
+    /// Removes pontoon's routes to other networks, including those left by an earlier process.
+    ///
+    /// Succeeds once no packet to them can leave in cleartext. With the guard in place, a route that the kernel rejects
+    /// is not an error here: the reconciler retries and reports it. After an error the previous networks stay in
+    /// effect.
+    pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
+        check::networks(&self.netlink, networks, &self.config).await?;
+        sysctl::check_forwarding(&self.config, networks.iter().map(|network| network.address))?;
+        let outcome = self.install(networks, true).await?;
+        if let (Some(_), Some(error)) = (outcome.guard, outcome.errors.into_iter().next()) {
+            return Err(error.into());
+        }
+        (self.networks, self.source) = (networks.to_vec(), Source::Configured);
+        Ok(())
+    }
+
+    /// Like `set`, for the networks of a configuration, with their sources and the bypass that it needs.
+    pub async fn apply(&mut self, plan: RoutePlan, members: Vec<IpAddr>) -> Result<(), SteeringError> {
+        let (networks, previous) = (plan.networks(), std::mem::replace(&mut self.plan, plan));
+        self.members = members;
+        self.set(&networks).await.inspect_err(|_| self.plan = previous)
+    }
+
+    /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.
+    pub async fn set_peers(&mut self, members: Vec<IpAddr>, peers: Option<BTreeSet<IpAddr>>) {
+        let is_same = (&self.members, &self.peers) == (&members, &peers);
+        if !is_same && self.source == Source::Configured {
+            (self.members, self.peers) = (members, peers);
+            let _ = self.repair().await;
+        }
+    }
+
+    /// Returns the networks of the last successful `set`.
+    pub fn networks(&self) -> &[Network] {
+        if self.source == Source::Configured { &self.networks } else { &[] }
+    }
+
+    /// Removes the routes into the TUN. The blackholes and the guard stay.
+    pub async fn close(self) {
+        let is_open = |entry: &RouteEntry| is_pontoon_route(entry) && entry.route.via != Via::Blackhole;
+        log_cleanup_error(remove_routes(&self.netlink, is_open).await);
+    }
+
+    /// Removes all of pontoon's routes, including the blackholes, and the guard. Used when the node leaves the cluster.
+    pub async fn purge() -> Result<(), SteeringError> {
+        let netlink = Netlink::open()?;
+        let routes = remove_routes(&netlink, is_pontoon_route).await.and(Bypass::purge(&netlink).await);
+        Guard::remove()
+            .map_err(|source| NetlinkError { operation: "remove the nftables guard".into(), source })?;
+        Ok(routes?)
+    }
+
+    /// Restores missing routes and the guard. Before the first `set`, maintains what an earlier process left behind.
+    pub(super) async fn repair(&mut self) -> Result<Outcome, NetlinkError> {
+        if self.source == Source::Unknown {
+            self.members = Bypass::inherited_members(&self.netlink).await?;
+            (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
+        }
+        if self.source == Source::Inherited && self.networks.is_empty() {
+            return Ok(Outcome::default());
+        }
+        self.install(&self.networks.clone(), self.source == Source::Configured).await
+    }
+
+    /// Returns the union of the blackholes and the guard's ranges: either may have been removed while no process ran.
+    async fn inherited(&self) -> Result<Vec<Network>, NetlinkError> {
+        let routes = self.netlink.routes(is_pontoon_route).await?;
+        let mut networks: BTreeSet<Network> = routes.iter().map(|entry| entry.route.to).collect();
+        let mut guarded = Guard::inherited().unwrap_or_default();
+        networks.iter().for_each(|network| guarded.remove(network.first(), network.last()));
+        networks.extend(guarded.networks());
+        Ok(networks.into_iter().collect())
+    }
+
+    /// Blocks `networks`, and with `open` also routes them into the TUN. Continues after a route that fails.
+    async fn install(&mut self, networks: &[Network], open: bool) -> Result<Outcome, NetlinkError> {
+        let tun = self.netlink.link(&self.config.tun).await?.filter(|tun| tun.up).map(|tun| tun.index);
+        // A device that carries both sides also carries cleartext.
+        let outside = self.netlink.link(&self.config.outside.device).await?.map(|link| link.index);
+        let outside = outside.filter(|_| self.config.outside.device != self.config.inside.device);
+        let covered = Ranges::of(networks.iter().copied());
+        let routes = self
+            .netlink
+            .routes(|entry| is_pontoon_route(entry) || covered.contains(entry.route.to.address))
+            .await?;
+        let (ours, foreign): (Vec<RouteEntry>, Vec<RouteEntry>) =
+            routes.into_iter().partition(is_pontoon_route);
+
+        let foreign: Vec<Route> = foreign
+            .iter()
+            .map(|entry| entry.route)
+            .filter(|route| Some(route.via) != tun.map(Via::Link))
+            .collect();
+        let (mut policy, conflicts) = Policy::new(networks, &foreign, outside);
+        if self.plan.bypasses || !open {
+            policy.exempt_own(&self.members);
+        }
+        let mut outcome =
+            Outcome { guard: self.guard.enforce(policy).err(), conflicts, ..Outcome::default() };
+
+        if open {
+            let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
+            outcome.errors = bypass.enforce(&self.netlink, tun).await?;
+        }
+
+        // Add blackholes before TUN routes, and remove TUN routes before blackholes.
+        let routes = |via, metric| networks.iter().map(move |&to| Route { to, via, metric });
+        let opening = tun.filter(|_| open).into_iter().flat_map(|tun| routes(Via::Link(tun), METRIC_OPEN));
+        let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
+        let mut found: BTreeMap<Route, RouteEntry> = ours.iter().map(|entry| (entry.route, *entry)).collect();
+        let sources = self.sources().await?;
+        let mut missing = Vec::new();
+        for route in wanted {
+            let source = self.plan.source(route.to, &sources).filter(|_| route.via != Via::Blackhole);
+            let entry = found.remove(&route);
+            if entry != Some(RouteEntry { route, protocol: ROUTE_PROTOCOL, source }) {
+                // Only pontoon's own route is replaced, never another program's route with the same metric.
+                missing.push((route, source, entry.is_some()));
+            }
+        }
+        for batch in missing
+            .chunk_by(|a, b| a.0.via == b.0.via)
+            .flat_map(|it| it.chunks(BATCH_MAX))
+            .collect::<Vec<_>>()
+        {
+            let requests =
+                batch.iter().map(|&(route, source, exists)| self.netlink.add_route(route, source, exists));
+            for (result, &(_, _, existed)) in join_all(requests).await.into_iter().zip(batch) {
+                match result {
+                    Ok(()) => outcome.added += usize::from(!existed),
+                    Err(error) => outcome.errors.push(error),
+                }
+            }
+        }
+        let (blackholes, opened): (Vec<_>, Vec<_>) =
+            found.into_values().partition(|entry| entry.route.via == Via::Blackhole);
+        for batch in opened.chunks(BATCH_MAX).chain(blackholes.chunks(BATCH_MAX)) {
+            let results = join_all(batch.iter().map(|&entry| self.netlink.remove_route(entry))).await;
+            outcome.errors.extend(results.into_iter().filter_map(Result::err));
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the possible sources of the node's own packets, best first. A reply is delivered on the node that owns
+    /// the tunnel, and reaches this node from there only if it is sent to an address of this node alone.
+    async fn sources(&self) -> Result<Vec<IpAddr>, NetlinkError> {
+        let inside = self.netlink.link(&self.config.inside.device).await?.map(|link| link.index);
+        let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let mut addresses: Vec<Address> = self.netlink.addresses().await?;
+        addresses.retain(|own| !own.tentative && !own.ip.is_loopback() && !is_link_local(own.ip));
+        let is_shared = |ip| self.config.service_addresses().any(|service| service == ip);
+        addresses.sort_by_key(|own| (is_shared(own.ip), Some(own.link) != inside));
+        Ok(addresses.into_iter().map(|own| own.ip).collect())
+    }
+}
+
+/// Returns whether this or an earlier pontoon process added the route.
+fn is_pontoon_route(entry: &RouteEntry) -> bool {
+    match (entry.route.via, entry.route.metric) {
+        (Via::Blackhole, METRIC_BLACKHOLE) => [ROUTE_PROTOCOL, LEGACY_PROTOCOL].contains(&entry.protocol),
+        (Via::Link(_), METRIC_OPEN) => entry.protocol == ROUTE_PROTOCOL,
+        _ => false,
+    }
+}
+
+/// Removes all matching routes that can be removed, and returns the first error.
+async fn remove_routes(netlink: &Netlink, matches: impl Fn(&RouteEntry) -> bool) -> Result<(), NetlinkError> {
+    let mut result = Ok(());
+    for entry in netlink.routes(matches).await? {
+        result = result.and(netlink.remove_route(entry).await);
+    }
+    result
+}

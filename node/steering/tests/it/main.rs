@@ -1,0 +1,9 @@
+//! Steering of several nodes on one bridge, in real network namespaces.
+#![allow(clippy::unwrap_used)] // test helpers may panic
+
+mod announce;
+mod external;
+mod forward;
+mod nodes;
+mod shared_mac;
+mod single;

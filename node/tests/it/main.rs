@@ -1,0 +1,9 @@
+//! Tests of the `pontoon` binary and of its manual.
+#![allow(clippy::unwrap_used)]
+
+mod alerts;
+mod demo;
+mod getting_started;
+mod manual;
+mod pki;
+mod tool;

@@ -1,0 +1,190 @@
+//! The cost of high availability on the packet path: each placement and steering mode against a lone node.
+//!
+//! The peer is a second pontoon, and every link has an MTU of 1,500. Each round starts the cases one after another, in
+//! alternating order. Only one case exists at a time, because idle nodes would count towards the machine's CPU time.
+//! That figure includes forwarding by the kernel, which is charged to no gateway process.
+
+use testbed_net::client::ESP;
+use testbed_net::fixtures::peered::{Peered, PeeredSpec};
+use testbed_net::world::{SERVER, TestEnv};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::iperf::Iperf;
+use super::measure::measure_all;
+use super::nodes::{self, Owner, Position};
+use super::options::{Options, names_of};
+use super::replication;
+use super::samples::Samples;
+use super::table::{Table, short};
+
+/// The case to which the others are compared.
+const BASE: &str = "one-node";
+const REPLICATION: &str = "replication";
+/// The payload of a small UDP datagram, in bytes.
+const SMALL_LEN: u32 = 64;
+/// A run during which the tunnel or the service address moves is repeated, up to this many runs.
+const ATTEMPTS: u32 = 3;
+
+const THREE: PeeredSpec = PeeredSpec { nodes: 3, ..PeeredSpec::LONE };
+const GATEWAYS: [(&str, (PeeredSpec, Owner)); 6] = [
+    (BASE, (PeeredSpec::LONE, Owner::Any)),
+    ("protocol-50", (PeeredSpec { encapsulated: false, ..PeeredSpec::LONE }, Owner::Any)),
+    ("holder", (THREE, Owner::Holder)),
+    ("other-owner", (THREE, Owner::NotHolder)),
+    ("shared-mac", (PeeredSpec { steering: "shared-mac", ..THREE }, Owner::Any)),
+    ("relay", (PeeredSpec { steering: "external", ..THREE }, Owner::NotHolder)),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Load {
+    Offloads,
+    Wire,
+    Small,
+}
+
+/// Offloads come first, because they are not turned on again.
+const LOADS: [(&str, Load); 3] = [("offloads", Load::Offloads), ("wire", Load::Wire), ("small", Load::Small)];
+/// Each direction, and whether the server sends.
+pub const DIRECTIONS: [(&str, bool); 2] = [("up", false), ("down", true)];
+const RELAYED: &str = "relayed %";
+
+pub fn cases() -> Vec<&'static str> {
+    [names_of(&GATEWAYS), names_of(&LOADS), names_of(&DIRECTIONS), vec![REPLICATION]].concat()
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    exec::require("iperf3")?;
+    let mut tables = Vec::new();
+    if options.cases != [REPLICATION] {
+        tables.extend(traffic(env, options)?);
+    }
+    if options.cases.is_empty() || options.names(REPLICATION) {
+        tables.extend(replication::run(env, options)?);
+    }
+    Ok(tables)
+}
+
+fn traffic(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let (rounds, seconds) = (options.rounds(1, 5), options.seconds(1, 3));
+    let mut samples = Samples::new(&["case", "load", "direction", "figure"]);
+    let mut gateways = options.select(&GATEWAYS);
+    for round in 1..=rounds {
+        for &(case, (spec, owner)) in &gateways {
+            let peered =
+                Peered::connect(env, PeeredSpec { workers: options.workers, ..spec }).context(case)?;
+            for (load_name, load) in options.select(&LOADS) {
+                if load != Load::Offloads {
+                    peered.turn_offloads_off()?;
+                }
+                for (direction, download) in options.select(&DIRECTIONS) {
+                    let what = format!("round {round} of {rounds}, {case}, {load_name}, {direction}");
+                    let iperf = Iperf { seconds, download, ..load.iperf() };
+                    let values = measure_in_place(env, &peered, owner, load, iperf).context(&what)?;
+                    let mut shown = Vec::new();
+                    for (figure, value) in load.figures().into_iter().zip(values) {
+                        samples.add(&[case, load_name, direction, figure], value);
+                        shown.push(format!("{} {figure}", short(value)));
+                    }
+                    env.note(format_args!("{what}: {}", shown.join(", ")));
+                }
+            }
+        }
+        gateways.reverse();
+    }
+    options.write("ha.csv", &samples.csv())?;
+    let runs = format!("{ESP}, {rounds} alternating rounds of {seconds} s");
+    Ok(options.select(&LOADS).into_iter().map(|load| table(options, &samples, load, &runs)).collect())
+}
+
+/// Returns the values of `Load::figures` for a run during which the tunnel had the wanted owner.
+fn measure_in_place(
+    env: &TestEnv,
+    peered: &Peered,
+    owner: Owner,
+    load: Load,
+    iperf: Iperf,
+) -> Result<[f64; 4]> {
+    for _ in 0..ATTEMPTS {
+        peered.route_to_holder()?;
+        let position = nodes::place(&peered.gateway, owner, || peered.reconnect())?;
+        let values = measure(env, peered, load, iperf)?;
+        if Position::of(&peered.gateway)? == position {
+            return Ok(values);
+        }
+        env.note("a segment moved during the run, which is discarded");
+    }
+    Err(format!("a segment moved during each of {ATTEMPTS} runs").into())
+}
+
+fn measure(env: &TestEnv, peered: &Peered, load: Load, iperf: Iperf) -> Result<[f64; 4]> {
+    let gateway = &peered.gateway;
+    let counters = || -> Result<(f64, f64)> {
+        let relayed = nodes::total(gateway, "pontoon_esp_relayed_packets_total")?;
+        Ok((relayed, nodes::total(gateway, "pontoon_esp_packets_total")?))
+    };
+    let (before, mut seconds) = (counters()?, f64::NAN);
+    let usage = measure_all(&nodes::pids(gateway)?, || {
+        let traffic = iperf.run(peered.host(), &gateway.server, SERVER.into(), &env.path(""))?;
+        seconds = traffic.seconds;
+        Ok(traffic.bytes)
+    })?;
+    let after = counters()?;
+    ensure!(usage.bytes > 0, "no traffic arrived");
+    let relayed = 100.0 * (after.0 - before.0) / (after.1 - before.1);
+    // Microseconds per packet are seconds per million packets.
+    let (units, rate_per_unit) = match load {
+        Load::Small => (usage.bytes as f64 / f64::from(SMALL_LEN) / 1e6, 1e3),
+        Load::Offloads | Load::Wire => (usage.bytes as f64 / 1e9, 8.0),
+    };
+    Ok([units * rate_per_unit / seconds, usage.process_cpu_s / units, usage.machine_cpu_s / units, relayed])
+}
+
+fn table(options: &Options, samples: &Samples, (load_name, load): (&str, Load), runs: &str) -> Table {
+    let [rate, gateway, machine, _] = load.figures();
+    let mut table = Table::new(
+        format!("{}, {runs}", load.title()),
+        &["case", "direction", rate, "rate ratio", gateway, "gateway ratio", machine, "machine ratio", RELAYED],
+    )
+    .note("ratio: to one-node in the same round; gateway: all node processes; machine: also the kernel, peer and iperf3")
+    .note("holder, other-owner: announce; relay: external, and the nodes share only the cluster link")
+    .note("relayed: packets that a node process passed to another, per 100 ESP packets");
+    for (direction, _) in options.select(&DIRECTIONS) {
+        for (case, _) in options.select(&GATEWAYS) {
+            let mut row = vec![case.into(), direction.into()];
+            for figure in [rate, gateway, machine] {
+                let key = [case, load_name, direction, figure];
+                row.extend([samples.cell(&key), samples.ratio(&key, &[BASE, load_name, direction, figure])]);
+            }
+            row.push(samples.cell(&[case, load_name, direction, RELAYED]));
+            table.row(row);
+        }
+    }
+    table
+}
+
+impl Load {
+    fn iperf(self) -> Iperf {
+        match self {
+            // A rate of zero is unlimited.
+            Load::Small => Iperf { datagram: Some(SMALL_LEN), rate: Some(0), ..Iperf::default() },
+            Load::Offloads | Load::Wire => Iperf::default(),
+        }
+    }
+
+    fn figures(self) -> [&'static str; 4] {
+        match self {
+            Load::Small => ["kpackets/s", "gateway µs/packet", "machine µs/packet", RELAYED],
+            Load::Offloads | Load::Wire => ["Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB", RELAYED],
+        }
+    }
+
+    fn title(self) -> String {
+        match self {
+            Load::Offloads => "one TCP stream, link offloads on".into(),
+            Load::Wire => "one TCP stream, every packet at its size on the wire".into(),
+            Load::Small => format!("unthrottled UDP datagrams of {SMALL_LEN} bytes, counted at the receiver"),
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster, with DPD off.
+//!
+//! ```text
+//!   connect ─> census ─> history ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
+//! ```
+//!
+//! With `--cases no-history`, each number is measured a second time with the session history turned off.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::peered::{build_with_workers, set_in_node_toml};
+use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::population::{CONCURRENCY, Clients, Population, WATCH_INTERVAL, WATCHED};
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::measure::measure_all;
+use super::nodes;
+use super::options::Options;
+use super::plot::{self, Panel, Series};
+use super::samples::Samples;
+use super::setup::gateway;
+use super::table::{Table, quantile, short, sorted};
+
+/// Has more addresses than `--tunnels` allows.
+const POOL: &str = "10.96.0.0/14";
+/// Set-ups between two progress lines.
+const PROGRESS_STEP: usize = 20_000;
+/// Echoes per second while the cost of a packet is measured.
+const LOAD_RATE: u32 = 20_000;
+/// A census ends when no further tunnel has answered for this long.
+pub const PATIENCE: Duration = Duration::from_secs(15);
+/// The pause after each phase, so that its work is not charged to the next.
+const PAUSE: Duration = Duration::from_secs(1);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(600);
+
+const NO_HISTORY: &str = "no-history";
+
+const SETUPS: &str = "set-ups per second";
+const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
+const HISTORY_LAG: &str = "history complete after the set-ups, s";
+const HISTORY_DROPS: &str = "updates dropped by the history";
+const IDLE: &str = "idle CPU per node, % of a core";
+const MEMORY: &str = "resident memory per node, MiB";
+const PACKET: &str = "CPU per packet, all nodes, µs";
+const MACHINE_PACKET: &str = "CPU per packet, machine, µs";
+const LOAD_LOSS: &str = "echoes lost under that load, %";
+const SAS: &str = "pontoon sas, s";
+const FALSE_TAKEOVERS: &str = "takeovers before any fault";
+const SILENCES: [&str; 4] = [
+    "silence at a kill, ms",
+    "silence at a return, ms",
+    "silence at a drain, ms",
+    "silence without a fault, ms",
+];
+const LOST_BEFORE: &str = "tunnels lost before any fault";
+const RETRIED: &str = "tunnels that needed a retry afterwards";
+const LOST: &str = "tunnels lost afterwards";
+
+pub fn cases() -> Vec<&'static str> {
+    vec![NO_HISTORY]
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let counts = options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000]);
+    let cases = if options.names(NO_HISTORY) { &[true, false][..] } else { &[true] };
+    let mut samples: Vec<Samples> = cases.iter().map(|_| Samples::new(&["tunnels", "figure"])).collect();
+    for &count in &counts {
+        for (&has_history, samples) in cases.iter().zip(&mut samples) {
+            let name = format!("{count} tunnels, {}", history_label(has_history));
+            let mut record = |figure: &str, value: f64| {
+                env.note(format_args!("{name}, {figure}: {}", short(value)));
+                samples.add(&[&count.to_string(), figure], value);
+            };
+            let cluster = start_cluster(env, options, "0s", has_history)?;
+            measure(env, options, cluster, count, &mut record).context(&name)?;
+        }
+    }
+    options.write("scale.csv", &samples[0].csv())?;
+    options.write("scale.svg", &draw(&samples[0], &counts)?)?;
+    Ok(cases.iter().zip(&samples).map(|(&has_history, it)| table(it, &counts, has_history)).collect())
+}
+
+fn history_label(has_history: bool) -> &'static str {
+    if has_history { "history on" } else { "history off" }
+}
+
+/// Starts three nodes with this DPD interval and a pool for any number of tunnels.
+pub fn start_cluster(
+    env: &TestEnv,
+    options: &Options,
+    dpd: &'static str,
+    has_history: bool,
+) -> Result<Cluster> {
+    let spec = ClusterSpec::default();
+    let mut cluster = build_with_workers(env, spec, options.workers)?;
+    if !has_history {
+        set_in_node_toml(&mut cluster, "history.enabled", "false")?;
+    }
+    cluster.form(spec.nodes, &Gateway { pools: vec![POOL.to_owned()], dpd, ..gateway() }.toml())?;
+    cluster.wait_no_moves()?;
+    Ok(cluster)
+}
+
+/// Connects `count` clients and prints the progress.
+pub fn connect(env: &TestEnv, population: &Population, count: usize) -> Result {
+    let started = Instant::now();
+    for total in (PROGRESS_STEP..count).step_by(PROGRESS_STEP).chain([count]) {
+        population.run(move |clients| clients.connect(total))?;
+        env.note(format_args!("{total} of {count} tunnels after {:.1} s", started.elapsed().as_secs_f64()));
+    }
+    Ok(())
+}
+
+/// Returns the CPU time of the mean node over `seconds`, as a percentage of one core.
+pub fn cpu_percent(cluster: &Cluster, seconds: u32) -> Result<f64> {
+    let pids = nodes::pids(cluster)?;
+    let usage = measure_all(&pids, || {
+        std::thread::sleep(Duration::from_secs(seconds.into()));
+        Ok(0)
+    })?;
+    Ok(100.0 * usage.process_cpu_s / usage.wall_s / pids.len() as f64)
+}
+
+fn measure(
+    env: &TestEnv,
+    options: &Options,
+    mut cluster: Cluster,
+    count: usize,
+    record: &mut dyn FnMut(&str, f64),
+) -> Result {
+    let seconds = options.seconds(1, 5);
+    let (pids, population) = (nodes::pids(&cluster)?, Population::start(&cluster.client)?);
+    let usage = measure_all(&pids, || connect(env, &population, count).map(|()| 0))?;
+    let connected = Instant::now();
+    record(SETUPS, count as f64 / usage.wall_s);
+    record(SETUP_CPU, usage.process_cpu_s * 1e3 / count as f64);
+    record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
+    wait_for_history(&cluster)?;
+    record(HISTORY_LAG, connected.elapsed().as_secs_f64());
+    record(HISTORY_DROPS, nodes::total(&cluster, "pontoon_history_dropped_total")?);
+
+    std::thread::sleep(PAUSE);
+    record(IDLE, cpu_percent(&cluster, seconds)?);
+    for edge in cluster.edges() {
+        record(MEMORY, cluster.node(edge).resident_kib()? as f64 / 1_024.0);
+    }
+
+    let mut replies = 0.0;
+    let usage = measure_all(&pids, || {
+        replies = population.run(move |clients| clients.load(LOAD_RATE, seconds))? as f64;
+        Ok(0)
+    })?;
+    record(PACKET, usage.process_cpu_s * 1e6 / (2.0 * replies));
+    record(MACHINE_PACKET, usage.machine_cpu_s * 1e6 / (2.0 * replies));
+    record(LOAD_LOSS, 100.0 - 100.0 * replies / (f64::from(LOAD_RATE) * f64::from(seconds)));
+
+    match time_sas(&cluster, count) {
+        Ok(time) => record(SAS, time.as_secs_f64()),
+        Err(stop) => env.note(format_args!("{count} tunnels, no time for `pontoon sas`: {stop}")),
+    }
+    record(FALSE_TAKEOVERS, nodes::takeovers(&cluster)?);
+
+    for _ in 0..options.rounds(1, 3) {
+        measure_silences(&mut cluster, &population, record)?;
+    }
+    let census = population.run(|clients| clients.census(PATIENCE))?;
+    record(RETRIED, census.retried as f64);
+    record(LOST, census.lost as f64);
+    Ok(())
+}
+
+/// Waits until no node's history has a backlog, without which the nodes are not idle.
+pub fn wait_for_history(cluster: &Cluster) -> Result {
+    let started = Instant::now();
+    while nodes::total(cluster, "pontoon_history_backlog")? > 0.0 {
+        ensure!(started.elapsed() < HISTORY_TIMEOUT, "the history does not catch up");
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
+}
+
+fn time_sas(cluster: &Cluster, count: usize) -> Result<Duration> {
+    let started = Instant::now();
+    let listing = cluster.any()?.cli_ok(&["sas"])?;
+    let time = started.elapsed();
+    let lines = listing.lines().count();
+    ensure!(lines >= count, "it printed only {lines} lines");
+    Ok(time)
+}
+
+fn measure_silences(
+    cluster: &mut Cluster,
+    population: &Population,
+    record: &mut dyn FnMut(&str, f64),
+) -> Result {
+    let [kill, back, drain, baseline] = SILENCES;
+    // Not the first node, which answers the queries.
+    let leader = cluster.leader()?;
+    let follower = cluster.edges().filter(|&edge| edge != leader).last().context("no follower")?;
+    let mut record_silence = |figure| -> Result {
+        std::thread::sleep(PAUSE);
+        record(figure, population.run(Clients::longest_silence)?.as_secs_f64() * 1e3);
+        Ok(())
+    };
+    population.run(|clients| {
+        clients.watch();
+        Ok(())
+    })?;
+    record_silence(baseline)?;
+    cluster.kill(follower)?;
+    record_silence(kill)?;
+    cluster.restart(follower)?;
+    wait_rebalanced(cluster, follower)?;
+    record_silence(back)?;
+    cluster.drain(follower)?;
+    record_silence(drain)?;
+    cluster.undrain(follower)?;
+    wait_rebalanced(cluster, follower)
+}
+
+/// Waits until `edge` owns segments and none moves. Polls about once a second, because each query costs CPU time.
+fn wait_rebalanced(cluster: &Cluster, edge: Edge) -> Result {
+    let owns_segments = || -> Result {
+        let owns = cluster.placement()?.iter().any(|place| place.owner == Some(edge));
+        ensure!(owns, "{edge} owns no segments");
+        Ok(())
+    };
+    eventually(REBALANCE_TIMEOUT, || {
+        std::thread::sleep(PAUSE);
+        owns_segments()?;
+        cluster.wait_no_moves()
+    })
+}
+
+fn table(samples: &Samples, counts: &[usize], has_history: bool) -> Table {
+    let names: Vec<String> = counts.iter().map(usize::to_string).collect();
+    let mut columns = vec!["tunnels"];
+    columns.extend(names.iter().map(String::as_str));
+    columns.push("last / first");
+    let mut table = Table::new(format!("three nodes, DPD off, {}, {CONCURRENCY} set-ups at once", history_label(has_history)), &columns)
+        .note(format!(
+            "per packet: {LOAD_RATE} echoes per second through all tunnels in turn, two packets each; includes idle CPU"
+        ))
+        .note(format!(
+            "silence: the longest on {WATCHED} tunnels with an echo every {} ms; the faults are a follower's",
+            WATCH_INTERVAL.as_millis()
+        ))
+        .note(format!("lost: no reply to repeated echoes for {} s", PATIENCE.as_secs()));
+    let costs =
+        [SETUPS, SETUP_CPU, HISTORY_LAG, HISTORY_DROPS, IDLE, MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
+    for figure in [&costs[..], &SILENCES, &[FALSE_TAKEOVERS, LOST_BEFORE, RETRIED, LOST]].concat() {
+        let mut row = vec![figure.into()];
+        row.extend(names.iter().map(|count| samples.cell(&[count, figure])));
+        let medians = medians(samples, counts, figure);
+        let growth = medians.last().zip(medians.first()).map(|(last, first)| last / first);
+        row.push(growth.filter(|growth| growth.is_finite()).into());
+        table.row(row);
+    }
+    table
+}
+
+fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {
+    let series = |label: &str, colour, figure| Series {
+        label: label.to_owned(),
+        colour,
+        values: medians(samples, counts, figure),
+    };
+    let single = |figure| Panel { axis: String::from(figure), series: vec![series(figure, 0, figure)] };
+    let mut panels = Vec::from([SETUPS, IDLE, MEMORY, PACKET, SAS].map(single));
+    let faults = ["kill", "return", "drain", "no fault"].into_iter().zip(SILENCES).enumerate();
+    panels.push(Panel {
+        axis: "longest silence, ms".into(),
+        series: faults.map(|(colour, (label, figure))| series(label, colour, figure)).collect(),
+    });
+    let subtitle = "three nodes and the load generator on one machine, DPD off; medians";
+    plot::lines("Cost against the number of tunnels", subtitle, "tunnels", counts, &panels)
+}
+
+/// Returns the median of a figure for each number of tunnels, or NaN where it was not measured.
+fn medians(samples: &Samples, counts: &[usize], figure: &str) -> Vec<f64> {
+    let median = |count: &usize| quantile(&sorted(&samples.values(&[&count.to_string(), figure])), 0.5);
+    counts.iter().map(|count| median(count).unwrap_or(f64::NAN)).collect()
+}

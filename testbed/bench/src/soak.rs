@@ -1,0 +1,108 @@
+//! Many idle tunnels on three nodes with the default DPD and rekey times, and their recovery from a cold start.
+//!
+//! In the cold start all nodes are killed and lose their high-water marks, as in a power cut, so that the gateway must
+//! rekey every SA before it carries traffic.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::population::Population;
+use testbed_net::world::TestEnv;
+use testbed_net::world::cluster::Cluster;
+use testbed_support::outcome::Result;
+
+use super::nodes;
+use super::options::{Options, names_of};
+use super::scale::{self, PATIENCE};
+use super::table::{Cell, Table, quantile, short, sorted};
+
+/// The default of `dpd` in `gateway.toml`.
+const DPD: &str = "30s";
+const PROGRESS_SECONDS: u32 = 30;
+/// Covers reading the log and the election before the first tunnel answers.
+const COLD_START_PATIENCE: Duration = Duration::from_secs(90);
+
+type Figures = Vec<(&'static str, Cell)>;
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Idle,
+    ColdStart,
+}
+
+const PHASES: [(&str, Phase); 2] = [("idle", Phase::Idle), ("cold-start", Phase::ColdStart)];
+
+pub fn cases() -> Vec<&'static str> {
+    names_of(&PHASES)
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let mut tables = Vec::new();
+    for count in options.tunnels(&[200], &[100_000]) {
+        let mut cluster = scale::start_cluster(env, options, DPD, true)?;
+        let population = Population::start(&cluster.client)?;
+        scale::connect(env, &population, count)?;
+        let mut table =
+            Table::new(format!("three nodes, {count} tunnels, dpd = {DPD}"), &["figure", "value"]).note(
+                "recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second",
+            );
+        for (_, phase) in options.select(&PHASES) {
+            let figures = match phase {
+                Phase::Idle => idle(env, &cluster, &population, options.seconds(2, 600))?,
+                Phase::ColdStart => cold_start(env, &mut cluster, &population)?,
+            };
+            for (figure, cell) in figures {
+                env.note(format_args!("{figure}: {cell}"));
+                table.row(vec![figure.into(), cell]);
+            }
+        }
+        tables.push(table);
+    }
+    Ok(tables)
+}
+
+fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32) -> Result<Figures> {
+    let term = || cluster.any()?.metric("pontoon_raft_term", "");
+    let (first_takeovers, first_term) = (nodes::takeovers(cluster)?, term()?);
+    scale::wait_for_history(cluster)?;
+    let mut percents = Vec::new();
+    for start in (0..seconds).step_by(PROGRESS_SECONDS as usize) {
+        let step = PROGRESS_SECONDS.min(seconds - start);
+        let percent = scale::cpu_percent(cluster, step)?;
+        env.note(format_args!("{} of {seconds} s: {} % CPU per node", start + step, short(percent)));
+        percents.push(percent);
+    }
+    let memory = |edge| Ok(cluster.node(edge).resident_kib()? as f64 / 1_024.0);
+    Ok(vec![
+        ("idle time, s", Cell::Number(seconds.into())),
+        ("takeovers during the set-ups", Cell::Number(first_takeovers)),
+        ("takeovers while idle", Cell::Number(nodes::takeovers(cluster)? - first_takeovers)),
+        ("Raft terms while idle", Cell::Number(term()? - first_term)),
+        ("CPU per node, % of a core", Cell::spread(&percents)),
+        (
+            "resident memory per node, MiB",
+            Cell::spread(&cluster.edges().map(memory).collect::<Result<Vec<_>>>()?),
+        ),
+        (
+            "tunnels lost while idle",
+            Cell::Number(population.run(|clients| clients.census(PATIENCE))?.lost as f64),
+        ),
+    ])
+}
+
+fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> Result<Figures> {
+    cluster.edges().try_for_each(|edge| cluster.kill(edge))?;
+    cluster.edges().try_for_each(|edge| cluster.reboot(edge))?;
+    let restarted = Instant::now();
+    cluster.edges().try_for_each(|edge| cluster.restart(edge))?;
+    let census = population.run(|clients| clients.census(COLD_START_PATIENCE))?;
+    census.lost_examples.iter().for_each(|client| env.note(format_args!("lost: {client}")));
+    let delays: Vec<f64> = census.answered_at.iter().map(|&at| (at - restarted).as_secs_f64()).collect();
+    let delays = sorted(&delays);
+    Ok(vec![
+        ("recovery of the first tunnel, s", quantile(&delays, 0.0).into()),
+        ("recovery of half of the tunnels, s", quantile(&delays, 0.5).into()),
+        ("recovery of the last tunnel, s", quantile(&delays, 1.0).into()),
+        ("takeovers during the recovery", Cell::Number(nodes::takeovers(cluster)?)),
+        ("tunnels lost in the cold start", Cell::Number(census.lost as f64)),
+    ])
+}

@@ -1,0 +1,209 @@
+//! Sends UDP echoes through the clients' tunnels: as a load, to find tunnels that no longer work, and to time outages.
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use ipsec::types::ChildSpi;
+use node_io::clock::{Clock, SystemClock};
+use node_io::offload::Sum;
+use testbed_support::outcome::Result;
+
+use super::{Clients, TICK_MS};
+use crate::world::{SERVER, echo};
+
+/// Echoes per second of a census.
+const CENSUS_RATE: u32 = 10_000;
+/// The most echoes that are sent without reading the socket.
+const BURST_MAX: usize = 64;
+/// The wait for replies after the last echo of a series.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A prime. Successive echoes of a load use clients this far apart, so that their state is not adjacent in memory.
+const STRIDE: usize = 7_919;
+const LOST_EXAMPLES: usize = 5;
+/// A longer outage is reported as this long.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The number of watched tunnels, and the interval between the echoes of each.
+pub const WATCHED: usize = 24;
+pub const WATCH_INTERVAL: Duration = Duration::from_millis(4);
+
+/// The result of sending an echo through every tunnel.
+#[derive(Clone, Debug)]
+pub struct Census {
+    /// Tunnels that did not answer the first echo.
+    pub retried: usize,
+    /// Tunnels that answered no echo.
+    pub lost: usize,
+    /// The identity and state of the first few of them, to find them in the nodes' logs.
+    pub lost_examples: Vec<String>,
+    /// When each of the other tunnels answered.
+    pub answered_at: Vec<Instant>,
+}
+
+/// Tunnels that send echoes continuously.
+pub(super) struct Watch {
+    members: Vec<usize>,
+    next_probes: Instant,
+    longest_silence: Duration,
+}
+
+impl Clients {
+    /// Sends `rate` echoes per second for `seconds`, through all tunnels in turn. Returns the number of replies.
+    pub fn load(&mut self, rate: u32, seconds: u32) -> Result<u64> {
+        let (before, count) = (self.replies, self.members.len());
+        let order: Vec<usize> = (0..rate as usize * seconds as usize).map(|n| n * STRIDE % count).collect();
+        self.echo_series(&order, rate)?;
+        Ok(self.replies - before)
+    }
+
+    /// Sends an echo through every tunnel, and repeats those without a reply until no further tunnel has answered for
+    /// `patience`. Overload therefore shows as `retried`, and lost state as `lost`.
+    pub fn census(&mut self, patience: Duration) -> Result<Census> {
+        self.watch = None;
+        self.members.iter_mut().for_each(|member| member.last_reply = None);
+        let mut missing: Vec<usize> = (0..self.members.len()).collect();
+        let (mut retried, mut progress) = (None, Instant::now());
+        while !missing.is_empty() && progress.elapsed() < patience {
+            self.echo_series(&missing, CENSUS_RATE)?;
+            let before = missing.len();
+            missing.retain(|&at| self.members[at].last_reply.is_none());
+            retried.get_or_insert(missing.len());
+            if missing.len() < before {
+                progress = Instant::now();
+            }
+        }
+        let answered_at = self.members.iter().filter_map(|member| member.last_reply).collect();
+        let lost_examples = missing.iter().take(LOST_EXAMPLES).map(|&at| self.describe(at)).collect();
+        Ok(Census { retried: retried.unwrap_or(0), lost: missing.len(), lost_examples, answered_at })
+    }
+
+    fn describe(&self, at: usize) -> String {
+        let client = &self.members[at].client;
+        let spis: Vec<String> = client
+            .children()
+            .iter()
+            .map(|child| format!("in {:?} out {:?}", child.spi_in, child.spi_out))
+            .collect();
+        format!("client{at}: ended: {:?}; Child SAs: [{}]", client.ended(), spis.join(", "))
+    }
+
+    /// Starts continuous echoes through `WATCHED` tunnels, spread evenly from the first segment to the last. They run
+    /// until the next census.
+    pub fn watch(&mut self) {
+        let mut all: Vec<usize> = (0..self.members.len()).collect();
+        all.sort_by_key(|&at| self.members[at].tunnel.map(|(_, segment)| segment));
+        let pick = |n: usize| all.get(n * all.len().saturating_sub(1) / (WATCHED - 1)).copied();
+        let mut members: Vec<usize> = (0..WATCHED).filter_map(pick).collect();
+        members.dedup();
+        let now = Instant::now();
+        members.iter().for_each(|&at| self.members[at].last_reply = Some(now));
+        self.watch = Some(Watch { members, next_probes: now, longest_silence: Duration::ZERO });
+    }
+
+    /// Waits for a reply on each watched tunnel. Returns the longest time between two replies on any of them since the
+    /// previous call.
+    pub fn longest_silence(&mut self) -> Result<Duration> {
+        let called = Instant::now();
+        loop {
+            let watch = self.watch.as_mut().ok_or("no tunnel is watched")?;
+            let oldest = watch.members.iter().filter_map(|&at| self.members[at].last_reply).min();
+            let Some(oldest) = oldest.filter(|&oldest| oldest < called) else {
+                return Ok(std::mem::take(&mut watch.longest_silence));
+            };
+            if oldest.elapsed() >= SILENCE_MAX {
+                return Ok(SILENCE_MAX);
+            }
+            self.poll(TICK_MS)?;
+        }
+    }
+
+    /// Sends the echoes of the watched tunnels if they are due. Returns the milliseconds until the next ones.
+    pub(super) fn send_probes(&mut self) -> u32 {
+        let Some(watch) = &mut self.watch else { return u32::MAX };
+        let now = Instant::now();
+        if now < watch.next_probes {
+            return (watch.next_probes - now).as_micros().div_ceil(1_000) as u32;
+        }
+        watch.next_probes = (watch.next_probes + WATCH_INTERVAL).max(now);
+        watch.members.clone().into_iter().for_each(|at| self.send_echo(at));
+        0
+    }
+
+    pub(super) fn handle_esp(&mut self, spi: ChildSpi, packet: &[u8]) {
+        let now = Instant::now();
+        for &(_, at) in self.by_child_spi.range((spi, 0)..=(spi, usize::MAX)) {
+            let member = &mut self.members[at];
+            // A failed attempt destroys the packet, so each client gets a copy.
+            if member.client.open(&mut packet.to_vec(), SystemClock.now()).is_some_and(is_udp) {
+                self.replies += 1;
+                if let (Some(before), Some(watch)) = (member.last_reply.replace(now), &mut self.watch) {
+                    watch.longest_silence = watch.longest_silence.max(now - before);
+                }
+                return;
+            }
+        }
+    }
+
+    /// Sends one echo for each entry of `order` at `rate` per second, and waits for the replies.
+    fn echo_series(&mut self, order: &[usize], rate: u32) -> Result {
+        let (started, expected, mut sent) = (Instant::now(), self.replies + order.len() as u64, 0);
+        while sent < order.len() {
+            let due = (started.elapsed().as_secs_f64() * f64::from(rate)) as usize;
+            let end = due.min(sent + BURST_MAX).min(order.len());
+            order[sent..end].iter().for_each(|&at| self.send_echo(at));
+            sent = end;
+            if sent >= due {
+                // One burst per millisecond, so that the batches at the gateway do not depend on its speed.
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            self.drain()?;
+        }
+        let last_sent = Instant::now();
+        while self.replies < expected && last_sent.elapsed() < REPLY_TIMEOUT {
+            self.poll(TICK_MS)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the replies that have arrived, without waiting for more.
+    fn drain(&mut self) -> Result {
+        loop {
+            let before = self.replies;
+            self.poll(0)?;
+            if self.replies == before {
+                return Ok(());
+            }
+        }
+    }
+
+    fn send_echo(&mut self, at: usize) {
+        let (member, mut sealed) = (&mut self.members[at], Vec::new());
+        if member.tunnel.is_some_and(|(inner, _)| member.client.seal(&echo_request(inner), &mut sealed)) {
+            self.send(&sealed);
+        }
+    }
+}
+
+const REQUEST_LEN: usize = 64;
+const IPV4_HEADER_LEN: usize = 20;
+const PROTOCOL_AT: usize = 9;
+const PROTOCOL_UDP: u8 = 17;
+const SOURCE_PORT: u16 = 40_000;
+
+fn is_udp(packet: &[u8]) -> bool {
+    packet.get(PROTOCOL_AT) == Some(&PROTOCOL_UDP)
+}
+
+/// Builds an IPv4 packet to the echo service, without a UDP checksum (RFC 768).
+fn echo_request(source: Ipv4Addr) -> Vec<u8> {
+    let mut packet = vec![0x45, 0, 0, REQUEST_LEN as u8, 0, 0, 0x40, 0, 64, PROTOCOL_UDP, 0, 0];
+    packet.extend(source.octets());
+    packet.extend(SERVER.octets());
+    let checksum = Sum::default().octets(&packet).checksum();
+    packet[10..12].copy_from_slice(&checksum);
+    for word in [SOURCE_PORT, echo::PORT, (REQUEST_LEN - IPV4_HEADER_LEN) as u16] {
+        packet.extend(word.to_be_bytes());
+    }
+    packet.resize(REQUEST_LEN, 0);
+    packet
+}

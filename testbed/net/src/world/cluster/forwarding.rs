@@ -1,0 +1,47 @@
+//! Observes and blocks the forwarding that the nodes' kernels do between them.
+
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::{Cluster, Edge, SETTLE_TIMEOUT};
+use crate::world::eventually;
+use crate::world::fabric::{Net, Port};
+
+impl Cluster {
+    /// Returns the node that holds the service addresses in mode `announce`.
+    pub fn holder(&self) -> Result<Edge> {
+        self.placement()?.first().and_then(|place| place.owner).context("segment 0 has no owner")
+    }
+
+    /// Drops all frames between nodes on the outside and inside networks until `heal`, as a private VLAN does. Returns
+    /// once the nodes use only the relay.
+    pub fn block_forwarding(&self) -> Result {
+        let mut paths = Vec::new();
+        for (net, from) in self.edges().flat_map(|from| [(Net::Outside, from), (Net::Inside, from)]) {
+            let port = |edge: Edge| Port::new(net, &edge.to_string());
+            paths.extend(self.edges().filter(|to| *to != from).map(|to| (port(from), port(to))));
+        }
+        self.fabric.cut_paths(&paths)?;
+        self.wait_forwarding_peers("", 0)
+    }
+
+    /// Waits until every present node can forward to all others, on the side "outside" or "inside".
+    pub fn wait_forwarding(&self, side: &str) -> Result {
+        self.wait_forwarding_peers(side, self.present().len() - 1)
+    }
+
+    fn wait_forwarding_peers(&self, side: &str, wanted: usize) -> Result {
+        eventually(SETTLE_TIMEOUT, || {
+            self.present().into_iter().try_for_each(|edge| {
+                let peers = self.node(edge).metric("pontoon_kernel_forwarding_peers", side)?;
+                ensure!(peers == wanted as f64, "{edge} forwards to {peers} nodes, not {wanted}");
+                Ok(())
+            })
+        })
+    }
+
+    /// Returns the sum of a counter over the present nodes.
+    pub fn total(&self, metric: &str, label: &str) -> Result<u64> {
+        self.present().into_iter().map(|edge| Ok(self.node(edge).metric(metric, label)? as u64)).sum()
+    }
+}

@@ -1,0 +1,212 @@
+//! The networks of a test cluster: three bridges in their own namespace, each with one port per machine.
+//!
+//! ```text
+//!              outside                     inside                      link
+//!   client ──┐  198.51.100.0/24  server ──┐  10.10.0.0/24, fd00:10::  198.18.0.0/24
+//!            ├── edge-1  .11              ├── edge-1  .11             ├── edge-1  .11
+//!            ├── edge-2  .12              ├── edge-2  .12             ├── edge-2  .12
+//! ```
+//!
+//! Faults are injected here, not on the machines: an unplugged link loses its carrier but keeps its addresses, and a
+//! bridge rule drops traffic from one machine to another. Traffic is also captured here, once per frame at its ingress
+//! port, so that the sender is known.
+//!
+//! An *impaired* fabric replaces the bridges of `IMPAIRED_NETS` with a userspace switch that injects seeded random
+//! faults.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use testbed_support::outcome::{Context, Result, Stop};
+
+use super::capture::{Capture, SnapLen};
+use super::netns::{self, Netns};
+use super::switch::{FaultCounts, Impairment, Switch};
+
+/// The networks that the userspace switch replaces: those among the nodes and to the clients.
+pub const IMPAIRED_NETS: [Net; 2] = [Net::Outside, Net::Link];
+
+/// One of the bridges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Net {
+    Outside,
+    Inside,
+    Link,
+}
+
+impl Net {
+    pub const ALL: [Net; 3] = [Net::Outside, Net::Inside, Net::Link];
+
+    fn label(self) -> &'static str {
+        match self {
+            Net::Outside => "out",
+            Net::Inside => "in",
+            Net::Link => "link",
+        }
+    }
+
+    fn bridge(self) -> String {
+        format!("br-{}", self.label())
+    }
+}
+
+/// A frame's ingress port: the sending machine and the network.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    pub net: Net,
+    pub machine: String,
+}
+
+impl Port {
+    pub fn new(net: Net, machine: &str) -> Port {
+        Port { net, machine: machine.to_owned() }
+    }
+}
+
+/// The device's name on the switch; the kernel allows 15 characters.
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.net.label(), self.machine)
+    }
+}
+
+/// The switch namespace with its bridges.
+#[derive(Debug)]
+pub struct Fabric {
+    switch: Netns,
+    impaired: Option<Switch>,
+}
+
+impl Fabric {
+    /// Creates the fabric. With a seed, it is an impaired one.
+    pub fn new(seed: Option<u64>) -> Result<Fabric> {
+        let switch = Netns::create("switch")?;
+        for net in Net::ALL {
+            let bridge = net.bridge();
+            switch.ip(&format!("link add {bridge} type bridge forward_delay 0"))?;
+            switch.ip(&format!("link set {bridge} up"))?;
+        }
+        switch.run(
+            "nft",
+            &["add table bridge faults; add chain bridge faults forward { type filter hook forward priority 0; }"],
+        )?;
+        Ok(Fabric { switch, impaired: seed.map(Switch::start).transpose()? })
+    }
+
+    /// Connects `device` of a machine to a network.
+    pub fn connect(&mut self, port: &Port, machine: &Netns, device: &str) -> Result {
+        if let Some(impaired) = self.impaired.as_mut().filter(|_| IMPAIRED_NETS.contains(&port.net)) {
+            return impaired.connect(port, machine, device);
+        }
+        netns::add_veth(machine, device, &self.switch, &port.to_string())?;
+        self.switch.ip(&format!("link set {port} master {}", port.net.bridge())).map(drop)
+    }
+
+    /// Connects the outside networks of two sites. Traffic from the other site is captured at its own port.
+    pub fn join(&self, other: &Fabric) -> Result {
+        let port = Port::new(Net::Outside, "site").to_string();
+        netns::add_veth(&self.switch, &port, &other.switch, &port)?;
+        let bridge = Net::Outside.bridge();
+        [self, other]
+            .iter()
+            .try_for_each(|end| end.switch.ip(&format!("link set {port} master {bridge}")).map(drop))
+    }
+
+    /// Takes a port's link up or down.
+    pub fn set_link(&self, port: &Port, plugged: bool) -> Result {
+        if self.impaired.is_some() && IMPAIRED_NETS.contains(&port.net) {
+            return Err(Stop::from("links of an impaired fabric cannot be unplugged: cut its paths instead"));
+        }
+        let state = if plugged { "up" } else { "down" };
+        self.switch.ip(&format!("link set {port} {state}")).map(drop)
+    }
+
+    /// Drops all traffic on the given `(from, to)` paths, starting atomically.
+    pub fn cut_paths(&self, paths: &[(Port, Port)]) -> Result {
+        if self.impaired.is_some() {
+            let cut = Impairment { cut: true, ..Impairment::default() };
+            let paths: Vec<_> = paths.iter().map(|(from, to)| (from.clone(), to.clone(), cut)).collect();
+            return self.impair_paths(&paths);
+        }
+        let rule = |(from, to): &(Port, Port)| {
+            format!("add rule bridge faults forward iifname {from} oifname {to} drop; ")
+        };
+        self.switch.run("nft", &[&paths.iter().map(rule).collect::<String>()]).map(drop)
+    }
+
+    /// Limits the traffic towards a machine to `rate` (in tc's notation), with a queue that holds `queue` of it.
+    pub fn throttle(&self, port: &Port, rate: &str, queue: Duration) -> Result {
+        testbed_support::exec::require("tc")?;
+        let line =
+            format!("qdisc replace dev {port} root tbf rate {rate} burst 4k latency {}ms", queue.as_millis());
+        self.switch.run("tc", &line.split(' ').collect::<Vec<_>>()).map(drop)
+    }
+
+    /// Atomically sets the impairment of the given paths. Needs an impaired fabric.
+    pub fn impair_paths(&self, paths: &[(Port, Port, Impairment)]) -> Result {
+        self.impaired.as_ref().context("the fabric is not impaired")?.set(paths)
+    }
+
+    /// Returns the faults that an impaired fabric has injected so far.
+    pub fn fault_counts(&self) -> FaultCounts {
+        self.impaired.as_ref().map(Switch::fault_counts).unwrap_or_default()
+    }
+
+    /// Adds an nftables rule to the bridges' forward chain, typically to drop matching frames.
+    pub fn add_rule(&self, matching: &str) -> Result {
+        self.switch.run("nft", &[&format!("add rule bridge faults forward {matching}")]).map(drop)
+    }
+
+    /// Returns the number of frames matched by rules with a `counter` since the last `heal`.
+    pub fn matched_frames(&self) -> Result<u64> {
+        let chain = self.switch.run("nft", &["list chain bridge faults forward"])?;
+        let counts =
+            chain.lines().filter_map(|line| line.split_once("counter packets ")?.1.split(' ').next());
+        counts.map(|count| count.parse::<u64>().context(count)).sum()
+    }
+
+    /// Ends all packet loss. Unplugged links stay down.
+    pub fn heal(&self) -> Result {
+        self.impaired.iter().for_each(Switch::heal);
+        self.switch.run("nft", &["flush chain bridge faults forward"]).map(drop)
+    }
+
+    /// Captures the ingress traffic of every port. An impaired fabric captures its networks to a second file.
+    pub fn capture(&self, file: &Path, snap_len: SnapLen) -> Result<Capture> {
+        if let Some(impaired) = &self.impaired {
+            impaired.record(&file.with_extension("rough.pcap"), snap_len.octets().unwrap_or(usize::MAX))?;
+        }
+        Capture::start_on_all(&self.switch, file, snap_len)
+    }
+
+    /// Returns the maximum delay between sending a frame and its capture timestamp. A kernel bridge has none; each port
+    /// of the userspace switch has a thread, which may wait for a CPU.
+    pub fn stamp_slack_us(&self) -> u64 {
+        if self.impaired.is_some() { 20_000 } else { 0 }
+    }
+
+    /// Stops the capture of an impaired fabric and returns its file, if any.
+    pub fn finish_capture(&self) -> Result<Option<PathBuf>> {
+        self.impaired.as_ref().map_or(Ok(None), Switch::finish_capture)
+    }
+
+    /// Returns the ports by their interface index in captures.
+    pub fn ports(&self) -> Result<BTreeMap<u32, Port>> {
+        let text = self.switch.ip("-o link show")?;
+        let mut ports = self.impaired.as_ref().map(Switch::ports).unwrap_or_default();
+        for line in text.lines() {
+            let mut words = line.split([':', '@', ' ']).filter(|word| !word.is_empty());
+            let (Some(number), Some(name)) = (words.next(), words.next()) else { continue };
+            let found = Net::ALL.into_iter().find_map(|net| {
+                let machine = name.strip_prefix(net.label())?.strip_prefix('-')?;
+                Some(Port::new(net, machine))
+            });
+            if let Some(port) = found {
+                ports.insert(number.parse().context(line)?, port);
+            }
+        }
+        Ok(ports)
+    }
+}

@@ -1,0 +1,54 @@
+//! Checks that nodes without quorum stop sending, using the packet capture and not the nodes' own reports.
+
+use testbed_net::fixtures::cluster::CapturedTraffic;
+use testbed_net::world::cluster::{Cluster, Edge};
+use testbed_net::world::fabric::Net;
+use testbed_net::world::{SERVICE, TestEnv};
+use testbed_support::ensure;
+use testbed_support::outcome::Result;
+
+use super::Round;
+use super::nemesis::Nemesis;
+
+/// How long a node without quorum may keep sending: its lease (200 ms in the profile of these runs), plus a margin for
+/// a busy machine.
+const SILENT_WITHIN_US: u64 = 500_000;
+
+/// Window before a fault in which an owner sends many packets.
+const BEFORE_FAULT_US: u64 = 500_000;
+
+/// Checks that isolated nodes sent nothing to clients after their lease expired. An isolated owner must have sent
+/// packets before the fault; otherwise the run is rejected.
+pub fn check(env: &TestEnv, cluster: &Cluster, seen: &CapturedTraffic, rounds: &[Round]) -> Result {
+    let ports = cluster.fabric.ports()?;
+    for Round { injection, healed_us, .. } in
+        rounds.iter().filter(|round| !round.injection.isolated.is_empty())
+    {
+        let of_silent = |via: u32| {
+            let port = ports.get(&via).filter(|port| port.net == Net::Outside)?;
+            injection.isolated.iter().find(|edge| edge.to_string() == port.machine).copied()
+        };
+        let ours = seen.outside.iter().filter(|packet| packet.source == SERVICE);
+        let theirs: Vec<(u64, Edge)> =
+            ours.filter_map(|packet| Some((packet.at_us, of_silent(packet.via)?))).collect();
+        let name = injection.nemesis.name();
+        let before = theirs
+            .iter()
+            .any(|(at_us, _)| (injection.started_us - BEFORE_FAULT_US..injection.started_us).contains(at_us));
+        ensure!(
+            before || injection.nemesis != Nemesis::OwnerAlone,
+            "rejected: {name}: the owner sent nothing before the fault"
+        );
+        let during_fault = injection.started_us..*healed_us;
+        let last = theirs.iter().filter(|(at_us, _)| during_fault.contains(at_us)).max();
+        if let Some((at_us, edge)) = last {
+            let after_us = at_us - injection.started_us;
+            let text = format!("{name}: {edge} stopped sending after {} ms", after_us / 1_000);
+            ensure!(after_us < SILENT_WITHIN_US, "{text}");
+            env.note(format_args!("{text}"));
+        } else {
+            env.note(format_args!("{name}: the isolated nodes sent nothing during the fault"));
+        }
+    }
+    Ok(())
+}

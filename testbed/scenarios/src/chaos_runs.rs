@@ -1,0 +1,112 @@
+//! `cargo chaos` runs with fixed seeds: each partition shape and each other fault once, but not all faults combined.
+
+use testbed_net::world::TestEnv;
+use testbed_support::outcome::Result;
+
+use super::Scenario;
+use crate::chaos::{self, Load, Nemesis, Plan};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "chaos::partitions",
+        description: "five nodes, every partition shape: the majority serves, the minority stops",
+        run: partitions,
+    },
+    Scenario {
+        name: "chaos::faults",
+        description: "five nodes: killed, suspended, wiped, removed, CPU-starved, and on bad networks",
+        run: faults,
+    },
+    Scenario {
+        name: "chaos::disks",
+        description: "five nodes: the leader's disk is slow, others fail and are full (strace)",
+        run: disks,
+    },
+    Scenario {
+        name: "chaos::clocks",
+        description: "five nodes: clocks hours ahead and behind (libfaketime)",
+        run: clocks,
+    },
+    Scenario {
+        name: "chaos::tiny_blocks",
+        description: "five nodes that keep exhausting their sequence number blocks; a new node starts from a snapshot",
+        run: tiny,
+    },
+    Scenario {
+        name: "chaos::restored",
+        description: "three nodes: one, then two, start on older copies of their disks; the same SAs continue",
+        run: restored,
+    },
+    Scenario {
+        name: "chaos::paths",
+        description: "three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over",
+        run: paths,
+    },
+    Scenario {
+        name: "chaos::witness",
+        description: "two gateways and a witness: partitions and a crash",
+        run: witness,
+    },
+];
+
+const NODES: usize = 5;
+
+const SHAPES: [Nemesis; 8] = [
+    Nemesis::Halves,
+    Nemesis::MajorityRing,
+    Nemesis::Bridge,
+    Nemesis::Mute,
+    Nemesis::OneWay,
+    Nemesis::Deaf,
+    Nemesis::LeaderAlone,
+    Nemesis::OwnerAlone,
+];
+
+const FAULTS: [Nemesis; 7] = [
+    Nemesis::Killed,
+    Nemesis::Stopped,
+    Nemesis::Wiped,
+    Nemesis::Gone,
+    Nemesis::Starved,
+    Nemesis::Rough,
+    Nemesis::Slow,
+];
+
+fn partitions(env: &TestEnv) -> Result {
+    run(env, 1, &SHAPES, Load::Storm)
+}
+
+fn faults(env: &TestEnv) -> Result {
+    run(env, 2, &FAULTS, Load::Idle)
+}
+
+fn disks(env: &TestEnv) -> Result {
+    run(env, 3, &[Nemesis::DiskSlow, Nemesis::DiskFailing, Nemesis::DiskFull], Load::Moves)
+}
+
+fn clocks(env: &TestEnv) -> Result {
+    run(env, 4, &[Nemesis::Clocks], Load::Fast)
+}
+
+fn tiny(env: &TestEnv) -> Result {
+    run(env, 5, &[Nemesis::OwnerAlone, Nemesis::Wiped], Load::Tiny)
+}
+
+fn restored(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::Restored, Nemesis::RestoredRebooted, Nemesis::RestoredMajority];
+    chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady, witness: false, timed: true })
+}
+
+fn witness(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::OwnerAlone, Nemesis::Bridge, Nemesis::LeaderAlone, Nemesis::Killed];
+    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady, witness: true, timed: true })
+}
+
+fn paths(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::PathLost, Nemesis::OwnerAlone, Nemesis::PathLost];
+    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady, witness: false, timed: true })
+}
+
+fn run(env: &TestEnv, seed: u64, faults: &[Nemesis], load: Load) -> Result {
+    chaos::run(env, &Plan { nodes: NODES, seed, faults: faults.to_vec(), load, witness: false, timed: true })
+}

@@ -1,0 +1,155 @@
+//! Hosts that have the service address themselves, as cloud VMs do. pontoon serves on it and never removes it.
+//!
+//! ```text
+//!   client 198.51.100.10 ── .1 provider 10.0.0.1 ── 10.0.0.5 vm        the provider maps 198.51.100.1 to 10.0.0.5
+//!                                 10.10.0.1 └── 10.10.0.9 server
+//! ```
+
+use std::path::Path;
+use std::time::Duration;
+
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::netns::{self, Netns};
+use testbed_net::world::pontoon::{self, PSK};
+use testbed_net::world::{POOL, SERVICE, TestEnv, World, eventually};
+use testbed_support::ensure;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::outcome::{Context, Result};
+use testbed_support::root;
+
+use super::Scenario;
+use super::external_steering::set_next_hops;
+use super::host_reconcile::run_ip_commands;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "cloud::vm",
+        description: "the manual's VM with one address, behind a 1:1 NAT: connect, kill, restart, stop",
+        run: single_vm,
+    },
+    Scenario {
+        name: "cloud::cluster",
+        description: "every node has the service address on `lo`: takeover and stop",
+        run: cluster,
+    },
+];
+
+const VM: &str = "10.0.0.5";
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the first code block in `language` of a section of docs/networks.md.
+pub(super) fn manual_example(heading: &str, language: &str) -> Result<String> {
+    let page = std::fs::read_to_string(root().join("docs/networks.md")).context("docs/networks.md")?;
+    let (_, section) = page.split_once(&format!("# {heading}\n")).context(format!("no section {heading}"))?;
+    let (_, block) =
+        section.split_once(&format!("```{language}\n")).context(format!("no {language} block"))?;
+    Ok(block.split("```").next().unwrap_or_default().to_owned())
+}
+
+fn single_vm(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let (provider, vm) = (&*world.gateway, Netns::create("vm")?);
+    world.assign_service_addresses()?;
+    netns::add_veth(&vm, "eth0", provider, "vm")?;
+    run_ip_commands(provider, &["address add 10.0.0.1/24 dev vm", &format!("route add {POOL} via {VM}")])?;
+    let nat = format!("ip daddr {SERVICE} dnat to {VM}");
+    provider.run(
+        "nft",
+        &[&format!("table ip nat {{ chain in {{ type nat hook prerouting priority -100; {nat}; }}; }}")],
+    )?;
+    // A small MTU shows that the TUN's is derived from this device, and not from the TUN's copy of the address.
+    run_ip_commands(
+        &vm,
+        &[
+            "link set eth0 mtu 1460",
+            &format!("address add {VM}/24 dev eth0"),
+            "route add default via 10.0.0.1",
+        ],
+    )?;
+    provider.ip("link set vm mtu 1460")?;
+    vm.sysctl("net.ipv4.ip_forward", "1")?;
+
+    let (config, socket) = (world.path("node.toml"), world.path("control.sock"));
+    let example = manual_example("A cloud VM with one address", "toml")?;
+    let node_toml = format!(
+        "data_dir = \"data\"\n{example}[control]\nsocket = \"control.sock\"\n[timing]\nprofile = \"wan\"\n"
+    );
+    let program = pontoon::program()?.to_string_lossy().into_owned();
+    let cli = |line: &str, file: Option<&Path>| {
+        exec::run(vm.command(&program).arg("--socket").arg(&socket).args(line.split(' ')).args(file))
+    };
+    std::fs::write(&config, node_toml.replace("external", "announce"))?;
+    for command in ["run --config", "doctor --config"] {
+        let refusal =
+            cli(command, Some(&config)).err().context(format!("`{command}` accepts announce"))?.to_string();
+        ensure!(
+            refusal.contains("outside.steering = \"external\"") && !refusal.contains("remove"),
+            "{refusal}"
+        );
+    }
+    std::fs::write(&config, node_toml)?;
+    let start =
+        || Daemon::start(vm.command(&program).args(["run", "--config"]).arg(&config), &world.path("log"));
+    let mut daemon = start()?;
+    eventually(TIMEOUT, || cli("init", None))?;
+    std::fs::write(
+        world.path("gateway.toml"),
+        Gateway { pools: vec![POOL.into()], ..Gateway::default() }.toml(),
+    )?;
+    std::fs::write(world.path("clients.psk"), PSK)?;
+    cli("config apply", Some(&world.path("gateway.toml")))?;
+    cli("wait --for ready", None)?;
+    let findings = cli("doctor --config", Some(&config))?;
+    ensure!(!findings.contains("ipv6"), "doctor mentions IPv6 on a node without it: {findings}");
+
+    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    client.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) })?;
+    client.initiate(ALICE)?;
+    ensure!(client.log().contains("remote host is behind NAT"), "the client detects no NAT");
+    transfer_both_ways(&world.client, server(false), MIB / 4)?;
+    client.rekey_ike(ALICE)?;
+    let tun = vm.ip("link show pontoon0")?;
+    ensure!(tun.contains("mtu 1391 "), "the TUN's MTU does not follow eth0: {tun}");
+
+    daemon.kill()?;
+    check_has_address(&vm, "eth0", VM)?;
+    let mut daemon = start()?;
+    eventually(TIMEOUT, || world.ping(server(false), 3)).context("after a restart")?;
+    ensure!(daemon.stop(TIMEOUT)?.success(), "the daemon did not stop cleanly");
+    check_has_address(&vm, "eth0", VM)?;
+    world
+        .client
+        .run("ping", &["-nqc1", "-W3", &SERVICE.to_string()])
+        .context("the VM after the stop")
+        .map(drop)
+}
+
+fn cluster(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { steering: "external", profile: "wan", ..ClusterSpec::default() };
+    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    for edge in fixture.cluster.edges() {
+        fixture.cluster.machine(edge).address("lo", &format!("{SERVICE}/32"))?;
+    }
+    set_next_hops(&fixture, &fixture.cluster.present())?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    let owner = fixture.owner()?;
+    fixture.cluster.kill(owner)?;
+    set_next_hops(&fixture, &fixture.cluster.present())?;
+    fixture.cluster.wait_served()?;
+    fixture.ping().context("after the takeover")?;
+    fixture.cluster.restart(owner)?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.stop(owner)?;
+    check_has_address(fixture.cluster.machine(owner), "lo", &SERVICE.to_string())?;
+    fixture.ping()
+}
+
+fn check_has_address(machine: &Netns, device: &str, ip: &str) -> Result {
+    let shown = machine.ip(&format!("address show dev {device}"))?;
+    ensure!(shown.contains(&format!("inet {ip}/")), "{device} has lost {ip}: {shown}");
+    Ok(())
+}

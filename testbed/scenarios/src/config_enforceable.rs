@@ -1,0 +1,179 @@
+//! Configurations that a node cannot enforce are refused before the commit, and skipped by a node that receives one
+//! anyway.
+
+use std::time::Duration;
+
+use testbed_net::charon::{Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
+use testbed_net::world::cluster::{ClusterSpec, Edge, LINK_DEVICE, Placement};
+use testbed_net::world::pontoon::{CliOutput, Pontoon};
+use testbed_net::world::{NET, NET6, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "config::refused",
+        description: "check, apply and rollback refuse what any live node cannot enforce, with the reason",
+        run: refused,
+    },
+    Scenario {
+        name: "config::last_enforceable",
+        description: "a node that cannot enforce a committed revision serves the one before, also after a restart",
+        run: last_enforceable,
+    },
+    Scenario {
+        name: "config::selectors",
+        description: "the last of 255 local_ts entries is reached, also after a rekey",
+        run: selectors,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A network behind a peer. `IN_SITE` is an address in it that one machine gets.
+const SITE: &str = "172.16.5.0/24";
+const IN_SITE: &str = "172.16.5.1/24";
+
+/// Returns the default configuration plus a site with these networks.
+fn with_site(remote_ts: &str) -> String {
+    format!(
+        "{}\n[connections.site]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\nremote = {{ id = \"site\", auth = \"psk\" }}\n\
+         [connections.site.children.net]\nlocal_ts = [\"{NET}\"]\nremote_ts = [\"{remote_ts}\"]\n",
+        Gateway::default().toml()
+    )
+}
+
+/// Runs a command on a configuration file, written next to the node's `clients.psk`.
+pub(super) fn run_on_file(node: &Pontoon, command: &[&str], toml: &str) -> Result<CliOutput> {
+    let file = node.data_dir().with_file_name("candidate.toml");
+    std::fs::write(&file, toml).context("candidate.toml")?;
+    std::fs::write(file.with_file_name("clients.psk"), testbed_net::world::pontoon::PSK)
+        .context("clients.psk")?;
+    node.cli(&[command, &[&*file.to_string_lossy()]].concat())
+}
+
+fn expect_refused(output: &CliOutput, reasons: &[&str]) -> Result {
+    let text = format!("{}{}", output.stdout, output.stderr);
+    ensure!(
+        output.code == Some(2),
+        "exit code {:?} instead of a refusal for {reasons:?}: {text}",
+        output.code
+    );
+    ensure!(reasons.iter().all(|reason| text.contains(reason)), "{reasons:?} is not the reason in: {text}");
+    Ok(())
+}
+
+/// Returns the text of a health code, if the node has raised it.
+fn health(node: &Pontoon, code: &str) -> Result<Option<String>> {
+    let status = node.json(&["status"])?;
+    let raised = status["health"].as_array().context("no health list")?.iter().find(|it| it["code"] == code);
+    Ok(raised.map(|it| it["text"].to_string()))
+}
+
+fn refused(env: &TestEnv) -> Result {
+    let bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let (cluster, third) = (&bridge.cluster, Edge::named("edge-3")?);
+    let node = cluster.node(Edge::named("edge-1")?);
+    let apply = |remote_ts: &str| run_on_file(node, &["config", "apply"], &with_site(remote_ts));
+    let everything = with_site("0.0.0.0/0") + "routes = [\"0.0.0.0/0\"]\n";
+    expect_refused(&run_on_file(node, &["check"], &everything)?, &["default route"])?;
+    expect_refused(&run_on_file(node, &["config", "apply"], &everything)?, &["default route"])?;
+    expect_refused(&apply("198.51.100.0/29")?, &["service address 198.51.100.1"])?;
+    expect_refused(&apply("198.18.0.13")?, &["edge-3's advertise address"])?;
+    expect_refused(&apply("198.51.0.0/16")?, &["connected network 198.51.100.0/24"])?;
+    node.apply(&with_site(SITE))?;
+    // The hub's own network may lie within the range of its spokes.
+    node.apply(&with_site("10.0.0.0/8"))?;
+
+    cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
+    expect_refused(&apply(SITE)?, &["on edge-3: ", "172.16.5.1"])?;
+    expect_refused(&node.cli(&["config", "rollback", "2"])?, &["on edge-3: ", "172.16.5.1"])?;
+    let diff = run_on_file(node, &["config", "diff"], &with_site(SITE))?;
+    ensure!(diff.stdout.contains("cannot be enforced on edge-3"), "diff does not warn: {diff:?}");
+
+    let forwarding = |value| cluster.machine(third).sysctl("net.ipv6.conf.all.forwarding", value);
+    forwarding("0")?;
+    expect_refused(&apply("fd00:20::/64")?, &["on edge-3: ", "net.ipv6.conf.all.forwarding"])?;
+    forwarding("1")?;
+    let revision = &node.json(&["status"])?["config_revision"];
+    ensure!(revision == 3, "a refused file was committed: revision {revision}");
+    bridge.ping()
+}
+
+fn last_enforceable(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let third = Edge::named("edge-3")?;
+    let reports = |bridge: &ClusterFixture, code: &str, text: &str| {
+        eventually(TIMEOUT, || {
+            let node = bridge.cluster.node(third);
+            let raised = health(node, code)?.context(format!("{code} is not raised"))?;
+            ensure!(raised.contains(text), "{code} reports {raised}");
+            ensure!(node.cli(&["status", "--check"])?.code != Some(0), "status --check is clean");
+            Ok(())
+        })
+    };
+    bridge.cluster.stop(third)?;
+    bridge.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
+    bridge.cluster.any()?.apply(&with_site(SITE))?;
+    // At the first start the node receives the revision from the others; at the second it is in its own log.
+    for _ in 0..2 {
+        bridge.cluster.restart(third)?;
+        reports(&bridge, "config-not-enforced", "serving revision 1")?;
+        bridge.cluster.wait_ready()?;
+        bridge.cluster.wait_balanced()?;
+        bridge.reconnect_until(|owner| Ok(owner == third))?;
+        bridge.ping()?;
+        bridge.cluster.kill(third)?;
+    }
+
+    // An address in the pool conflicts with every revision.
+    bridge.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
+    bridge.cluster.restart(third)?;
+    reports(&bridge, "config-unusable", "10.99.200.1")?;
+    eventually(TIMEOUT, || {
+        let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
+        ensure!(
+            bridge.cluster.placement()?.iter().all(elsewhere),
+            "{third} keeps segments that it cannot serve"
+        );
+        Ok(())
+    })?;
+    bridge.ping()?;
+    let remove =
+        |address: &str| bridge.cluster.machine(third).ip(&format!("address del {address} dev {LINK_DEVICE}"));
+    remove("10.99.200.1/16")?;
+    reports(&bridge, "config-not-enforced", "serving revision 1")?;
+    remove(IN_SITE)?;
+    eventually(TIMEOUT, || {
+        let raised = health(bridge.cluster.node(third), "config-not-enforced")?;
+        ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
+        let route = bridge.cluster.machine(third).ip("route get 172.16.5.9")?;
+        ensure!(route.contains("pontoon0"), "revision 2 is not routed: {route}");
+        Ok(())
+    })?;
+    bridge.ping()
+}
+
+fn selectors(env: &TestEnv) -> Result {
+    let with = |count: usize| {
+        let others: String = (1..count).map(|n| format!("\"10.11.{n}.0/24\", ")).collect();
+        Gateway::default().toml().replace(&format!("\"{NET}\", \"{NET6}\""), &format!("{others}\"{NET}\""))
+    };
+    let wide = |it| Connection { remote_ts: vec!["10.0.0.0/8".to_owned()], vips: vec!["0.0.0.0"], ..it };
+    let connected = Connected::loaded(env, &Gateway::default(), &Settings::default(), wide)?;
+    connected.node.apply(&with(255))?;
+    connected.client.initiate(ALICE)?;
+    let complete = || {
+        let count = connected.client.only_sa(ALICE)?.child()?.remote_ts.len();
+        ensure!(count == 255, "the client has {count} of 255 selectors");
+        connected.ping()
+    };
+    complete()?;
+    connected.client.rekey_child(ALICE)?;
+    complete()?;
+    expect_refused(&run_on_file(&connected.node, &["check"], &with(256))?, &["256 entries"])
+}

@@ -1,0 +1,107 @@
+//! The node is killed during a download and restarted on its data. The same SAs must continue.
+//!
+//! The client makes no handshake and no rekey, the file arrives intact, and no sequence number or IV repeats on the
+//! wire, although the crash lost the current counters.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::single_node::{ALICE, Connected, MIB, server};
+use testbed_net::world::http::Job;
+use testbed_net::world::{TestEnv, eventually, http};
+use testbed_support::ensure;
+use testbed_support::outcome::Result;
+
+use super::Scenario;
+use super::wire_checks::check_capture;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "restart::kill",
+        description: "kill -9 during a download, immediate restart",
+        run: kill_once,
+    },
+    Scenario {
+        name: "restart::kill_quickly",
+        description: "kill -9 four times, each 300 ms after the start",
+        run: kill_quickly,
+    },
+];
+
+const BYTES: u64 = 256 * MIB;
+
+fn kill_once(env: &TestEnv) -> Result {
+    crash(env, &[Duration::from_secs(1)])
+}
+
+fn kill_quickly(env: &TestEnv) -> Result {
+    crash(
+        env,
+        &[
+            Duration::from_secs(1),
+            Duration::from_millis(300),
+            Duration::from_millis(300),
+            Duration::from_millis(300),
+        ],
+    )
+}
+
+/// Kills and restarts the node after each of the given uptimes.
+fn crash(env: &TestEnv, uptimes: &[Duration]) -> Result {
+    let mut connected = Connected::new(env)?;
+    connected.world.turn_offloads_off()?;
+    let capture = connected.world.capture_outside()?;
+    connected.ping()?;
+    let before = connected.client.only_sa(ALICE)?;
+    let epochs_before = epochs(&connected)?;
+    let mark = connected.client.log_length();
+
+    let job = Job { server: server(false), from: None, bytes: BYTES, seed: 5, in_flight: None };
+    let download = http::download_in_background(&connected.world.client, job)?;
+    for uptime in uptimes {
+        std::thread::sleep(*uptime);
+        ensure!(!download.is_finished(), "the download ended before the crash");
+        connected.node.kill()?;
+        connected.node.restart()?;
+    }
+    let restarted = Instant::now();
+    connected.node.wait_ready_again()?;
+    let ready = restarted.elapsed();
+    let transfer = http::finish(download)?;
+    env.note(format_args!(
+        "{} crashes: longest outage {:.0} ms, ready {:.0} ms after the last start, {:.0} Mbit/s overall",
+        uptimes.len(),
+        transfer.longest_silence.as_secs_f64() * 1e3,
+        ready.as_secs_f64() * 1e3,
+        transfer.megabits_per_second()
+    ));
+    connected.ping()?;
+
+    let after = connected.client.only_sa(ALICE)?;
+    ensure!(before.spi_i == after.spi_i && before.spi_r == after.spi_r, "the IKE SA changed");
+    ensure!(before.child()?.spi_in == after.child()?.spi_in, "the Child SA changed");
+    let log = connected.client.log_since(mark);
+    for unwanted in ["initiating IKE_SA", "CREATE_CHILD_SA", "rekey"] {
+        ensure!(!log.contains(unwanted), "the client logged \"{unwanted}\"");
+    }
+    let epochs_after = epochs(&connected)?;
+    ensure!(
+        epochs_before.is_disjoint(&epochs_after),
+        "an epoch survived the crash: {epochs_before:?} {epochs_after:?}"
+    );
+    // Both kinds of rekey must still work, with the message IDs recovered from the log.
+    connected.client.rekey_child(ALICE)?;
+    connected.ping()?;
+    connected.client.rekey_ike(ALICE)?;
+    connected.ping()?;
+    eventually(Duration::from_secs(5), || super::rekey::wait_single_sa_pair(&connected))?;
+    let file = capture.stop()?;
+    check_capture(env, &connected, &file, &[])
+}
+
+/// Returns the segment and epoch of every SA.
+fn epochs(connected: &Connected) -> Result<HashSet<(u64, u64)>> {
+    let sas = connected.node.sas()?;
+    let pairs = sas.iter().map(|sa| (sa["segment"].as_u64().unwrap_or(0), sa["epoch"].as_u64().unwrap_or(0)));
+    Ok(pairs.collect())
+}

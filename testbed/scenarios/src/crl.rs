@@ -1,0 +1,232 @@
+//! One node fetches a CRL for the whole cluster. A revoked client loses its tunnel and cannot reconnect, regardless of
+//! which node is killed.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Connected};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::http::Server;
+use testbed_net::world::{SERVER, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::certificate_rules::with_remote;
+use super::steps::{certified_gateway, expect_login_refused, restart_and_rebalance};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "crl::revoked",
+        description: "a fetched CRL: revoked clients lose their tunnels and cannot reconnect, also after a kill",
+        run: revoked,
+    },
+    Scenario {
+        name: "crl::distribution_point",
+        description: "the CRL that a certificate names: rejection at the first attempt, sharing, a kill, a restart",
+        run: distribution_point,
+    },
+    Scenario {
+        name: "crl::ldap",
+        description: "a CRL from OpenLDAP rejects a revoked client and admits another",
+        run: ldap,
+    },
+];
+
+const BOB: &str = "bob";
+const PORT: u16 = 8080;
+const PATH: &str = "/corp.crl";
+
+/// CRL lifetime in seconds, short enough that it is refetched every ten seconds.
+const CRL_LIFETIME_S: u64 = 80;
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The CA's CRL distribution point.
+struct CrlPublisher {
+    server: Server,
+    root: Ca,
+    this_update_s: u64,
+}
+
+impl CrlPublisher {
+    fn publish(&mut self, serials: &[u64]) -> Result {
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).context("a clock")?.as_secs();
+        // Each CRL must be newer than the previous one, even within the same second.
+        self.this_update_s = (self.this_update_s + 1).max(now_s - 5);
+        self.server.publish(PATH, self.root.revoke(serials, (self.this_update_s, now_s + CRL_LIFETIME_S)));
+        Ok(())
+    }
+}
+
+fn revoked(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
+    let (alice, bob) = (root.issue_numbered(ALICE, &[ALICE], 7), root.issue_numbered(BOB, &[BOB], 8));
+    for (name, own) in [(ALICE, &alice), (BOB, &bob)] {
+        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
+        bridge.client.load(&connection.with_certificate(own, &root))?;
+    }
+    let mut publisher =
+        CrlPublisher { server: Server::start(&bridge.cluster.server, PORT)?, root, this_update_s: 0 };
+    publisher.publish(&[])?;
+    let crl = format!("[authorities.test]\ncrl = \"http://{SERVER}:{PORT}{PATH}\"\n");
+    bridge.cluster.any()?.apply(&gateway.toml().replace("[authorities.test]\n", &crl))?;
+    wait_crl_active(&bridge, 0)?;
+    env.note(format_args!("the CRL was fetched by {:?}", publisher.server.readers(PATH)));
+    for name in [ALICE, BOB] {
+        bridge.client.initiate(name).context(name)?;
+    }
+    let kept = bridge.client.only_sa(BOB)?;
+
+    publisher.publish(&[7])?;
+    wait_crl_active(&bridge, 1)?;
+    eventually(TIMEOUT, || {
+        let sas = bridge.cluster.any()?.sas()?;
+        ensure!(sas.len() == 1 && sas[0]["peer_id"] == BOB, "the gateway has {sas:?}");
+        Ok(())
+    })?;
+    let down = eventually(TIMEOUT, || {
+        let mut events = bridge.cluster.events()?.into_iter().map(|(_, event)| event);
+        let down = events.find(|event| event["what"] == "down" && event["peer_id"] == ALICE);
+        down.context("no event reports the closed tunnel")
+    })?;
+    ensure!(down["why"] == "its certificate is revoked", "{down}");
+    ensure!(bridge.client.only_sa(ALICE).is_err(), "the client was not notified");
+    expect_rejected(&bridge)?;
+    bridge.client.rekey_child(BOB).context("a client that is not revoked")?;
+
+    let owner = bridge.cluster.owner_of(&bridge.client.only_sa(BOB)?)?;
+    bridge.cluster.kill(owner)?;
+    bridge.cluster.wait_settled()?;
+    eventually(TIMEOUT, || bridge.client.rekey_child(BOB)).context("after a kill")?;
+    ensure!(bridge.client.only_sa(BOB)?.spi_r == kept.spi_r, "the IKE SA changed");
+    expect_rejected(&bridge)?;
+
+    // With the distribution point down, the restarted node enforces its stored CRL.
+    drop(publisher);
+    restart_and_rebalance(&mut bridge.cluster, owner)?;
+    expect_rejected(&bridge)
+}
+
+/// The configuration names only the root. An intermediate CA issues the clients' certificates and the CRL.
+fn distribution_point(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let middle = root.intermediate("clients", |_| {});
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
+    for (name, serial) in [(ALICE, 7_u64), (BOB, 8)] {
+        let mut own = middle.issue_with(name, &[name], Key::P256, |params| {
+            params.serial_number = Some(rcgen::SerialNumber::from(serial));
+            let uris = vec![format!("http://{SERVER}:{PORT}{PATH}")];
+            params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
+        });
+        own.certificate.push_str(&middle.certificate);
+        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
+        bridge.client.load(&connection.with_certificate(&own, &root))?;
+    }
+    let mut publisher =
+        CrlPublisher { server: Server::start(&bridge.cluster.server, PORT)?, root: middle, this_update_s: 0 };
+    publisher.publish(&[7])?;
+    expect_rejected(&bridge)?;
+    wait_crl_active(&bridge, 1)?;
+    bridge.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
+    bridge.client.initiate(BOB)?;
+
+    // The new owner has never seen bob's certificate.
+    let owner = bridge.cluster.owner_of(&bridge.client.only_sa(BOB)?)?;
+    bridge.cluster.kill(owner)?;
+    bridge.cluster.wait_settled()?;
+    publisher.publish(&[7, 8])?;
+    eventually(TIMEOUT, || {
+        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains");
+        Ok(())
+    })?;
+
+    // Under this policy, only a stored CRL can reject alice.
+    bridge.cluster.any()?.apply(&gateway.toml())?;
+    drop(publisher);
+    for edge in bridge.cluster.present() {
+        bridge.cluster.kill(edge)?;
+    }
+    for edge in bridge.cluster.edges() {
+        bridge.cluster.restart(edge)?;
+    }
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_served()?;
+    expect_rejected(&bridge)
+}
+
+fn ldap(env: &TestEnv) -> Result {
+    const ENTRY: &str = "cn=Test CA, o=Example";
+    exec::require("slapd")?;
+    let root = Ca::root("test");
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let Connected { client, node, world } = &connected;
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).context("a clock")?.as_secs();
+    let dir = env.path("slapd");
+    std::fs::create_dir_all(dir.join("data")).context("slapd")?;
+    let (shown, serials) = (dir.display(), Vec::from_iter(100..2_000));
+    let conf = format!(
+        "include /etc/ldap/schema/core.schema\ndatabase ldif\nsuffix \"{ENTRY}\"\ndirectory {shown}/data\n"
+    );
+    let entry = format!(
+        "dn: {ENTRY}\nobjectClass: cRLDistributionPoint\ncn: Test CA\ncertificateRevocationList;binary:< file://{shown}/crl\n"
+    );
+    let crl = root.revoke(&serials, (now_s - 60, now_s + 3_600));
+    for (name, bytes) in [("conf", conf.as_bytes()), ("entry", entry.as_bytes()), ("crl", &crl[..])] {
+        std::fs::write(dir.join(name), bytes).context(name)?;
+    }
+    let program = exec::find("slapd").context("slapd")?;
+    let slapd = || world.server.command(&program.to_string_lossy());
+    exec::run(slapd().args(["-T", "add", "-f"]).arg(dir.join("conf")).arg("-l").arg(dir.join("entry")))?;
+    let listen = ["-d", "stats", "-h", &format!("ldap://{SERVER}"), "-f"];
+    let _server = exec::Daemon::start(slapd().args(listen).arg(dir.join("conf")), &dir.join("output"))?;
+
+    let crl = format!("[authorities.test]\ncrl = \"ldap://{SERVER}/{ENTRY}?certificateRevocationList\"\n");
+    node.apply(&with_remote(&gateway, "revocation = \"strict\"").replace("[authorities.test]\n", &crl))?;
+    eventually(TIMEOUT, || {
+        let events = node.events()?;
+        ensure!(events.iter().any(|event| event["entries"] == serials.len()), "no CRL in {events:?}");
+        Ok(())
+    })?;
+    let present = |serial: u64| {
+        client.clear_credentials()?;
+        client.load(
+            &Connection::client(ALICE).with_certificate(&root.issue_numbered(ALICE, &[ALICE], serial), &root),
+        )
+    };
+    present(100)?;
+    expect_login_refused(client, node, "received AUTHENTICATION_FAILED")?;
+    present(99)?;
+    client.initiate(ALICE)
+}
+
+/// Waits until every node reports an active CRL with `entries` entries.
+fn wait_crl_active(bridge: &ClusterFixture, entries: u64) -> Result {
+    eventually(TIMEOUT, || {
+        let events = bridge.cluster.events()?;
+        for edge in bridge.cluster.present() {
+            let has = |(source, event): &(_, serde_json::Value)| {
+                *source == edge && event["what"] == "revocations" && event["entries"] == entries
+            };
+            ensure!(events.iter().any(has), "{edge} has no CRL with {entries} entries");
+        }
+        Ok(())
+    })
+}
+
+/// Checks that alice is rejected. Attempts land on different segments, and therefore on different nodes.
+fn expect_rejected(bridge: &ClusterFixture) -> Result {
+    for _ in 0..6 {
+        let mark = bridge.client.log_length();
+        ensure!(bridge.client.initiate(ALICE).is_err(), "a revoked client was admitted");
+        let log = bridge.client.log_since(mark);
+        ensure!(log.contains("received AUTHENTICATION_FAILED"), "the client was not refused:\n{log}");
+    }
+    Ok(())
+}

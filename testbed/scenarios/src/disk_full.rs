@@ -1,0 +1,79 @@
+//! The node's disk fills up. The node exits with a clear message before it acknowledges a write that it cannot persist,
+//! and resumes the same SAs once space is free.
+
+use std::io::{ErrorKind, Write};
+use std::process::Command;
+use std::time::Duration;
+
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{TestEnv, World};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "restart::disk_full",
+    description: "no space for the log: the node exits with a clear error, and the same SAs resume",
+    run: disk_full,
+}];
+
+/// Large enough for a log, small enough to fill.
+const DISK: &str = "size=8m";
+
+/// Upper bound on the changes that fit in the log's preallocated space.
+const CHANGES_MAX: u32 = 2_000;
+
+fn disk_full(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let data = world.path("node").join("data");
+    std::fs::create_dir_all(&data).context(data.display())?;
+    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", DISK, "none"]).arg(&data))?;
+    let gateway = Gateway::default();
+    let node = Pontoon::start(&world, &gateway.toml())?;
+    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    client.load(&Connection::client(ALICE))?;
+    client.initiate(ALICE)?;
+    let mut connected = Connected { client, node, world };
+    connected.ping()?;
+    let before = connected.client.only_sa(ALICE)?;
+
+    let filler = data.join("filler");
+    let mut file = std::fs::File::create(&filler).context("filler")?;
+    let full = (0..).find_map(|_| file.write_all(&[0; 4096]).err()).context("no write error")?;
+    ensure!(full.kind() == ErrorKind::StorageFull, "filling the disk ended with {full}");
+    let mut changes = 0;
+    let ended = loop {
+        let text = connected.node.cli(&["config", "rollback", "1"])?;
+        match text.code {
+            Some(0) if changes < CHANGES_MAX => changes += 1,
+            Some(0) => return Err("the node still accepts changes on a full disk".into()),
+            _ => break connected.node.wait_exit(Duration::from_secs(10))?,
+        }
+    };
+    ensure!(ended.code() == Some(1), "the node exited with {ended}");
+    let last = exec::tail(&connected.node.log(), 4);
+    env.note(format_args!("after {changes} more changes the node logged:\n{last}"));
+    for text in ["no space left on the disk of", "free space and restart"] {
+        ensure!(last.contains(text), "the log lacks {text:?}:\n{last}");
+    }
+
+    // The space is freed only when the file is closed.
+    drop(file);
+    std::fs::remove_file(&filler).context("filler")?;
+    connected.node.restart()?;
+    connected.node.wait_ready_again()?;
+    connected.ping()?;
+    let after = connected.client.only_sa(ALICE)?;
+    ensure!(before.spi_i == after.spi_i && before.spi_r == after.spi_r, "the IKE SA changed");
+    ensure!(before.child()?.spi_in == after.child()?.spi_in, "the Child SA changed");
+    connected.client.rekey_child(ALICE)?;
+    connected.ping()?;
+    let revision = connected.node.json(&["status"])?["config_revision"].as_u64().unwrap_or(0);
+    ensure!(revision > u64::from(changes), "{changes} acknowledged changes, and the revision is {revision}");
+    connected.node.stop()?;
+    exec::run(Command::new("umount").arg(&data)).map(drop)
+}

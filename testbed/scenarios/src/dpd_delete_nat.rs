@@ -1,0 +1,226 @@
+//! Dead peer detection, deletes, address leases, NAT and refusals, as seen from the client.
+
+use std::time::Duration;
+
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, server, transfer_both_ways};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{SERVER, TestEnv, World, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario { name: "dpd::by_peer", description: "liveness checks by the client", run: liveness_by_client },
+    Scenario {
+        name: "dpd::by_gateway",
+        description: "liveness checks by the gateway; a dead client's SA is deleted",
+        run: liveness_by_gateway,
+    },
+    Scenario {
+        name: "delete::by_either_side",
+        description: "deletes by the client and by the gateway",
+        run: delete,
+    },
+    Scenario {
+        name: "connect::same_address",
+        description: "a reconnecting client gets its previous inner address",
+        run: same_address,
+    },
+    Scenario { name: "nat::two_clients", description: "two clients behind one NAT", run: behind_nat },
+    Scenario {
+        name: "rejected::wrong_psk",
+        description: "a wrong secret: AUTHENTICATION_FAILED",
+        run: wrong_psk,
+    },
+    Scenario {
+        name: "rejected::wrong_identity",
+        description: "an unknown identity: AUTHENTICATION_FAILED",
+        run: wrong_identity,
+    },
+    Scenario {
+        name: "rejected::no_ike_proposal",
+        description: "no common IKE suite: NO_PROPOSAL_CHOSEN",
+        run: no_ike_proposal,
+    },
+    Scenario {
+        name: "rejected::no_esp_proposal",
+        description: "no common ESP suite: NO_PROPOSAL_CHOSEN",
+        run: no_esp_proposal,
+    },
+    Scenario {
+        name: "rejected::foreign_network",
+        description: "selectors outside the configured networks: TS_UNACCEPTABLE",
+        run: foreign_network,
+    },
+    Scenario {
+        name: "rejected::empty_pool",
+        description: "no address left: INTERNAL_ADDRESS_FAILURE",
+        run: empty_pool,
+    },
+];
+
+fn liveness_by_client(env: &TestEnv) -> Result {
+    let gateway = Gateway::default();
+    let connected = Connected::with(env, &gateway, &Settings::default(), |connection| Connection {
+        dpd_seconds: 1,
+        ..connection
+    })?;
+    let mark = connected.client.log_length();
+    connected.client.wait_for_log(mark, "sending DPD request", Duration::from_secs(10))?;
+    connected.client.wait_for_log(mark, "parsed INFORMATIONAL response", Duration::from_secs(5))?;
+    connected.ping()
+}
+
+fn liveness_by_gateway(env: &TestEnv) -> Result {
+    let gateway = Gateway { dpd: "1s", ..Gateway::default() };
+    let mut connected = Connected::with(env, &gateway, &Settings::default(), |connection| connection)?;
+    let mark = connected.client.log_length();
+    connected.client.wait_for_log(mark, "parsed INFORMATIONAL request", Duration::from_secs(10))?;
+    ensure!(connected.node.sas()?.len() == 1, "the SA of a live client was deleted");
+    connected.client.kill()?;
+    eventually(Duration::from_secs(120), || {
+        let left = connected.node.sas()?.len();
+        ensure!(left == 0, "{left} SAs of a dead client");
+        Ok(())
+    })
+}
+
+fn delete(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
+    connected.ping()?;
+    connected.client.terminate(ALICE)?;
+    wait_no_sas(&connected)?;
+
+    connected.client.initiate(ALICE)?;
+    connected.ping()?;
+    let spi = connected.client.only_sa(ALICE)?.spi_r;
+    let mark = connected.client.log_length();
+    connected.node.cli_ok(&["terminate", &spi])?;
+    connected.client.wait_for_log(mark, "received DELETE for IKE_SA", Duration::from_secs(5))?;
+    wait_no_sas(&connected)?;
+    ensure!(connected.ping().is_err(), "packets flow without an SA");
+    Ok(())
+}
+
+fn wait_no_sas(connected: &Connected) -> Result {
+    eventually(Duration::from_secs(5), || {
+        let (ours, theirs) = (connected.node.sas()?.len(), connected.client.sas()?.len());
+        ensure!(ours == 0 && theirs == 0, "the gateway has {ours} SAs and the client {theirs}");
+        Ok(())
+    })
+}
+
+fn same_address(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
+    let first = connected.client.only_sa(ALICE)?.virtual_addresses;
+    connected.client.terminate(ALICE)?;
+    connected.client.load(&Connection::client("bob"))?;
+    connected.client.initiate("bob")?;
+    let other = connected.client.only_sa("bob")?.virtual_addresses;
+    ensure!(first.iter().all(|address| !other.contains(address)), "bob got alice's {first:?}");
+    connected.client.initiate(ALICE)?;
+    let again = connected.client.only_sa(ALICE)?.virtual_addresses;
+    ensure!(first == again, "the client had {first:?} and now has {again:?}");
+    Ok(())
+}
+
+fn behind_nat(env: &TestEnv) -> Result {
+    let world = World::behind_nat(env)?;
+    let node = Pontoon::start(&world, &Gateway::default().toml())?;
+    let second = world.client2.as_ref().context("the test network has no second client")?;
+    let mut clients = Vec::new();
+    for (namespace, name) in [(&world.client, "alice"), (second, "bob")] {
+        let charon = Charon::start(namespace, &world.path(name), &Settings::default())?;
+        charon.load(&Connection::client(name))?;
+        charon.initiate(name)?;
+        clients.push((namespace, charon, name));
+    }
+    for _ in 0..2 {
+        for (namespace, ..) in &clients {
+            testbed_net::world::echo_from(namespace, SERVER.into(), None, 3)?;
+            transfer_both_ways(namespace, server(false), 1 << 20)?;
+        }
+    }
+    let sas = node.sas()?;
+    ensure!(sas.len() == 2, "{} SAs of two clients", sas.len());
+    let addresses: Vec<&str> = sas.iter().filter_map(|sa| sa["peer_address"].as_str()).collect();
+    ensure!(addresses[0] != addresses[1], "both clients are seen at {addresses:?}");
+    for (_, charon, name) in &clients {
+        charon.rekey_child(name)?;
+        charon.rekey_ike(name)?;
+    }
+    for (namespace, ..) in &clients {
+        testbed_net::world::echo_from(namespace, SERVER.into(), None, 3)?;
+    }
+    Ok(())
+}
+
+fn wrong_psk(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "AUTH_FAILED", |connection| Connection {
+        psk: "wrong".to_owned(),
+        ..connection
+    })
+}
+
+fn wrong_identity(env: &TestEnv) -> Result {
+    let gateway = Gateway { remote_id: "*.example.org".to_owned(), ..Gateway::default() };
+    refused(env, &gateway, "AUTH_FAILED", |connection| connection)
+}
+
+fn no_ike_proposal(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "NO_PROP", |connection| {
+        connection.suites("aes128-sha256-modp2048", "aes128gcm16")
+    })
+}
+
+fn no_esp_proposal(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "NO_PROP", |connection| {
+        connection.suites(testbed_net::fixtures::single_node::IKE, "aes256-sha512")
+    })
+}
+
+fn foreign_network(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "TS_UNACCEPT", |connection| Connection {
+        remote_ts: vec!["172.16.0.0/16".to_owned()],
+        ..connection
+    })
+}
+
+fn empty_pool(env: &TestEnv) -> Result {
+    // The pool has a single address, and bob takes it.
+    let gateway = Gateway { pools: vec!["10.99.0.7/32".to_owned()], unique: "never", ..Gateway::default() };
+    let connected = Connected::loaded(env, &gateway, &Settings::default(), |connection| Connection {
+        vips: vec!["0.0.0.0"],
+        ..connection
+    })?;
+    connected.client.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client("bob") })?;
+    connected.client.initiate("bob")?;
+    expect_refusal(&connected, "INT_ADDR_FAIL")
+}
+
+/// Checks that the connection fails and that the client logs `notify`.
+fn refused(
+    env: &TestEnv,
+    gateway: &Gateway,
+    notify: &str,
+    shape: impl FnOnce(Connection) -> Connection,
+) -> Result {
+    let connected = Connected::loaded(env, gateway, &Settings::default(), shape)?;
+    expect_refusal(&connected, notify)?;
+    Ok(())
+}
+
+fn expect_refusal(connected: &Connected, notify: &str) -> Result {
+    let mark = connected.client.log_length();
+    let outcome = connected.client.initiate_within(ALICE, Duration::from_secs(8));
+    ensure!(outcome.is_err(), "the client connected");
+    let log = connected.client.log_since(mark);
+    let answers: Vec<&str> = log.lines().filter(|line| line.contains("parsed IKE_")).collect();
+    ensure!(
+        answers.iter().any(|line| line.contains(&format!("N({notify})"))),
+        "no N({notify}) in the messages that the client parsed: {answers:#?}"
+    );
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! EAP-MSCHAPv2 against strongSwan: valid and invalid credentials, and the owner killed between any two messages.
+
+use std::time::Duration;
+
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::{CLIENT, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::crash_per_exchange::node_of_new_client;
+use super::steps::{expect_login_refused, restart_and_rebalance};
+use super::{Scenario, certificates};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "eap::mschapv2",
+        description: "EAP-MSCHAPv2: a valid password, a wrong one, an unknown user",
+        run: passwords,
+    },
+    Scenario {
+        name: "eap::mschapv2_kill",
+        description: "the owner is killed between two IKE_AUTH messages of EAP-MSCHAPv2",
+        run: kill,
+    },
+];
+
+pub(super) const PASSWORD: &str = "through the looking-glass";
+/// Time allowed for all of the client's retransmissions.
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
+    let own = root.issue("gateway", &["gw"], Key::Rsa);
+    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?.with_password(PASSWORD)?;
+    Ok(Gateway { certified: Some(certified), ..Gateway::default() })
+}
+
+/// Returns client settings with which the gateway's certificate is fragmented.
+pub(super) fn settings() -> Settings {
+    let (retransmit_timeout, retransmit_tries) = (0.4, 7);
+    Settings {
+        retransmit_timeout,
+        retransmit_tries,
+        fragment_size: 576,
+        passwords: true,
+        ..Settings::default()
+    }
+}
+
+fn passwords(env: &TestEnv) -> Result {
+    Charon::require_passwords()?;
+    let root = Ca::root("test");
+    let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
+    let user = |name: &str, password: &str| Connection::client(ALICE).with_password(name, password, &root);
+    let connect =
+        |connection| connected.client.load(&connection).and_then(|()| certificates::connect(&connected));
+    connect(user(ALICE, PASSWORD))?;
+    for (what, name, password) in
+        [("a wrong password", ALICE, "wonderland"), ("an unknown user", "mallory", PASSWORD)]
+    {
+        connected.client.load(&user(name, password))?;
+        expect_login_refused(&connected.client, &connected.node, "ERROR_AUTHENTICATION_FAILURE")
+            .context(what)?;
+    }
+    // Windows sends its address in IDi, and the user name only in EAP.
+    let windows = Connection { local_id: CLIENT.to_string(), ..user("WONDER\\Alice", PASSWORD) };
+    connect(windows).context("with a Windows-style identity")
+}
+
+/// Lets the first few of the client's five messages through, then drops the rest until the responding node is killed.
+fn kill(env: &TestEnv) -> Result {
+    Charon::require_passwords()?;
+    let root = Ca::root("test");
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    for answered in env.choose(&[1, 3][..], &[1, 2, 3, 4]) {
+        kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
+    }
+    Ok(())
+}
+
+pub(super) fn kill_after(bridge: &mut ClusterFixture, answered: u32) -> Result {
+    bridge.cluster.wait_settled()?;
+    let mark = bridge.client.log_length();
+    let ClusterFixture { client, cluster } = &mut *bridge;
+    // IKE on port 4500, after the non-ESP marker. Each client message is one packet.
+    let matching = "iifname out-client udp dport 4500 @th,64,32 0 numgen inc mod 1000";
+    cluster.fabric.add_rule(&format!("{matching} >= {answered} counter drop"))?;
+    let victim = std::thread::scope(|scope| -> Result<_> {
+        let running = scope.spawn(|| client.initiate_within(ALICE, TIMEOUT));
+        eventually(TIMEOUT, || {
+            ensure!(cluster.fabric.matched_frames()? > 0, "the client sent too few messages");
+            Ok(())
+        })?;
+        let victim = node_of_new_client(cluster)?;
+        cluster.kill(victim)?;
+        cluster.heal()?;
+        running.join().map_err(|_| "the client panicked")??;
+        Ok(victim)
+    })?;
+    let initiations = bridge.client.log_since(mark).matches("initiating IKE_SA").count();
+    ensure!(initiations == 1, "the client initiated {initiations} times");
+    bridge.ping()?;
+    bridge.client.terminate(ALICE)?;
+    restart_and_rebalance(&mut bridge.cluster, victim)
+}

@@ -1,0 +1,218 @@
+//! The paper's third test: the owning node fails in the middle of an HTTP download.
+//!
+//! The paper used a 500 MB file and unplugged an interface after five seconds. It measured outages of 1.63 to 1.66 s
+//! and downloads that took 3 to 4 s longer. These scenarios use a small file; `cargo figures download` repeats the test
+//! at the paper's size.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{MIB, server};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::fault::Fault;
+use testbed_net::world::http::Job;
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{TestEnv, http};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context as _, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "failover::owner_killed",
+        description: "kill -9 of the tunnel's owner during a download",
+        run: owner_killed,
+    },
+    Scenario {
+        name: "failover::leader_killed",
+        description: "kill -9 of a leader that owns the tunnel",
+        run: leader_killed,
+    },
+    Scenario {
+        name: "failover::other_leader_killed",
+        description: "kill -9 of a leader that does not own the tunnel",
+        run: other_leader_killed,
+    },
+    Scenario {
+        name: "failover::cut_off",
+        description: "all links of the owner go down, then up again",
+        run: cut_off,
+    },
+    Scenario {
+        name: "failover::interface_down",
+        description: "only the owner's outer link goes down, then up again",
+        run: interface_down,
+    },
+    Scenario {
+        name: "failover::stopped",
+        description: "the owner's process is suspended, then resumed",
+        run: stopped,
+    },
+    Scenario {
+        name: "failover::drained",
+        description: "the owner is drained during a download without packet loss",
+        run: drained,
+    },
+    Scenario {
+        name: "failover::five_nodes",
+        description: "kill -9 of the owner among five nodes",
+        run: five_nodes,
+    },
+    Scenario {
+        name: "failover::seven_nodes",
+        description: "kill -9 of the owner among seven nodes",
+        run: seven_nodes,
+    },
+    Scenario {
+        name: "failover::shared_mac",
+        description: "kill -9 of the owner, steering by a shared MAC",
+        run: shared_mac,
+    },
+];
+
+/// Download size, chosen to take at least two seconds on the test machines.
+const BYTES: u64 = 96 * MIB;
+/// Time from the start of the download to the fault.
+const FAULT_DELAY: Duration = Duration::from_millis(700);
+/// Duration of the suspension; longer than any cluster timeout.
+const SUSPEND_TIME: Duration = Duration::from_secs(2);
+/// Limit on bytes in flight for scenarios that count every datagram.
+const IN_FLIGHT: usize = 64 << 10;
+/// Interval of the probe datagrams sent alongside the download.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// The paper's failover time, used as the upper bound. A debug build on a busy machine meets it easily.
+const PAPER_OUTAGE: Duration = Duration::from_millis(1_630);
+
+fn owner_killed(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |_, _| Ok(true))
+}
+
+fn leader_killed(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |cluster, owner| {
+        Ok(cluster.leader()? == owner)
+    })
+}
+
+fn cut_off(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::CutOff, |_, _| Ok(true))
+}
+
+fn interface_down(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::OuterLinkDown, |_, _| Ok(true))
+}
+
+fn stopped(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME), |_, _| Ok(true))
+}
+
+fn drained(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::relaxed(), Fault::Drained, |_, _| Ok(true))
+}
+
+fn five_nodes(env: &TestEnv) -> Result {
+    fail_owner_during_download(
+        env,
+        ClusterSpec { nodes: 5, ..ClusterSpec::default() },
+        Fault::Killed,
+        |_, _| Ok(true),
+    )
+}
+
+fn seven_nodes(env: &TestEnv) -> Result {
+    fail_owner_during_download(
+        env,
+        ClusterSpec { nodes: 7, ..ClusterSpec::default() },
+        Fault::Killed,
+        |_, _| Ok(true),
+    )
+}
+
+fn shared_mac(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { steering: "shared-mac", ..ClusterSpec::default() };
+    fail_owner_during_download(env, shape, Fault::Killed, |_, _| Ok(true))
+}
+
+/// Injects `fault` during a download, into an owner that satisfies `wanted`.
+fn fail_owner_during_download(
+    env: &TestEnv,
+    shape: ClusterSpec,
+    fault: Fault,
+    wanted: impl Fn(&Cluster, Edge) -> Result<bool>,
+) -> Result {
+    let mut bridge = ClusterFixture::connected(env, shape)?;
+    let owner = bridge.reconnect_until(|owner| wanted(&bridge.cluster, owner))?;
+    let gap = download_with_fault(env, &mut bridge, fault, owner)?;
+    // A planned move causes almost no outage; failures must beat the paper's result, which needed kernel patches.
+    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
+    Ok(())
+}
+
+fn other_leader_killed(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let leader = bridge.cluster.leader()?;
+    bridge.reconnect_until(|owner| Ok(owner != leader))?;
+    let gap = download_with_fault(env, &mut bridge, Fault::Killed, leader)?;
+    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
+    Ok(())
+}
+
+/// Fails `edge` during a download, repairs it and checks the invariants. Returns the longest outage.
+fn download_with_fault(
+    env: &TestEnv,
+    bridge: &mut ClusterFixture,
+    fault: Fault,
+    edge: Edge,
+) -> Result<Duration> {
+    let mut proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    // An unthrottled download overflows some queue even when no segment moves.
+    let in_flight = (fault == Fault::Drained).then_some(IN_FLIGHT);
+    let job = Job { server: server(false), from: None, bytes: BYTES, seed: 1, in_flight };
+    let download = http::download_in_background(&bridge.cluster.client, job)?;
+    std::thread::sleep(FAULT_DELAY);
+    ensure!(!download.is_finished(), "the download ended before the fault");
+    let injected_at = Instant::now();
+    fault.inject(&mut bridge.cluster, edge)?;
+    if let Fault::Stopped(time) = fault {
+        std::thread::sleep(time);
+        fault.repair(&mut bridge.cluster, edge)?;
+    }
+    let transfer = http::finish(download)?;
+    let outage = probe.longest_silence(injected_at);
+    proof.sample(&bridge.cluster);
+    if matches!(fault, Fault::CutOff | Fault::OuterLinkDown) {
+        std::thread::sleep((injected_at + NEIGHBOUR_TIMEOUT).saturating_duration_since(Instant::now()));
+    }
+    if !matches!(fault, Fault::Stopped(_)) {
+        fault.repair(&mut bridge.cluster, edge)?;
+    }
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_balanced()?;
+    bridge.ping()?;
+    let counted = probe.count();
+    env.note(format_args!(
+        "{fault:?} of {edge}: outage of {:.0} ms, {} of {} datagrams lost, {} duplicated, {:.0} Mbit/s",
+        outage.as_secs_f64() * 1e3,
+        counted.lost,
+        counted.sent,
+        counted.duplicated,
+        transfer.megabits_per_second()
+    ));
+    if fault == Fault::Drained {
+        let which = format!("sequence numbers {:?}", probe.lost());
+        bridge.cluster.check_lossless(counted, 0).context(which)?;
+    }
+    drop(probe);
+    let late_max = if matches!(fault, Fault::Stopped(_)) { BATCH } else { 0 };
+    proof.finish(env, bridge, Allowed { late_max, ..Allowed::default() })?;
+    Ok(outage)
+}
+
+/// Packets written before a link goes down wait in the kernel for neighbour resolution. Linux probes three times, one
+/// second apart, and then drops them. If the link returns earlier, they are sent long after their epoch, which the node
+/// cannot prevent.
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(4);
+/// Packets per socket write. A process may be suspended between its last clock check and the write.
+const BATCH: u64 = 64;

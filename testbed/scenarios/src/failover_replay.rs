@@ -1,0 +1,170 @@
+//! Replays, after a takeover, all packets captured before it. The number accepted must be within the bound of `replay =
+//! "bounded"`, or zero with `"strict"`.
+//!
+//! The client is muted when the old owner stops, so the new owner can learn the replay window only from the replay
+//! checkpoints (or the claimed window edge).
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use testbed_checkers::{i7_once, pcap};
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, Gateway};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::fabric::{Net, Port};
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{SERVICE, TestEnv, echo, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "replay::bounded",
+        description: "a replay after a crash stays within the bound",
+        run: bounded,
+    },
+    Scenario {
+        name: "replay::strict",
+        description: "no replayed packet is accepted after a crash",
+        run: strict,
+    },
+    Scenario {
+        name: "replay::drained",
+        description: "no replayed packet is accepted after a planned move",
+        run: drained,
+    },
+    Scenario {
+        name: "replay::five_nodes",
+        description: "a replay after a crash, with five nodes",
+        run: five_nodes,
+    },
+];
+
+/// Probe interval before the crash.
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+/// The bound as a time. Replay checkpoints are sent every few milliseconds, somewhat later on a busy machine.
+const BOUND: Duration = Duration::from_millis(100);
+const BOUND_PACKETS: u64 = (BOUND.as_millis() / PROBE_INTERVAL.as_millis()) as u64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Move {
+    Crash,
+    Drain,
+}
+
+fn bounded(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "bounded", Move::Crash, BOUND_PACKETS)
+}
+
+fn strict(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "strict", Move::Crash, 0)
+}
+
+fn drained(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "bounded", Move::Drain, 0)
+}
+
+fn five_nodes(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() }, "bounded", Move::Crash, BOUND_PACKETS)
+}
+
+fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, bound: u64) -> Result {
+    let gateway = Gateway { replay: mode, ..Gateway::default() };
+    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &Settings::default())?;
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    let before = bridge.client.only_sa(ALICE)?;
+    let mark = bridge.client.log_length();
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), SnapLen::Whole)?;
+    let owner = bridge.owner()?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    std::thread::sleep(Duration::from_millis(1_500));
+    bridge.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
+    match how {
+        Move::Crash => bridge.cluster.kill(owner)?,
+        Move::Drain => bridge.cluster.drain(owner)?,
+    }
+    drop(probe);
+    bridge.cluster.wait_settled()?;
+    let file = recording.stop()?;
+    bridge.cluster.fabric.heal()?;
+
+    let packets = esp_of_client(&bridge, &file)?;
+    let sent = packets.len();
+    replay_all(&bridge, packets)?;
+    match how {
+        Move::Crash => bridge.cluster.restart(owner)?,
+        Move::Drain => bridge.cluster.undrain(owner)?,
+    }
+    bridge.cluster.wait_ready()?;
+    bridge.ping()?;
+
+    // In strict mode, fresh packets are rejected as possible replays, which triggers one rekey of the Child SA only.
+    let after = bridge.client.only_sa(ALICE)?;
+    ensure!((&before.spi_i, &before.spi_r) == (&after.spi_i, &after.spi_r), "the IKE SA changed");
+    let rekeys = bridge.client.log_since(mark).matches("parsed CREATE_CHILD_SA request").count();
+    ensure!(rekeys == usize::from(mode == "strict"), "{rekeys} Child SA rekeys");
+    let allowed = Allowed { new_sas: mode == "strict", ..Allowed::default() };
+    let seen = proof.finish(env, &bridge, allowed)?;
+    let mut once = i7_once::Checker::default();
+    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
+    env.note(format_args!("{mode}: {} of {sent} replayed packets were accepted", once.duplicates()));
+    ensure!(sent > 500, "only {sent} packets to replay");
+    once.finish(bound).must_hold("I7")
+}
+
+/// Returns the client's ESP packets from a capture, unmodified.
+pub fn esp_of_client(bridge: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
+    let ports = bridge.cluster.fabric.ports()?;
+    let client = Port::new(Net::Outside, "client");
+    let mut packets = Vec::new();
+    pcap::for_each_frame(file, |frame| {
+        // UDP to port 4500, without the non-ESP marker.
+        let is_esp = frame.ip.get(9) == Some(&17)
+            && frame.ip.get(22..24) == Some(&4500u16.to_be_bytes())
+            && frame.ip.get(28..32) != Some(&[0; 4]);
+        if is_esp && ports.get(&frame.via) == Some(&client) {
+            packets.push(frame.ip.to_vec());
+        }
+        Ok(())
+    })?;
+    Ok(packets)
+}
+
+/// Replays the client's packets and waits until the nodes have processed them, so that the test cannot pass because the
+/// packets never arrived.
+pub fn replay_all(bridge: &ClusterFixture, packets: Vec<Vec<u8>>) -> Result {
+    let (before, count) = (bridge.cluster.esp_processed()?, packets.len() as u64);
+    bridge.cluster.client.within(move || resend(&packets))??;
+    eventually(TIMEOUT, || {
+        let processed = bridge.cluster.esp_processed()? - before;
+        ensure!(processed >= count, "{processed} of {count} replayed packets were processed");
+        Ok(())
+    })
+}
+
+/// Sends complete IPv4 packets that carry UDP to the gateway, from the calling thread's namespace.
+pub fn resend(packets: &[Vec<u8>]) -> Result {
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).context("raw socket")?;
+    let to = SocketAddr::from((SERVICE, 0)).into();
+    for packet in packets {
+        let mut packet = packet.clone();
+        // With checksum offload, packets captured on egress have no valid checksum yet. Zero means no checksum.
+        packet[UDP_CHECKSUM].fill(0);
+        socket.send_to(&packet, &to).context("resend a packet")?;
+        // Pace the packets so that no queue overflows.
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    Ok(())
+}
+
+/// Position of the UDP checksum in an IPv4 packet without options.
+const UDP_CHECKSUM: std::ops::Range<usize> = 26..28;
+const TIMEOUT: Duration = Duration::from_secs(5);

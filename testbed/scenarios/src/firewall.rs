@@ -1,0 +1,132 @@
+//! Stateful firewalls in the nodes' forward chain. They work only if both directions of a flow cross the owner's
+//! connection tracking, although the neighbours send to another node.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
+use testbed_net::world::cluster::{ClusterSpec, Edge};
+use testbed_net::world::netns::Netns;
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{SERVER, TestEnv, http};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::external_steering::set_next_hops;
+use super::forwarding::separate_owner_from_holder;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "firewall::announce",
+        description: "`ct state invalid drop`, then a default-drop policy: before and after a takeover",
+        run: |env| firewalls(env, "announce"),
+    },
+    Scenario {
+        name: "firewall::shared_mac",
+        description: "the same firewalls with steering by a shared MAC",
+        run: |env| firewalls(env, "shared-mac"),
+    },
+    Scenario {
+        name: "firewall::external",
+        description: "the same firewalls with routers that send only to other nodes than the owner",
+        run: |env| firewalls(env, "external"),
+    },
+];
+
+const DROP_INVALID: &str = "policy accept; ct state invalid drop;";
+
+/// Only clients may open connections. docs/deployment.md shows these rules.
+const DEFAULT_DROP: &str = "policy drop; ct state established,related accept; ct state invalid drop; \
+                            iifname pontoon0 oifname eth1 accept;";
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+const ALIVE_REPLIES: usize = 10;
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
+    let shape = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
+    let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    if steering == "external" {
+        set_next_hops(&bridge, &bridge.cluster.present())?;
+    }
+    bridge.client.initiate(ALICE)?;
+    bridge.reconnect_until(|owner| Ok(owner != bridge.cluster.holder()?))?;
+    for rules in [DROP_INVALID, DEFAULT_DROP] {
+        install(&bridge, rules)?;
+        let owner = steer_past_owner(&bridge, steering)?;
+        check_new_flows(&bridge, steering, rules).context(format!("{rules} before the takeover"))?;
+        let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        let mut connection = bridge.cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
+
+        bridge.cluster.kill(owner)?;
+        bridge.cluster.wait_served()?;
+        steer_past_owner(&bridge, steering)?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("a UDP flow across the takeover")?;
+        check_responds(&mut connection).context("a TCP connection across the takeover")?;
+        check_new_flows(&bridge, steering, rules).context(format!("{rules} after the takeover"))?;
+        bridge.cluster.restart(owner)?;
+        bridge.cluster.wait_ready()?;
+        bridge.cluster.wait_balanced()?;
+    }
+    if steering != "shared-mac" {
+        // The control: through the relay, the same firewall drops the replies.
+        install(&bridge, DROP_INVALID)?;
+        steer_past_owner(&bridge, steering)?;
+        bridge.cluster.block_forwarding()?;
+        ensure!(
+            bridge.cluster.ping(server(false), 1).is_err(),
+            "the firewall accepts a reply without its request"
+        );
+    }
+    Ok(())
+}
+
+fn install(bridge: &ClusterFixture, rules: &str) -> Result {
+    let table = format!(
+        "table inet filter {{}}; delete table inet filter; \
+         table inet filter {{ chain forward {{ type filter hook forward priority filter; {rules} }}; }}"
+    );
+    bridge.cluster.edges().try_for_each(|edge| bridge.cluster.machine(edge).run("nft", &[&table]).map(drop))
+}
+
+/// Makes the neighbours send to other nodes than the tunnel's owner, or in `shared-mac` to all. Returns the owner.
+fn steer_past_owner(bridge: &ClusterFixture, steering: &str) -> Result<Edge> {
+    let (owner, _) = separate_owner_from_holder(bridge)?;
+    if steering == "external" {
+        let others: Vec<Edge> = bridge.cluster.present().into_iter().filter(|edge| *edge != owner).collect();
+        set_next_hops(bridge, &others)?;
+    }
+    if steering != "shared-mac" {
+        bridge.cluster.wait_forwarding("inside")?;
+    }
+    Ok(owner)
+}
+
+/// Checks ICMP, UDP and TCP from the client, and that the policy decides about flows from the server.
+fn check_new_flows(bridge: &ClusterFixture, steering: &str, rules: &str) -> Result {
+    bridge.ping()?;
+    // The routers of the test network spread only IPv4.
+    for ipv6 in [false, true].into_iter().filter(|ipv6| !ipv6 || steering != "external") {
+        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB / 4)?;
+    }
+    let ping =
+        |from: &Netns, to: IpAddr, size| from.run("ping", &["-nqc1", "-W3", "-s", size, &to.to_string()]);
+    ping(&bridge.cluster.client, server(false), "3000").context("inner fragments")?;
+    let is_reachable = ping(&bridge.cluster.server, bridge.inner()?, "56").is_ok();
+    ensure!(is_reachable == (rules != DEFAULT_DROP), "the server reaches the client: {is_reachable}");
+    Ok(())
+}
+
+pub(super) fn check_responds(connection: &mut TcpStream) -> Result {
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.write_all(b"GET /bytes/100/1 HTTP/1.1\r\n\r\n")?;
+    let mut response = [0; 5];
+    connection.read_exact(&mut response)?;
+    ensure!(&response == b"HTTP/", "the response begins with {response:?}");
+    Ok(())
+}

@@ -1,0 +1,358 @@
+//! Forwarding in the kernel: the holder of the service addresses passes packets to their owner without the relay, only
+//! while its daemon runs, and only to nodes that its probes reach.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use socket2::{MsgHdr, SockRef};
+use testbed_checkers::i7_once;
+use testbed_checkers::pcap::{Packet, Payload};
+use testbed_net::fixtures::cluster::{Allowed, CapturedTraffic, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, MIB, server, transfer_both_ways};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::fabric::{Net, Port};
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{CLIENT, OUTER_DEVICE, SERVICE, TestEnv, echo, eventually};
+use testbed_support::ensure;
+use testbed_support::exec::Daemon;
+use testbed_support::now_us;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "forwarding::in_kernel",
+        description: "the owner does not hold the address: nothing is relayed, also after drains and takeovers",
+        run: forward,
+    },
+    Scenario {
+        name: "forwarding::mixed",
+        description: "an aggregate with SPIs of three nodes, and a fragmented packet, reach their owners",
+        run: mixed,
+    },
+    Scenario {
+        name: "forwarding::paused",
+        description: "the holder is paused: its kernel stops forwarding within a lease time",
+        run: paused,
+    },
+    Scenario {
+        name: "forwarding::fallback",
+        description: "probes are blocked, then the table is refused: the relay serves, with a notice",
+        run: fallback,
+    },
+];
+
+const RELAYED: &str = "pontoon_esp_relayed_packets_total";
+const FORWARDED: &str = "pontoon_kernel_forwarded_packets_total";
+const SIDES: [&str; 2] = ["outside", "inside"];
+
+/// The lease of the profile `wan`.
+const LEASE: Duration = Duration::from_millis(400);
+/// Time allowed for SIGSTOP to reach every thread, and for the kernel's timer granularity.
+const PAUSE_SLACK: Duration = Duration::from_millis(100);
+/// Longer than the interval at which a node updates its packet counters.
+const METRICS_DELAY: Duration = Duration::from_millis(1_200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const ALIVE_REPLIES: usize = 50;
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+fn forward(env: &TestEnv) -> Result {
+    let mut bridge = connected(env)?;
+    for edge in bridge.cluster.edges() {
+        // A forwarded frame arrives on the device that routes to its source, so it passes even the strict filter.
+        bridge.cluster.machine(edge).sysctl("net.ipv4.conf.all.rp_filter", "1")?;
+        let ruleset = bridge.cluster.machine(edge).run("nft", &["list ruleset"])?;
+        ensure!(ruleset.contains("table netdev pontoon_forward"), "{edge} has no table: {ruleset}");
+    }
+    // With offloads first, then with packets of wire size.
+    check_not_relayed(&bridge)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let first_holder = check_not_relayed(&bridge)?;
+    for is_holder in [false, true] {
+        let drained = if is_holder { bridge.cluster.holder()? } else { bridge.owner()? };
+        check_lossless(env, &bridge, || bridge.cluster.drain(drained))?;
+        check_not_relayed(&bridge)?;
+        check_lossless(env, &bridge, || {
+            bridge.cluster.undrain(drained)?;
+            bridge.cluster.wait_balanced()
+        })?;
+
+        let (owner, holder) = separate_owner_from_holder(&bridge)?;
+        let killed = if is_holder { holder } else { owner };
+        bridge.cluster.kill(killed)?;
+        bridge.cluster.wait_served()?;
+        check_not_relayed(&bridge).context(format!("after the takeover from {killed}"))?;
+        bridge.cluster.restart(killed)?;
+        bridge.cluster.wait_ready()?;
+        bridge.cluster.wait_balanced()?;
+        separate_owner_from_holder(&bridge)?;
+    }
+    let seen = finish(env, &bridge, proof, Allowed::default())?;
+    let forwarded = client_esp(&bridge, &seen, &first_holder.to_string())?.len();
+    env.note(format_args!("{forwarded} of the client's ESP packets left {first_holder} again"));
+    ensure!(forwarded > 0, "the capture has no forwarded packet");
+    Ok(())
+}
+
+fn mixed(env: &TestEnv) -> Result {
+    const PACKET_LEN: usize = 200;
+    let bridge = connected(env)?;
+    let (cluster, (owner, holder)) = (&bridge.cluster, separate_owner_from_holder(&bridge)?);
+    let third = cluster.edges().find(|edge| ![owner, holder].contains(edge)).context("three nodes")?;
+    let placement = cluster.placement()?;
+    // No SA has these SPIs, so each packet is counted by the node that serves its segment.
+    let packet = |edge: Edge, len: usize| -> Result<Vec<u8>> {
+        let segment = placement.iter().position(|place| place.owner == Some(edge)).context("a segment")?;
+        Ok([vec![segment as u8], vec![0x5a; len - 1]].concat())
+    };
+    let expect = |unknown: [u64; 3], forwarded: u64, relayed: u64| {
+        eventually(TIMEOUT, || {
+            // The series exists only after the first drop.
+            let dropped =
+                |edge| cluster.node(edge).metric("pontoon_esp_dropped_packets_total", "unknown_spi");
+            let found = [owner, holder, third].map(|edge| dropped(edge).unwrap_or(0.0) as u64);
+            let found = (found, cluster.total(FORWARDED, "outside")?, cluster.total(RELAYED, "")?);
+            ensure!(found == (unknown, forwarded, relayed), "(arrived, forwarded, relayed) is {found:?}");
+            Ok(())
+        })
+    };
+    std::thread::sleep(METRICS_DELAY);
+    let (forwarded, relayed) = (cluster.total(FORWARDED, "outside")?, cluster.total(RELAYED, "")?);
+
+    let packets = [owner, third, holder, owner, third].map(|edge| packet(edge, PACKET_LEN));
+    send_aggregate(cluster, packets.into_iter().collect::<Result<Vec<_>>>()?.concat(), PACKET_LEN as u16)?;
+    expect([2, 1, 2], forwarded + 1, relayed + 3).context("the aggregate follows its first SPI")?;
+
+    send_aggregate(cluster, packet(third, 3_000)?, 0)?;
+    expect([2, 1, 3], forwarded + 1, relayed + 4).context("the holder reassembles and relays fragments")
+}
+
+fn paused(env: &TestEnv) -> Result {
+    let mut bridge = connected(env)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let (owner, holder) = separate_owner_from_holder(&bridge)?;
+    // The client stands for a neighbour that misses the next holder's announcement.
+    let mac =
+        bridge.cluster.machine(holder).run("cat", &[&format!("/sys/class/net/{OUTER_DEVICE}/address")])?;
+    let pin = format!("neigh replace {SERVICE} lladdr {mac} dev eth0 nud permanent");
+    bridge.cluster.client.ip(&pin)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+
+    bridge.cluster.pause(holder)?;
+    let paused_us = now_us();
+    bridge.cluster.wait_served()?;
+    std::thread::sleep(3 * LEASE);
+    let unpinned_us = now_us();
+    bridge.cluster.client.ip(&format!("neigh del {SERVICE} dev eth0"))?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("through the new holder")?;
+
+    let resumed_us = now_us();
+    bridge.cluster.resume(holder)?;
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_balanced()?;
+    place(&bridge, owner, owner)?;
+    bridge.cluster.client.ip(&pin)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("through the former holder")?;
+    drop(probe);
+
+    // The paused node may have been between its lease check and a write.
+    let seen = finish(env, &bridge, proof, Allowed { late_max: 64, new_sas: false })?;
+    let between = |machine: &str, from_us: u64, to_us: u64| -> Result<usize> {
+        let packets = client_esp(&bridge, &seen, machine)?;
+        Ok(packets.iter().filter(|packet| (from_us..to_us).contains(&packet.at_us)).count())
+    };
+    let (name, expired_us) = (holder.to_string(), paused_us + (LEASE + PAUSE_SLACK).as_micros() as u64);
+    let offered = between("client", expired_us, unpinned_us)?;
+    let [before, late, after] = [(0, paused_us), (expired_us, resumed_us), (resumed_us, u64::MAX)]
+        .map(|(from_us, to_us)| between(&name, from_us, to_us));
+    let (before, late, after) = (before?, late?, after?);
+    env.note(format_args!(
+        "{holder} forwarded {before} packets before the pause, {late} of {offered} after the timeout, and \
+         {after} once resumed"
+    ));
+    ensure!(before > 0 && offered > 0 && late == 0 && after > 0, "forwarding did not follow the lease");
+    Ok(())
+}
+
+fn fallback(env: &TestEnv) -> Result {
+    let mut bridge = connected(env)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    bridge.cluster.block_forwarding()?;
+    let (owner, holder) = separate_owner_from_holder(&bridge)?;
+    wait_notice(&bridge.cluster, holder, Some(&format!("do not reach {owner} on {OUTER_DEVICE}")))?;
+    check_only_relayed(&bridge)?;
+    check_lossless(env, &bridge, || bridge.cluster.drain(owner))?;
+    check_lossless(env, &bridge, || {
+        bridge.cluster.undrain(owner)?;
+        bridge.cluster.wait_balanced()
+    })?;
+    bridge.cluster.heal()?;
+    wait_notice(&bridge.cluster, holder, None)?;
+    check_not_relayed(&bridge)?;
+
+    // Another program owns the table's name, so the kernel refuses the table as it does without the modules.
+    let (owner, holder) = separate_owner_from_holder(&bridge)?;
+    bridge.cluster.stop(holder)?;
+    let mut command = bridge.cluster.machine(holder).command("bash");
+    let script = "exec nft -i < <(echo 'add table netdev pontoon_forward { flags owner; }'; exec sleep 300)";
+    let other_program = Daemon::start(command.args(["-c", script]), &bridge.cluster.path("nft.log"))?;
+    eventually(TIMEOUT, || {
+        bridge.cluster.machine(holder).run("nft", &["list table netdev pontoon_forward"])
+    })?;
+    bridge.cluster.restart(holder)?;
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_balanced()?;
+    wait_notice(&bridge.cluster, holder, Some("cannot forward in the kernel"))?;
+    // That node neither forwards nor receives forwarded frames.
+    for (new_holder, new_owner) in [(holder, owner), (owner, holder)] {
+        place(&bridge, new_holder, new_owner)?;
+        check_only_relayed(&bridge)?;
+    }
+    drop(other_program);
+    wait_notice(&bridge.cluster, holder, None)?;
+    check_not_relayed(&bridge)?;
+    finish(env, &bridge, proof, Allowed::default()).map(drop)
+}
+
+/// Starts a cluster with a tunnel that is not in segment 0. `wan` has the longest lease, and so tolerates a busy host.
+fn connected(env: &TestEnv) -> Result<ClusterFixture> {
+    let bridge = ClusterFixture::connected(env, ClusterSpec { profile: "wan", ..ClusterSpec::default() })?;
+    bridge.reconnect_until(|owner| Ok(owner != bridge.cluster.holder()?))?;
+    SIDES.iter().try_for_each(|side| bridge.cluster.wait_forwarding(side))?;
+    Ok(bridge)
+}
+
+/// Moves the tunnel if the holder owns it, until the placement is stable. Returns the owner and the holder.
+pub(super) fn separate_owner_from_holder(bridge: &ClusterFixture) -> Result<(Edge, Edge)> {
+    eventually(TIMEOUT, || {
+        bridge.cluster.wait_no_moves()?;
+        let (owner, holder) = (bridge.owner()?, bridge.cluster.holder()?);
+        if owner != holder {
+            return Ok((owner, holder));
+        }
+        let other =
+            bridge.cluster.placement()?.iter().find_map(|place| place.owner.filter(|it| *it != holder));
+        bridge.cluster.move_segment(tunnel_segment(bridge)?, other.context("no other node serves")?)?;
+        Err("the holder owns the tunnel".into())
+    })
+}
+
+/// Gives the service addresses and the tunnel to these nodes, until the placement is stable.
+fn place(bridge: &ClusterFixture, holder: Edge, owner: Edge) -> Result {
+    eventually(TIMEOUT, || {
+        bridge.cluster.move_segment(0, holder)?;
+        bridge.cluster.move_segment(tunnel_segment(bridge)?, owner)?;
+        bridge.cluster.wait_no_moves()?;
+        ensure!((bridge.cluster.holder()?, bridge.owner()?) == (holder, owner), "the segments moved again");
+        Ok(())
+    })
+}
+
+fn tunnel_segment(bridge: &ClusterFixture) -> Result<u64> {
+    bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")
+}
+
+/// Checks that a tunnel whose owner is not the holder needs no relay. Returns the holder.
+fn check_not_relayed(bridge: &ClusterFixture) -> Result<Edge> {
+    let (_, holder) = separate_owner_from_holder(bridge)?;
+    SIDES.iter().try_for_each(|side| bridge.cluster.wait_forwarding(side))?;
+    let [relayed, outside, inside] = count_transfers(bridge)?;
+    ensure!(
+        relayed == 0 && outside > 0 && inside > 0,
+        "{relayed} packets were relayed; {outside} were forwarded outside and {inside} inside"
+    );
+    Ok(holder)
+}
+
+fn check_only_relayed(bridge: &ClusterFixture) -> Result {
+    let [relayed, outside, inside] = count_transfers(bridge)?;
+    ensure!(
+        relayed > 0 && outside + inside == 0,
+        "{relayed} packets relayed, {} forwarded",
+        outside + inside
+    );
+    Ok(())
+}
+
+/// Transfers data in both directions and families. Returns the packets relayed, and those forwarded on each side.
+fn count_transfers(bridge: &ClusterFixture) -> Result<[u64; 3]> {
+    let counts = || -> Result<[u64; 3]> {
+        std::thread::sleep(METRICS_DELAY);
+        let total = |metric, label| bridge.cluster.total(metric, label);
+        Ok([total(RELAYED, "")?, total(FORWARDED, "outside")?, total(FORWARDED, "inside")?])
+    };
+    bridge.ping()?;
+    let before = counts()?;
+    for ipv6 in [false, true] {
+        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB / 4)?;
+    }
+    let after = counts()?;
+    Ok([0, 1, 2].map(|at| after[at] - before[at]))
+}
+
+/// Runs a planned operation under a counted stream, which must lose and duplicate nothing.
+fn check_lossless(env: &TestEnv, bridge: &ClusterFixture, operation: impl FnOnce() -> Result) -> Result {
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let before = bridge.cluster.overflowed()?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    operation()?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    let counted = probe.count();
+    env.note(format_args!("planned moves: {} of {} datagrams lost", counted.lost, counted.sent));
+    bridge.cluster.check_lossless(counted, bridge.cluster.overflowed()? - before)
+}
+
+/// Waits until a node reports the code `relaying` with this text, or with `None` until it does not report it.
+fn wait_notice(cluster: &Cluster, edge: Edge, text: Option<&str>) -> Result {
+    eventually(TIMEOUT, || {
+        let status = cluster.node(edge).json(&["status"])?;
+        let health = status["health"].as_array().context("no health codes")?;
+        let found = health.iter().find(|it| it["code"] == "relaying").and_then(|it| it["text"].as_str());
+        let matches = text.map_or(found.is_none(), |text| found.is_some_and(|found| found.contains(text)));
+        ensure!(matches, "{edge} reports {found:?}, not {text:?}");
+        Ok(())
+    })
+}
+
+/// Checks the invariants, including I7.
+fn finish(
+    env: &TestEnv,
+    bridge: &ClusterFixture,
+    proof: InvariantCheck,
+    allowed: Allowed,
+) -> Result<CapturedTraffic> {
+    let seen = proof.finish(env, bridge, allowed)?;
+    let mut once = i7_once::Checker::default();
+    seen.for_each_inside(bridge, |frame| once.observe(frame, echo::PORT))?;
+    once.finish(0).must_hold("I7")?;
+    Ok(seen)
+}
+
+/// Returns the ESP packets with the client's source address that a machine has sent.
+fn client_esp<'a>(
+    bridge: &ClusterFixture,
+    seen: &'a CapturedTraffic,
+    machine: &str,
+) -> Result<Vec<&'a Packet>> {
+    let (ports, port) = (bridge.cluster.fabric.ports()?, Port::new(Net::Outside, machine));
+    let is_esp = |packet: &&Packet| packet.source == CLIENT && matches!(packet.payload, Payload::Esp(_));
+    Ok(seen.outside.iter().filter(is_esp).filter(|packet| ports.get(&packet.via) == Some(&port)).collect())
+}
+
+/// Sends datagrams of `each` bytes from the client to port 4500 in one buffer (UDP_SEGMENT), which a veth pair delivers
+/// as one aggregate. With `each` 0, sends one datagram.
+fn send_aggregate(cluster: &Cluster, octets: Vec<u8>, each: u16) -> Result {
+    cluster.client.within(move || -> Result {
+        let socket = UdpSocket::bind((CLIENT, 0))?;
+        // struct cmsghdr and its value.
+        let len = size_of::<libc::cmsghdr>() + size_of_val(&each);
+        let (level, kind) = (libc::SOL_UDP.to_ne_bytes(), libc::UDP_SEGMENT.to_ne_bytes());
+        let control = [&len.to_ne_bytes()[..], &level, &kind, &each.to_ne_bytes()].concat();
+        let (to, buffers) = (SocketAddr::from((SERVICE, 4_500)).into(), [std::io::IoSlice::new(&octets)]);
+        let message = MsgHdr::new().with_addr(&to).with_buffers(&buffers).with_control(&control);
+        SockRef::from(&socket).sendmsg(&message, 0).map(drop).context("send an aggregate")
+    })?
+}

@@ -1,0 +1,129 @@
+//! A full tunnel with NAT on the next hop, set up by the commands of docs/networks.md, and `doctor`'s warning about NAT
+//! on a node.
+//!
+//! ```text
+//!   client ══ nodes ── 10.10.0.2 router 203.0.113.1 ── 203.0.113.9 web server, without a route to the pool
+//! ```
+
+use std::net::{Ipv4Addr, TcpStream};
+use std::time::Duration;
+
+use serde_json::Value;
+use testbed_net::charon::{Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Gateway};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::fabric::{Net, Port};
+use testbed_net::world::netns::{self, Netns};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{NET, POOL, TestEnv, World, http};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::cloud_vm::manual_example;
+use super::external_steering::set_next_hops;
+use super::firewall::check_responds;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "full_tunnel::announce",
+        description: "connections through NAT on the next hop survive a drain and a takeover",
+        run: |env| full_tunnel(env, "announce"),
+    },
+    Scenario {
+        name: "full_tunnel::shared_mac",
+        description: "the same with steering by a shared MAC",
+        run: |env| full_tunnel(env, "shared-mac"),
+    },
+    Scenario {
+        name: "full_tunnel::external",
+        description: "the same with routers that spread packets over the nodes",
+        run: |env| full_tunnel(env, "external"),
+    },
+    Scenario {
+        name: "full_tunnel::doctor_nat",
+        description: "doctor warns of source NAT in nftables and both kinds of iptables",
+        run: doctor,
+    },
+];
+
+const WEB_SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn full_tunnel(env: &TestEnv, steering: &'static str) -> Result {
+    let spec = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
+    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    fixture.cluster.any()?.apply(&Gateway::default().toml().replace(NET, "0.0.0.0/0"))?;
+    fixture.client.load(&Connection { remote_ts: vec!["0.0.0.0/0".into()], ..Connection::client(ALICE) })?;
+    let (router, internet) = (Netns::create("router")?, Netns::create("internet")?);
+    fixture.cluster.fabric.connect(&Port::new(Net::Inside, "router"), &router, "lan")?;
+    netns::add_veth(&router, "wan", &internet, "eth0")?;
+    router.address("lan", "10.10.0.2/24")?;
+    router.address("wan", "203.0.113.1/24")?;
+    router.sysctl("net.ipv4.ip_forward", "1")?;
+    internet.address("eth0", &format!("{WEB_SERVER}/24"))?;
+    let _web = http::Server::start(&internet, http::PORT)?;
+    router.run("sh", &["-ec", &manual_example("On the NAT router", "sh")?])?;
+    for edge in fixture.cluster.edges() {
+        fixture.cluster.machine(edge).run("sh", &["-ec", &manual_example("On the nodes", "sh")?])?;
+    }
+    let route_to_nodes = |fixture: &ClusterFixture| -> Result {
+        if steering != "external" {
+            return Ok(());
+        }
+        let edges = fixture.cluster.present();
+        let hops: Vec<String> = edges.iter().map(|edge| format!("nexthop via {}", edge.inside())).collect();
+        router.ip(&format!("route replace {POOL} {}", hops.join(" ")))?;
+        set_next_hops(fixture, &edges)
+    };
+    route_to_nodes(&fixture)?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping().context("the protected network")?;
+    let connect = |fixture: &ClusterFixture| -> Result<TcpStream> {
+        let address = (WEB_SERVER, http::PORT).into();
+        Ok(fixture.cluster.client.within(move || TcpStream::connect_timeout(&address, CONNECT_TIMEOUT))??)
+    };
+
+    let (mut connection, owner) = (connect(&fixture)?, fixture.owner()?);
+    fixture.cluster.drain(owner)?;
+    check_responds(&mut connection).context("a connection across a drain")?;
+    fixture.cluster.undrain(owner)?;
+
+    let (mut connection, owner) = (connect(&fixture)?, fixture.owner()?);
+    fixture.cluster.kill(owner)?;
+    route_to_nodes(&fixture)?;
+    check_responds(&mut connection).context("a connection across a takeover")
+}
+
+fn doctor(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let node = Pontoon::start(&world, &Gateway::default().toml())?;
+    let config = world.path("node/node.toml");
+    let check = |commands: &str, state: &str, text: &str| -> Result {
+        world.gateway.run("sh", &["-ec", commands])?;
+        let output = node.cli(&["-o", "json", "doctor", "--config", &config.to_string_lossy()])?;
+        let document: Value = serde_json::from_str(&output.stdout).context(&output.stderr)?;
+        let checks = document["checks"].as_array().context("no checks")?;
+        let nat = checks.iter().find(|check| check["name"] == "nat").context("no check of NAT")?;
+        ensure!(nat["state"] == state && nat["text"].to_string().contains(text), "after `{commands}`: {nat}");
+        Ok(())
+    };
+    let only = |hook: &str, rule: &str| {
+        format!(
+            "nft 'table inet t {{}}; delete table inet t; table inet t {{ chain c {{ type nat hook {hook} priority 0; {rule}; }}; }}'"
+        )
+    };
+    check(&only("postrouting", "oifname eth1 masquerade"), "warn", "table t chain c")?;
+    check(&only("postrouting", "snat ip to 10.10.0.2"), "warn", "table t chain c")?;
+    check(&only("prerouting", "ip daddr 192.0.2.9 dnat ip to 10.10.0.9"), "ok", "no source NAT")?;
+    for (program, text) in
+        [("iptables-nft", "table nat chain POSTROUTING"), ("iptables-legacy", "iptables-legacy-save")]
+    {
+        exec::require(program)?;
+        check(&format!("{program} -t nat -A POSTROUTING -o eth1 -j MASQUERADE"), "warn", text)?;
+        check(&format!("{program} -t nat -F"), "ok", "no source NAT")?;
+    }
+    Ok(())
+}

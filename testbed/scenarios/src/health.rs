@@ -1,0 +1,189 @@
+//! Conditions that refuse clients or precede an outage must raise health codes, and gauges must be per node.
+
+use std::io::Write;
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rcgen::{CertificateParams, date_time_ymd};
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::flood::Flood;
+use testbed_net::world::monitor::Monitor;
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{SERVICE, TestEnv, World, eventually};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::certified_gateway;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "health::certificates",
+        description: "the gateway certificate and a CA certificate near their expiry, expire, and are renewed",
+        run: certificates,
+    },
+    Scenario {
+        name: "health::pool",
+        description: "a pool becomes nearly full, full, and free again",
+        run: pool,
+    },
+    Scenario {
+        name: "health::gauges",
+        description: "each node counts only the SAs of its own segments",
+        run: gauges,
+    },
+    Scenario {
+        name: "health::half_open",
+        description: "a flood of IKE_SA_INIT raises half-open-flood",
+        run: half_open,
+    },
+    Scenario {
+        name: "health::readiness",
+        description: "a full disk and a lost link fail /healthz, /readyz and `status --check` alike",
+        run: readiness,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn certificates(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let alice = root.issue(ALICE, &[ALICE], Key::P256);
+    let connected =
+        Connected::loaded(env, &gateway, &Settings::default(), |it| it.with_certificate(&alice, &root))?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let install = |lifetime_s: u64| {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?;
+        let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + lifetime_s);
+        let expire = |params: &mut CertificateParams| params.not_after = until;
+        let own = root.issue_with("gateway", &["gw"], Key::P256, expire);
+        CertificateAuth::new(env.path("certificates"), &own, &root.intermediate("staff", expire))?;
+        node.apply(&gateway.toml())
+    };
+
+    install(86_400)?;
+    for (code, subject) in [("certificate-expiring", "gateway"), ("ca-expiring", "staff")] {
+        let text = monitor.wait_raised(code, "warning")?;
+        ensure!(text.contains(subject), "{code} does not name the certificate: {text}");
+    }
+
+    // `apply` refuses a certificate that has already expired.
+    install(6)?;
+    monitor.wait_raised("certificate-expired", "critical")?;
+    monitor.wait_raised("ca-expired", "warning")?;
+    ensure!(client.initiate(ALICE).is_err(), "a client connected with expired certificates");
+    let (http, body) = monitor.get("/readyz")?;
+    ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
+
+    node.apply(&certified_gateway(env, &root, Key::P256)?.toml())?;
+    for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {
+        monitor.wait_cleared(code)?;
+    }
+    client.initiate(ALICE)?;
+    connected.ping()
+}
+
+fn pool(env: &TestEnv) -> Result {
+    // Six, two and two addresses.
+    let pools = ["10.99.0.0/29", "10.99.1.0/30", "10.99.2.0/30"].map(String::from).to_vec();
+    let connected =
+        Connected::with(env, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let connect = |number: u32| {
+        let name = format!("user{number}");
+        client.load(&Connection::client(&name))?;
+        client.initiate(&name)
+    };
+
+    (2..=9).try_for_each(connect)?;
+    let text = monitor.wait_raised("pool-nearly-full", "warning")?;
+    ensure!(text.contains("9 of 10"), "{text}");
+    connect(10)?;
+    ensure!(connect(11).is_err(), "an eleventh client got one of ten addresses");
+    monitor.wait_raised("pool-full", "warning")?;
+
+    ["user9", "user10"].into_iter().try_for_each(|name| client.terminate(name))?;
+    monitor.wait_cleared("pool-full")?;
+    monitor.wait_cleared("pool-nearly-full")
+}
+
+fn gauges(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let only_the_owner_counts = |bridge: &ClusterFixture| {
+        eventually(TIMEOUT, || {
+            let owner = bridge.owner()?;
+            ensure!(bridge.cluster.present().contains(&owner), "{owner} is down");
+            for edge in bridge.cluster.present() {
+                for name in ["pontoon_ike_sas", "pontoon_child_sas"] {
+                    let value = bridge.cluster.node(edge).metric(name, "")?;
+                    ensure!(
+                        value == f64::from(edge == owner),
+                        "{name} is {value} on {edge}; the owner is {owner}"
+                    );
+                }
+            }
+            Ok(owner)
+        })
+    };
+    let owner = only_the_owner_counts(&bridge)?;
+    bridge.cluster.kill(owner)?;
+    let successor = only_the_owner_counts(&bridge)?;
+    let monitor =
+        Monitor { node: bridge.cluster.node(successor), machine: bridge.cluster.machine(successor) };
+    monitor.wait_raised("node-down", "warning").map(drop)
+}
+
+fn half_open(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    // The suite that the flood proposes.
+    let gateway = Gateway { ike: vec!["aes128gcm16-prfsha256-x25519".to_owned()], ..Gateway::default() };
+    let node = Pontoon::start(&world, &gateway.toml())?;
+    // Fifteen requests per segment, where four suffice.
+    let flood = Flood { to: SERVICE, from: [203, 0], per_second: 500, duration: Duration::from_secs(8) };
+    world.client.within(move || flood.run())??;
+    Monitor { node: &node, machine: &world.gateway }.wait_raised("half-open-flood", "warning").map(drop)
+}
+
+fn readiness(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let data = world.path("node").join("data");
+    std::fs::create_dir_all(&data).context(data.display())?;
+    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "none"]).arg(&data))?;
+    let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
+    let monitor = Monitor { node: &node, machine: &world.gateway };
+    let readyz = |expected: u16| {
+        eventually(TIMEOUT, || {
+            let (http, body) = monitor.get("/readyz")?;
+            ensure!(http == expected, "/readyz answers {http}, not {expected}: {body}");
+            Ok(())
+        })
+    };
+
+    // The far end, because taking the device itself down would also delete its IPv6 address.
+    world.server.ip("link set eth0 down")?;
+    monitor.wait_raised("cut-off", "critical")?;
+    readyz(503)?;
+    world.server.ip("link set eth0 up")?;
+    readyz(200)?;
+
+    // Half a MiB stays free, so that the node keeps running.
+    let filler = data.join("filler");
+    let stats = rustix::fs::statvfs(&data).context("statvfs")?;
+    let bytes = (stats.f_bavail * stats.f_frsize) as usize - (512 << 10);
+    std::fs::File::create(&filler)?.write_all(&vec![0; bytes])?;
+    monitor.wait_raised("disk-full", "critical")?;
+    readyz(503)?;
+    std::fs::remove_file(&filler)?;
+    monitor.wait_cleared("disk-full")?;
+    readyz(200)?;
+    node.stop()?;
+    exec::run(Command::new("umount").arg(&data)).map(drop)
+}

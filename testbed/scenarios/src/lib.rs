@@ -1,0 +1,218 @@
+//! End-to-end tests of `pontoon` with real peers, in network namespaces.
+//!
+//! A scenario is a script: set up, act, check. Each builds its own network, so any can run alone: `cargo netns radius`
+//! runs all whose name starts with `radius`.
+
+mod address_change;
+mod alerts;
+mod baseline;
+mod capture;
+mod catch_up;
+mod certificate_rules;
+mod certificates;
+pub mod chaos;
+mod chaos_runs;
+mod checker_self_test;
+mod cloud_vm;
+mod cold_start;
+mod config_enforceable;
+mod config_revokes_access;
+mod config_size;
+mod connect;
+mod console;
+mod crash_per_exchange;
+mod crash_restart;
+mod crl;
+mod dashboard;
+mod deleted_sas;
+mod diagnose;
+mod disasters;
+mod disk_full;
+mod dpd_delete_nat;
+mod drain;
+mod eap_mschapv2;
+mod eap_tls;
+mod ecmp;
+mod events_and_log;
+mod external_steering;
+mod failover_download;
+mod failover_many_tunnels;
+mod failover_replay;
+mod firewall;
+mod forwarding;
+mod full_tunnel;
+pub mod harness;
+mod health;
+mod host_guard;
+mod host_reconcile;
+mod host_requirements;
+mod http_limits;
+mod independent_peers;
+mod init_flood;
+mod initiator;
+mod ipsec_conf;
+mod join_refusals;
+mod lan_pool;
+mod load_balance;
+pub(crate) mod many_tunnels;
+mod membership;
+mod mobike;
+mod narrow_path;
+mod nat_keepalive;
+mod nat_rebinding;
+mod ocsp;
+mod peer_address;
+mod peer_rules;
+mod pki;
+mod post_quantum;
+mod profiles;
+mod quick;
+mod quorum_loss;
+mod radius;
+mod radius_restrictions;
+mod reauth;
+mod redundant_paths;
+mod rekey;
+mod rekey_groups;
+mod removed_member;
+mod restore_cluster;
+mod restore_node;
+mod rolling_upgrade;
+mod routing;
+mod runbook;
+mod same_as_strongswan;
+mod session_history;
+mod site_to_site;
+mod spare_voters;
+#[path = "../../../raft/tests/it/common/standalone.rs"]
+mod standalone;
+mod start_child;
+mod startup;
+mod steps;
+mod systemd_late_address;
+mod systemd_service;
+mod users;
+mod wire_checks;
+mod witness;
+mod witness_distant;
+mod workers;
+
+use testbed_net::world::TestEnv;
+use testbed_support::outcome::Result;
+
+/// A named test scenario.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// `subject::case`.
+    pub name: &'static str,
+    pub description: &'static str,
+    pub(crate) run: fn(&TestEnv) -> Result,
+}
+
+/// Returns all scenarios.
+pub fn all() -> Vec<Scenario> {
+    [
+        baseline::LIST,
+        quick::LIST,
+        connect::LIST,
+        rekey::LIST,
+        rekey_groups::LIST,
+        dpd_delete_nat::LIST,
+        many_tunnels::LIST,
+        crash_restart::LIST,
+        disk_full::LIST,
+        wire_checks::LIST,
+        capture::LIST,
+        events_and_log::LIST,
+        workers::LIST,
+        init_flood::LIST,
+        certificates::LIST,
+        eap_mschapv2::LIST,
+        diagnose::LIST,
+        users::LIST,
+        eap_tls::LIST,
+        profiles::LIST,
+        same_as_strongswan::LIST,
+        radius::LIST,
+        crl::LIST,
+        ocsp::LIST,
+        peer_rules::LIST,
+        certificate_rules::LIST,
+        pki::LIST,
+        systemd_service::LIST,
+        mobike::LIST,
+        initiator::LIST,
+        start_child::LIST,
+        reauth::LIST,
+        post_quantum::LIST,
+        site_to_site::LIST,
+        routing::LIST,
+        independent_peers::LIST,
+        checker_self_test::LIST,
+        failover_download::LIST,
+        failover_many_tunnels::LIST,
+        crash_per_exchange::LIST,
+        failover_replay::LIST,
+        nat_rebinding::LIST,
+        nat_keepalive::LIST,
+        narrow_path::LIST,
+        peer_address::LIST,
+        quorum_loss::LIST,
+        drain::LIST,
+        load_balance::LIST,
+        deleted_sas::LIST,
+        session_history::LIST,
+        external_steering::LIST,
+        forwarding::LIST,
+        firewall::LIST,
+        lan_pool::LIST,
+        cloud_vm::LIST,
+        ecmp::LIST,
+        full_tunnel::LIST,
+        join_refusals::LIST,
+        membership::LIST,
+        rolling_upgrade::LIST,
+        host_guard::LIST,
+        host_reconcile::LIST,
+        host_requirements::LIST,
+        config_enforceable::LIST,
+        config_size::LIST,
+        config_revokes_access::LIST,
+        ipsec_conf::LIST,
+        restore_node::LIST,
+        restore_cluster::LIST,
+        cold_start::LIST,
+        disasters::LIST,
+        radius_restrictions::LIST,
+        systemd_late_address::LIST,
+        http_limits::LIST,
+        console::LIST,
+        health::LIST,
+        alerts::LIST,
+        dashboard::LIST,
+        startup::LIST,
+        catch_up::LIST,
+        spare_voters::LIST,
+        witness::LIST,
+        witness_distant::LIST,
+        removed_member::LIST,
+        redundant_paths::LIST,
+        address_change::LIST,
+        chaos_runs::LIST,
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn names_are_unique_and_every_old_name_leads_to_one() {
+        let names: BTreeSet<&str> = super::all().iter().map(|scenario| scenario.name).collect();
+        assert_eq!(names.len(), super::all().len());
+        for line in include_str!("../old-names.txt").lines().skip(1) {
+            assert!(names.contains(line.rsplit_once(' ').unwrap().1), "{line}");
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! A cluster grows, shrinks and restarts node by node under load, without packet loss or new handshakes.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::fixtures::tunnels::Tunnels;
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::disk::{DiskFault, DiskFaultGuard};
+use testbed_net::world::probe::{EchoProbe, ProbeCounts};
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::{edges, expect_exit, restart_and_rebalance};
+use crate::chaos;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "membership::grow_and_shrink",
+        description: "3, 5, 7, 3 nodes by join and leave under load: 0 lost, 0 duplicated",
+        run: grow_and_shrink,
+    },
+    Scenario {
+        name: "membership::rolling_restart",
+        description: "every node stopped and started under load: 0 lost, 0 duplicated",
+        run: rolling_restart,
+    },
+    Scenario {
+        name: "membership::leader_stops",
+        description: "a stopping leader waits for a new leader, even if the other disks are slow (strace)",
+        run: leader_stops,
+    },
+    Scenario {
+        name: "membership::drain_and_remove",
+        description: "a dead node is removed, the rest drained and undrained under load: 0 lost, 0 duplicated",
+        run: drain_and_remove,
+    },
+    Scenario {
+        name: "membership::leave_again",
+        description: "leave: refused if it would lose quorum, repeated after an interruption, run after a removal",
+        run: leave_again,
+    },
+    Scenario {
+        name: "membership::repeated_commands",
+        description: "join, drain, undrain, members remove: interrupted, repeated, refused when a precondition fails",
+        run: repeated_commands,
+    },
+    Scenario {
+        name: "membership::leave_beside_hung",
+        description: "leave completes while another node, leader or follower, is suspended",
+        run: leave_with_hung_node,
+    },
+    Scenario {
+        name: "membership::undrain_hung_leader",
+        description: "a command that was forwarded to a suspended leader is repeated with the next leader",
+        run: undrain_with_hung_leader,
+    },
+];
+
+/// Probe interval in each tunnel.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+/// Probe interval with 100 tunnels. On two cores, only a release build sustains the full rate through client, nodes and
+/// capture.
+const PROBE_INTERVAL_MANY: Duration =
+    if cfg!(debug_assertions) { Duration::from_millis(100) } else { PROBE_INTERVAL };
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// A hung node is detected quickly, and RPCs to it time out after 2 s.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Slow enough that persisting a vote takes longer than a drained node needs to become idle.
+const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(150));
+/// Exit code of a command that is refused as unsafe (docs/commands.md).
+const DANGEROUS: i32 = 6;
+const NOT_FOUND: i32 = 5;
+
+fn grow_and_shrink(env: &TestEnv) -> Result {
+    let tunnels = env.choose(16, 100);
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 7, tunnels)?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        let all: Vec<Edge> = cluster.edges().collect();
+        for wanted in [5, 7] {
+            for &edge in &all[..wanted] {
+                if !cluster.present().contains(&edge) {
+                    cluster.join(edge)?;
+                    wait_all_alive(probes)?;
+                }
+            }
+            cluster.wait_balanced()?;
+        }
+        // Every other node to leave is the leader.
+        while cluster.present().len() > 3 {
+            let edge = match cluster.present().len() % 2 {
+                1 => cluster.leader()?,
+                _ => *cluster.present().last().context("no node is present")?,
+            };
+            cluster.leave(edge)?;
+            cluster.wait_settled()?;
+            wait_all_alive(probes)?;
+        }
+        Ok(())
+    })
+}
+
+fn rolling_restart(env: &TestEnv) -> Result {
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 3, env.choose(16, 100))?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        for edge in cluster.edges() {
+            stop_as_follower(cluster, edge)?;
+            cluster.wait_settled()?;
+            wait_all_alive(probes)?;
+            restart_and_rebalance(cluster, edge)?;
+            wait_all_alive(probes)?;
+        }
+        Ok(())
+    })
+}
+
+fn leader_stops(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
+    let leader = cluster.leader()?;
+    cluster.drain(leader)?;
+    let others = cluster.edges().filter(|edge| *edge != leader);
+    let disk_faults =
+        others.map(|edge| cluster.inject_disk_fault(edge, SLOW_DISK)).collect::<Result<Vec<_>>>()?;
+    ensure!(cluster.leader()? == leader, "rejected: {leader} lost leadership before it was stopped");
+    stop_as_follower(&mut cluster, leader)?;
+    disk_faults.into_iter().try_for_each(DiskFaultGuard::end)
+}
+
+/// Stops a node. If it is the leader, it must see a new leader before it exits.
+fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
+    let led = cluster.leader()? == edge;
+    cluster.stop(edge)?;
+    let moved = cluster.node(edge).log().contains("leadership transferred");
+    ensure!(moved || !led, "{edge} exited before another node became leader");
+    Ok(())
+}
+
+/// Loss caused by the crash itself is not counted; `c1` and `c3` cover that.
+fn drain_and_remove(env: &TestEnv) -> Result {
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 4, 4, env.choose(16, 100))?;
+    let dead = bridge.cluster.edges().last().context("four nodes")?;
+    bridge.cluster.kill(dead)?;
+    bridge.cluster.wait_settled()?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        cluster.any()?.cli_ok(&["members", "remove", &dead.to_string()])?;
+        let voters = cluster.any()?.json(&["status"])?["quorum"]["voters"].clone();
+        ensure!(voters == 3, "{voters} voters remain after removing one of 4");
+        // This includes the leader.
+        for edge in cluster.present() {
+            cluster.drain(edge)?;
+            wait_all_alive(probes)?;
+            cluster.undrain(edge)?;
+            cluster.wait_balanced()?;
+            wait_all_alive(probes)?;
+        }
+        Ok(())
+    })
+}
+
+/// Starts a cluster on the first `members` of `nodes` machines and connects `tunnels` tunnels.
+pub(super) fn cluster_with_tunnels(
+    env: &TestEnv,
+    members: usize,
+    nodes: usize,
+    tunnels: usize,
+) -> Result<(ClusterFixture, Tunnels)> {
+    let shape = ClusterSpec { nodes, members: Some(members), ..ClusterSpec::relaxed() };
+    let bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&bridge.client, tunnels)?;
+    Ok((bridge, tunnels))
+}
+
+/// Runs `steps` while a counted probe stream flows in every tunnel.
+pub(super) fn run_under_load(
+    env: &TestEnv,
+    bridge: &mut ClusterFixture,
+    tunnels: &Tunnels,
+    steps: impl FnOnce(&mut Cluster, &[EchoProbe]) -> Result,
+) -> Result {
+    let proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
+    let probes: Vec<EchoProbe> = tunnels
+        .addresses()
+        .iter()
+        .map(|&from| {
+            EchoProbe::start(&bridge.cluster.client, from, env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY))
+        })
+        .collect::<Result<_>>()?;
+    wait_all_alive(&probes)?;
+    let (started, before) = (Instant::now(), bridge.cluster.overflowed()?);
+    steps(&mut bridge.cluster, &probes)?;
+    let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
+    let counted = ProbeCounts::all(&probes);
+    let overflowed = bridge.cluster.overflowed()?.saturating_sub(before);
+    let ProbeCounts { sent, lost, duplicated } = counted;
+    env.note(format_args!(
+        "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} \
+         duplicated; longest outage {} ms",
+        probes.len(),
+        outage.as_millis()
+    ));
+    drop(probes);
+    proof.finish(env, bridge, Allowed::default())?;
+    bridge.cluster.check_lossless(counted, overflowed)
+}
+
+pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
+    chaos::wait_all_alive(probes, Instant::now(), TIMEOUT)
+}
+
+fn leave_again(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let cluster = &mut bridge.cluster;
+    let [first, second, third] = edges(cluster)?;
+    let id_of = |cluster: &Cluster, edge: Edge| -> Result<u64> {
+        cluster.digest(edge)?;
+        let status = cluster.node(edge).json(&["status"])?;
+        let nodes = status["nodes"].as_array().context("no list of nodes")?;
+        let own = nodes
+            .iter()
+            .find(|node| node["name"] == *edge.to_string())
+            .context("the node does not list itself")?;
+        own["id"].as_u64().context("id")
+    };
+
+    // With only two nodes up, neither may leave.
+    cluster.kill(third)?;
+    cluster.wait_settled()?;
+    expect_exit(cluster.node(second), &["leave"], DANGEROUS, "members remove edge-3")?;
+    cluster.restart(third)?;
+    cluster.wait_ready()?;
+
+    // Kill the node at several points during `leave`. Each repeat resumes, and the last one completes and reports it.
+    let id = id_of(cluster, third)?;
+    for ms in [20, 60, 120, 250] {
+        let mut command = cluster.node(third).spawn_cli(&["leave"])?;
+        std::thread::sleep(Duration::from_millis(ms));
+        cluster.kill(third)?;
+        command.kill()?;
+        cluster.wait_settled()?;
+        cluster.restart(third)?;
+        wait_status_contains(cluster, third, "edge-3")?;
+    }
+    cluster.leave(third)?;
+    let routes = cluster.machine(third).ip("route show")?;
+    ensure!(!routes.contains("10.99."), "a node that has left keeps routes: {routes}");
+    cluster.wait_settled()?;
+    let again = cluster.node(third).cli_ok(&["leave"])?;
+    ensure!(again.contains("nothing was done"), "a second leave printed {again}");
+    cluster.join(third)?;
+    cluster.wait_balanced()?;
+    let new = id_of(cluster, third)?;
+    ensure!(new > id, "{third} was node {id} and is node {new}: IDs must not be reused");
+
+    // A node removed while it was down learns that from the members, and clears its directory.
+    cluster.kill(third)?;
+    eventually(TIMEOUT, || cluster.node(first).cli_ok(&["members", "remove", &third.to_string()]).map(drop))?;
+    cluster.restart(third)?;
+    // Its status reports the removal and the command to run.
+    wait_status_contains(cluster, third, "pontoon leave")?;
+    cluster.leave(third)?;
+    cluster.join(third)?;
+    cluster.wait_balanced()?;
+    bridge.ping()?;
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
+}
+
+fn repeated_commands(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { nodes: 4, members: Some(3), ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let [first, second, third, new_node] = edges(&cluster)?;
+    let voters = |cluster: &Cluster, wanted: u64| {
+        eventually(TIMEOUT, || {
+            let voters = &cluster.node(second).json(&["status"])?["quorum"]["voters"];
+            ensure!(*voters == wanted, "{voters} voters, not {wanted}");
+            Ok(())
+        })
+    };
+    let interrupt_and_repeat = |cluster: &Cluster, at: Edge, args: &[&str]| -> Result {
+        for ms in [10, 30, 90] {
+            let mut command = cluster.node(at).spawn_cli(args)?;
+            std::thread::sleep(Duration::from_millis(ms));
+            command.kill()?;
+        }
+        (0..2).try_for_each(|_| cluster.node(at).cli_ok(args).map(drop))
+    };
+
+    let token = cluster.node(third).cli_ok(&["token", "create"])?;
+    interrupt_and_repeat(&cluster, new_node, &["join", &second.advertised(), "--token", token.trim()])?;
+    cluster.join(new_node)?;
+    voters(&cluster, 4)?;
+
+    interrupt_and_repeat(&cluster, new_node, &["drain", "edge-1"])?;
+    ensure!(cluster.placement()?.iter().all(|place| place.owner != Some(first)), "{first} is not drained");
+    interrupt_and_repeat(&cluster, third, &["undrain", "edge-1"])?;
+    cluster.wait_balanced()?;
+
+    let remove = ["members", "remove", "edge-4"];
+    expect_exit(cluster.node(second), &remove, DANGEROUS, "pontoon leave")?;
+    cluster.kill(new_node)?;
+    cluster.wait_settled()?;
+    cluster.node(second).cli_ok(&remove)?;
+    // Same result as for a mistyped name: no record of a removed node is kept.
+    expect_exit(cluster.node(second), &remove, NOT_FOUND, "there is no node edge-4")?;
+    voters(&cluster, 3)?;
+
+    cluster.kill(third)?;
+    cluster.wait_settled()?;
+    let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
+    expect_exit(cluster.node(second), &remove, DANGEROUS, "restart the other voters")?;
+    voters(&cluster, 3)
+}
+
+/// Suspends another node at several points of `leave`: before, during and near the end of the drain.
+fn leave_with_hung_node(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let delays = env.choose(&[30][..], &[0, 30, 80]);
+    for (ms, hung_leads) in delays.iter().flat_map(|&ms| [(ms, true), (ms, false)]) {
+        cluster.wait_balanced()?;
+        let leader = cluster.leader()?;
+        let [leaving, follower, ..] = cluster.edges().filter(|edge| *edge != leader).collect::<Vec<_>>()[..]
+        else {
+            return Err("five nodes".into());
+        };
+        let hung = if hung_leads { leader } else { follower };
+        let started = Instant::now();
+        let mut command = cluster.node(leaving).spawn_cli(&["leave"])?;
+        std::thread::sleep(Duration::from_millis(ms));
+        cluster.pause(hung)?;
+        let status = command.wait_exit(LEAVE_TIMEOUT).context(format!("{hung} hangs after {ms} ms"))?;
+        env.note(format_args!(
+            "{hung} suspended {ms} ms after {leaving} started to leave, which took {} ms",
+            started.elapsed().as_millis()
+        ));
+        ensure!(status.success(), "leave exited with {status}: {}", command.log());
+        cluster.resume(hung)?;
+        // A second `leave` reports that there is nothing to do.
+        cluster.leave(leaving)?;
+        cluster.join(leaving)?;
+    }
+    Ok(())
+}
+
+fn undrain_with_hung_leader(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
+    let leader = cluster.leader()?;
+    let follower = cluster.edges().find(|edge| *edge != leader).context("no follower")?;
+    cluster.drain(follower)?;
+    cluster.pause(leader)?;
+    // The follower forwards the proposal before it suspects the leader, and never receives a response.
+    cluster.node(follower).cli_ok(&["undrain"])?;
+    cluster.resume(leader)?;
+    cluster.wait_balanced()
+}
+
+fn wait_status_contains(cluster: &Cluster, edge: Edge, what: &str) -> Result {
+    eventually(TIMEOUT, || {
+        let output = cluster.node(edge).cli(&["status"])?;
+        ensure!(
+            output.stdout.contains(what),
+            "the status lacks {what:?}: {}{}",
+            output.stdout,
+            output.stderr
+        );
+        Ok(())
+    })
+}

@@ -1,0 +1,158 @@
+//! MOBIKE (RFC 4555): strongSwan changes its address under traffic. The tunnel must survive, even if the owner is
+//! killed immediately afterwards.
+//!
+//! strongSwan reacts automatically: when the kernel reports that an address is gone, it probes the remaining paths and
+//! sends UPDATE_SA_ADDRESSES on one that works. The IKE SA stays. strongSwan's userspace ESP cannot change a Child SA's
+//! address, so it rekeys the Child SA as soon as the response arrives. The gateway therefore receives a rekey request
+//! while its own request is outstanding.
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use testbed_net::charon::{Charon, Connection, IkeSa, Settings};
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, MIB, server};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::http::Job;
+use testbed_net::world::netns::Netns;
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{CLIENT, TestEnv, eventually, http};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::restart_and_rebalance;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "mobike::address_update",
+        description: "the client changes its address during a download, which continues",
+        run: roam,
+    },
+    Scenario {
+        name: "mobike::kill",
+        description: "the client changes its address, and the owner is killed within 50 ms",
+        run: kill,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of probe replies that show that the tunnel carries traffic.
+const ALIVE_REPLIES: usize = 50;
+
+/// Delay from the client's first message on its new address to the kill: before, during and after the commit.
+const KILL_DELAYS_MS: [u64; 4] = [0, 5, 20, 50];
+
+fn mobile() -> Connection {
+    Connection { mobike: true, ..Connection::client(ALICE) }
+}
+
+/// Returns the client's address after `changes` changes.
+fn address(changes: u8) -> Ipv4Addr {
+    match changes {
+        0 => CLIENT,
+        _ => Ipv4Addr::new(198, 51, 100, 100 + changes),
+    }
+}
+
+/// Alternates between break-before-make (a phone that loses its network) and make-before-break (a laptop that is
+/// plugged in).
+fn change_address(client: &Netns, changes: u8) -> Result {
+    let old = format!("address del {}/24 dev eth0", address(changes));
+    let new = format!("{}/24", address(changes + 1));
+    if changes.is_multiple_of(2) {
+        client.ip(&old)?;
+        client.address("eth0", &new)
+    } else {
+        client.sysctl("net.ipv4.conf.all.promote_secondaries", "1")?;
+        client.address("eth0", &new)?;
+        client.ip(&old).map(drop)
+    }
+}
+
+/// Checks that the client still has the same IKE SA, with one Child SA.
+fn expect_same_ike_sa(client: &Charon, before: &IkeSa) -> Result {
+    let now = client.only_sa(ALICE)?;
+    ensure!(
+        (&before.spi_i, &before.spi_r) == (&now.spi_i, &now.spi_r),
+        "the client had {before:?} and now has {now:?}"
+    );
+    now.child().map(drop)
+}
+
+fn roam(env: &TestEnv) -> Result {
+    let connected = Connected::with(env, &Gateway::default(), &Settings::default(), |_| mobile())?;
+    let before = connected.client.only_sa(ALICE)?;
+    let inner = before.virtual_addresses.iter().find_map(|address| address.parse().ok());
+    let client = &connected.world.client;
+    let probe = EchoProbe::start(client, inner.context("no inner address")?, PROBE_INTERVAL)?;
+    let job = Job { server: server(false), from: None, bytes: 256 * MIB, seed: 9, in_flight: None };
+    let download = http::download_in_background(client, job)?;
+    for changes in 0..2 {
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        let started = Instant::now();
+        change_address(client, changes)?;
+        eventually(TIMEOUT, || {
+            let sas = connected.node.sas()?;
+            let reported = sas.first().and_then(|sa| sa["peer_address"].as_str()).unwrap_or_default();
+            let wanted = format!("{}:", address(changes + 1));
+            ensure!(reported.starts_with(&wanted), "the gateway has the client at {reported}, not {wanted}");
+            Ok(())
+        })?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        let outage = probe.longest_silence(started).as_millis();
+        env.note(format_args!("outage of {outage} ms at change {}", changes + 1));
+    }
+    ensure!(!download.is_finished(), "the download ended before the client had moved twice");
+    http::finish(download)?;
+    expect_same_ike_sa(&connected.client, &before)
+}
+
+fn kill(env: &TestEnv) -> Result {
+    let mut bridge =
+        ClusterFixture::loaded(env, ClusterSpec::default(), &Gateway::default(), &Settings::default())?;
+    bridge.client.load(&mobile())?;
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    let before = bridge.client.only_sa(ALICE)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    for (changes, dies_after_ms) in (0..).zip(KILL_DELAYS_MS) {
+        let (owner, mark) = (bridge.owner()?, bridge.client.log_length());
+        let new = address(changes + 1);
+        // Count IKE messages (non-ESP marker) from the new address.
+        let rule = format!("iifname out-client ip saddr {new} udp dport 4500 @th,64,32 0 counter");
+        bridge.cluster.fabric.add_rule(&rule)?;
+        change_address(&bridge.cluster.client, changes)?;
+        eventually(TIMEOUT, || {
+            ensure!(bridge.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}");
+            Ok(())
+        })?;
+        std::thread::sleep(Duration::from_millis(dies_after_ms));
+        let killed = Instant::now();
+        bridge.cluster.kill(owner)?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context(format!("from {new}"))?;
+        let outage = probe.longest_silence(killed).as_millis();
+        env.note(format_args!(
+            "killed {dies_after_ms} ms after the first message from {new}: outage of {outage} ms"
+        ));
+        eventually(TIMEOUT, || {
+            let sa = bridge.cluster.sa(&before)?;
+            let reported = sa["peer_address"].as_str().unwrap_or_default();
+            ensure!(
+                reported.starts_with(&format!("{new}:")),
+                "the gateway has the client at {reported}, not {new}"
+            );
+            Ok(())
+        })?;
+        // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
+        bridge.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
+        bridge.cluster.heal()?;
+        restart_and_rebalance(&mut bridge.cluster, owner)?;
+    }
+    drop(probe);
+    expect_same_ike_sa(&bridge.client, &before)?;
+    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+}

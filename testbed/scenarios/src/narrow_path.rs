@@ -1,0 +1,161 @@
+//! A path of 1,300 bytes that drops fragments: path MTU discovery, and `mtu` where ICMP is dropped as well.
+//!
+//! ```text
+//!   strongSwan 203.0.113.10 ── MTU 1300 ── router ── three nodes ── server
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::single_node::{ALICE, Gateway, server};
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::http::{self, Job};
+use testbed_net::world::netns::{self, Netns};
+use testbed_net::world::{POOL, SERVICE, TestEnv, echo_from, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "narrow_path::pmtu_announce",
+        description: "downloads over a narrow path; the holder passes ICMP to the owner, also after a takeover",
+        run: |env| discovery(env, "announce"),
+    },
+    Scenario {
+        name: "narrow_path::pmtu_shared_mac",
+        description: "downloads over a narrow path with shared-mac steering",
+        run: |env| discovery(env, "shared-mac"),
+    },
+    Scenario {
+        name: "narrow_path::pmtu_external",
+        description: "downloads over a narrow path; the router sends ICMP to a node that is not the owner",
+        run: |env| discovery(env, "external"),
+    },
+    Scenario {
+        name: "narrow_path::mtu_clamp",
+        description: "a narrow path without ICMP: with mtu, TCP works in both directions and families",
+        run: clamping,
+    },
+];
+
+/// The address of the peer behind the router.
+pub(super) const PEER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn discovery(env: &TestEnv, steering: &'static str) -> Result {
+    let spec = ClusterSpec { steering, ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, spec, &Gateway::default().toml())?;
+    cluster.wait_balanced()?;
+    let entry = cluster.placement()?[0].owner.context("segment 0 has no owner")?;
+    if steering == "external" {
+        cluster.client.ip(&format!("route add {SERVICE}/32 via {}", entry.outside()))?;
+        cluster.server.ip(&format!("route add {POOL} via {}", entry.inside()))?;
+    }
+    let (peer, client) = connect(&cluster)?;
+    // Segment 0 must stay at the entry node.
+    while segment(&cluster, &client)? == 0 {
+        client.terminate(ALICE)?;
+        client.initiate(ALICE)?;
+    }
+    let others: Vec<Edge> = cluster.edges().filter(|edge| *edge != entry).collect();
+    move_tunnel(&cluster, &client, others[0])?;
+    download(&cluster, &peer).context("before the takeover")?;
+    cluster.kill(others[0])?;
+    cluster.wait_served()?;
+    download(&cluster, &peer).context("after the takeover")?;
+    let owner = cluster.owner_of(&client.only_sa(ALICE)?)?;
+    move_tunnel(&cluster, &client, if owner == entry { others[1] } else { entry })?;
+    download(&cluster, &peer).context("after a planned move")
+}
+
+fn clamping(env: &TestEnv) -> Result {
+    let toml = Gateway::default().toml();
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &toml)?;
+    let (peer, client) = connect(&cluster)?;
+    // The server must not learn the MTU either: only the MSS can make its segments fit.
+    let too_big = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
+    add_chain(&cluster.client, "output priority 0", too_big)?;
+    add_chain(&cluster.server, "input priority 0", too_big)?;
+    add_chain(&peer, "input priority 0", too_big)?;
+    // The established tunnel follows the new revision.
+    cluster.any()?.apply(&toml.replace("[connections.clients]\n", "[connections.clients]\nmtu = 1300\n"))?;
+    let transfer = || {
+        wait_for_traffic(&peer)?;
+        [false, true].into_iter().try_for_each(|ipv6| {
+            http::download(&peer, job(server(ipv6))).context("download")?;
+            http::upload(&peer, job(server(ipv6))).context("upload").map(drop)
+        })
+    };
+    transfer()?;
+    cluster.kill(cluster.owner_of(&client.only_sa(ALICE)?)?)?;
+    cluster.wait_served()?;
+    transfer().context("after the takeover")
+}
+
+/// Makes the cluster's client machine a router, and returns a new machine behind it.
+pub(super) fn behind_router(cluster: &Cluster) -> Result<Netns> {
+    let (router, peer) = (&cluster.client, Netns::create("peer")?);
+    netns::add_veth(&peer, "eth0", router, "far")?;
+    router.address("far", "203.0.113.254/24")?;
+    router.sysctl("net.ipv4.ip_forward", "1")?;
+    peer.address("eth0", &format!("{PEER}/24"))?;
+    peer.ip("route add default via 203.0.113.254")?;
+    Ok(peer)
+}
+
+/// Adds a filter chain, named after its hook, with these rules.
+pub(super) fn add_chain(machine: &Netns, hook: &str, rules: &str) -> Result {
+    let name = hook.split(' ').next().unwrap_or(hook);
+    let table = format!("table inet path {{\n chain {name} {{\n type filter hook {hook}; {rules}\n }}\n }}");
+    machine.run("nft", &[&table]).map(drop)
+}
+
+/// Builds the narrow path and connects strongSwan over it.
+fn connect(cluster: &Cluster) -> Result<(Netns, Charon)> {
+    let peer = behind_router(cluster)?;
+    cluster.turn_offloads_off()?;
+    for (machine, device) in [(&cluster.client, "far"), (&peer, "eth0")] {
+        machine.ip(&format!("link set {device} mtu 1300"))?;
+        machine.turn_offloads_off(&[device])?;
+        // This priority comes before reassembly.
+        add_chain(machine, "prerouting priority -450", "ip frag-off & 0x3fff != 0 drop")?;
+    }
+    let client = Charon::start(&peer, &cluster.path("client"), &Settings::default())?;
+    client.load(&Connection::client(ALICE))?;
+    client.initiate(ALICE)?;
+    Ok((peer, client))
+}
+
+fn segment(cluster: &Cluster, client: &Charon) -> Result<u64> {
+    cluster.sa(&client.only_sa(ALICE)?)?["segment"].as_u64().context("the tunnel's segment")
+}
+
+fn move_tunnel(cluster: &Cluster, client: &Charon, to: Edge) -> Result {
+    eventually(TIMEOUT, || {
+        if cluster.owner_of(&client.only_sa(ALICE)?)? != to {
+            cluster.move_segment(segment(cluster, client)?, to)?;
+        }
+        Ok(())
+    })
+}
+
+/// Downloads from a server that has forgotten the path MTU, and checks that it has learned it again.
+fn download(cluster: &Cluster, peer: &Netns) -> Result {
+    wait_for_traffic(peer)?;
+    cluster.server.ip("route flush cache")?;
+    http::download(peer, job(server(false)))?;
+    let learned = cluster.server.ip("route show cache")?;
+    ensure!(learned.contains("mtu 1238"), "the server has not learned the tunnel's MTU: {learned}");
+    Ok(())
+}
+
+fn wait_for_traffic(peer: &Netns) -> Result {
+    eventually(TIMEOUT, || echo_from(peer, server(false), None, 3))
+}
+
+fn job(server: IpAddr) -> Job {
+    Job { server, from: None, bytes: 100_000, seed: 3, in_flight: None }
+}

@@ -1,0 +1,95 @@
+//! A NAT changes the client's port, and the owner is killed after committing the change. Downlink traffic must reach
+//! the new port.
+//!
+//! The client sends only one packet from the new port, so the new owner can learn the port only from the committed
+//! state.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::ALICE;
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::{SERVER, TestEnv, echo, eventually, nat};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::restart_and_rebalance;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "nat::rebinding",
+        description: "the client's NAT changes its port; the owner is killed after committing that",
+        run: rebinding,
+    },
+    Scenario {
+        name: "nat::rebinding_five_nodes",
+        description: "NAT rebinding with five nodes",
+        run: five_nodes,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const DOWNLINK_PORT: u16 = 5_005;
+
+fn rebinding(env: &TestEnv) -> Result {
+    run_rebinding(env, ClusterSpec::default())
+}
+
+fn five_nodes(env: &TestEnv) -> Result {
+    run_rebinding(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() })
+}
+
+fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec { nat: true, ..shape })?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let inner = bridge.inner()?;
+    let receiver = bridge.cluster.client.within(move || -> Result<UdpSocket> {
+        let socket = UdpSocket::bind((inner, DOWNLINK_PORT)).context("the client's socket")?;
+        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+        Ok(socket)
+    })??;
+    let sender = bridge.cluster.server.within(move || -> Result<UdpSocket> {
+        let socket = UdpSocket::bind((SERVER, 0)).context("the server's socket")?;
+        socket.connect((inner, DOWNLINK_PORT))?;
+        Ok(socket)
+    })??;
+    check_downlink(&sender, &receiver, 3)?;
+    for port in [nat::FIRST_PORT + 7, nat::FIRST_PORT + 8] {
+        let owner = bridge.owner()?;
+        nat::map(bridge.cluster.nat.as_ref().context("a NAT")?, port)?;
+        receiver.send_to(b"here I am", (SERVER, echo::PORT)).context("the uplink")?;
+        // The next owner can learn the new port only from the Raft log.
+        eventually(TIMEOUT, || {
+            let sa = bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?;
+            let peer = sa["peer_address"].as_str().context("an address")?;
+            ensure!(peer.ends_with(&format!(":{port}")), "the recorded client address is {peer}");
+            Ok(())
+        })?;
+        bridge.cluster.kill(owner)?;
+        bridge.cluster.wait_settled()?;
+        check_downlink(&sender, &receiver, 20).context(format!("the downlink to port {port}"))?;
+        restart_and_rebalance(&mut bridge.cluster, owner)?;
+    }
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
+}
+
+/// Sends `count` numbered datagrams to the client and checks that each arrives.
+fn check_downlink(sender: &UdpSocket, receiver: &UdpSocket, count: u32) -> Result {
+    for number in 0..count {
+        sender.send(&number.to_be_bytes())?;
+        let mut buffer = [0; 16];
+        // Skip the echo reply to the uplink packet.
+        let found = loop {
+            match receiver.recv(&mut buffer) {
+                Ok(4) => break u32::from_be_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]) == number,
+                Ok(_) => {}
+                Err(_) => break false,
+            }
+        };
+        ensure!(found, "datagram {number} did not arrive");
+    }
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! OCSP with OpenSSL as the responder: across takeovers and restarts, while the responder is down, and switched off.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Connected};
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::http::Server;
+use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::certificate_rules::with_remote;
+use super::steps::{certified_gateway, expect_login_refused};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "ocsp::cluster",
+        description: "a revocation closes a tunnel after a kill and after a restart; nodes share statuses",
+        run: cluster,
+    },
+    Scenario {
+        name: "ocsp::certificate_urls",
+        description: "certificate_urls decides what is fetched; a CRL stands in for a failed responder",
+        run: certificate_urls,
+    },
+];
+
+const PORT: u16 = 8880;
+const CRL_PORT: u16 = 8080;
+const REFUSED: &str = "received AUTHENTICATION_FAILED";
+/// A status is due after 30 s, and tunnels are checked every 30 s.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn cluster(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let (gateway, signer) = (certified_gateway(env, &root, Key::P256)?, signer(&root, "responder"));
+    let mut bridge = ClusterFixture::loaded(
+        env,
+        ClusterSpec { profile: "wan", ..ClusterSpec::default() },
+        &gateway,
+        &Settings::default(),
+    )?;
+    bridge.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"strict\""))?;
+    let (place, dir) = ((&bridge.cluster.server, PORT), env.path("responder"));
+    let responder = Responder::start(place, &dir, (&root, &signer), (&[1, 2, 3], &[4]))?;
+    let present = |bridge: &ClusterFixture, serial: u8| {
+        let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| name_responder(params, serial, PORT));
+        bridge.client.clear_credentials()?;
+        bridge.client.load(
+            &Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) }.with_certificate(&own, &root),
+        )
+    };
+    let wait_closed = |bridge: &ClusterFixture| {
+        eventually(TIMEOUT, || {
+            ensure!(bridge.cluster.any()?.sas()?.is_empty(), "the tunnel remains");
+            ensure!(bridge.client.sas()?.is_empty(), "the client was not notified");
+            Ok(())
+        })
+    };
+    for (serial, what) in [(4, "a revoked certificate"), (5, "an unknown certificate")] {
+        present(&bridge, serial)?;
+        expect_login_refused(&bridge.client, bridge.cluster.any()?, REFUSED).context(what)?;
+    }
+    eventually(TIMEOUT, || {
+        for edge in bridge.cluster.present() {
+            let stored = bridge.cluster.node(edge).data_dir().join("revocations/ocsp/responders");
+            ensure!(stored.exists(), "{edge} has not learned the responder");
+        }
+        Ok(())
+    })?;
+
+    // The new owner has never seen the certificate.
+    present(&bridge, 1)?;
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    let owner = bridge.owner()?;
+    bridge.cluster.kill(owner)?;
+    bridge.cluster.wait_settled()?;
+    responder.set(&[2, 3], &[1, 4])?;
+    wait_closed(&bridge).context("after a kill")?;
+
+    present(&bridge, 2)?;
+    bridge.client.initiate(ALICE)?;
+    for edge in bridge.cluster.present() {
+        bridge.cluster.kill(edge)?;
+    }
+    responder.set(&[3], &[1, 2, 4])?;
+    for edge in bridge.cluster.edges() {
+        bridge.cluster.restart(edge)?;
+    }
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_served()?;
+    wait_closed(&bridge).context("after a restart of all nodes")?;
+
+    present(&bridge, 3)?;
+    bridge.client.initiate(ALICE)?;
+    let first = bridge.owner()?;
+    drop(responder);
+    let other = bridge.reconnect_until(|owner| Ok(owner != first)).context("while the responder is down")?;
+    eventually(TIMEOUT, || {
+        let status = bridge.cluster.node(other).json(&["status"])?.to_string();
+        ensure!(status.contains("no OCSP status from"), "the failure is not reported: {status}");
+        Ok(())
+    })
+}
+
+/// Each of alice's certificates is revoked, and names a responder and a CRL.
+fn certificate_urls(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let Connected { client, node, world } = &connected;
+    let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
+    let _responder =
+        Responder::start(place, &env.path("responder"), (&root, &signer), (&[], &[1, 2, 3, 4, 5]))?;
+    let (crls, now_s) =
+        (Server::start(&world.server, CRL_PORT)?, SystemTime::now().duration_since(UNIX_EPOCH));
+    let now_s = now_s.context("a clock")?.as_secs();
+    crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s - 60, now_s + 3_600)));
+    let configured = format!("ocsp.url = \"{}\"\n", url(PORT));
+    // The last two columns count what has been fetched so far.
+    for (serial, port, kinds, ocsp, is_admitted, statuses, has_crl) in [
+        (1, PORT, "", "", true, 0.0, false),
+        (2, PORT, "", configured.as_str(), false, 1.0, false),
+        (3, PORT, "\"crl\", \"ocsp\"", "", false, 2.0, false),
+        (4, PORT + 1, "\"ocsp\"", "", true, 2.0, false),
+        (5, PORT + 1, "\"crl\", \"ocsp\"", "", false, 2.0, true),
+    ] {
+        let toml = gateway.toml().replace("[authorities.test]\n", &format!("[authorities.test]\n{ocsp}"));
+        node.apply(&format!("certificate_urls = [{kinds}]\n{toml}"))?;
+        let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| {
+            name_responder(params, serial, port);
+            let uris = vec![format!("{}/test.crl", url(CRL_PORT))];
+            params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
+        });
+        client.clear_credentials()?;
+        client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;
+        let attempt = match is_admitted {
+            true => client.initiate(ALICE).and_then(|()| client.terminate(ALICE)),
+            false => expect_login_refused(client, node, REFUSED),
+        };
+        attempt.context(format!("serial {serial}"))?;
+        let asked = node.metric("pontoon_revocations_fetched_total", "ocsp-revoked").unwrap_or(0.0);
+        let fetched = (asked, !crls.readers("/test.crl").is_empty());
+        ensure!(fetched == (statuses, has_crl), "after serial {serial}, statuses and CRL are {fetched:?}");
+    }
+    Ok(())
+}

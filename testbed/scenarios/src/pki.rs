@@ -1,0 +1,134 @@
+//! The life of certificates from `pontoon pki`, with a strongSwan client: from a directory into the cluster, through
+//! renewal and revocation, the loss of the first node, a new configuration, and a restore.
+
+use std::time::Duration;
+
+use testbed_net::ca::Issued;
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::single_node::{ALICE, server};
+use testbed_net::world::cluster::{Cluster, ClusterSpec};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{NET, NET6, POOL, POOL6, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::{edges, expect_exit, expect_login_refused};
+
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "certificates::built_in_ca",
+    description: "certificates are issued, renewed and revoked on any node, and revocations survive a restore",
+    run: life_cycle,
+}];
+
+/// Below the 30 s after which every node rechecks its peers anyway.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const REFUSED: &str = "received AUTHENTICATION_FAILED";
+const NOT_FOUND: i32 = 5;
+
+fn life_cycle(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    let [first, second, third] = edges(&cluster)?;
+    let [dir, out, backup, passphrase] =
+        ["pki", "issued", "backup.age", "passphrase"].map(|name| cluster.path(name).display().to_string());
+    let read = |dir: &str, name: &str| std::fs::read_to_string(format!("{dir}/{name}")).context(name);
+    let files = |dir: &str, name: &str| -> Result<Issued> {
+        Ok(Issued {
+            certificate: read(dir, &format!("{name}.pem"))?,
+            key: read(dir, &format!("{name}.key"))?,
+        })
+    };
+
+    // Before there is a cluster, the directory has the records.
+    for command in ["init", "issue gw --gateway", "issue bob", "revoke bob", "issue alice"] {
+        let words: Vec<&str> = ["pki", "--dir", &dir].into_iter().chain(command.split(' ')).collect();
+        cluster.node(first).cli_ok(&words)?;
+    }
+    let (ca, bob, old) = (read(&dir, "ca.pem")?, files(&dir, "bob")?, files(&dir, ALICE)?);
+    let key = format!("key = \"{dir}/ca.key\"");
+    cluster.form(3, &gateway_toml(&dir, &key, "strict"))?;
+    let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
+    let present = |id: &str, own: &Issued| {
+        client.clear_credentials()?;
+        let (local_id, own, ca) = (id.to_owned(), Some(own.clone()), Some(ca.clone()));
+        client.load(&Connection { local_id, own, ca, ..Connection::client(ALICE) })
+    };
+    let connect = |cluster: &Cluster, own: &Issued| {
+        present(ALICE, own)?;
+        client.initiate(ALICE)?;
+        eventually(TIMEOUT, || cluster.ping(server(false), 3))
+    };
+    let expect_closed = |node: &Pontoon| {
+        eventually(CLOSE_TIMEOUT, || {
+            ensure!(client.sas()?.is_empty() && node.sas()?.is_empty(), "the tunnel is still up");
+            Ok(())
+        })?;
+        expect_login_refused(&client, node, REFUSED)
+    };
+    present("bob", &bob)?;
+    expect_login_refused(&client, cluster.node(second), REFUSED).context("revoked in the directory")?;
+    connect(&cluster, &old).context("issued in the directory")?;
+
+    let token = cluster.node(third).cli(&["token", "create"])?;
+    let join = format!("pontoon join {} --token {}", third.advertised(), token.stdout);
+    ensure!(
+        token.stdout.lines().count() == 1 && token.stderr.contains(&join),
+        "token create printed {token:?}"
+    );
+
+    cluster.wipe(first)?;
+    cluster.wait_served()?;
+    cluster.node(second).cli_ok(&["pki", "renew", ALICE, "--out", &out])?;
+    let renewed = files(&out, ALICE)?;
+    eventually(TIMEOUT, || cluster.ping(server(false), 3)).context("a renewal leaves the tunnel up")?;
+    cluster.node(third).cli_ok(&["pki", "revoke", ALICE, "--superseded"])?;
+    expect_closed(cluster.node(third)).context("the superseded certificate")?;
+    connect(&cluster, &renewed).context("the renewed certificate")?;
+    expect_exit(cluster.node(third), &["pki", "revoke", "carol"], NOT_FOUND, "no certificate")?;
+
+    // The directory does not know the renewed certificate, but the cluster has the same CA.
+    cluster.node(second).cli_ok(&["pki", "--dir", &dir, "revoke", ALICE])?;
+    expect_closed(cluster.node(second)).context("the renewed certificate")?;
+    for key in ["", key.as_str()] {
+        cluster.node(third).apply(&gateway_toml(&dir, key, "relaxed"))?;
+        expect_login_refused(&client, cluster.node(third), REFUSED).context("after config apply")?;
+    }
+    let listed = cluster.node(third).json(&["pki", "list"])?;
+    let all = listed["certificates"].as_array().context("a list")?;
+    let revoked = all.iter().filter(|it| it["state"] == "revoked").count();
+    ensure!(all.len() == 4 && revoked == 3, "the list is {listed}");
+
+    std::fs::write(&passphrase, "a passphrase of the scenario\n")?;
+    cluster.node(second).cli_ok(&["backup", &backup, "--passphrase-file", &passphrase])?;
+    [second, third].into_iter().try_for_each(|edge| cluster.wipe(edge))?;
+    std::fs::remove_dir_all(&dir)?;
+    std::fs::remove_dir_all(&out)?;
+    cluster.start_daemon(first)?;
+    cluster.node(first).cli_ok(&["restore", &backup, "--passphrase-file", &passphrase])?;
+    cluster.mark_present(first);
+    let node = cluster.node(first);
+    node.wait_ready()?;
+    ensure!(node.json(&["pki", "list"])? == listed, "the restored list differs from {listed}");
+    expect_login_refused(&client, node, REFUSED).context("after the restore")?;
+    node.cli_ok(&["pki", "issue", ALICE, "--out", &out])?;
+    connect(&cluster, &files(&out, ALICE)?).context("issued after the restore")
+}
+
+fn gateway_toml(dir: &str, key: &str, revocation: &str) -> String {
+    format!(
+        r#"version = 1
+[pools.clients]
+addresses = ["{POOL}", "{POOL6}"]
+[authorities.vpn]
+file = "{dir}/ca.pem"
+{key}
+[connections.clients]
+local  = {{ id = "gw", auth = "cert", cert = "{dir}/gw.pem", key = "{dir}/gw.key" }}
+remote = {{ id = "*", auth = "cert", revocation = "{revocation}" }}
+pool   = "clients"
+[connections.clients.children.net]
+local_ts = ["{NET}", "{NET6}"]
+"#
+    )
+}

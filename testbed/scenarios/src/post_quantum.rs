@@ -1,0 +1,199 @@
+//! Post-quantum security against strongSwan: ML-KEM as an additional key exchange, and post-quantum pre-shared keys
+//! (PPK).
+//!
+//! The installed strongSwan lacks ML-KEM, so `charon::newer` provides a newer build.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use testbed_net::charon::{Connection, Ppk, Settings};
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::pontoon::{PSK, Pontoon};
+use testbed_net::world::{TestEnv, World, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
+use super::steps::restart_and_rebalance;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "post_quantum::ppk",
+        description: "post-quantum pre-shared keys: matching, different, missing",
+        run: ppk,
+    },
+    Scenario {
+        name: "post_quantum::ppk_start",
+        description: "post-quantum pre-shared keys with the gateway as initiator",
+        run: ppk_start,
+    },
+    Scenario {
+        name: "post_quantum::mlkem",
+        description: "ML-KEM-768 in IKE and Child SAs; rekeys by both sides; the owner is killed",
+        run: mlkem,
+    },
+    Scenario {
+        name: "post_quantum::mlkem_start",
+        description: "ML-KEM-768 with the gateway as initiator",
+        run: mlkem_start,
+    },
+];
+
+const MLKEM: &str = "ke1_mlkem768";
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Replaces `dpd` in a connection to require the PPK. The PPK is read from the same file as the PSK.
+const REQUIRE_PPK: &str = "ppk = { id = \"quantum\", required = true }\ndpd";
+const SECRET: &str = "\n[secrets.quantum]\nids = [\"quantum\"]\nppk = { file = \"clients.psk\" }\n";
+
+fn key(key: &str, required: bool) -> Option<Ppk> {
+    Some(Ppk { id: "quantum".to_owned(), key: key.to_owned(), required })
+}
+
+fn ppk(env: &TestEnv) -> Result {
+    let connected = Connected::loaded(env, &Gateway::default(), &Settings::default(), |client| client)?;
+    let Connected { client, node, .. } = &connected;
+    let toml = Gateway::default().toml() + SECRET;
+    for (what, required, ppk, admitted) in [
+        ("both have it", true, key(PSK, true), true),
+        ("another key", true, key("another one of some length", false), false),
+        ("the client has none", true, None, false),
+        ("the client has none, and none is required", false, None, true),
+        (
+            "another PPK ID, and neither side requires it",
+            false,
+            key(PSK, false).map(|it| Ppk { id: "x".into(), ..it }),
+            true,
+        ),
+    ] {
+        let named = if required { REQUIRE_PPK } else { "dpd" };
+        node.apply(&toml.replacen("dpd", named, 1))?;
+        client.load(&Connection { ppk, ..Connection::client(ALICE) })?;
+        let result = client.initiate(ALICE);
+        ensure!(result.is_ok() == admitted, "{what}: {result:?}");
+        if !admitted {
+            continue;
+        }
+        connected.ping().context(what)?;
+        client.rekey_ike(ALICE)?;
+        client.rekey_child(ALICE)?;
+        connected.ping().context(what)?;
+        client.terminate(ALICE)?;
+    }
+    Ok(())
+}
+
+fn ppk_start(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let client = start_branch(&world.client, &world.path("branch"), &Settings::default())?;
+    client.load(&Connection { ppk: key(PSK, true), ..branch() })?;
+    let node = Pontoon::start(&world, &(psk_config("always").replacen("dpd", REQUIRE_PPK, 1) + SECRET))?;
+    wait_established(&client, &node)?;
+    echo(&world.client)?;
+
+    // A peer with a different PPK must be rejected.
+    client.load(&Connection { ppk: key("another one of some length", true), ..branch() })?;
+    client.terminate(BRANCH)?;
+    eventually(TIMEOUT, || {
+        let failed = node.events()?.iter().any(|event| event["what"] == "start-failed");
+        ensure!(failed && node.sas()?.is_empty(), "the tunnel is up with a different PPK");
+        Ok(())
+    })
+}
+
+/// Checks that the IKE SA uses ML-KEM and, if `child` is set, that its rekeyed Child SA does too.
+fn expect_mlkem(sa: &Value, child: bool) -> Result {
+    let suites = [&sa["suite"], &sa["children"][0]["suite"]];
+    let wanted = if child { 2 } else { 1 };
+    let with = suites.iter().take(wanted).all(|suite| suite.as_str().is_some_and(|it| it.contains(MLKEM)));
+    ensure!(with, "no {MLKEM} in {sa}");
+    Ok(())
+}
+
+fn mlkem(env: &TestEnv) -> Result {
+    let (ike, esp) = (format!("{IKE}-{MLKEM}"), format!("{ESP}-ecp384-{MLKEM}"));
+    let gateway = Gateway { ike: vec![ike.clone()], esp: vec![esp.clone()], ..Gateway::default() };
+    let settings = Settings { newer: true, ..Settings::default() };
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &settings)?;
+    bridge.client.load(&Connection::client(ALICE).suites(&ike, &esp))?;
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    expect_mlkem(&bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?, false)?;
+
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    for round in 0..2 {
+        bridge.client.rekey_child(ALICE)?;
+        bridge.ping().context("after a rekey of the Child SA")?;
+        bridge.client.rekey_ike(ALICE)?;
+        bridge.ping().context("after a rekey of the IKE SA")?;
+        rekey_by_gateway(&bridge)?;
+        expect_mlkem(&bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?, true)?;
+        if round == 0 {
+            let before = bridge.client.only_sa(ALICE)?;
+            let owner = bridge.owner()?;
+            bridge.cluster.kill(owner)?;
+            eventually(TIMEOUT, || bridge.ping())?;
+            let after = bridge.client.only_sa(ALICE)?;
+            ensure!(
+                before.spi_i == after.spi_i && before.child()?.spi_in == after.child()?.spi_in,
+                "the SAs changed"
+            );
+            restart_and_rebalance(&mut bridge.cluster, owner)?;
+        }
+    }
+    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+}
+
+/// Rekeys the Child SA and the IKE SA with the `rekey` command.
+fn rekey_by_gateway(bridge: &ClusterFixture) -> Result {
+    for child in [true, false] {
+        let before = bridge.client.only_sa(ALICE)?;
+        let sa = bridge.cluster.sa(&before)?;
+        let ours = if sa["initiator"] == "us" { "spi_i" } else { "spi_r" };
+        let spi = if child { &sa["children"][0]["spi_in"] } else { &sa[ours] };
+        bridge.cluster.any()?.cli_ok(&["rekey", spi.as_str().context("an SPI")?])?;
+        eventually(TIMEOUT, || {
+            let now = bridge.client.only_sa(ALICE)?;
+            let (old, new) = (before.child()?, now.child()?);
+            let changed = if child {
+                new.spi_in != old.spi_in
+            } else {
+                now.spi_r != before.spi_r && now.spi_i != before.spi_i
+            };
+            ensure!(changed && new.state == "INSTALLED", "still {now:?}");
+            Ok(())
+        })?;
+        bridge.ping()?;
+    }
+    Ok(())
+}
+
+fn mlkem_start(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
+    let settings = Settings { newer: true, ..Settings::default() };
+    let client = start_branch(&world.client, &world.path("branch"), &settings)?;
+    let (ike, esp) = (format!("{IKE}-{MLKEM}"), format!("{ESP}-ecp384-{MLKEM}"));
+    client.load(&branch().suites(&ike, &esp))?;
+    let toml =
+        psk_config("always").replacen(IKE, &ike, 1).replacen(&format!("\"{ESP}\""), &format!("\"{esp}\""), 1);
+    let node = Pontoon::start(&world, &toml)?;
+    wait_established(&client, &node)?;
+    echo(&world.client)?;
+    let sa = node.sas()?.first().cloned().context("an SA")?;
+    expect_mlkem(&sa, false)?;
+    for spi in [&sa["children"][0]["spi_in"], &sa["spi_i"]] {
+        let spi = spi.as_str().context("an SPI")?;
+        node.cli_ok(&["rekey", spi])?;
+        eventually(TIMEOUT, || {
+            ensure!(!node.sas()?.iter().any(|sa| sa.to_string().contains(spi)), "{spi} still exists");
+            Ok(())
+        })?;
+        wait_established(&client, &node)?;
+        echo(&world.client)?;
+    }
+    expect_mlkem(&node.sas()?[0], true)
+}

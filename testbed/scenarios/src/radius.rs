@@ -1,0 +1,365 @@
+//! strongSwan clients authenticated by FreeRADIUS: by password and by certificate, with the first server down, and with
+//! the owner killed during EAP and during a session.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
+use testbed_net::world::cluster::{ClusterSpec, Edge};
+use testbed_net::world::netns::Netns;
+use testbed_net::world::radius::{AccountingRecord, FreeRadius, NAME};
+use testbed_net::world::{CLIENT, SERVER, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::eap_mschapv2::{PASSWORD, kill_after, settings};
+use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "radius::login",
+        description: "FreeRADIUS users: a password, a certificate, a wrong password; the first server is down",
+        run: users,
+    },
+    Scenario {
+        name: "radius::kill",
+        description: "the owner is killed between two IKE_AUTH messages, and during a session",
+        run: kill,
+    },
+    Scenario {
+        name: "radius::disconnect",
+        description: "Disconnect and CoA requests, sent to nodes that do not own the session",
+        run: disconnect,
+    },
+    Scenario {
+        name: "radius::second_factor",
+        description: "FreeRADIUS accepts a user only after more than a minute",
+        run: second_factor,
+    },
+    Scenario {
+        name: "radius::groups",
+        description: "the Class attribute selects the connection; EAP-MD5 works only with keyless_eap",
+        run: groups,
+    },
+];
+
+/// An unused address in the protected network.
+const DEAD: &str = "10.10.0.77";
+/// The inner address that the server assigns to its users.
+const INNER: &str = "10.99.7.7";
+
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
+    FreeRadius::require()?;
+    Charon::require_passwords()?;
+    Ok(Gateway {
+        radius: vec![DEAD.to_owned(), SERVER.to_string()],
+        ..certified_gateway(env, root, Key::Rsa)?
+    })
+}
+
+fn serve(env: &TestEnv, namespace: &Netns, root: &Ca) -> Result<FreeRadius> {
+    let address = format!("Framed-IP-Address = {INNER}");
+    let grants = [address.as_str(), "Class = 0x616263"];
+    FreeRadius::start(namespace, &env.path("freeradius"), root, (ALICE, PASSWORD), &grants)
+}
+
+/// Starts a cluster and its RADIUS server, and loads alice's password into the client.
+fn cluster_with_server(env: &TestEnv) -> Result<(ClusterFixture, FreeRadius)> {
+    let root = Ca::root("test");
+    let bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let server = serve(env, &bridge.cluster.server, &root)?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    Ok((bridge, server))
+}
+
+fn users(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
+    let server = serve(env, &connected.world.server, &root)?;
+    let by_password = |password: &str| Connection::client(ALICE).with_password(ALICE, password, &root);
+    let own = root.issue(ALICE, &[ALICE], Key::P256);
+    let by_certificate = Connection::client(ALICE).with_certificate(&own, &root).with_eap_tls(NAME);
+    for (what, connection) in [("by password", by_password(PASSWORD)), ("by certificate", by_certificate)] {
+        connected.client.load(&connection)?;
+        connected.client.initiate(ALICE).context(what)?;
+        connected.ping()?;
+        let inner = connected.client.only_sa(ALICE)?.virtual_addresses;
+        ensure!(inner.contains(&INNER.to_owned()), "{what}: the client got {inner:?}");
+        connected.client.terminate(ALICE)?;
+    }
+    let log = connected.node.log();
+    let dead = format!("{DEAD}:1812");
+    let records = log.lines().filter(|line| line.contains("is not responding") && line.contains(&dead));
+    ensure!(records.count() == 1, "expected exactly one log line about the dead server");
+
+    connected.client.load(&by_password("wonderland"))?;
+    expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
+        .context("a wrong password")?;
+    expect_diagnosis(&connected.node, "radius-rejected")?;
+
+    for records in wait_sessions_ended(&server, 2)? {
+        let (start, stop) = (&records[0], &records[records.len() - 1]);
+        ensure!(
+            status_types(&records) == ["Start", "Stop"],
+            "a session has the records {:?}",
+            status_types(&records)
+        );
+        for (name, value) in [("User-Name", ALICE), ("Framed-IP-Address", INNER), ("Class", "0x616263")] {
+            ensure!(start[name] == value && stop[name] == value, "{name} in {records:?}");
+        }
+        ensure!(stop["Acct-Terminate-Cause"] == "User-Request", "{stop:?}");
+        ensure!(number(stop, "Acct-Input-Packets")? >= 4, "fewer packets than were sent: {stop:?}");
+    }
+
+    drop(server);
+    expect_login_refused(&connected.client, &connected.node, "").context("without a server")?;
+    expect_diagnosis(&connected.node, "radius-timeout")
+}
+
+fn groups(env: &TestEnv) -> Result {
+    const REFUSED: &str = "received AUTHENTICATION_FAILED";
+    let root = Ca::root("test");
+    let gateway = Gateway { radius: vec![SERVER.to_string()], ..gateway(env, &root)? };
+    let by_md5 = |it: Connection| Connection {
+        password_method: "eap-md5",
+        ..it.with_password(ALICE, PASSWORD, &root)
+    };
+    let connected = Connected::loaded(env, &gateway, &Settings { plugins: "eap-md5", ..settings() }, by_md5)?;
+    let Connected { client, node, world } = &connected;
+    let _server = serve(env, &world.server, &root)?;
+    expect_login_refused(client, node, REFUSED).context("without keyless_eap")?;
+
+    let toml = gateway.toml().replace("[radius.corp]\n", "[radius.corp]\nkeyless_eap = true\n");
+    let start = toml.find("[connections.").context("no connection")?;
+    let connection = &toml[start
+        ..toml.find("\n[secrets.").into_iter().chain(toml.find("\n[radius.")).min().context("no end")?];
+    let for_group =
+        |text: &str, group: &str| text.replace("remote = { ", &format!("remote = {{ groups = \"{group}\", "));
+    let with_second = |group: &str| {
+        for_group(&toml, "sales")
+            + &for_group(connection, group).replace("connections.clients", "connections.second")
+    };
+    node.apply(&with_second("ab"))?;
+    expect_login_refused(client, node, REFUSED).context("in none of the groups")?;
+    node.apply(&with_second("ABC"))?;
+    client.initiate(ALICE)?;
+    connected.ping()?;
+    let sas = node.sas()?;
+    ensure!(sas.len() == 1 && sas[0]["connection"] == "second", "expected one SA of second: {sas:?}");
+    node.apply(&with_second("research"))?;
+    eventually(Duration::from_secs(30), || {
+        ensure!(client.sas()?.is_empty(), "the tunnel remains although its group was removed");
+        Ok(())
+    })
+}
+
+fn second_factor(env: &TestEnv) -> Result {
+    const DELAY: Duration = Duration::from_secs(62);
+    let root = Ca::root("test");
+    let gateway = Gateway { radius: vec![SERVER.to_string()], ..gateway(env, &root)? };
+    // strongSwan's default schedule.
+    let patient = Settings { retransmit_timeout: 4.0, retransmit_tries: 5, ..settings() };
+    let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
+    let bridge = ClusterFixture::loaded(env, spec, &gateway, &patient)?;
+    bridge.cluster.any()?.apply(&gateway.toml().replace("timeout = \"1s\"", "timeout = \"100s\""))?;
+    let (namespace, dir) = (&bridge.cluster.server, env.path("freeradius"));
+    let _server =
+        FreeRadius::start_slow(namespace, &dir, &root, (ALICE, PASSWORD), &["Class = 0x61"], DELAY)?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    bridge.client.initiate_within(ALICE, Duration::from_secs(110))?;
+    // The fourth retransmission is due after 47 s.
+    ensure!(bridge.client.log().contains("retransmit 4 of request"), "the server did not delay its response");
+    bridge.ping()
+}
+
+/// Waits until `count` sessions have ended, and returns the accounting records of each.
+fn wait_sessions_ended(server: &FreeRadius, count: usize) -> Result<Vec<Vec<AccountingRecord>>> {
+    eventually(Duration::from_secs(10), || {
+        let all = ended_sessions(server)?;
+        ensure!(all.len() == count, "expected {count} ended sessions, found {all:?}");
+        Ok(all)
+    })
+}
+
+/// Returns the accounting records grouped by session. Fails if a session is still open.
+fn ended_sessions(server: &FreeRadius) -> Result<Vec<Vec<AccountingRecord>>> {
+    let mut sessions: BTreeMap<String, Vec<AccountingRecord>> = BTreeMap::new();
+    for records in server.accounting_records() {
+        sessions.entry(records["Acct-Session-Id"].clone()).or_default().push(records);
+    }
+    let mut all: Vec<Vec<AccountingRecord>> = sessions.into_values().collect();
+    // A record that was resent because its response was late counts once.
+    for records in &mut all {
+        records.dedup_by(|later, earlier| {
+            let is_duplicate = later["Acct-Status-Type"] == earlier["Acct-Status-Type"];
+            if is_duplicate {
+                std::mem::swap(later, earlier);
+            }
+            is_duplicate
+        });
+    }
+    ensure!(
+        all.iter().all(|records| status_types(records).contains(&"Stop")),
+        "a session is still open: {all:?}"
+    );
+    Ok(all)
+}
+
+fn status_types(records: &[AccountingRecord]) -> Vec<&str> {
+    records.iter().map(|records| records["Acct-Status-Type"].as_str()).collect()
+}
+
+fn number(records: &AccountingRecord, name: &str) -> Result<u64> {
+    records.get(name).context(name)?.parse().context(name)
+}
+
+fn kill(env: &TestEnv) -> Result {
+    let (mut bridge, server) = cluster_with_server(env)?;
+    let steps = env.choose(&[2, 3][..], &[1, 2, 3, 4]);
+    for answered in steps {
+        kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
+    }
+
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    // Accounting counters are sent to the standby every second.
+    std::thread::sleep(Duration::from_millis(2_500));
+    let owner = bridge.owner()?;
+    bridge.cluster.kill(owner)?;
+    eventually(Duration::from_secs(10), || bridge.ping())?;
+    bridge.client.terminate(ALICE)?;
+    // Ignore the earlier sessions. They were short and close to a change of owner, so their records may be missing
+    // (docs/limits.md).
+    let records = eventually(Duration::from_secs(10), || {
+        let mut all = ended_sessions(&server)?;
+        all.retain(|records| status_types(records).contains(&"Interim-Update"));
+        let packets = |records: &Vec<AccountingRecord>| {
+            records.iter().filter_map(|it| number(it, "Acct-Input-Packets").ok()).max()
+        };
+        all.into_iter().max_by_key(packets).context("the new owner sent no record for the session")
+    })?;
+    ensure!(status_types(&records) == ["Start", "Interim-Update", "Stop"], "{:?}", status_types(&records));
+    for name in ["Acct-Session-Id", "NAS-IP-Address", "NAS-Identifier", "Class"] {
+        ensure!(records.iter().all(|it| it[name] == records[0][name]), "{name} changes: {records:?}");
+    }
+    let packets: Vec<u64> =
+        records[1..].iter().map(|it| number(it, "Acct-Input-Packets")).collect::<Result<_>>()?;
+    ensure!(packets[0] >= 4 && packets[1] >= 8, "the new owner lost the accounting counters: {packets:?}");
+    Ok(())
+}
+
+fn disconnect(env: &TestEnv) -> Result {
+    FreeRadius::require_radclient()?;
+    let (mut bridge, server) = cluster_with_server(env)?;
+    let request = |bridge: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
+        server.send_request(&bridge.cluster.server, to.inside().into(), what, attributes)
+    };
+    let user = format!("User-Name = {ALICE}");
+
+    // Disconnect by user name, through a node that does not own the tunnel.
+    let id = connect(&bridge, &server)?;
+    let other = non_owner(&bridge)?;
+    let response = request(&bridge, other, "disconnect", std::slice::from_ref(&user))?;
+    ensure!(
+        response.contains("Disconnect-NAK") && response.contains("Missing-Attribute"),
+        "without Event-Timestamp: {response}"
+    );
+    let elsewhere = format!("Acct-Session-Id = {}", "0".repeat(id.len()));
+    let response = request(&bridge, other, "disconnect", &[elsewhere])?;
+    ensure!(
+        response.contains("Disconnect-NAK") && response.contains("Session-Context-Not-Found"),
+        "unknown session: {response}"
+    );
+    bridge.ping()?;
+    let response = request(&bridge, other, "disconnect", &[user, event_timestamp()])?;
+    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    let stop = wait_session_ended(&bridge, &server, &id)?;
+    ensure!(stop["Acct-Terminate-Cause"] == "Admin-Reset", "{stop:?}");
+
+    // Each of these attributes selects a session on its own.
+    for (name, value) in [("Framed-IP-Address", INNER.to_owned()), ("Calling-Station-Id", CLIENT.to_string())]
+    {
+        let id = connect(&bridge, &server)?;
+        let other = non_owner(&bridge)?;
+        let select = |value: &str| [format!("{name} = {value}"), event_timestamp()];
+        let response = request(&bridge, other, "disconnect", &select(DEAD))?;
+        ensure!(response.contains("Session-Context-Not-Found"), "unknown {name}: {response}");
+        let response = request(&bridge, other, "disconnect", &select(&value))?;
+        ensure!(response.contains("Disconnect-ACK"), "{name}: {response}");
+        wait_session_ended(&bridge, &server, &id)?;
+    }
+
+    // Set a timeout on a session that had none, then shorten it.
+    let id = connect(&bridge, &server)?;
+    let session = format!("Acct-Session-Id = {id}");
+    let other = non_owner(&bridge)?;
+    let change = |seconds: u32| [session.clone(), format!("Session-Timeout = {seconds}"), event_timestamp()];
+    for seconds in [600, 3] {
+        let response = request(&bridge, other, "coa", &change(seconds))?;
+        ensure!(response.contains("CoA-ACK"), "{response}");
+        bridge.ping()?;
+    }
+    let stop = wait_session_ended(&bridge, &server, &id)?;
+    ensure!(stop["Acct-Terminate-Cause"] == "Session-Timeout", "{stop:?}");
+
+    // After the owner is killed, a surviving node handles the request. An unauthorized sender gets no response.
+    let id = connect(&bridge, &server)?;
+    let owner = bridge.owner()?;
+    bridge.cluster.kill(owner)?;
+    eventually(Duration::from_secs(10), || bridge.ping())?;
+    let other = non_owner(&bridge)?;
+    let session = format!("Acct-Session-Id = {id}");
+    let unauthorized = bridge.cluster.machine(bridge.owner()?);
+    let response = server.send_request(
+        unauthorized,
+        other.inside().into(),
+        "disconnect",
+        std::slice::from_ref(&session),
+    )?;
+    ensure!(!response.contains("Received"), "an unauthorized sender got a response: {response}");
+    let metrics = bridge.cluster.node(other).metrics()?;
+    ensure!(metrics.contains("radius_stranger"), "unauthorized requests are not counted");
+    bridge.ping()?;
+    let response = request(&bridge, other, "disconnect", &[session])?;
+    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    wait_session_ended(&bridge, &server, &id).map(drop)
+}
+
+/// Returns a running node that does not own alice's tunnel.
+fn non_owner(bridge: &ClusterFixture) -> Result<Edge> {
+    let owner = bridge.owner()?;
+    bridge.cluster.present().into_iter().find(|edge| *edge != owner).context("no other node")
+}
+
+/// Connects, and returns the session ID once the server has the Start record.
+fn connect(bridge: &ClusterFixture, server: &FreeRadius) -> Result<String> {
+    let known = server.accounting_records().len();
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()?;
+    eventually(Duration::from_secs(10), || {
+        let records = server.accounting_records();
+        let start = records[known..].iter().find(|records| records["Acct-Status-Type"] == "Start");
+        Ok(start.context("no session has started")?["Acct-Session-Id"].clone())
+    })
+}
+
+/// Waits until the session has ended on the client, the gateway and the server. Returns its Stop record.
+fn wait_session_ended(bridge: &ClusterFixture, server: &FreeRadius, id: &str) -> Result<AccountingRecord> {
+    eventually(Duration::from_secs(15), || {
+        ensure!(bridge.client.sas()?.is_empty(), "the client has an SA");
+        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "the gateway has an SA");
+        let ended = |records: &AccountingRecord| {
+            records["Acct-Session-Id"] == id && records["Acct-Status-Type"] == "Stop"
+        };
+        server.accounting_records().into_iter().find(ended).context("the server has no Stop record")
+    })
+}
+
+pub(super) fn event_timestamp() -> String {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    format!("Event-Timestamp = {}", since.as_secs())
+}

@@ -1,0 +1,217 @@
+//! FreeRADIUS authorizes a user with restrictions that the gateway does not enforce.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use raft::state::{Command, Configure};
+use raft::{Cluster, Opened};
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Charon, Connection};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
+use testbed_net::world::cluster::{ClusterSpec, Edge};
+use testbed_net::world::monitor::Monitor;
+use testbed_net::world::pontoon::{Build, Pontoon};
+use testbed_net::world::radius::FreeRadius;
+use testbed_net::world::{SERVER, TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+use testbed_support::released::Release;
+
+use super::Scenario;
+use super::eap_mschapv2::{PASSWORD, settings};
+use super::radius::event_timestamp;
+use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
+use crate::standalone;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "radius::upgrade",
+        description: "a revision of the previous release only warns; the next apply rejects and reports it",
+        run: upgrade,
+    },
+    Scenario {
+        name: "radius::restrictions",
+        description: "a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored",
+        run: restrictions,
+    },
+    Scenario {
+        name: "radius::beside_first_release",
+        description: "a node of the first release reads a new revision; ignore_attributes waits for its upgrade",
+        run: beside_release,
+    },
+];
+
+/// The gateway machine's own address in the server's network.
+const NODE_INSIDE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 2);
+const FILTER: &str = "Filter-Id = \"guests\"";
+const RULE: &str = "NAS-Filter-Rule = \"deny in ip from any to any\"";
+
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
+    FreeRadius::require()?;
+    Charon::require_passwords()?;
+    Ok(Gateway { radius: vec![SERVER.to_string()], ..certified_gateway(env, root, Key::P256)? })
+}
+
+fn restrictions(env: &TestEnv) -> Result {
+    FreeRadius::require_radclient()?;
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
+    let connected =
+        Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let serve = |name: &str, grants: &[&str]| {
+        FreeRadius::start(&world.server, &env.path(name), &root, (ALICE, PASSWORD), grants)
+    };
+
+    for grant in [FILTER, RULE, "Service-Type = Login-User", "Cisco-AVPair = \"ip:inacl#1=deny ip any any\""]
+    {
+        let name = grant.split(' ').next().context(grant)?;
+        let _server = serve(name, &[grant])?;
+        expect_rejection(&connected, name)?;
+    }
+    monitor.wait_raised("radius-rejections", "warning")?;
+
+    node.apply(&format!("{}ignore_attributes = [\"Filter-Id\"]\n", gateway.toml()))?;
+    monitor.wait_cleared("radius-rejections")?;
+    let offered =
+        ["Service-Type = Framed-User", "Framed-Protocol = PPP", "Framed-Pool = \"clients\"", FILTER];
+    let server = serve("ignored", &offered)?;
+    client.initiate(ALICE)?;
+    connected.ping()?;
+
+    let change = |restriction: &str| {
+        let user = format!("User-Name = {ALICE}");
+        let attributes =
+            [user, "Session-Timeout = 600".to_owned(), restriction.to_owned(), event_timestamp()];
+        server.send_request(&world.server, NODE_INSIDE.into(), "coa", &attributes)
+    };
+    let response = change(RULE)?;
+    ensure!(response.contains("CoA-NAK") && response.contains("Unsupported-Attribute"), "{response}");
+    let names_it = |line: &str| line.contains("RADIUS request refused") && line.contains("NAS-Filter-Rule");
+    ensure!(node.log().lines().any(names_it), "the log does not name the refused attribute");
+    let response = change(FILTER)?;
+    ensure!(response.contains("CoA-ACK"), "{response}");
+    Ok(())
+}
+
+fn upgrade(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
+    let mut connected =
+        Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
+    connected.node.stop()?;
+    store_as_previous_release(&connected.node)?;
+    connected.node.restart()?;
+    connected.node.wait_ready_again()?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let _server =
+        FreeRadius::start(&world.server, &env.path("freeradius"), &root, (ALICE, PASSWORD), &[FILTER])?;
+    let expect_warning = || {
+        client.initiate(ALICE)?;
+        connected.ping()?;
+        let text = monitor.wait_raised("radius-unenforced", "warning")?;
+        ensure!(text.contains("Filter-Id"), "{text}");
+        client.terminate(ALICE)
+    };
+    expect_warning()?;
+
+    let file = world.path("node").join("gateway.toml");
+    let apply = || node.cli_ok(&["config", "apply", &file.to_string_lossy()]);
+    let output = apply()?;
+    ensure!(output.contains("a user is rejected"), "apply does not announce the rejection:\n{output}");
+    monitor.wait_cleared("radius-unenforced")?;
+    expect_rejection(&connected, "Filter-Id")?;
+    let output = apply()?;
+    ensure!(!output.contains("note:"), "a second apply repeats the notice:\n{output}");
+
+    let output = node.cli_ok(&["config", "rollback", "2"])?;
+    ensure!(
+        output.contains("admitted with a warning"),
+        "the rollback does not say what it restores:\n{output}"
+    );
+    expect_warning()
+}
+
+fn beside_release(env: &TestEnv) -> Result {
+    Release::FIRST.program()?;
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
+    let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, spec, &gateway, &settings())?;
+    let _server = FreeRadius::start(
+        &bridge.cluster.server,
+        &env.path("freeradius"),
+        &root,
+        (ALICE, PASSWORD),
+        &[FILTER],
+    )?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let edges: Vec<Edge> = bridge.cluster.edges().collect();
+    let (current, released) = (edges[0], edges[2]);
+    let upgrade = |bridge: &mut ClusterFixture, edge: Edge| {
+        bridge.cluster.stop(edge)?;
+        bridge.cluster.install(edge, Build::Current);
+        bridge.cluster.restart(edge)?;
+        bridge.cluster.wait_ready()?;
+        bridge.cluster.wait_settled()
+    };
+    edges[..2].iter().try_for_each(|edge| upgrade(&mut bridge, *edge))?;
+
+    let ignoring = format!("{}ignore_attributes = [\"Filter-Id\"]\n", gateway.toml());
+    eventually(Duration::from_secs(30), || {
+        let refusal = bridge.cluster.node(current).apply(&ignoring).err().context("the key was accepted")?;
+        ensure!(refusal.to_string().contains(&format!("the release on {released} cannot read")), "{refusal}");
+        Ok(())
+    })?;
+    bridge.cluster.node(current).apply(&gateway.toml())?;
+    let old = bridge.cluster.node(released);
+    old.wait_ready()?;
+    ensure!(
+        old.json(&["status"])?["config_revision"] == 2,
+        "the refused key was stored, or the next file was not"
+    );
+    ensure!(!old.log().contains("not understood"), "the released program cannot read the new revision");
+
+    upgrade(&mut bridge, released)?;
+    ensure!(bridge.client.initiate(ALICE).is_err(), "the user was admitted despite Filter-Id");
+    bridge.cluster.node(current).apply(&ignoring)?;
+    bridge.client.initiate(ALICE)?;
+    bridge.ping()
+}
+
+/// Commits the current configuration of a stopped node again, with only the files that its text names.
+fn store_as_previous_release(node: &Pontoon) -> Result {
+    let options = standalone::options(&node.data_dir(), raft::timing::CI);
+    let runtime = tokio::runtime::Runtime::new()?;
+    let Opened::Member(cluster) = runtime.block_on(Cluster::open(options)).context("open the log")? else {
+        return Err("the node is not a member".into());
+    };
+    eventually(Duration::from_secs(30), || runtime.block_on(cluster.barrier()).context("become the leader"))?;
+    let mut current = (**cluster.state().configuration().context("no configuration")?).clone();
+    current.files.retain(|name, _| current.toml.contains(name));
+    let configure = Configure {
+        expected_revision: current.revision,
+        toml: current.toml,
+        files: current.files,
+        comment: current.comment,
+        at: current.at,
+        by: current.by,
+    };
+    runtime.block_on(cluster.propose(Command::Configure(configure))).context("commit the revision")?;
+    runtime.block_on(cluster.shutdown());
+    Ok(())
+}
+
+/// Checks that the client fails to authenticate and that an event names `attribute`.
+fn expect_rejection(connected: &Connected, attribute: &str) -> Result {
+    expect_login_refused(&connected.client, &connected.node, "").context(attribute)?;
+    expect_diagnosis(&connected.node, "radius-restriction")?;
+    eventually(Duration::from_secs(10), || {
+        let events = connected.node.cli_ok(&["events"])?;
+        ensure!(events.contains(&format!("sent {attribute},")), "no event names {attribute}:\n{events}");
+        Ok(())
+    })
+}

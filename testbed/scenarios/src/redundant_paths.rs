@@ -1,0 +1,211 @@
+//! Nodes that advertise two paths. The tunnel's packets are relayed between nodes, so they depend on a working path.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, rekey};
+use testbed_net::fixtures::single_node::ALICE;
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::paths::LinkPath;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge, LINK_DEVICE};
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::spare_voters::{follower, health_text, member_row, wait_spare};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "paths::path_loss",
+        description: "each of two paths fails in turn: no takeover, no election, a warning, and a rekey commits",
+        run: |env| lose_each_path(env, ClusterSpec::relaxed()).map(drop),
+    },
+    Scenario {
+        name: "paths::silence",
+        description: "the same in profile lan: a relayed tunnel is silent for less than 100 ms",
+        run: silence,
+    },
+    Scenario {
+        name: "paths::restart",
+        description: "while the first path is down, a node joins, and one restarts without its first address",
+        run: restart,
+    },
+    Scenario {
+        name: "paths::refused",
+        description: "connections that one path refuses do not make a running node count as gone",
+        run: refused,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const SILENCE_MAX: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+
+fn silence(env: &TestEnv) -> Result {
+    let longest = lose_each_path(env, ClusterSpec::default())?;
+    ensure!(longest < SILENCE_MAX, "the tunnel was silent for {} ms", longest.as_millis());
+    Ok(())
+}
+
+/// Returns the longest silence of the tunnel.
+fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec { second_path: true, ..spec })?;
+    fixture.cluster.wait_balanced()?;
+    fixture.cluster.wait_no_moves()?;
+    let holder = fixture.cluster.holder()?;
+    fixture.reconnect_until(|owner| Ok(owner != holder))?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let mut longest = Duration::ZERO;
+    for path in [LinkPath::First, LinkPath::Second] {
+        let cluster = &fixture.cluster;
+        cluster.block_forwarding()?;
+        let relayed = || cluster.total("pontoon_esp_relayed_packets_total", "");
+        let (before, relayed_before, failed) = (Epochs::of(cluster)?, relayed()?, Instant::now());
+        match path {
+            LinkPath::First => cluster.cut_path(path)?,
+            // A lost carrier, on the path where the connections have stayed.
+            LinkPath::Second => {
+                cluster.edges().try_for_each(|edge| cluster.fabric.set_link(&path.port(edge), false))?
+            }
+        }
+        // Commands would compete with the nodes for the processors during the measurement.
+        probe.wait_for(failed, 200, TIMEOUT)?;
+        let silence = probe.longest_silence(failed);
+        env.note(format_args!("{path:?} path lost: the longest silence was {} ms", silence.as_millis()));
+        longest = longest.max(silence);
+        eventually(TIMEOUT, || all_warn(cluster, path))?;
+        ensure!(relayed()? > relayed_before, "no packet was relayed");
+        rekey(&fixture.client, ALICE)?;
+        fixture.ping()?;
+        before.check_unchanged(cluster).context(format!("{path:?} path lost"))?;
+
+        cluster.edges().try_for_each(|edge| cluster.fabric.set_link(&path.port(edge), true))?;
+        fixture.cluster.heal()?;
+        wait_all_paths_up(&fixture.cluster)?;
+    }
+    drop(probe);
+    check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() })?;
+    Ok(longest)
+}
+
+fn restart(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { second_path: true, members: Some(2), ..ClusterSpec::relaxed() };
+    let mut fixture = ClusterFixture::connected(env, spec)?;
+    let [first, second, third] = super::steps::edges(&fixture.cluster)?;
+    let cluster = &mut fixture.cluster;
+    cluster.cut_path(LinkPath::First)?;
+    let token = cluster.node(first).cli_ok(&["token", "create"])?;
+    let address = format!("{}:7400", LinkPath::Second.address(first));
+    cluster.node(third).cli_ok(&["join", &address, "--token", token.trim()])?;
+    // Healing makes the new member count as present.
+    cluster.heal()?;
+    cluster.cut_path(LinkPath::First)?;
+    cluster.wait_balanced()?;
+    cluster.wait_no_moves()?;
+
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    fixture.ping()?;
+    let cluster = &mut fixture.cluster;
+    cluster.kill(second)?;
+    cluster.wait_served()?;
+    let first_address = format!("{}/24", second.link());
+    cluster.machine(second).ip(&format!("address del {first_address} dev {LINK_DEVICE}"))?;
+    super::steps::restart_and_rebalance(cluster, second)?;
+    wait_spare(cluster, 1)?;
+    eventually(TIMEOUT, || all_warn(cluster, LinkPath::First))?;
+    fixture.ping()?;
+
+    // The node must listen on the address that was missing at its start.
+    let cluster = &mut fixture.cluster;
+    cluster.machine(second).address(LINK_DEVICE, &first_address)?;
+    cluster.heal()?;
+    wait_all_paths_up(cluster)?;
+    cluster.cut_path(LinkPath::Second)?;
+    eventually(TIMEOUT, || all_warn(cluster, LinkPath::Second))?;
+    wait_spare(cluster, 1)?;
+    fixture.ping()?;
+    check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn refused(env: &TestEnv) -> Result {
+    let fixture =
+        ClusterFixture::connected(env, ClusterSpec { second_path: true, ..ClusterSpec::relaxed() })?;
+    let cluster = &fixture.cluster;
+    cluster.wait_balanced()?;
+    cluster.wait_no_moves()?;
+    let (node, before) = (follower(cluster)?, Epochs::of(cluster)?);
+    let suspicions = || cluster.total("pontoon_false_suspicions_total", "");
+    let (suspected, mark) = (suspicions()?, cluster.node(cluster.leader()?).log().len());
+    // To the other nodes, the first path now looks as it would after a crash.
+    let rules = format!(
+        "add table inet test; add chain inet test input {{ type filter hook input priority 0; }}; \
+         add rule inet test input ip daddr {0} tcp dport 7400 reject with tcp reset; \
+         add rule inet test input ip daddr {0} udp dport 7400 reject",
+        node.link()
+    );
+    cluster.machine(node).run("nft", &[&rules])?;
+    eventually(TIMEOUT, || health_text(cluster.node(node), "path-down"))?;
+    wait_spare(cluster, 1)?;
+    fixture.ping()?;
+    let log = cluster.node(cluster.leader()?).log();
+    let moved = format!("address={}:7400", LinkPath::Second.address(node));
+    ensure!(log.get(mark..).is_some_and(|log| log.contains(&moved)), "the leader's link did not move");
+    ensure!(suspicions()? == suspected, "{node} was considered gone");
+    before.check_unchanged(cluster)
+}
+
+/// The counters that a takeover or an election would raise.
+struct Epochs {
+    segments: Vec<u64>,
+    term: u64,
+}
+
+impl Epochs {
+    fn of(cluster: &Cluster) -> Result<Epochs> {
+        let leader = cluster.leader()?;
+        let term = member_row(cluster.node(leader), leader)?["term"].as_u64().context("no term")?;
+        Ok(Epochs { segments: cluster.placement()?.iter().map(|place| place.epoch).collect(), term })
+    }
+
+    fn check_unchanged(&self, cluster: &Cluster) -> Result {
+        let now = Epochs::of(cluster)?;
+        ensure!(now.segments == self.segments, "segments have changed their owner");
+        ensure!(now.term == self.term, "there was an election");
+        Ok(())
+    }
+}
+
+/// Checks that every node names each failed address in `status` and `members`, and sees all members as up.
+fn all_warn(cluster: &Cluster, path: LinkPath) -> Result {
+    let address = |edge: Edge| format!("{}:7400", path.address(edge));
+    for node in cluster.edges().map(|edge| cluster.node(edge)) {
+        let (text, table) = (health_text(node, "path-down")?, node.cli_ok(&["members"])?);
+        for edge in cluster.edges() {
+            ensure!(
+                text.contains(&format!("{edge} at {}", address(edge))),
+                "{} reports: {text}",
+                node.name()
+            );
+            ensure!(
+                table.contains(&format!("{} (DOWN for ", address(edge))),
+                "{} shows:\n{table}",
+                node.name()
+            );
+        }
+        let status = node.json(&["status"])?;
+        ensure!(status["quorum"]["spare"] == 1, "{} shows {}", node.name(), status["quorum"]);
+    }
+    Ok(())
+}
+
+fn wait_all_paths_up(cluster: &Cluster) -> Result {
+    eventually(TIMEOUT, || {
+        cluster.edges().try_for_each(|edge| {
+            let health = cluster.node(edge).json(&["status"])?["health"].to_string();
+            ensure!(!health.contains("path-down"), "{edge} reports {health}");
+            Ok(())
+        })
+    })
+}

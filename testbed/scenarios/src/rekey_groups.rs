@@ -1,0 +1,69 @@
+//! Child SA rekeys initiated by the gateway, with a peer whose PFS group differs from its IKE group (RFC 7296, 1.3).
+
+use std::time::Duration;
+
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::rekey::{rekey_child_by_gateway, wait_single_sa_pair};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "rekey::pfs_group",
+        description: "the gateway rekeys a Child SA with a peer whose PFS group is not its IKE group",
+        run: other_group,
+    },
+    Scenario {
+        name: "rekey::refused",
+        description: "a rekey that the peer refuses is logged, and the Child SA stays",
+        run: refused,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const IKE: &str = "aes256gcm16-prfsha256-x25519";
+
+/// A gateway with the default suites, and a client with this ESP proposal.
+fn connected(env: &TestEnv, esp: &str) -> Result<Connected> {
+    let modern = vec!["modern".to_owned()];
+    let gateway = Gateway { ike: modern.clone(), esp: modern, ..Gateway::default() };
+    Connected::with(env, &gateway, &Settings::default(), |connection| connection.suites(IKE, esp))
+}
+
+fn other_group(env: &TestEnv) -> Result {
+    for (esp, group) in [("aes256gcm16-ecp256", "ecp256"), ("aes128-sha256-ecp384", "ecp384")] {
+        let connected = connected(env, esp)?;
+        for round in 1..=2 {
+            rekey_child_by_gateway(&connected).context(format!("{esp}, rekey {round}"))?;
+            wait_single_sa_pair(&connected)?;
+            eventually(TIMEOUT, || connected.ping())?;
+        }
+        let suite = connected.node.sas()?[0]["children"][0]["suite"].to_string();
+        ensure!(suite.contains(group), "the Child SA's suite is {suite}, without {group}");
+        ensure!(!connected.node.log().contains("rekey-failed"), "a successful rekey is logged as failed");
+    }
+    Ok(())
+}
+
+/// `modern` does not accept this group. IKE_AUTH has no key exchange for the Child SA, so the tunnel comes up anyway.
+fn refused(env: &TestEnv) -> Result {
+    let connected = connected(env, "aes256gcm16-modp1024")?;
+    let spi = connected.client.only_sa(ALICE)?.child()?.spi_out.clone();
+    connected.node.cli(&["rekey", &format!("{spi:0>8}")])?;
+    let line = eventually(TIMEOUT, || {
+        let log = connected.node.log();
+        log.lines()
+            .find(|line| line.contains("rekey-failed"))
+            .map(str::to_owned)
+            .context("no failed rekey is logged")
+    })?;
+    for word in ["WARN", "child=net", "peer_id=alice", "notify=NO_PROPOSAL_CHOSEN"] {
+        ensure!(line.contains(word), "no {word} in {line}");
+    }
+    ensure!(connected.client.only_sa(ALICE)?.child()?.spi_out == spi, "the Child SA was replaced");
+    eventually(TIMEOUT, || connected.ping())
+}

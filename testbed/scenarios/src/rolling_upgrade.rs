@@ -1,0 +1,174 @@
+//! A rolling upgrade under load: three nodes move to the next cluster version one by one, and one of them is downgraded
+//! and upgraded again. No packet is lost, and new features start only on the administrator's command.
+//!
+//! The next version is this code built with the `next-version` feature and activated at run time. It supports one
+//! additional command. An upgrade from a release runs that release's own program.
+
+use std::time::Duration;
+
+use raft::state::LATEST_VERSION;
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::fixtures::tunnels::Tunnels;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::pontoon::Build;
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+use testbed_support::released::Release;
+
+use super::Scenario;
+use super::config_enforceable::run_on_file;
+use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
+use super::steps::{edges, expect_exit, restart_and_rebalance};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "upgrade::next_version",
+        description: "three nodes upgraded one by one under load, one also downgraded: 0 lost, 0 duplicated",
+        run: upgrade,
+    },
+    Scenario {
+        name: "upgrade::from_first_release",
+        description: "a cluster of the first release is upgraded node by node under load: 0 lost, 0 duplicated",
+        run: from_first_release,
+    },
+    Scenario {
+        name: "upgrade::from_last_release",
+        description: "nodes of the last release run beside current ones under load, and open their data again: 0 lost",
+        run: from_last_release,
+    },
+];
+
+const CURRENT: u64 = LATEST_VERSION as u64;
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Log message of the next version's new command.
+const NEW_FEATURE_LOG: &str = "removing expired join tokens";
+
+fn upgrade(env: &TestEnv) -> Result {
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 4, env.choose(8, 100))?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        let [first, second, third, new_node] = edges(cluster)?;
+        // Mixed versions work with either as leader, and a downgrade is possible while the older cluster version is
+        // active.
+        for (edge, build) in
+            [(third, Build::Next), (first, Build::Next), (third, Build::Current), (third, Build::Next)]
+        {
+            replace_build(cluster, probes, edge, build)?;
+            cluster.any()?.cli_ok(&["token", "create", "--ttl", "1ms"])?;
+        }
+        expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        replace_build(cluster, probes, second, Build::Next)?;
+        ensure!(version(cluster)? == CURRENT, "the next version was activated without `upgrade`");
+        let uses_new_feature =
+            |cluster: &Cluster| cluster.logs().iter().any(|(_, log)| log.contains(NEW_FEATURE_LOG));
+        ensure!(!uses_new_feature(cluster), "a command of the next version was used before its activation");
+
+        cluster.node(second).cli_ok(&["upgrade"])?;
+        ensure!(version(cluster)? == CURRENT + 1, "the next version is not active");
+        let again = cluster.node(third).cli_ok(&["upgrade"])?;
+        ensure!(again.contains("nothing was done"), "a second upgrade printed {again}");
+        eventually(TIMEOUT, || {
+            ensure!(uses_new_feature(cluster), "the new command was not used");
+            Ok(())
+        })?;
+        wait_all_alive(probes)?;
+
+        check_old_build_refused(cluster, third, new_node)?;
+        cluster.wait_balanced()?;
+        wait_all_alive(probes)
+    })
+}
+
+fn from_first_release(env: &TestEnv) -> Result {
+    Release::FIRST.program()?;
+    let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&bridge.client, 8)?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        let [first, second, third] = edges(cluster)?;
+        for edge in [third, first] {
+            replace_build(cluster, probes, edge, Build::Current)?;
+        }
+        expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        // The released node must be able to compile every revision.
+        let new_key =
+            Gateway::default().toml().replacen("version = 1", "version = 1\nselection = \"best\"", 1);
+        let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
+        ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
+        cluster.node(first).apply(&Gateway::default().toml())?;
+        replace_build(cluster, probes, second, Build::Current)?;
+        ensure!(version(cluster)? == 1, "the new version was activated without `upgrade`");
+        cluster.node(second).cli_ok(&["upgrade"])?;
+        ensure!(version(cluster)? == CURRENT, "the new version is not active");
+        cluster.node(third).apply(&new_key)?;
+        // The node reads a log that both releases wrote.
+        replace_build(cluster, probes, first, Build::Current)
+    })
+}
+
+fn from_last_release(env: &TestEnv) -> Result {
+    let old = Build::Released(Release::LAST);
+    Release::LAST.program()?;
+    let spec = ClusterSpec { build: old, ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&bridge.client, 8)?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        let [first, second, third] = edges(cluster)?;
+        let new = Build::Current;
+        for (step, (edge, build)) in
+            [(third, new), (first, new), (third, old), (second, new), (third, new)].into_iter().enumerate()
+        {
+            replace_build(cluster, probes, edge, build)?;
+            // Each release applies what the other commits, and answers its requests.
+            cluster.node(edge).apply(&format!("{}\n# step {step}\n", Gateway::default().toml()))?;
+            for edge in [first, second, third] {
+                let sas = cluster.node(edge).json(&["sas"])?;
+                ensure!(sas["sas"].as_array().map(Vec::len) == Some(8), "{edge} lists {sas}");
+            }
+        }
+        cluster.node(second).cli_ok(&["upgrade"])?;
+        ensure!(version(cluster)? == CURRENT, "the current version is not active");
+        Ok(())
+    })
+}
+
+/// Stops a node, installs `build` and restarts it.
+fn replace_build(cluster: &mut Cluster, probes: &[EchoProbe], edge: Edge, build: Build) -> Result {
+    cluster.stop(edge)?;
+    cluster.install(edge, build);
+    restart_and_rebalance(cluster, edge).context(format!("{edge} with another build"))?;
+    wait_all_alive(probes)
+}
+
+fn version(cluster: &Cluster) -> Result<u64> {
+    cluster.any()?.json(&["members"])?["cluster_version"].as_u64().context("no cluster version")
+}
+
+/// Checks that the older program can neither start on a member's data nor join, that both sides report why, and that
+/// the newer program finds the data intact.
+fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) -> Result {
+    cluster.stop(member)?;
+    cluster.install(member, Build::Current);
+    cluster.restart(member)?;
+    cluster.wait_failure_exit(member)?;
+    let log = cluster.node(member).log();
+    ensure!(
+        log.contains(&format!("supports only up to {CURRENT}")),
+        "the node does not report that it is too old: {}",
+        testbed_support::exec::tail(&log, 10)
+    );
+    cluster.install(member, Build::Next);
+    cluster.restart(member)?;
+    cluster.wait_ready()?;
+
+    let host = cluster.present()[0];
+    let token = cluster.node(host).cli_ok(&["token", "create"])?;
+    let why = &format!("does not support cluster version {}", CURRENT + 1);
+    expect_exit(cluster.node(new_node), &["join", &host.advertised(), "--token", token.trim()], 1, why)?;
+    let log = cluster.node(host).log();
+    ensure!(log.contains(why), "the member does not give the reason: {log}");
+    Ok(())
+}

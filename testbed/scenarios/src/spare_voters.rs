@@ -1,0 +1,141 @@
+//! "N more may fail" counts only voters that replicate. Every node must report a voter that responds but stores
+//! nothing.
+
+use std::time::{Duration, Instant};
+
+use crypto::rng::{OsRng, Rng};
+use serde_json::Value;
+use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::disk::DiskFault;
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::expect_exit;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "spare_voters::stalled_disk",
+        description: "a voter whose disk hangs is not spare, on any node; steady commits raise nothing (strace)",
+        run: stalled_disk,
+    },
+    Scenario {
+        name: "spare_voters::mtu_black_hole",
+        description: "voters that get heartbeats but no entries are not spare; without a replicating majority it is critical",
+        run: mtu_black_hole,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Longer than a voter may lag in profile `ci`.
+const LOAD_FOR: Duration = Duration::from_secs(6);
+
+fn stalled_disk(env: &TestEnv) -> Result {
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
+    wait_spare(&cluster, 1)?;
+    let (leader, stalled) = (cluster.leader()?, follower(&cluster)?);
+    let commit = || cluster.node(leader).cli_ok(&["undrain"]).map(drop);
+
+    let (warnings, started) = (lag_warnings(&cluster)?, Instant::now());
+    while started.elapsed() < LOAD_FOR {
+        commit()?;
+    }
+    ensure!(lag_warnings(&cluster)? == warnings, "voter-lagging was raised or cleared under steady load");
+
+    let disk_fault = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
+    eventually(TIMEOUT, || commit().and_then(|()| all_report(&cluster, stalled)))?;
+    let other = cluster.edges().find(|edge| ![leader, stalled].contains(edge)).context("three nodes")?;
+    expect_exit(cluster.node(other), &["leave"], 6, "").context(format!("`leave` relies on {stalled}"))?;
+    let drained = cluster.node(leader).json(&["drain", &other.to_string()])?;
+    ensure!(drained["safe_to_stop"] == false, "`drain` relies on {stalled}: {drained}");
+    disk_fault.end()?;
+    wait_spare(&cluster, 1)
+}
+
+fn mtu_black_hole(env: &TestEnv) -> Result {
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
+    wait_spare(&cluster, 1)?;
+    let (leader, first) = (cluster.leader()?, follower(&cluster)?);
+    let second = cluster.edges().find(|edge| ![leader, first].contains(edge)).context("three nodes")?;
+    let drop_large =
+        |edge: Edge| cluster.fabric.add_rule(&format!("ip daddr {} ip length > 1400 drop", edge.link()));
+
+    drop_large(first)?;
+    // The command may report that one node lags; the checks below fail if nothing was committed.
+    let applied = cluster.node(leader).apply(&padded_gateway(8_000));
+    eventually(TIMEOUT, || all_report(&cluster, first)).context(format!("after the apply {applied:?}"))?;
+
+    drop_large(second)?;
+    ensure!(cluster.node(leader).apply(&padded_gateway(8_000)).is_err(), "a commit without a majority");
+    for edge in cluster.edges() {
+        let text = eventually(TIMEOUT, || health_text(cluster.node(edge), "no-quorum"))?;
+        env.note(format_args!("{edge}: {text}"));
+    }
+    cluster.fabric.heal()?;
+    wait_spare(&cluster, 1)
+}
+
+/// Checks that every node, including the lagging one, shows all voters up and none spare.
+fn all_report(cluster: &Cluster, lagging: Edge) -> Result {
+    for edge in cluster.edges() {
+        let node = cluster.node(edge);
+        let quorum = &node.json(&["status"])?["quorum"];
+        ensure!(quorum["up"] == 3 && quorum["spare"] == 0, "{edge} shows {quorum}");
+        ensure!(node.metric("pontoon_quorum_spare_nodes", "")? == 0.0, "{edge} exports a spare node");
+        ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes on {edge}");
+        let text = health_text(node, "voter-lagging")?;
+        ensure!(text.starts_with(&format!("{lagging} is ")) && !text.contains(';'), "{edge} reports: {text}");
+        ensure!(member_row(node, lagging)?["replicating"] == false, "{edge} shows {lagging} as replicating");
+    }
+    health_text(cluster.node(lagging), "catching-up").map(drop)
+}
+
+fn lag_warnings(cluster: &Cluster) -> Result<usize> {
+    Ok(cluster.events()?.iter().filter(|(_, event)| event["code"] == "voter-lagging").count())
+}
+
+/// Waits until every node counts `spare` voters and has no warning about replication.
+pub(super) fn wait_spare(cluster: &Cluster, spare: u64) -> Result {
+    eventually(TIMEOUT, || {
+        for edge in cluster.present() {
+            let status = cluster.node(edge).json(&["status"])?;
+            ensure!(status["quorum"]["spare"] == spare, "{edge} shows {}", status["quorum"]);
+            for code in ["no-quorum", "no-spare-node", "voter-lagging", "catching-up", "starting"] {
+                ensure!(raised(&status, code).is_none(), "{edge} still reports {code}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns the text of a health code, or an error if it is not raised.
+pub(super) fn health_text(node: &Pontoon, code: &str) -> Result<String> {
+    let status = node.json(&["status"])?;
+    let text = raised(&status, code).map(str::to_owned);
+    text.context(format!("{} does not report {code}: {}", node.name(), status["health"]))
+}
+
+fn raised<'a>(status: &'a Value, code: &str) -> Option<&'a str> {
+    status["health"].as_array()?.iter().find(|health| health["code"] == code)?["text"].as_str()
+}
+
+/// Returns the row of `edge` in `pontoon members` on `node`.
+pub(super) fn member_row(node: &Pontoon, edge: Edge) -> Result<Value> {
+    let members = node.json(&["members"])?;
+    let mut rows = members["members"].as_array().into_iter().flatten();
+    rows.find(|row| row["name"] == *edge.to_string()).cloned().context(format!("no {edge} in {members}"))
+}
+
+pub(super) fn follower(cluster: &Cluster) -> Result<Edge> {
+    let leader = cluster.leader()?;
+    cluster.edges().find(|edge| *edge != leader).context("a follower")
+}
+
+/// Returns the default configuration, followed by about `bytes` of comments that differ with every call.
+pub(super) fn padded_gateway(bytes: usize) -> String {
+    let line = format!("# {:097}\n", OsRng.u64());
+    Gateway::default().toml() + &line.repeat(bytes / line.len())
+}

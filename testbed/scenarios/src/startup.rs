@@ -1,0 +1,117 @@
+//! Starts that wait or fail: a node without a majority, and a joining node whose actors cannot start.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, Gateway, server};
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::spare_voters::{health_text, member_row, wait_spare};
+use super::steps::{edges, expect_exit};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "startup::cold_start",
+        description: "after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped",
+        run: cold_start,
+    },
+    Scenario {
+        name: "startup::half_started",
+        description: "a joining node whose actors cannot start exits and gets no vote",
+        run: half_started,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Longer than one minute, the longest timeout during start-up.
+const ALONE_FOR: Duration = Duration::from_secs(65);
+
+fn cold_start(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let before = bridge.client.only_sa(ALICE)?;
+    let cluster = &mut bridge.cluster;
+    let [alone, second, third] = edges(cluster)?;
+    [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
+
+    cluster.restart(alone)?;
+    eventually(TIMEOUT, || health_text(cluster.node(alone), "no-quorum"))?;
+    cluster.stop(alone).context("a stop while it waits")?;
+
+    let path = cluster.path("notify");
+    let manager = UnixDatagram::bind(&path).context("a socket for notifications")?;
+    manager.set_read_timeout(Some(TIMEOUT))?;
+    let path = path.to_string_lossy().into_owned();
+    cluster.supervise(alone, vec![("NOTIFY_SOCKET", path), ("WATCHDOG_USEC", "5000000".into())]);
+    cluster.restart(alone)?;
+    let (started, mut ready) = (Instant::now(), false);
+    // systemd needs READY=1 to end its start timeout, and then periodic WATCHDOG=1.
+    while started.elapsed() < ALONE_FOR {
+        let mut message = [0; 256];
+        let received = manager.recv(&mut message);
+        if let Some(ended) = cluster.node(alone).unexpected_exit() {
+            return Err(format!("{alone}: {ended}").into());
+        }
+        let message = &message[..received.context("no notification for the service manager")?];
+        ensure!(message != b"STOPPING=1", "{alone} stops after {:?}", started.elapsed());
+        ready |= message == b"READY=1";
+    }
+    ensure!(ready, "{alone} did not send READY=1");
+    ensure!(cluster.ping(server(false), 1).is_err(), "{alone} forwards without a majority");
+    reports_waiting(cluster.node(alone))?;
+
+    cluster.restart(second)?;
+    cluster.restart(third)?;
+    cluster.wait_ready()?;
+    wait_spare(cluster, 1)?;
+    bridge.ping()?;
+    ensure!(bridge.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
+    Ok(())
+}
+
+fn reports_waiting(node: &Pontoon) -> Result {
+    health_text(node, "no-quorum")?;
+    let starting = health_text(node, "starting")?;
+    ensure!(starting.contains("waiting for a majority"), "the health text is: {starting}");
+    ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    expect_exit(node, &["wait", "--for", "ready", "--timeout", "1s"], 7, "")?;
+    node.cli_ok(&["members"]).map(drop)
+}
+
+/// Start-up reads the node's credentials again after the catch-up. The leader is kept from reaching the node until that
+/// file has been removed.
+fn half_started(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let [first, _, joiner] = edges(&cluster)?;
+    cluster.fabric.add_rule(&format!("ip daddr {} tcp dport 7400 drop", joiner.link()))?;
+    let token = cluster.node(first).cli_ok(&["token", "create"])?;
+    let mut join = cluster.node(joiner).spawn_cli(&["join", &first.advertised(), "--token", token.trim()])?;
+    // It lists segments once Raft runs.
+    eventually(TIMEOUT, || cluster.node(joiner).cli_ok(&["segments"]))?;
+    ensure!(cluster.node(joiner).cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    let (credentials, aside) =
+        (cluster.node(joiner).data_dir().join("credentials"), cluster.path("credentials"));
+    std::fs::rename(&credentials, &aside).context(credentials.display())?;
+    cluster.fabric.heal()?;
+
+    ensure!(!join.wait_exit(TIMEOUT)?.success(), "the join succeeded: {}", join.log());
+    let ended = cluster.wait_failure_exit(joiner);
+    let vote = vote_of(&cluster, first, joiner)?;
+    ensure!(vote == "learner", "{joiner} is a {vote} without its actors");
+    ended?;
+
+    std::fs::rename(&aside, &credentials).context(credentials.display())?;
+    cluster.restart(joiner)?;
+    wait_spare(&cluster, 1)?;
+    cluster.wait_balanced()
+}
+
+fn vote_of(cluster: &Cluster, queried: Edge, edge: Edge) -> Result<String> {
+    Ok(member_row(cluster.node(queried), edge)?["vote"].as_str().context("no vote")?.to_owned())
+}

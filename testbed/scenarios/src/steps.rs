@@ -1,0 +1,58 @@
+//! Steps and checks that several scenarios share.
+
+use std::time::Duration;
+
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::Charon;
+use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
+use testbed_net::world::cluster::{Cluster, Edge};
+use testbed_net::world::pontoon::Pontoon;
+use testbed_net::world::{TestEnv, eventually};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+/// Returns a gateway that has a certificate from `root` and accepts the certificates that `root` issues.
+pub fn certified_gateway(env: &TestEnv, root: &Ca, key: Key) -> Result<Gateway> {
+    let certified =
+        CertificateAuth::new(env.path("certificates"), &root.issue("gateway", &["gw"], key), root)?;
+    Ok(Gateway { certified: Some(certified), ..Gateway::default() })
+}
+
+/// Returns the machines of a cluster that has exactly `N`.
+pub fn edges<const N: usize>(cluster: &Cluster) -> Result<[Edge; N]> {
+    cluster.edges().collect::<Vec<_>>().try_into().ok().context(format!("expected {N} machines"))
+}
+
+/// Restarts a node and waits until it owns its share of the segments.
+pub fn restart_and_rebalance(cluster: &mut Cluster, edge: Edge) -> Result {
+    cluster.restart(edge)?;
+    cluster.wait_ready()?;
+    cluster.wait_balanced()
+}
+
+/// Checks that a command exits with `code` (docs/commands.md) and that its error output contains `reason`.
+pub fn expect_exit(node: &Pontoon, arguments: &[&str], code: i32, reason: &str) -> Result {
+    let output = node.cli(arguments)?;
+    let as_expected = output.code == Some(code) && output.stderr.contains(reason);
+    ensure!(as_expected, "{arguments:?} on {}: expected code {code} and {reason:?}: {output:?}", node.name());
+    Ok(())
+}
+
+/// Checks that `pontoon diagnose` gives `cause` for alice's latest attempt.
+pub fn expect_diagnosis(node: &Pontoon, cause: &str) -> Result {
+    eventually(Duration::from_secs(40), || {
+        let attempts = &node.json(&["diagnose", ALICE])?["attempts"];
+        ensure!(attempts[0]["cause"] == cause, "expected {cause}: {attempts}");
+        Ok(())
+    })
+}
+
+/// Checks that alice cannot connect, that her client logs `logged`, and that the gateway has no SA.
+pub fn expect_login_refused(client: &Charon, node: &Pontoon, logged: &str) -> Result {
+    let mark = client.log_length();
+    ensure!(client.initiate(ALICE).is_err(), "the client was admitted");
+    let log = client.log_since(mark);
+    ensure!(log.contains(logged), "the client did not log {logged:?}:\n{log}");
+    ensure!(node.sas()?.is_empty(), "the gateway has an SA");
+    Ok(())
+}

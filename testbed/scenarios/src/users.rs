@@ -1,0 +1,402 @@
+//! `pontoon user` and `terminate --peer` against strongSwan, on a cluster whose configuration has no `[secrets]`.
+
+use std::io::{Read as _, Write as _};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crypto::Secret;
+use node_api::{UserAction, UserChanged};
+use node_control::users::{UserCall, UserRequest};
+use node_control::wire::HexSecret;
+use node_control::{Call, Client};
+use serde_json::{Value, json};
+use testbed_net::ca::{Ca, Key};
+use testbed_net::charon::{Charon, Connection};
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
+use testbed_net::population::Population;
+use testbed_net::world::cluster::{Cluster, ClusterSpec};
+use testbed_net::world::pontoon::{Pontoon, program};
+use testbed_net::world::{TestEnv, World, eventually};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::steps::{edges, expect_exit};
+use super::{Scenario, eap_mschapv2};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "users::commands",
+        description: "users are added, changed and removed; fixed addresses; configuration changes",
+        run: lifecycle,
+    },
+    Scenario {
+        name: "users::failures",
+        description: "a user is removed during EAP and as the owner dies; recover and restore keep the users",
+        run: failures,
+    },
+    Scenario {
+        name: "users::many_users",
+        description: "prints the time to add a user and to list all, with few users and with many",
+        run: many_users,
+    },
+    Scenario {
+        name: "users::terminate",
+        description: "terminate closes one peer, and then a connection with many tunnels, from any node",
+        run: terminate,
+    },
+];
+
+const PASSWORD: &str = "grüner Tee am Nachmittag";
+const NEW_PASSWORD: &str = "a password typed at a terminal";
+const FIXED: &str = "10.99.0.1";
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// A cluster with an EAP-MSCHAPv2 connection, and a client.
+struct Office {
+    fixture: ClusterFixture,
+    root: Ca,
+    gateway: Gateway,
+    /// A file with `PASSWORD`, as Windows PowerShell writes it.
+    password_file: String,
+}
+
+impl Office {
+    /// The pool has two addresses, `FIXED` and 10.99.0.2.
+    fn start(env: &TestEnv) -> Result<Office> {
+        Charon::require_passwords()?;
+        let root = Ca::root("test");
+        let certified =
+            CertificateAuth::new(env.path("certificates"), &root.issue("gateway", &["gw"], Key::Rsa), &root)?;
+        let gateway = Gateway {
+            certified: Some(certified.with_password("the password in [secrets]")?),
+            pools: vec!["10.99.0.0/30".into()],
+            unique: "never",
+            ..Gateway::default()
+        };
+        let cluster = Cluster::start(env, ClusterSpec::relaxed(), &without_secrets(&gateway))?;
+        let client = Charon::start(&cluster.client, &cluster.path("client"), &eap_mschapv2::settings())?;
+        let password_file = cluster.path("password").display().to_string();
+        let text = format!("\u{feff}{PASSWORD}\r\n");
+        std::fs::write(&password_file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())?;
+        Ok(Office { fixture: ClusterFixture { client, cluster }, root, gateway, password_file })
+    }
+
+    fn add(&self, node: &Pontoon, name: &str, options: &[&str]) -> Result<Value> {
+        node.json(&[&["user", "add", name, "--password-file", &self.password_file][..], options].concat())
+    }
+
+    fn load(&self, device: &str, user: &str, password: &str) -> Result {
+        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(device) };
+        // charon's control interface takes other names than ASCII only in hexadecimal.
+        let user = if user.is_ascii() { user.to_owned() } else { format!("fqdn:#{}", hex::encode(user)) };
+        self.fixture.client.clear_credentials()?;
+        self.fixture.client.load(&connection.with_password(&user, password, &self.root))
+    }
+
+    /// Connects one device of the client, and returns its inner address.
+    fn log_in(&self, device: &str, user: &str, password: &str) -> Result<String> {
+        self.load(device, user, password)?;
+        self.fixture.client.initiate(device).context(format!("{user} on {device}"))?;
+        self.fixture.client.only_sa(device)?.virtual_addresses.pop().context("no inner address")
+    }
+
+    fn expect_refused(&self, user: &str, password: &str) -> Result {
+        let mark = self.fixture.client.log_length();
+        ensure!(self.log_in("refused", user, password).is_err(), "{user} was admitted");
+        self.fixture.client.wait_for_log(mark, "ERROR_AUTHENTICATION_FAILURE", TIMEOUT)
+    }
+
+    /// Waits until the device has lost its IKE SA. It sends no liveness checks, so it must have received a Delete.
+    fn expect_closed(&self, device: &str) -> Result {
+        eventually(TIMEOUT, || {
+            ensure!(
+                self.fixture.client.sas()?.iter().all(|sa| sa.name != device),
+                "{device} is still connected"
+            );
+            Ok(())
+        })
+    }
+}
+
+fn without_secrets(gateway: &Gateway) -> String {
+    gateway.toml().split("[secrets.").next().unwrap_or_default().to_owned()
+}
+
+fn lifecycle(env: &TestEnv) -> Result {
+    exec::require("script")?;
+    let office = Office::start(env)?;
+    let ClusterFixture { client, cluster } = &office.fixture;
+    let [first, second, third] = edges(cluster)?.map(|edge| cluster.node(edge));
+    office.expect_refused(ALICE, PASSWORD)?;
+    expect_exit(first, &["user", "add", ALICE], 2, "stdin is not a terminal")?;
+    expect_exit(
+        first,
+        &["user", "add", ALICE, "--generate", "--address", "10.99.0.3"],
+        2,
+        "10.99.0.1 to 10.99.0.2",
+    )?;
+    expect_exit(first, &["user", "passwd", ALICE, "--generate"], 5, "there is no user alice")?;
+    office.add(second, "Alice", &["--address", FIXED])?;
+    for node in [first, third] {
+        let users = node.json(&["user", "list"])?["users"].take();
+        ensure!(
+            users[0]["name"] == ALICE && users[0]["addresses"] == json!([FIXED]),
+            "the users are {users}"
+        );
+    }
+    expect_exit(third, &["user", "add", ALICE, "--generate"], 1, "already exists")?;
+    expect_exit(
+        third,
+        &["user", "add", "bob", "--generate", "--address", FIXED],
+        1,
+        "fixed address of alice",
+    )?;
+
+    // The fixed address is not leased to others, even if it is the last one.
+    let generated = third.json(&["user", "add", "Jürgen", "--generate"])?["password"].take();
+    let generated = generated.as_str().context("no generated password")?;
+    let address = office.log_in("phone", "jürgen", generated)?;
+    ensure!(address == "10.99.0.2", "jürgen has {address}");
+    ensure!(office.log_in("tablet", "jürgen", generated).is_err(), "the fixed address was leased");
+    let closed = first.json(&["terminate", "--peer", "JÜRGEN"])?;
+    ensure!(closed["closed"] == 2, "terminate reports {closed}");
+    ["phone", "tablet"].into_iter().try_for_each(|device| office.expect_closed(device))?;
+
+    // The newest device takes the fixed address.
+    for (device, name) in [("laptop", ALICE), (ALICE, "WONDER\\ALICE")] {
+        let address = office.log_in(device, name, PASSWORD)?;
+        ensure!(address == FIXED, "{device} has {address}");
+    }
+    office.expect_closed("laptop")?;
+    client.terminate(ALICE)?;
+    office.log_in(ALICE, ALICE, PASSWORD)?;
+    client.rekey_ike(ALICE)?;
+    let tunnel = client.only_sa(ALICE)?.spi_i;
+
+    // A new password, an entry in [secrets] and a rollback keep the tunnel.
+    let screen = type_password(first, NEW_PASSWORD)?;
+    ensure!(
+        screen.contains("changed the password") && !screen.contains(NEW_PASSWORD),
+        "the terminal shows {screen}"
+    );
+    second.apply(&office.gateway.toml())?;
+    office.expect_refused(ALICE, PASSWORD)?;
+    office.expect_refused(ALICE, "the password in [secrets]")?;
+    let rollback = third.json(&["config", "rollback", "1"])?;
+    ensure!(rollback["impact"]["tunnels_ended"] == 0, "the rollback reports {rollback}");
+    office.fixture.ping()?;
+    ensure!(client.only_sa(ALICE)?.spi_i == tunnel, "the tunnel was replaced");
+
+    // An address that is in use is taken only on request.
+    first.cli_ok(&["user", "passwd", ALICE, "--no-address"])?;
+    expect_exit(first, &["user", "passwd", "jürgen", "--address", FIXED], 6, "in use by alice")?;
+    let taken =
+        first.json(&["user", "passwd", "jürgen", "--address", FIXED, "--accept-risk", "close-tunnel"])?;
+    ensure!(taken["closed"] == 1, "passwd reports {taken}");
+    office.expect_closed(ALICE)?;
+    let address = office.log_in(ALICE, ALICE, NEW_PASSWORD)?;
+    ensure!(address == "10.99.0.2", "alice has {address}");
+    let removed = second.json(&["user", "remove", ALICE])?;
+    ensure!(removed["closed"] == 1, "remove reports {removed}");
+    office.expect_closed(ALICE)?;
+    session_has_ended(first, ALICE)?;
+    office.expect_refused(ALICE, NEW_PASSWORD)?;
+
+    // Without its pool, the fixed address is reported and an ordinary one is leased.
+    let file = cluster.path("moved.toml").display().to_string();
+    std::fs::write(
+        &file,
+        without_secrets(&Gateway { pools: vec!["10.99.1.0/24".into()], ..office.gateway.clone() }),
+    )?;
+    let applied = first.cli_ok(&["config", "apply", &file])?;
+    ensure!(applied.contains("can no longer lease: 1"), "config apply prints {applied}");
+    let address = office.log_in("phone", "jürgen", generated)?;
+    let list = third.cli_ok(&["user", "list"])?;
+    ensure!(address.starts_with("10.99.1.") && list.contains("in no pool"), "jürgen has {address}:\n{list}");
+
+    cluster.digests()?;
+    for (edge, log) in cluster.logs() {
+        ensure!(
+            ![PASSWORD, NEW_PASSWORD, generated].iter().any(|it| log.contains(it)),
+            "{edge} logged a password"
+        );
+    }
+    Ok(())
+}
+
+/// Runs `user passwd alice` on a terminal, and returns what the terminal has shown.
+fn type_password(node: &Pontoon, password: &str) -> Result<String> {
+    let socket = node.data_dir().with_file_name("control.sock");
+    let line = format!("{} --socket {} user passwd {ALICE}", program()?.display(), socket.display());
+    let mut script = Command::new("timeout");
+    script.args(["30", "script", "-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut script = script.spawn()?;
+    let (mut keyboard, mut terminal) = script.stdin.take().zip(script.stdout.take()).context("no pipes")?;
+    let (mut screen, mut octet) = (Vec::new(), [0]);
+    while terminal.read(&mut octet)? > 0 {
+        screen.extend(octet);
+        if screen.ends_with(b"assword: ") {
+            writeln!(keyboard, "{password}")?;
+        }
+    }
+    let screen = String::from_utf8_lossy(&screen).into_owned();
+    ensure!(script.wait()?.success(), "user passwd failed: {screen}");
+    Ok(screen)
+}
+
+fn failures(env: &TestEnv) -> Result {
+    let mut office = Office::start(env)?;
+    office.add(office.fixture.cluster.any()?, ALICE, &[])?;
+    remove_during_eap(&office).context("during EAP")?;
+
+    office.add(office.fixture.cluster.any()?, "bob", &["--address", FIXED])?;
+    office.add(office.fixture.cluster.any()?, ALICE, &[])?;
+    office.log_in(ALICE, ALICE, PASSWORD)?;
+    let leader = office.fixture.cluster.leader()?;
+    let owner = office.fixture.reconnect_until(|owner| Ok(owner != leader))?;
+    office.fixture.cluster.kill(owner)?;
+    let removed = office.fixture.cluster.node(leader).json(&["user", "remove", ALICE])?;
+    ensure!(
+        removed["closed"] == 1 && removed["unanswered"][0]["node"] == owner.to_string(),
+        "remove reports {removed}"
+    );
+    office.expect_closed(ALICE)?;
+
+    let cluster = &mut office.fixture.cluster;
+    let [file, passphrase] = ["backup", "passphrase"].map(|name| cluster.path(name).display().to_string());
+    std::fs::write(&passphrase, "a passphrase for the backup")?;
+    let backup = cluster.node(leader).json(&["backup", &file, "--passphrase-file", &passphrase])?;
+    ensure!(backup["backup"]["users"] == 1, "the backup is {backup}");
+    cluster.present().into_iter().filter(|edge| *edge != leader).try_for_each(|edge| cluster.kill(edge))?;
+    expect_exit(cluster.node(leader), &["user", "remove", "bob", "--timeout", "30s"], 4, "")?;
+    cluster.node(leader).cli_ok(&["recover", "--accept-risk", "lose-quorum"])?;
+    expect_bob(&office, "recovered").context("after recover")?;
+
+    let cluster = &mut office.fixture.cluster;
+    cluster.wipe(leader)?;
+    cluster.start_daemon(leader)?;
+    cluster.node(leader).cli_ok(&["restore", &file, "--passphrase-file", &passphrase])?;
+    cluster.mark_present(leader);
+    expect_bob(&office, "restored").context("after restore")
+}
+
+/// Holds back the client's last IKE_AUTH request, which follows the password check, until the user is removed.
+fn remove_during_eap(office: &Office) -> Result {
+    let ClusterFixture { client, cluster } = &office.fixture;
+    office.load(ALICE, ALICE, PASSWORD)?;
+    let mark = client.log_length();
+    cluster
+        .fabric
+        .add_rule("iifname out-client udp dport 4500 @th,64,32 0 numgen inc mod 1000 >= 4 counter drop")?;
+    std::thread::scope(|scope| -> Result {
+        let login = scope.spawn(|| client.initiate_within(ALICE, TIMEOUT));
+        client.wait_for_log(mark, "EAP method EAP_MSCHAPV2 succeeded", TIMEOUT)?;
+        cluster.any()?.cli_ok(&["user", "remove", ALICE])?;
+        cluster.fabric.heal()?;
+        ensure!(login.join().map_err(|_| "the client panicked")?.is_err(), "the removed user was admitted");
+        Ok(())
+    })?;
+    client.wait_for_log(mark, "AUTHENTICATION_FAILED", TIMEOUT)
+}
+
+fn expect_bob(office: &Office, device: &str) -> Result {
+    eventually(TIMEOUT, || office.fixture.cluster.any()?.wait_ready())?;
+    let address = office.log_in(device, "bob", PASSWORD)?;
+    ensure!(address == FIXED, "bob has {address}");
+    office.fixture.client.terminate(device)?;
+    office.expect_refused(ALICE, PASSWORD)
+}
+
+fn many_users(env: &TestEnv) -> Result {
+    const THREADS: usize = 50;
+    const SAMPLES: u32 = 20;
+    let total: usize = env.choose(2_500, 100_000);
+    let world = World::new(env)?;
+    let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
+    let socket = node.data_dir().with_file_name("control.sock");
+    let add_all = |prefix: &str, count: usize| -> Result {
+        let mut client = Client::connect(&socket).context("the control socket")?;
+        for number in 0..count {
+            let request = UserRequest {
+                action: UserAction::Add,
+                name: format!("{prefix}-{number}"),
+                password_hash: Some(HexSecret(Secret::from([7; 16]))),
+                addresses: None,
+                accept_risk: Vec::new(),
+            };
+            client.call::<UserChanged>(Call::User(UserCall::Change(request)), TIMEOUT).context(prefix)?;
+        }
+        Ok(())
+    };
+    let sample = |prefix: &str| -> Result<Duration> {
+        let started = Instant::now();
+        add_all(prefix, SAMPLES as usize).map(|()| started.elapsed() / SAMPLES)
+    };
+    let with_few = sample("first")?;
+    std::thread::scope(|scope| {
+        let add = |thread| scope.spawn(move || add_all(&format!("user{thread}"), total / THREADS));
+        let threads: Vec<_> = (0..THREADS).map(add).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a thread panicked")?)
+    })?;
+    let (with_many, started) = (sample("last")?, Instant::now());
+    let list = node.cli_ok(&["-o", "tsv", "user", "list"])?;
+    env.note(format_args!(
+        "adding a user takes {with_few:.1?} at first and {with_many:.1?} with {total} users; listing them takes {:.1?}",
+        started.elapsed()
+    ));
+    let names: Vec<&str> = list.lines().skip(1).filter_map(|line| line.split('\t').next()).collect();
+    let is_complete =
+        names.len() == total + 2 * SAMPLES as usize && names.is_sorted_by(|one, next| one < next);
+    ensure!(is_complete, "the list has {} names, or they are out of order", names.len());
+    node.kill()?;
+    node.restart()?;
+    node.wait_ready_again()?;
+    ensure!(node.cli_ok(&["-o", "tsv", "user", "list"])? == list, "the restart has changed the users");
+    Ok(())
+}
+
+/// Waits until the history has the end of the latest session of `peer`.
+fn session_has_ended(node: &Pontoon, peer: &str) -> Result {
+    eventually(TIMEOUT, || {
+        let found = node.json(&["sessions", "--peer", peer])?;
+        ensure!(
+            found["sessions"][0]["end_exact"] == true && found["sessions"][0]["end"].is_string(),
+            "sessions reports {found}"
+        );
+        Ok(())
+    })
+}
+
+fn terminate(env: &TestEnv) -> Result {
+    let tunnels: usize = env.choose(300, 10_000);
+    let gateway = Gateway { ike: vec!["aes128gcm16-prfsha256-x25519".into()], ..Gateway::default() };
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &gateway.toml())?;
+    let [first, second, third] = edges(&cluster)?.map(|edge| cluster.node(edge));
+    cluster.wait_no_moves()?;
+    let population = Population::start(&cluster.client)?;
+    population.run(move |clients| clients.connect(tunnels))?;
+    expect_exit(first, &["terminate", "--peer", "client"], 5, "no established SA")?;
+    expect_exit(first, &["terminate", "--connection", "other"], 5, "no established SA")?;
+    let text = second.cli_ok(&["terminate", "--peer", "Client1"])?;
+    ensure!(text.starts_with("closed 1 IKE SA of the peer"), "terminate prints {text}");
+    session_has_ended(third, "client1")?;
+
+    let started = Instant::now();
+    let closed = third.json(&["terminate", "--connection", "clients"])?;
+    let took = started.elapsed();
+    ensure!(closed["closed"] == tunnels - 1, "terminate reports {closed}");
+    ensure!(first.sas()?.iter().all(|sa| sa["children"] == json!([])), "a Child SA remains");
+    eventually(TIMEOUT, || {
+        let left = first.sas()?.len();
+        ensure!(left == 0, "{left} peers have not confirmed the Delete");
+        Ok(())
+    })?;
+    env.note(format_args!(
+        "{tunnels} tunnels closed in {took:.1?}, and deleted in {:.1?}",
+        started.elapsed()
+    ));
+    expect_exit(first, &["terminate", "--connection", "clients"], 5, "no established SA")?;
+    cluster.digests().map(drop)
+}

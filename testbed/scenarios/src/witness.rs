@@ -1,0 +1,177 @@
+//! Two gateways and a witness: either gateway may fail, and every command gives a sensible result.
+
+use std::time::Duration;
+
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, Gateway};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::pontoon::{self, Pontoon};
+use testbed_net::world::{TestEnv, eventually, unprivileged};
+use testbed_support::ensure;
+use testbed_support::exec;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::steps::{edges, expect_exit, restart_and_rebalance};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "witness::failover",
+        description: "two gateways and an unprivileged witness: each node fails in turn, and the same SAs continue",
+        run: failover,
+    },
+    Scenario {
+        name: "witness::elected",
+        description: "a witness with the longest log is elected, and hands leadership to the gateway that returns",
+        run: elected,
+    },
+    Scenario {
+        name: "witness::commands",
+        description: "two voters, promotion, and each command with and on a witness; the last gateway stays",
+        run: commands,
+    },
+];
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Exit code of a command that is refused as unsafe (docs/commands.md).
+const DANGEROUS: i32 = 6;
+
+fn spec() -> ClusterSpec {
+    ClusterSpec { witness: true, ..ClusterSpec::relaxed() }
+}
+
+fn failover(env: &TestEnv) -> Result {
+    let mut fixture = ClusterFixture::connected(env, spec())?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let [first, second, witness] = edges(&fixture.cluster)?;
+    check_unprivileged(&fixture.cluster, witness)?;
+    for failed in [first, second, witness] {
+        fixture.cluster.kill(failed)?;
+        fixture.cluster.wait_served()?;
+        fixture.ping()?;
+        restart_and_rebalance(&mut fixture.cluster, failed)?;
+        let segments = fixture.cluster.node(witness).cli_ok(&["-o", "tsv", "segments"])?;
+        ensure!(
+            !segments.contains(&witness.to_string()),
+            "the witness is an owner or a standby:\n{segments}"
+        );
+    }
+    check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn check_unprivileged(cluster: &Cluster, witness: Edge) -> Result {
+    let pid = cluster.node(witness).pid().context("the witness is not running")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("process status")?;
+    let user = format!("Uid:\t{0}\t{0}", unprivileged::USER);
+    for wanted in ["Name:\tpontoon", &user, "CapEff:\t0000000000000000"] {
+        ensure!(status.contains(wanted), "the witness's process lacks {wanted:?}:\n{status}");
+    }
+    ensure!(!pontoon::has_tun(cluster.machine(witness)), "the witness has a TUN device");
+    Ok(())
+}
+
+fn elected(env: &TestEnv) -> Result {
+    let mut fixture = ClusterFixture::connected(env, spec())?;
+    let [first, second, witness] = edges(&fixture.cluster)?;
+    fixture.cluster.kill(second)?;
+    fixture.cluster.wait_served()?;
+    // Only the first gateway and the witness store this exchange.
+    fixture.client.rekey_child(ALICE)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    fixture.ping()?;
+
+    let cluster = &mut fixture.cluster;
+    cluster.kill(first)?;
+    wait_status(cluster.node(witness), "no gateway responds")?;
+    cluster.restart(second)?;
+    eventually(TIMEOUT, || {
+        let transferred = cluster.node(witness).log().contains("leadership transferred to a gateway");
+        ensure!(transferred && cluster.leader()? == second, "the witness has not handed over leadership");
+        Ok(())
+    })?;
+    fixture.ping()?;
+    check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn commands(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, spec())?;
+    let [first, second, witness] = edges(&cluster)?;
+    let config = cluster.path(&format!("{witness}/node.toml"));
+    let node_toml = config.to_string_lossy();
+    cluster.node(witness).cli_ok(&["check", &node_toml])?;
+    let mut doctor = unprivileged::command(
+        cluster.machine(witness),
+        &pontoon::program()?,
+        &cluster.path(&witness.to_string()),
+    )?;
+    exec::run(doctor.args(["doctor", "--config", &node_toml]))?;
+    expect_exit(cluster.node(witness), &["init"], 1, "a witness cannot create a cluster")?;
+
+    cluster.form(2, &Gateway::default().toml())?;
+    wait_status(cluster.node(first), "there are 2 voters, so the cluster tolerates no failure")?;
+    wait_status(cluster.node(first), "pontoon members promote")?;
+    let token = cluster.node(first).cli_ok(&["token", "create", "--role", "learner"])?;
+    cluster.node(witness).cli_ok(&["join", &first.advertised(), "--token", token.trim()])?;
+    wait_status(cluster.node(first), "2 of 2 nodes up: none may fail")?;
+    for expected in ["the cluster tolerates one failure", "nothing was done"] {
+        let said = cluster.node(second).cli_ok(&["members", "promote", "edge-3"])?;
+        ensure!(said.contains(expected), "the promotion printed {said}");
+    }
+
+    let node = cluster.node(witness);
+    node.wait_ready()?;
+    wait_status(node, "3 of 3 nodes up: one more may fail      witness")?;
+    eventually(TIMEOUT, || {
+        let status = node.json(&["status"])?;
+        // The disk of a test machine may be slow.
+        let mut health = status["health"].as_array().into_iter().flatten();
+        ensure!(health.all(|it| it["code"] == "disk-slow"), "the witness reports {}", status["health"]);
+        Ok(())
+    })?;
+    ensure!(node.json(&["members"])?["members"][2]["witness"] == true, "`members` does not name the witness");
+    node.apply(&format!("{}# changed\n", Gateway::default().toml()))?;
+    let drained = node.json(&["drain"])?;
+    ensure!(drained["segments"] == 0 && drained["safe_to_stop"] == true, "drain printed {drained}");
+    expect_exit(node, &["segments", "move", "7", "edge-3"], 1, "is a witness")?;
+
+    cluster.leave(second)?;
+    expect_exit(cluster.node(first), &["drain"], 1, "no node can take the segments")?;
+    expect_exit(
+        cluster.node(first),
+        &["leave", "--accept-risk", "lose-quorum"],
+        DANGEROUS,
+        "the only gateway",
+    )?;
+    expect_exit(cluster.node(witness), &["members", "remove", "edge-1"], DANGEROUS, "the only gateway")?;
+    cluster.join(second)?;
+    cluster.leave(witness)?;
+    cluster.join(witness)?;
+    check_role_is_fixed(&mut cluster, second, &std::fs::read_to_string(&config).context("node.toml")?)
+}
+
+/// Restarts a gateway with the file of the witness, adapted to its name and address.
+fn check_role_is_fixed(cluster: &mut Cluster, gateway: Edge, witness_toml: &str) -> Result {
+    let witness = cluster.witness().context("no witness")?;
+    let text = witness_toml.replace(&witness.to_string(), &gateway.to_string());
+    cluster.stop(gateway)?;
+    let file = cluster.path(&format!("{gateway}/node.toml"));
+    std::fs::write(file, text.replace(&witness.advertised(), &gateway.advertised())).context("node.toml")?;
+    cluster.restart(gateway)?;
+    cluster.wait_failure_exit(gateway)?;
+    let log = cluster.node(gateway).log();
+    ensure!(
+        log.contains("joined as a gateway"),
+        "the node does not give the reason: {}",
+        exec::tail(&log, 5)
+    );
+    Ok(())
+}
+
+fn wait_status(node: &Pontoon, wanted: &str) -> Result {
+    eventually(TIMEOUT, || {
+        let status = node.cli_ok(&["status"])?;
+        ensure!(status.contains(wanted), "the status of {} lacks {wanted:?}:\n{status}", node.name());
+        Ok(())
+    })
+}

@@ -1,0 +1,98 @@
+//! A witness 25 ms away, in profile `lan`: it slows no set-up, and delays a takeover by at most four round trips.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::fixtures::cluster::ClusterFixture;
+use testbed_net::fixtures::single_node::ALICE;
+use testbed_net::world::TestEnv;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_net::world::fault::Fault;
+use testbed_net::world::probe::EchoProbe;
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "witness::distant",
+    description: "a witness 25 ms away: set-up is no slower, takeovers are bounded, the survivor keeps its lease",
+    run: distant,
+}];
+
+const ROUND_TRIP: Duration = Duration::from_millis(25);
+const SETUPS: usize = 9;
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The time for which the survivor depends on the witness: eight leases of a Raft leader.
+const ALONE_FOR: Duration = Duration::from_secs(1);
+
+const SUSPENDED: Fault = Fault::Stopped(ALONE_FOR);
+
+/// Each fault, whether it hits the leader, and the longest outage without a witness in milliseconds.
+const TAKEOVERS: [(Fault, bool, u64); 4] =
+    [(Fault::Killed, false, 50), (Fault::Killed, true, 50), (SUSPENDED, false, 100), (SUSPENDED, true, 160)];
+
+fn distant(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { witness: true, impairment_seed: Some(1), ..ClusterSpec::default() };
+    let mut fixture = ClusterFixture::connected(env, spec)?;
+    let near = median_setup(&fixture)?;
+    fixture.cluster.delay_witness(ROUND_TRIP)?;
+    let far = median_setup(&fixture)?;
+    env.note(format_args!("set-up: {near:.1?} with a near witness, {far:.1?} with a distant one"));
+    ensure!(far < near + ROUND_TRIP / 2, "a set-up waits for the witness");
+
+    let before = fixture.client.only_sa(ALICE)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let mut late = Vec::new();
+    for (fault, leads, usual_ms) in TAKEOVERS {
+        let outage = take_over(&mut fixture, &probe, fault, leads)?;
+        let text =
+            format!("{} {fault}: {} ms", if leads { "leader" } else { "follower" }, outage.as_millis());
+        env.note(&text);
+        late.extend((outage > Duration::from_millis(usual_ms) + 4 * ROUND_TRIP).then_some(text));
+    }
+    ensure!(late.is_empty(), "outages above the limit: {}", late.join(", "));
+    ensure!(fixture.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client has a new IKE SA");
+    Ok(())
+}
+
+fn median_setup(fixture: &ClusterFixture) -> Result<Duration> {
+    let mut times = Vec::new();
+    for _ in 0..SETUPS {
+        fixture.client.terminate(ALICE)?;
+        let started = Instant::now();
+        fixture.client.initiate(ALICE)?;
+        times.push(started.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[SETUPS / 2])
+}
+
+/// Moves the tunnel to the leading or the following gateway, injects the fault there, and returns the outage.
+fn take_over(fixture: &mut ClusterFixture, probe: &EchoProbe, fault: Fault, leads: bool) -> Result<Duration> {
+    let ClusterFixture { client, cluster } = fixture;
+    cluster.wait_balanced()?;
+    cluster.wait_no_moves()?;
+    let leader = cluster.leader()?;
+    let victim = cluster.gateways().find(|edge| (*edge == leader) == leads).context("the witness leads")?;
+    let survivor = cluster.gateways().find(|edge| *edge != victim).context("no second gateway")?;
+    cluster
+        .move_segment(cluster.sa(&client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")?, victim)?;
+    cluster.wait_no_moves()?;
+
+    let (mark, started) = (cluster.node(survivor).log().len(), Instant::now());
+    fault.inject(cluster, victim)?;
+    std::thread::sleep(ALONE_FOR);
+    probe.wait_for(Instant::now(), 10, TIMEOUT)?;
+    let outage = probe.longest_silence(started);
+    // The survivor still commits, long after the failed gateway's last acknowledgement.
+    client.rekey_child(ALICE)?;
+    ensure!(cluster.leader()? == survivor, "the survivor does not lead");
+    let log = cluster.node(survivor).log().split_off(mark);
+    let lapsed = log.contains("lease expired") || log.contains("lease regained");
+    ensure!(!lapsed, "the lease of {survivor} lapsed:\n{log}");
+    fault.repair(cluster, victim)?;
+    cluster.wait_ready()?;
+    Ok(outage)
+}

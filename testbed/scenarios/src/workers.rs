@@ -1,0 +1,113 @@
+//! Nodes with different numbers of packet workers, and the relay between them.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::charon::Settings;
+use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server};
+use testbed_net::world::capture::SnapLen;
+use testbed_net::world::cluster::{ClusterSpec, Edge};
+use testbed_net::world::http::Job;
+use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::{TestEnv, eventually, http};
+use testbed_support::ensure;
+use testbed_support::outcome::{Context, Result};
+
+use super::Scenario;
+use super::external_steering::set_next_hops;
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "workers::announce",
+        description: "nodes with 1, 4 and 3 workers: each drain is lossless, and a download survives a crash",
+        run: |env| moves(env, "announce"),
+    },
+    Scenario {
+        name: "workers::shared_mac",
+        description: "the same with a shared MAC address",
+        run: |env| moves(env, "shared-mac"),
+    },
+    Scenario {
+        name: "workers::relay",
+        description: "relayed packets are not fragmented, and pass a firewall that admits one source port",
+        run: relay,
+    },
+];
+
+const WORKERS: &[usize] = &[1, 4, 3];
+const JOB_BYTES: u64 = 4 * MIB;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const ALIVE_REPLIES: usize = 100;
+
+fn job() -> Job {
+    Job { server: server(false), from: None, bytes: JOB_BYTES, seed: 3, in_flight: None }
+}
+
+fn moves(env: &TestEnv, steering: &'static str) -> Result {
+    let spec = ClusterSpec { steering, workers: WORKERS, ..ClusterSpec::relaxed() };
+    let mut fixture = ClusterFixture::connected(env, spec)?;
+    let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, Duration::from_millis(2))?;
+    let overflowed = fixture.cluster.overflowed()?;
+    for edge in fixture.cluster.edges() {
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        fixture.cluster.drain(edge)?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        fixture.cluster.undrain(edge)?;
+        fixture.cluster.wait_balanced()?;
+    }
+    let counts = probe.count();
+    drop(probe);
+    fixture.cluster.check_lossless(counts, fixture.cluster.overflowed()? - overflowed)?;
+    for (edge, workers) in fixture.cluster.edges().zip(WORKERS) {
+        let metrics = fixture.cluster.node(edge).metrics()?;
+        let running = metrics.lines().filter(|line| line.starts_with("pontoon_worker_bytes_total{")).count();
+        ensure!(running == *workers, "{edge} reports {running} workers instead of {workers}");
+    }
+
+    let download = http::download_in_background(&fixture.cluster.client, job())?;
+    let owner = fixture.owner()?;
+    fixture.cluster.kill(owner)?;
+    http::finish(download)?;
+    fixture.cluster.wait_settled()?;
+    check.sample(&fixture.cluster);
+    check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn relay(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { steering: "external", workers: WORKERS, ..ClusterSpec::relaxed() };
+    let fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    fixture.cluster.block_forwarding()?;
+    set_next_hops(&fixture, &fixture.cluster.present())?;
+    fixture.client.initiate(ALICE)?;
+    let (cluster, owner) = (&fixture.cluster, fixture.owner()?);
+    let transfer =
+        || http::download(&cluster.client, job()).and_then(|_| http::upload(&cluster.client, job()));
+    for entry in cluster.edges().filter(|edge| *edge != owner) {
+        set_next_hops(&fixture, &[entry])?;
+        let before = fragments_created(&fixture, entry)?;
+        transfer()?;
+        let fragments = fragments_created(&fixture, entry)? - before;
+        ensure!(fragments == 0, "{entry} created {fragments} IP fragments");
+        eventually(TIMEOUT, || {
+            let relayed = cluster.node(entry).metric("pontoon_esp_relayed_packets_total", "")?;
+            ensure!(relayed >= (2 * JOB_BYTES / 1_400) as f64, "{entry} relayed only {relayed} packets");
+            Ok(())
+        })?;
+    }
+
+    // The first release sent everything from the `advertise` port, so an existing firewall may admit only that.
+    let rules = "add table inet site; add chain inet site input { type filter hook input priority 0; }; \
+                 add rule inet site input udp dport 7400 udp sport != 7400 drop";
+    cluster.machine(owner).run("nft", &[rules])?;
+    transfer().map(drop)
+}
+
+/// Returns the kernel's count of IPv4 fragments that a node has created.
+fn fragments_created(fixture: &ClusterFixture, edge: Edge) -> Result<u64> {
+    let snmp = fixture.cluster.machine(edge).run("cat", &["/proc/net/snmp"])?;
+    let mut rows = snmp.lines().map(str::split_whitespace);
+    let (names, values) = rows.next().zip(rows.next()).context("empty /proc/net/snmp")?;
+    let (_, count) = names.zip(values).find(|(name, _)| *name == "FragCreates").context("no FragCreates")?;
+    count.parse().context("FragCreates")
+}

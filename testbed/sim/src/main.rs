@@ -1,0 +1,122 @@
+//! `cargo sim [SEED]`: runs complete nodes in one thread, on a simulated network, disk and clock. A seed determines a
+//! run exactly.
+//!
+//! ```text
+//!   libc       simulated time and seeded randomness
+//!   network    packets in flight                disk       a log that loses unflushed writes
+//!   links      Raft and RPC on the network      host       a machine with a node, stepped
+//!   lobby      joins                            life       a process from start to exit
+//!   client     a simulated client               profile    the time scale
+//!   world      one run                          faults     fault injection
+//!   series     many runs, and their totals      checker    the invariants, checked at every step
+//!   restore    backups, restores and reboots    self_test  violations that the checker must find
+//!   recover    the loss of the majority
+//!   witness_timing   takeover times with a distant witness
+//! ```
+//!
+//! This is a separate program, because `libc` replaces three functions of the C library. Each run is its own process,
+//! so that process-wide library state cannot carry over to the next run.
+
+mod checker;
+mod client;
+mod disk;
+mod faults;
+mod host;
+mod libc;
+mod life;
+mod links;
+mod lobby;
+mod network;
+mod paths;
+mod profile;
+mod recover;
+mod restore;
+mod rng;
+mod self_test;
+mod series;
+mod witness_timing;
+mod world;
+
+use std::process::ExitCode;
+
+use checker::Invariant;
+use clap::Parser;
+use profile::Profile;
+use series::{Plan, Run};
+use tracing_subscriber::EnvFilter;
+
+#[derive(Parser, Debug)]
+#[command(name = "sim", about = "Simulates whole clusters under faults; a seed replays a run exactly")]
+struct Arguments {
+    /// Run this seed and print a line for each event
+    seed: Option<u64>,
+    /// Also print the nodes' logs with this filter, such as `info` or `node_daemon::segment=debug,raft=info`
+    #[arg(long, requires = "seed")]
+    log: Option<String>,
+    /// The first seed of a series
+    #[arg(long, default_value_t = 1)]
+    from: u64,
+    /// Number of runs
+    #[arg(long, default_value_t = 20)]
+    seeds: u64,
+    /// Number of seeds to run twice, to check determinism
+    #[arg(long, default_value_t = 2)]
+    twice: u64,
+    /// Seconds of fault injection in each run
+    #[arg(long, default_value_t = 20)]
+    storm: u64,
+    /// Nodes on one LAN, or at sites 25 ms apart
+    #[arg(long, value_enum, default_value_t = Profile::Lan)]
+    profile: Profile,
+    /// Also inject a violation of each invariant, which the checker must find
+    #[arg(long)]
+    planted: bool,
+    /// Also disable each protocol rule in turn, until the checker reports a violation
+    #[arg(long)]
+    mutants: bool,
+    /// Instead of a series, compare takeover times with and without a witness 25 ms away
+    #[arg(long, conflicts_with_all = ["seed", "profile"])]
+    witness: bool,
+    /// Run one seed of a series and print its outcome as JSON
+    #[arg(long, hide = true)]
+    alone: bool,
+    #[arg(long, hide = true, value_parser = Invariant::parse)]
+    plant: Option<Invariant>,
+}
+
+/// Enables the nodes' logs. Their timestamps are simulated time.
+fn log_nodes(filter: String) {
+    let log = || tracing_subscriber::fmt().with_env_filter(EnvFilter::new(filter)).with_ansi(false).init();
+    // Use another thread: each hash map created on this one changes the iteration order of later maps, and so the run.
+    std::thread::scope(|scope| {
+        scope.spawn(log);
+    });
+}
+
+fn main() -> ExitCode {
+    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, mutants, witness, alone, plant } =
+        Arguments::parse();
+    profile.choose();
+    if let Some(filter) = log {
+        log_nodes(filter);
+    }
+    let passed = match seed {
+        Some(seed) if alone => {
+            println!("{}", Run::in_process(seed, storm, plant, false).to_json());
+            true
+        }
+        Some(seed) => {
+            let run = Run::in_process(seed, storm, plant, true);
+            run.violations.iter().for_each(|(_, what)| println!("{what}"));
+            println!("{run}");
+            run.violations.is_empty()
+        }
+        None if witness => witness_timing::check(from),
+        None => {
+            Plan { from, seeds, twice, storm }.execute()
+                && (!planted || self_test::check_injected(from))
+                && (!mutants || self_test::check_mutants())
+        }
+    };
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,59 @@
+//! `cargo package-deb`: builds the release binary and the Debian package.
+//!
+//! `[package.metadata.deb]` in `node/Cargo.toml` lists the contents of the package.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use testbed_support::outcome::{Context, Result};
+use testbed_support::{cargo, exec, root};
+
+/// The version of cargo-deb to install if there is none on `PATH`.
+const CARGO_DEB_VERSION: &str = "3.8.0";
+
+/// Builds the package in `target/debian`. cargo-deb prints its path.
+pub fn deb() -> Result {
+    let cargo_deb = cargo_deb()?;
+    let program = release_program()?;
+    generate_assets(&program, &program.with_file_name("dist"))?;
+    // Without `--strip`, cargo-deb keeps the line tables of the release profile.
+    let arguments = ["--package", "node", "--no-build", "--locked", "--strip"];
+    cargo::run(Command::new(cargo_deb).args(arguments).current_dir(root()))
+}
+
+/// Builds `pontoon` as users install it, and returns its path. A release build cannot contain fault injection.
+pub fn release_program() -> Result<PathBuf> {
+    let build = ["build", "--release", "--locked", "--package", "node", "--bin", "pontoon"];
+    cargo::run(&mut cargo::command(&build))?;
+    Ok(cargo::target_dir()?.join("release/pontoon"))
+}
+
+/// Replaces `dir` with the manual pages and completions that `program` generates.
+fn generate_assets(program: &Path, dir: &Path) -> Result {
+    if dir.exists() {
+        fs::remove_dir_all(dir).context(dir.display())?;
+    }
+    exec::run(Command::new(program).args(["man", "--dir"]).arg(dir.join("man")))?;
+    // cargo-deb compresses no file that comes from the target directory.
+    exec::run(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(dir.join("man")))?;
+    for shell in ["bash", "zsh", "fish"] {
+        let script = exec::run(Command::new(program).args(["completions", shell]))?;
+        fs::write(dir.join(shell), script).context(dir.display())?;
+    }
+    Ok(())
+}
+
+/// Returns the path of cargo-deb. Installs it under `target/tools` if it is missing.
+fn cargo_deb() -> Result<PathBuf> {
+    if let Some(installed) = exec::find("cargo-deb") {
+        return Ok(installed);
+    }
+    let tools = cargo::target_dir()?.join("tools");
+    let program = tools.join("bin/cargo-deb");
+    if !program.is_file() {
+        let install = ["install", "--debug", "--locked", "cargo-deb", "--version", CARGO_DEB_VERSION];
+        cargo::run(cargo::command(&install).arg("--root").arg(&tools))?;
+    }
+    Ok(program)
+}

@@ -1,0 +1,70 @@
+//! Which tests belong to the quick tier, and which need the whole machine.
+//!
+//! Unless a list names it, a test belongs to both tiers, a scenario to the full tier, and either runs beside others.
+
+use testbed_support::ensure;
+use testbed_support::outcome::Result;
+
+use crate::suite::Test;
+
+/// The number of tests or scenarios that run in parallel. Most of them wait for timers, peers or the disk.
+pub const JOBS: usize = 4;
+
+/// Name prefixes of the quick tier's scenarios. Their results must not depend on the speed of the host.
+const QUICK: &[&str] = &["smoke::", "monitoring::alerts", "rekey::pfs_group"];
+
+/// Name prefixes of the scenarios that load the machine or check latency or loss.
+const EXCLUSIVE: &[&str] = &[
+    "chaos::",
+    "config::large",
+    "drain::",
+    "failover",
+    "interop::",
+    "load::",
+    "membership::",
+    "paths::silence",
+    "upgrade::",
+    "witness::distant",
+];
+
+/// Tests whose result depends on the speed of the host. Only the full tier runs them, one at a time.
+const REAL_TIME: &[&str] = &[
+    "lookup_in_large_crl_is_fast",
+    "cut_connection_is_detected_and_redialled",
+    "stalled_member_is_down_until_it_responds",
+    "a_slow_snapshot_delays_no_heartbeat",
+    "a_busy_control_plane_delays_no_heartbeat",
+    "drain_skips_unresponsive_nodes",
+    "a_drain_loses_nothing",
+    "kept_demo_serves_its_console_and_its_commands_work",
+    "getting_started_commands_connect_a_client",
+];
+
+pub fn is_quick(test: &Test) -> bool {
+    if test.is_scenario() {
+        QUICK.iter().any(|prefix| test.name.starts_with(prefix))
+    } else {
+        !is_exclusive(test)
+    }
+}
+
+pub fn is_exclusive(test: &Test) -> bool {
+    match test.is_scenario() {
+        true => EXCLUSIVE.iter().any(|prefix| test.name.starts_with(prefix)),
+        false => REAL_TIME.iter().any(|name| test.name.ends_with(name)),
+    }
+}
+
+/// Fails if an entry of a list matches none of `tests`, as after a rename.
+pub fn check_lists(tests: &[Test]) -> Result {
+    for prefix in QUICK.iter().chain(EXCLUSIVE) {
+        ensure!(
+            tests.iter().any(|test| test.is_scenario() && test.name.starts_with(prefix)),
+            "no scenario starts with {prefix}"
+        );
+    }
+    for name in REAL_TIME {
+        ensure!(tests.iter().any(|test| test.name.ends_with(name)), "no test is called {name}");
+    }
+    Ok(())
+}

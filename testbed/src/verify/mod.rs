@@ -1,0 +1,145 @@
+//! `cargo verify`: the steps of the two test tiers.
+//!
+//! ```text
+//!   build ─┬─ tests, spec, scenarios, compose, [mutants] ──────────────────────┬─ [other scenarios, real-time tests]
+//!          └─ at low priority: format, deny, tsc, clippy, docs, simulation ────┘
+//! ```
+//!
+//! Only `--full` runs the steps in brackets, the longer simulation and the advisory check. No result of the quick tier
+//! depends on the speed of the host. A step that fails does not stop later ones. The last line is
+//! `N passed, N failed, N skipped`.
+
+mod deny;
+mod run;
+
+use std::process::Command;
+
+use clap::Args;
+use testbed_support::outcome::Result;
+use testbed_support::released::Release;
+use testbed_support::{cargo, ensure, exec, root};
+
+use self::run::{Run, Shard};
+use crate::suite::{Mode, Suite, Test};
+use crate::tiers::{self, is_exclusive, is_quick};
+use crate::{compose, mutants, spec};
+
+const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variable: None, verbose: false };
+
+#[derive(Args, Clone, Copy, Debug)]
+pub struct Options {
+    /// Run the full tier: also mutants, real-time tests and all scenarios
+    #[arg(long)]
+    full: bool,
+    /// Skip the scenarios
+    #[arg(long)]
+    without_scenarios: bool,
+    /// Run only the Kth of N parts of the tier
+    #[arg(long, value_name = "K/N", default_value = "1/1")]
+    shard: Shard,
+    /// Run only what failed in earlier runs of this tier and has not passed since
+    #[arg(long)]
+    failed: bool,
+}
+
+/// Runs the steps of a tier. Returns true if nothing failed.
+pub fn verify(options: Options) -> Result<bool> {
+    let run = Run::new(options)?;
+    // The download overlaps with the build. If it fails, the step that needs it reports why.
+    let images = std::thread::spawn(compose::prepare);
+    let suite = run.prepare("build", || {
+        let suite = Suite::build(&["--tests", "--test", "scenarios"])?;
+        cargo::run(&mut cargo::workspace("build", &["--tests", "--bin", "sim"]))?;
+        tiers::check_lists(&suite.tests).map(|()| suite)
+    });
+    let _ = images.join();
+    let Some(suite) = suite else { return run.finish() };
+    let with = |name, value| Mode { variable: Some((name, value)), ..PARALLEL };
+    let is_quick_scenario = |test: &Test| test.is_scenario() && is_quick(test);
+    std::thread::scope(|scope| {
+        scope.spawn(|| in_background(&run, options.full));
+        run.tests("tests", &suite, PARALLEL, |test| !test.is_scenario() && is_quick(test));
+        let is_upgrade = |test: &Test| test.program == "raft::it" && test.name.starts_with("upgrade::");
+        run.tests("next version", &suite, with("PONTOON_NEXT_VERSION", "1"), is_upgrade);
+        run.step("spec", cover);
+        run.tests("quick scenarios", &suite, PARALLEL, is_quick_scenario);
+        run.step("compose", || {
+            let development = cargo::target_dir()?.join("debug/pontoon");
+            compose::check(Some(development).filter(|_| !options.full))
+        });
+        if options.full {
+            run.step("mutants", || mutants::run(&suite));
+            run.tests("with one worker", &suite, with("PONTOON_WORKERS", "1"), is_quick_scenario);
+            run.tests("with four workers", &suite, with("PONTOON_WORKERS", "4"), is_quick_scenario);
+        }
+    });
+    if options.full {
+        if !options.without_scenarios {
+            run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
+        }
+        run.tests("scenarios", &suite, PARALLEL, |test| !is_quick(test) && !is_exclusive(test));
+        run.tests("real-time tests", &suite, Mode { jobs: 1, ..PARALLEL }, is_exclusive);
+    }
+    run.finish()
+}
+
+/// `cargo fix-all`: applies clippy's fixes and formats the code.
+pub fn fix() -> Result {
+    cargo::run(&mut cargo::workspace(
+        "clippy",
+        &["--all-targets", "--fix", "--allow-dirty", "--allow-staged"],
+    ))?;
+    cargo::run(&mut cargo::command(&["fmt", "--all"]))
+}
+
+/// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused.
+fn in_background(run: &Run, full: bool) {
+    // On Linux the priority belongs to the calling thread, and its child processes inherit it.
+    if let Err(error) = rustix::process::nice(19) {
+        println!("   the background steps run at normal priority: {error}");
+    }
+    let quietly = |command: &mut Command| exec::run(command).map(drop);
+    run.step("format", || quietly(&mut cargo::command(&["fmt", "--all", "--check"])));
+    run.step("deny", deny::policy);
+    run.step("console types", console_types);
+    if full {
+        run.step("advisories", deny::advisories);
+    }
+    let clippy = ["--all-targets", "--quiet", "--", "-D", "warnings"];
+    run.step("clippy", || quietly(&mut cargo::workspace("clippy", &clippy)));
+    let doc = ["--no-deps", "--document-private-items", "--quiet"];
+    run.step("docs", || quietly(cargo::workspace("doc", &doc).env("RUSTDOCFLAGS", "-D warnings")));
+    run.step("doc tests", || quietly(&mut cargo::workspace("test", &["--doc", "--quiet"])));
+    run.step("simulation", || simulate(full));
+}
+
+/// Checks the JSDoc types of the console's JavaScript. Skipped without the TypeScript compiler.
+fn console_types() -> Result {
+    exec::require("tsc")?;
+    let arguments = ["--checkJs", "--strict", "--noEmit", "--project", "node/control/src/console"];
+    exec::run(Command::new("tsc").args(arguments).current_dir(root())).map(drop)
+}
+
+fn cover() -> Result {
+    let coverage = spec::cover(&root())?;
+    print!("{}", coverage.table(false));
+    let faults = coverage.faults;
+    ensure!(faults.is_empty(), "{} faults:\n  {}", faults.len(), faults.join("\n  "));
+    Ok(())
+}
+
+/// Runs a slice of `cargo sim`. The full tier adds seeds, an injected violation of each invariant, and the mutants.
+fn simulate(full: bool) -> Result {
+    let program = exec::own_program()?.with_file_name("sim");
+    if full {
+        print!("{}", exec::run(Command::new(&program).arg("--witness"))?);
+    }
+    let mut command = Command::new(program);
+    command.args(["--storm", "6", "--twice", "1"]);
+    command.args(if full { &["--seeds", "50", "--planted", "--mutants"][..] } else { &["--seeds", "12"] });
+    // In memory, its files do not delay the fsync calls of the scenarios that run beside it.
+    if let Ok(memory) = tempfile::tempdir_in("/dev/shm") {
+        return exec::run(command.env("TMPDIR", memory.path())).map(|output| print!("{output}"));
+    }
+    exec::run(&mut command).map(|output| print!("{output}"))
+}

@@ -1,0 +1,58 @@
+//! Builds earlier releases from the repository's history, for the scenarios that test compatibility with them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::outcome::{Context, Result, Stop};
+use crate::{cargo, exec, root};
+
+/// A released commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Release(&'static str);
+
+impl Release {
+    /// Cluster version 1.
+    pub const FIRST: Release = Release("adc68ef");
+    /// Cluster version 2.
+    pub const LAST: Release = Release("6f17aac");
+    pub const ALL: [Release; 2] = [Release::FIRST, Release::LAST];
+
+    /// Returns the `pontoon` that `build` made, or for the last release the one that `PONTOON_RELEASED` names. Skips the
+    /// scenario if there is none.
+    pub fn program(self) -> Result<PathBuf> {
+        let named = std::env::var_os("PONTOON_RELEASED").filter(|_| self == Release::LAST);
+        let built = Some(self.dir().join("pontoon")).filter(|program| program.is_file());
+        let missing =
+            format!("no build of the released commit {}; the full tier makes one from the history", self.0);
+        named.map(PathBuf::from).or(built).ok_or(Stop::Skipped(missing))
+    }
+
+    /// Builds the release, unless `program` finds one. Skips if the checkout lacks the commit.
+    pub fn build(self) -> Result {
+        if self.program().is_ok() {
+            return Ok(());
+        }
+        let (Release(commit), dir) = (self, self.dir());
+        fs::create_dir_all(&dir).context(dir.display())?;
+        let archive = dir.join("source.tar");
+        exec::run(
+            Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()),
+        )
+        .map_err(|_| Stop::Skipped(format!("this checkout's history lacks the released commit {commit}")))?;
+        // The releases share a target directory, so their files need the current time for cargo to see a change.
+        exec::run(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&dir))?;
+        let mut build =
+            cargo::command(&["build", "--locked", "--package", "node", "--target-dir", "../target"]);
+        // The scenarios need speed only from `crypto` and `ipsec`.
+        for part in ["", ".package.raft", ".package.node"] {
+            build.args(["--config", &format!("profile.dev{part}.opt-level=0")]);
+        }
+        cargo::run(build.env("CARGO_INCREMENTAL", "0").current_dir(&dir))?;
+        fs::copy(dir.join("../target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
+    }
+
+    fn dir(self) -> PathBuf {
+        root().join("target/releases").join(self.0)
+    }
+}
