@@ -17,7 +17,7 @@
 //! payloads). Tests cross-check them.
 //!
 //! By design, no API takes a raw nonce. The IV of an AEAD comes from the epoch and counter that a `SealKey` owns; see
-//! docs/security.md.
+//! docs/deploy/security.md.
 #![forbid(unsafe_code)]
 
 pub mod certificate;

@@ -1,6 +1,6 @@
 //! Newtypes for protocol numbers, so that a message ID cannot be confused with a sequence number.
 //!
-//! The top byte of every locally allocated SPI is its segment (docs/architecture.md), so any node can find a packet's
+//! The top byte of every locally allocated SPI is its segment (docs/internals/architecture.md), so any node can find a packet's
 //! segment without knowing its SA.
 
 use std::fmt;

@@ -94,7 +94,7 @@ use sa_table::SaTable;
 use unadmitted::Unadmitted;
 
 /// Returns the segment of an IKE message from its cleartext header: the top byte of our SPI or, for an initial request,
-/// a hash of its source (docs/architecture.md). Returns `None` if there is no IKE header.
+/// a hash of its source (docs/internals/architecture.md). Returns `None` if there is no IKE header.
 pub fn segment_of(peer: SocketAddr, message: &[u8]) -> Option<Segment> {
     let header = wire::Header::peek(message)?;
     let ours = header.receiver_spi();

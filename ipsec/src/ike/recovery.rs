@@ -1,4 +1,4 @@
-//! Replaces the SAs that are stale after a discontinuity (`docs/restore.md`), a few at a time.
+//! Replaces the SAs that are stale after a discontinuity (`docs/internals/discontinuities.md`), a few at a time.
 //!
 //! ```text
 //!   stale IKE SA ─> probe for the peer's message ID ─> rekey the IKE SA ─> replace each stale Child SA ─> recovered

@@ -1,4 +1,4 @@
-//! The JSON documents of the web console and of `pontoon console` (docs/console.md).
+//! The JSON documents of the web console and of `pontoon console` (docs/operate/console.md).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The document of `pontoon diagnose`: recent connection attempts (docs/troubleshooting.md).
+//! The document of `pontoon diagnose`: recent connection attempts (docs/operate/troubleshooting.md).
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! User-facing errors: a summary, a cause (`why`), hints (`try`) and an exit code (docs/commands.md).
+//! User-facing errors: a summary, a cause (`why`), hints (`try`) and an exit code (docs/reference/commands.md).
 //!
 //! A `UserError` crosses the control socket unchanged, so errors from the daemon and the CLI look the same.
 //! `StartError` lists the reasons that a node cannot start. It is an enum so that actors report only what happened and
@@ -10,7 +10,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-/// The exit code of a command. The numbers are stable and documented in docs/commands.md.
+/// The exit code of a command. The numbers are stable and documented in docs/reference/commands.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exit {

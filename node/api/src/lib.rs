@@ -1,4 +1,4 @@
-//! The JSON documents of the control API, as the daemon sends them and `-o json` prints them (docs/commands.md).
+//! The JSON documents of the control API, as the daemon sends them and `-o json` prints them (docs/reference/commands.md).
 //!
 //! Field names and meanings are stable: only add to them. Units are in the field names (`_s`, `_ms`), SPIs are
 //! lower-case hex, and times are RFC 3339 in UTC. `Document` prepends `"schema": 1`.

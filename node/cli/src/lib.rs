@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   args ──> Command ──> file of that name ──> Client ──> daemon
-//!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/commands.md)
+//!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/reference/commands.md)
 //! ```
 
 mod backup;

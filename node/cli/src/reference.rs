@@ -1,4 +1,4 @@
-//! Generates docs/commands.md from the command line definition, and checks that the committed file is current.
+//! Generates docs/reference/commands.md from the command line definition, and checks that the committed file is current.
 
 use std::fs;
 use std::path::Path;
@@ -19,13 +19,13 @@ See also the [global options](#global-options) and the [exit codes](#exit-codes)
 
 #[test]
 fn command_reference_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/commands.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/commands.md");
     if std::env::var_os("PONTOON_WRITE_GOLDEN").is_some() {
         fs::write(&file, reference()).unwrap();
     }
     assert!(
         fs::read_to_string(&file).unwrap() == reference(),
-        "the file is outdated: PONTOON_WRITE_GOLDEN=1 cargo test -p node --lib command_reference"
+        "the file is outdated: PONTOON_WRITE_GOLDEN=1 cargo test -p node-cli command_reference"
     );
 }
 

@@ -472,7 +472,7 @@ impl<'a> Compiler<'a> {
         for weak in lists.iter().filter(|list| list.value.iter().any(is_legacy)) {
             let text = "this allows SHA-1 or a 1024-bit group: recorded traffic may be decrypted later";
             self.notes.add(Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
-                "use it only for clients that cannot be reconfigured; see docs/clients.md for Windows",
+                "use it only for clients that cannot be reconfigured; see docs/clients/clients.md for Windows",
             ));
         }
         let mut proposals: Vec<T> = Vec::new();

@@ -1,4 +1,4 @@
-//! `node.toml`, the node-local configuration: defaults and validation. docs/configuration.md has an example.
+//! `node.toml`, the node-local configuration: defaults and validation. docs/reference/configuration.md has an example.
 //!
 //! Paths are relative to the file. The node does not start if the file has an error.
 

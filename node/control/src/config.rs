@@ -143,7 +143,7 @@ impl Change {
         let mut notices = radius_restrictions::review(backend, current, &gateway).await?;
         if is_new_dialect {
             let notice = "from this revision on, the configuration is read by the rules of cluster version 2; see \
-                          docs/configuration-changes.md";
+                          docs/operate/upgrades.md";
             notices.push(notice.to_owned());
         }
         let api::ConfigPreview { impact, conflicts } = backend.config_preview(gateway.clone()).await?;

@@ -1,5 +1,5 @@
 //! The lease: permission to write to a socket or the TUN. It lasts `lease_ms` from the *sending* of heartbeats that a
-//! majority of the voters acknowledged (docs/architecture.md). A node that gets no acknowledgements thus stops sending
+//! majority of the voters acknowledged (docs/internals/architecture.md). A node that gets no acknowledgements thus stops sending
 //! on its own.
 //!
 //! ```text

@@ -1,7 +1,7 @@
 //! Records the gateway's packets at the client, to check that no sequence number or IV repeats (I1).
 //!
 //! A sender's numbers arrive in order, so a few intervals represent them whatever the file size. The upper 24 bits of
-//! an IV are the epoch (docs/architecture.md): a packet with a new epoch comes from another process.
+//! an IV are the epoch (docs/internals/architecture.md): a packet with a new epoch comes from another process.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;

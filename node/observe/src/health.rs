@@ -2,7 +2,7 @@
 //!
 //! The task that detects a problem raises and clears its code. `status`, `/healthz`, `/readyz`, the event log and
 //! `pontoon_health{code}` all read the same set. A new code also needs an entry in `node/dist/alerts.yml` and in
-//! `docs/monitoring.md`; `node/tests/it/alerts.rs` checks both.
+//! `docs/operate/monitoring.md`; `node/tests/it/alerts.rs` checks both.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -62,7 +62,7 @@ health_codes! {
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
-    LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/restore.md)";
+    LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/operate/disasters.md)";
     StaleSas, "stale-sas", Warning, "wait until the SAs are rekeyed; if a disk was restored, check `pontoon config show`";
     VoterLagging, "voter-lagging", Warning, "stop no other node until it has caught up; if it does not, check its disk and its link to the leader";
     Starting, "starting", Warning, "wait; if the other nodes are down, start them";
@@ -77,7 +77,7 @@ health_codes! {
     Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";
     ClocksDiffer, "clocks-differ", Warning, "set that node's clock and synchronize it with NTP; tunnels are not affected";
     MixedVersions, "mixed-versions", Info, "finish the upgrade so that all nodes run the same release";
-    Relaying, "relaying", Info, "correct the reported problem (docs/deployment.md); until then the slower relay carries these packets";
+    Relaying, "relaying", Info, "correct the reported problem (docs/deploy/deployment.md); until then the slower relay carries these packets";
     UpgradeDue, "upgrade-due", Info, "run `pontoon upgrade` once you no longer need to downgrade";
     RevocationsMissing, "revocations-missing", Warning, "find the cause in `pontoon events`; until then, `revocation` decides whether unchecked certificates are accepted";
     RevocationsEnding, "revocations-ending", Warning, "have the CA publish a new CRL before the current one expires";

@@ -1,4 +1,4 @@
-//! Creates a CA, and signs certificates and CRLs with it. docs/pki.md gives the reason for each field.
+//! Creates a CA, and signs certificates and CRLs with it. docs/clients/pki.md gives the reason for each field.
 
 use std::fmt;
 use std::time::Duration;

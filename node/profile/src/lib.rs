@@ -1,4 +1,4 @@
-//! Client profiles: the file that configures one user's device for one connection (docs/profiles.md).
+//! Client profiles: the file that configures one user's device for one connection (docs/clients/clients.md).
 //!
 //! ```text
 //!   Request + Sources ─> select ─> algorithms, server ─> Profile ─> (a certificate) ─> apple | windows | android | swanctl

@@ -1,4 +1,4 @@
-//! Policy routing for addresses that are both behind a tunnel and reached without one (docs/routing.md).
+//! Policy routing for addresses that are both behind a tunnel and reached without one (docs/clients/routing.md).
 //!
 //! ```text
 //!   rule 32763   own IKE, ESP and packets to members ─> table 213   the main table as it is without pontoon's routes

@@ -1,4 +1,4 @@
-//! Steers packets to this node: service addresses, routes, and ARP and ND replies (docs/host.md).
+//! Steers packets to this node: service addresses, routes, and ARP and ND replies (docs/deploy/host.md).
 //!
 //! ```text
 //!               up                 RouteManager::set                hold

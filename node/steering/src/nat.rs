@@ -9,7 +9,7 @@ use node_io::nftables::Table;
 use super::requirements::{Requirement, unmet};
 
 const LAYOUT: &str =
-    "translate on the next hop instead (docs/networks.md), unless these rules match no tunnel traffic";
+    "translate on the next hop instead (docs/deploy/networks.md), unless these rules match no tunnel traffic";
 
 /// The file that lists the loaded legacy tables of a family, and the program that prints their rules.
 const LEGACY: [(&str, &str); 2] = [

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Builds the network of docs/getting-started.md and runs commands on its hosts, each of which has one persistent shell.
+# Builds the network of docs/start/getting-started.md and runs commands on its hosts, each of which has one persistent shell.
 #
 # Usage: hosts.sh PONTOON EMPTY_DIRECTORY [HOST COMMANDS]...
 # getting_started.rs starts it as the first process of new user, network, mount and PID namespaces.

@@ -1,4 +1,4 @@
-//! Runs the shell blocks of `docs/getting-started.md` as written, on hosts made of namespaces.
+//! Runs the shell blocks of `docs/start/getting-started.md` as written, on hosts made of namespaces.
 //!
 //! Each block follows a line `<!-- run: HOSTS -->` or `<!-- skip: REASON -->`. `getting_started/hosts.sh` builds the
 //! page's network and runs the blocks. The test is skipped, with a message, if namespaces, TUN devices or one of the
@@ -18,7 +18,7 @@ const UNAVAILABLE: i32 = 77;
 
 #[test]
 fn getting_started_commands_connect_a_client() {
-    let page = std::fs::read_to_string(format!("{NODE}/../docs/getting-started.md")).expect("the page");
+    let page = std::fs::read_to_string(format!("{NODE}/../docs/start/getting-started.md")).expect("the page");
     let steps = steps(&page);
     let skip = |reason: &str| println!("skipped: getting_started_commands_connect_a_client: {reason}");
     let probe = Command::new("unshare").args(ISOLATED).arg("true").output();

@@ -1,4 +1,4 @@
-//! Checks the manual against the program: configuration examples, links, and the keys of the reference.
+//! Checks the manual against the program: configuration examples, links, contents, and the keys of the reference.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -47,11 +47,28 @@ fn relative_links_resolve() {
     assert!(broken.is_empty(), "broken links: {broken:#?}");
 }
 
+/// mdBook silently leaves out a page that `SUMMARY.md` does not list.
+#[test]
+fn summary_and_overview_list_every_page() {
+    let docs = root().join("docs");
+    let lists = ["SUMMARY.md", "README.md"];
+    let pages = read_all("docs/**/*.md");
+    let names = pages.iter().map(|(page, _)| page.strip_prefix(&docs).unwrap().to_str().unwrap());
+    let names: Vec<&str> = names.filter(|name| !lists.contains(name)).collect();
+    assert!(!names.is_empty(), "found no pages");
+    for list in lists {
+        let text = fs::read_to_string(docs.join(list)).unwrap();
+        let missing: Vec<_> = names.iter().filter(|name| !text.contains(&format!("]({name})"))).collect();
+        assert!(missing.is_empty(), "{list} lacks {missing:?}");
+    }
+}
+
 #[test]
 fn pages_cited_in_sources_exist() {
-    let patterns = ["*/src/**/*.rs", "*/tests/**/*.rs", "*/*.toml", "*.toml", "node/dist/*"];
+    let code = ["*/src/**/*.rs", "*/*/src/**/*.rs", "*/tests/**/*.rs", "*/*/tests/**/*.rs"];
+    let others = ["*.toml", "*/*.toml", "ipsec/spec/*.toml", "node/dist/*"];
     let mut broken = Vec::new();
-    for (source, text) in patterns.into_iter().flat_map(read_all) {
+    for (source, text) in code.into_iter().chain(others).flat_map(read_all) {
         for (at, _) in text.match_indices("docs/") {
             let mut words = text[at..].split(|c: char| !c.is_alphanumeric() && !"/.-_#".contains(c));
             let link = words.next().unwrap().trim_end_matches('.');
@@ -90,11 +107,11 @@ fn reference_names_every_key() {
     }
     assert!(keys.contains("advertise") && keys.contains("bytes"), "the search is incomplete: {keys:?}");
 
-    let reference = fs::read_to_string(root().join("docs/configuration.md")).unwrap();
+    let reference = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     let spans = prose(&reference).into_iter().flat_map(|line| line.split('`').skip(1).step_by(2));
     let named: BTreeSet<&str> = spans.flat_map(|span| span.split(['.', '[', ']'])).collect();
     let missing: Vec<_> = keys.difference(&named).collect();
-    assert!(missing.is_empty(), "docs/configuration.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/configuration.md lacks {missing:?}");
 }
 
 /// The candidates that `pontoon check` does not report as unknown in `table`.
@@ -157,7 +174,7 @@ fn prose(text: &str) -> Vec<&str> {
 }
 
 fn pages() -> Vec<(PathBuf, String)> {
-    ["README.md", "docs/*.md"].into_iter().flat_map(read_all).collect()
+    ["README.md", "docs/**/*.md"].into_iter().flat_map(read_all).collect()
 }
 
 /// The path and text of each file that matches `pattern`, relative to the workspace.

@@ -9,7 +9,7 @@
 //!
 //! Only this module opens `Sealed` replies, and only after their change is committed and applied locally (I3). A
 //! proposal ends with its effect, a final refusal, or an unknown outcome. An unknown outcome must not be treated as a
-//! failure, because another leader may still commit the entry (`docs/architecture.md`). `barrier` resolves it.
+//! failure, because another leader may still commit the entry (`docs/internals/architecture.md`). `barrier` resolves it.
 
 pub(crate) mod bootstrap;
 pub(crate) mod forward;

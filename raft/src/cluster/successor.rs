@@ -1,4 +1,4 @@
-//! Replaces a cluster that has lost its majority with a cluster of one survivor (`docs/disasters.md`).
+//! Replaces a cluster that has lost its majority with a cluster of one survivor (`docs/operate/disasters.md`).
 //!
 //! ```text
 //!   survivor     whole log ─> state ─> new id, CA and era ─> seed ─> restart ─> cluster of one

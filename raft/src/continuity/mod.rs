@@ -1,4 +1,4 @@
-//! Prevents a node whose disk may have been restored from violating Raft's guarantees (`docs/restore.md`).
+//! Prevents a node whose disk may have been restored from violating Raft's guarantees (`docs/internals/discontinuities.md`).
 //!
 //! ```text
 //!                the log reaches the mark

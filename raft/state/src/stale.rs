@@ -1,4 +1,4 @@
-//! The SAs and processes that predate the last discontinuity (`docs/restore.md`).
+//! The SAs and processes that predate the last discontinuity (`docs/internals/discontinuities.md`).
 //!
 //! Their counters and replay windows may have advanced in a history that the log has lost. This table is derived from
 //! the terms of the log entries, not from a command, and is excluded from the digest, so version 1 nodes without it

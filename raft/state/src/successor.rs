@@ -1,4 +1,4 @@
-//! The first state of a cluster that one survivor founds in place of a cluster without a majority (`docs/disasters.md`).
+//! The first state of a cluster that one survivor founds in place of a cluster without a majority (`docs/operate/disasters.md`).
 
 use super::State;
 use super::command::CreateCluster;

@@ -1,4 +1,4 @@
-//! The managed users (`docs/users.md`), from cluster version 2.
+//! The managed users (`docs/clients/users.md`), from cluster version 2.
 //!
 //! The entry that removes a user, or that fixes an address which another peer holds, also closes the affected IKE SAs,
 //! and `check_new_sa` refuses an IKE SA that was decided before that entry. Neither depends on the owner of a segment.

@@ -1,4 +1,4 @@
-//! The model of `pontoon recover`: survivors found new clusters while the old one may keep serving (`docs/disasters.md`).
+//! The model of `pontoon recover`: survivors found new clusters while the old one may keep serving (`docs/operate/disasters.md`).
 //!
 //! ```text
 //!   old cluster   entry 1  entry 2     entry n assigns the tunnel to node n - 1, with epoch n and sequence number n

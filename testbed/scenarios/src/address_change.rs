@@ -1,4 +1,4 @@
-//! A node gets a new `advertise` address, by the commands of "Changing a node's address" in docs/operations.md.
+//! A node gets a new `advertise` address, by the commands of "Changing a node's address" in docs/operate/operations.md.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) const LIST: &[Scenario] = &[
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md");
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/operations.md");
 const HEADING: &str = "## Changing a node's address";
 
 /// The values in the manual's example.

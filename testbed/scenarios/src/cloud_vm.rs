@@ -40,9 +40,10 @@ pub(super) const LIST: &[Scenario] = &[
 const VM: &str = "10.0.0.5";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the first code block in `language` of a section of docs/networks.md.
+/// Returns the first code block in `language` of a section of docs/deploy/networks.md.
 pub(super) fn manual_example(heading: &str, language: &str) -> Result<String> {
-    let page = std::fs::read_to_string(root().join("docs/networks.md")).context("docs/networks.md")?;
+    let page =
+        std::fs::read_to_string(root().join("docs/deploy/networks.md")).context("docs/deploy/networks.md")?;
     let (_, section) = page.split_once(&format!("# {heading}\n")).context(format!("no section {heading}"))?;
     let (_, block) =
         section.split_once(&format!("```{language}\n")).context(format!("no {language} block"))?;

@@ -1,4 +1,4 @@
-//! Follows each section of `docs/disasters.md`, command by command, while a strongSwan client uses its tunnel.
+//! Follows each section of `docs/operate/disasters.md`, command by command, while a strongSwan client uses its tunnel.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ pub(super) const LIST: &[Scenario] = &[
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Exit codes (docs/commands.md).
+/// Exit codes (docs/reference/commands.md).
 const FAILED: i32 = 1;
 const USAGE: i32 = 2;
 const NO_QUORUM: i32 = 4;

@@ -1,5 +1,5 @@
 //! Nodes in different subnets behind two routers, which learn their next hops from BIRD. The nodes run the shipped
-//! bird.conf and pontoon-announce; the routers run the configuration of docs/networks.md.
+//! bird.conf and pontoon-announce; the routers run the configuration of docs/deploy/networks.md.
 //!
 //! ```text
 //!   client ── 198.51.100.2 router 172.16.N.1 ── .2 edge-N .2 ── 172.17.N.1 router 10.10.0.2 ── server

@@ -39,7 +39,7 @@ pub(super) const LIST: &[Scenario] = &[
 
 const DROP_INVALID: &str = "policy accept; ct state invalid drop;";
 
-/// Only clients may open connections. docs/deployment.md shows these rules.
+/// Only clients may open connections. docs/deploy/deployment.md shows these rules.
 const DEFAULT_DROP: &str = "policy drop; ct state established,related accept; ct state invalid drop; \
                             iifname pontoon0 oifname eth1 accept;";
 

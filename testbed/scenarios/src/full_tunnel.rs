@@ -1,4 +1,4 @@
-//! A full tunnel with NAT on the next hop, set up by the commands of docs/networks.md, and `doctor`'s warning about NAT
+//! A full tunnel with NAT on the next hop, set up by the commands of docs/deploy/networks.md, and `doctor`'s warning about NAT
 //! on a node.
 //!
 //! ```text

@@ -72,7 +72,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Slow enough that persisting a vote takes longer than a drained node needs to become idle.
 const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(150));
-/// Exit code of a command that is refused as unsafe (docs/commands.md).
+/// Exit code of a command that is refused as unsafe (docs/reference/commands.md).
 const DANGEROUS: i32 = 6;
 const NOT_FOUND: i32 = 5;
 

@@ -233,7 +233,7 @@ fn kill(env: &TestEnv) -> Result {
     eventually(Duration::from_secs(10), || bridge.ping())?;
     bridge.client.terminate(ALICE)?;
     // Ignore the earlier sessions. They were short and close to a change of owner, so their records may be missing
-    // (docs/limits.md).
+    // (docs/reference/limits.md).
     let records = eventually(Duration::from_secs(10), || {
         let mut all = ended_sessions(&server)?;
         all.retain(|records| status_types(records).contains(&"Interim-Update"));

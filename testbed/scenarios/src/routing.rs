@@ -1,4 +1,4 @@
-//! The choice of tunnel for a packet (docs/routing.md), in each steering mode, with the tunnels on different nodes,
+//! The choice of tunnel for a packet (docs/clients/routing.md), in each steering mode, with the tunnels on different nodes,
 //! before and after a takeover. Every peer is a strongSwan on the outside network.
 
 use std::net::{IpAddr, Ipv4Addr};

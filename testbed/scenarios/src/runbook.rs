@@ -1,4 +1,4 @@
-//! Executes the commands of one section of `docs/disasters.md` on a test cluster, so that the page cannot go out of date.
+//! Executes the commands of one section of `docs/operate/disasters.md` on a test cluster, so that the page cannot go out of date.
 //!
 //! Each line of a `sh` block ends with a comment that names its machines. The testbed stands in for systemd, and the
 //! page's paths are mapped to the cluster's directory.
@@ -18,7 +18,8 @@ pub struct Runbook {
 
 impl Runbook {
     pub fn section(heading: &str) -> Result<Runbook> {
-        let page = std::fs::read_to_string(root().join("docs/disasters.md")).context("docs/disasters.md")?;
+        let page = std::fs::read_to_string(root().join("docs/operate/disasters.md"))
+            .context("docs/operate/disasters.md")?;
         let mut sections = page.split("\n## ");
         let text = sections
             .find(|it| it.lines().next() == Some(heading))

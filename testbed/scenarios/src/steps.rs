@@ -30,7 +30,7 @@ pub fn restart_and_rebalance(cluster: &mut Cluster, edge: Edge) -> Result {
     cluster.wait_balanced()
 }
 
-/// Checks that a command exits with `code` (docs/commands.md) and that its error output contains `reason`.
+/// Checks that a command exits with `code` (docs/reference/commands.md) and that its error output contains `reason`.
 pub fn expect_exit(node: &Pontoon, arguments: &[&str], code: i32, reason: &str) -> Result {
     let output = node.cli(arguments)?;
     let as_expected = output.code == Some(code) && output.stderr.contains(reason);

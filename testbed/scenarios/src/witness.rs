@@ -34,7 +34,7 @@ pub(super) const LIST: &[Scenario] = &[
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Exit code of a command that is refused as unsafe (docs/commands.md).
+/// Exit code of a command that is refused as unsafe (docs/reference/commands.md).
 const DANGEROUS: i32 = 6;
 
 fn spec() -> ClusterSpec {

@@ -1,4 +1,4 @@
-//! `pontoon capture`: polls the cluster for one peer's packets, and writes them as pcapng (docs/capture.md).
+//! `pontoon capture`: polls the cluster for one peer's packets, and writes them as pcapng (docs/operate/troubleshooting.md).
 
 mod files;
 mod pcapng;

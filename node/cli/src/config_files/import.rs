@@ -91,7 +91,7 @@ fn one_line(text: &str) -> String {
 
 fn commented(toml: &str, report: &Report) -> String {
     let mut text = format!(
-        "# Imported from {} by `pontoon config import`. docs/configuration.md describes every key.\n",
+        "# Imported from {} by `pontoon config import`. docs/reference/configuration.md describes every key.\n",
         one_line(&report.name)
     );
     for note in listed(report, false) {

@@ -14,7 +14,7 @@ use super::host::Host;
 use super::plan::{Plan, Side};
 use super::{DEFAULT_DIR, Mode};
 
-/// The places of the file that makes the kernel settings permanent (docs/install.md).
+/// The places of the file that makes the kernel settings permanent (docs/start/install.md).
 const SYSCTL_FILES: [&str; 2] = ["/usr/lib/sysctl.d/60-pontoon.conf", "/etc/sysctl.d/60-pontoon.conf"];
 
 #[derive(Debug, Default, Serialize)]

@@ -1,4 +1,4 @@
-//! `pontoon user`: adds, changes, removes and lists the managed users (`docs/users.md`).
+//! `pontoon user`: adds, changes, removes and lists the managed users (`docs/clients/users.md`).
 
 pub(super) mod password;
 mod text;

@@ -286,7 +286,7 @@ fn is_equivalent(word: &str, text: &str) -> bool {
     word == text || matches!((word.as_str(), text.as_str()), ("yes", "1") | ("no", "0"))
 }
 
-/// Generates the reference table in `node/dist/swanctl.md`.
+/// Generates the reference table in `docs/reference/swanctl.md`.
 pub fn table() -> String {
     let mut text = String::from(HEAD);
     for (path, harmless, handling) in KEYS {

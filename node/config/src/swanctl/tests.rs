@@ -513,14 +513,14 @@ fn includes_are_read_and_syntax_errors_located() {
 
 #[test]
 fn documented_key_table_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/swanctl.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/swanctl.md");
     if std::env::var_os("PONTOON_WRITE_GOLDEN").is_some() {
         fs::write(&file, table()).unwrap();
     }
     assert_eq!(
         fs::read_to_string(&file).unwrap(),
         table(),
-        "PONTOON_WRITE_GOLDEN=1 cargo test -p node swanctl"
+        "PONTOON_WRITE_GOLDEN=1 cargo test -p node-config swanctl"
     );
 }
 

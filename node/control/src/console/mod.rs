@@ -1,4 +1,4 @@
-//! The web console: static files under `/console/`, and the read-only JSON documents that they poll (docs/console.md).
+//! The web console: static files under `/console/`, and the read-only JSON documents that they poll (docs/operate/console.md).
 //!
 //! ```text
 //!   browser ──> /console/…       `assets`: no data, so no token

@@ -1,4 +1,4 @@
-//! The daemon's support for restored disks (`docs/restore.md`): the location of the high-water mark, and the health
+//! The daemon's support for restored disks (`docs/internals/discontinuities.md`): the location of the high-water mark, and the health
 //! codes.
 
 use std::path::{Path, PathBuf};

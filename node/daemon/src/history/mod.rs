@@ -1,4 +1,4 @@
-//! The session history (docs/sessions.md): one record for each session, in a sled database on every gateway.
+//! The session history (docs/operate/sessions.md): one record for each session, in a sled database on every gateway.
 //!
 //! ```text
 //!   Raft apply ── transitions ──┐

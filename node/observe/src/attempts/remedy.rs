@@ -110,7 +110,7 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
                 .into()
         }
         Cause::RadiusRestriction => {
-            "remove the attribute from the server's reply, or ignore it under [radius] (docs/radius.md)"
+            "remove the attribute from the server's reply, or ignore it under [radius] (docs/clients/radius.md)"
                 .into()
         }
         Cause::RadiusInvalid => {

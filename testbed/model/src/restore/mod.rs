@@ -1,4 +1,4 @@
-//! The model of restored disks: Raft among three voters whose logs and votes can go back (`docs/restore.md`).
+//! The model of restored disks: Raft among three voters whose logs and votes can go back (`docs/internals/discontinuities.md`).
 //!
 //! ```text
 //!   disk ── Copy ──> copy ── Restore ──> disk      the mark stays, unless the node reboots too

@@ -1,4 +1,4 @@
-//! The rules of `docs/restore.md`: when a voter campaigns, votes, joins an era and accepts entries.
+//! The rules of `docs/internals/discontinuities.md`: when a voter campaigns, votes, joins an era and accepts entries.
 //!
 //! Each condition that a variant disables is marked with its `Rule`.
 

@@ -19,7 +19,7 @@ use super::{eventually, pontoon};
 const PROGRAM: &str = "/lib/systemd/systemd";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The paths in the package (docs/install.md).
+/// The paths in the package (docs/start/install.md).
 pub const UNIT: &str = "/usr/lib/systemd/system/pontoon.service";
 const SYSCTL_FILE: &str = "/usr/lib/sysctl.d/60-pontoon.conf";
 

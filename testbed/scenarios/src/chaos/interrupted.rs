@@ -6,7 +6,7 @@
 //! ```
 //!
 //! An established IKE SA is in the Raft log, so its request must be answered. A half-open SA is replicated only on a
-//! best-effort basis (docs/architecture.md), so a run requires just one such answer.
+//! best-effort basis (docs/internals/architecture.md), so a run requires just one such answer.
 
 use std::fmt;
 use std::sync::mpsc::{self, Receiver, Sender};

@@ -34,7 +34,7 @@ const APPLY_INTERVAL: Duration = Duration::from_millis(400);
 const REKEY_INTERVAL: Duration = Duration::from_millis(400);
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exit codes of `pontoon` for success and for a refusal (docs/commands.md).
+/// Exit codes of `pontoon` for success and for a refusal (docs/reference/commands.md).
 const DONE: Option<i32> = Some(0);
 const REFUSED: Option<i32> = Some(1);
 /// The refusals of `--if-revision`: by the control server, by the daemon and by the state machine.

@@ -1,4 +1,4 @@
-//! Nodes whose `data_dir` goes back to a snapshot from before the round (`docs/restore.md`).
+//! Nodes whose `data_dir` goes back to a snapshot from before the round (`docs/internals/discontinuities.md`).
 //!
 //! These faults leave a running node with every committed entry. None may cause a discontinuity, so every checker applies
 //! unchanged. Restores that lose entries are left to the simulation and to scenarios of their own.

@@ -48,7 +48,7 @@ const BEHIND_MAX: usize = 64;
 /// follow.
 const RESYNC_STEPS: u64 = 10;
 
-/// The invariants of `docs/architecture.md`, and Raft's guarantees.
+/// The invariants of `docs/internals/architecture.md`, and Raft's guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
     /// No sequence number or IV is sent twice with different content.

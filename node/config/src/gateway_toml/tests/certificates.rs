@@ -15,7 +15,7 @@ use ca::{Ca, Key};
 /// 2026-06-01.
 const NOW_S: i64 = 1_780_272_000;
 
-/// The certificate-related part of the example in docs/configuration.md.
+/// The certificate-related part of the example in docs/reference/configuration.md.
 const STAFF: &str = r#"version = 1
 [pools.staff]
 addresses = "10.99.0.0/16"

@@ -5,7 +5,7 @@ use crypto::mschapv2::PasswordHash;
 use super::super::*;
 use super::certificates::{diagnose, with_all_files as staff};
 
-/// The gateway authenticates by certificate and its clients by password, as in docs/configuration.md.
+/// The gateway authenticates by certificate and its clients by password, as in docs/reference/configuration.md.
 const STAFF: &str = r#"version = 1
 [pools.staff]
 addresses = "10.99.0.0/16"

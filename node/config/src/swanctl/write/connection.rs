@@ -101,8 +101,8 @@ impl Writer<'_> {
         let reduced = known.or_insert_with(|| reduce(text, protocol, dialect)).clone();
         let lacking = reduced.lacking.join(", ");
         let help = match self.is_v2() {
-            true => "docs/configuration.md lists the algorithms",
-            false => "docs/configuration.md lists the algorithms; some need `pontoon upgrade`",
+            true => "docs/reference/configuration.md lists the algorithms",
+            false => "docs/reference/configuration.md lists the algorithms; some need `pontoon upgrade`",
         };
         if reduced.kept.is_empty() && reduced.errors.is_empty() {
             self.refuse(

@@ -211,7 +211,11 @@ impl Writer<'_> {
         }
         for key in ["nas_identifier", "source"] {
             if let Some(value) = first.own.and_then(|own| own.value(key)).or(daemon.radius(key)) {
-                self.warn(&value.span, format!("{key} is ignored"), "docs/radius.md describes the requests");
+                self.warn(
+                    &value.span,
+                    format!("{key} is ignored"),
+                    "docs/clients/radius.md describes the requests",
+                );
             }
         }
     }

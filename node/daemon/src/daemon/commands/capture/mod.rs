@@ -1,4 +1,4 @@
-//! Captures one peer's packets on every gateway (docs/capture.md).
+//! Captures one peer's packets on every gateway (docs/operate/troubleshooting.md).
 //!
 //! ```text
 //!   command ── poll ──> any node ── poll ──> each gateway: session <── copies ── a tap in each worker

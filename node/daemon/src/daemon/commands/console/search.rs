@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(all(Order::Newest), expected);
     }
 
-    /// Prints the figures of docs/console.md.
+    /// Prints the figures of docs/operate/console.md.
     #[test]
     fn search_among_100_000_tunnels() {
         let records = records(100_000);
