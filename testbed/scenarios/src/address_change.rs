@@ -1,16 +1,7 @@
 //! A node gets a new `advertise` address, by the commands of "Changing a node's address" in docs/operate/operations.md.
 
-use std::time::Duration;
-
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::spare_voters::{follower, health_text, member_row, wait_spare};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -5,13 +5,9 @@ use std::process::Command;
 
 use node_api::Severity;
 use node_observe::HealthCode;
-use serde_json::{Value, json};
-use testbed_net::world::TestEnv;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-use testbed_support::{exec, root};
+use testbed_support::root;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "monitoring::alerts",

@@ -4,16 +4,11 @@
 //! baseline.
 
 use testbed_checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, ESP, IKE, MIB, server, transfer_both_ways};
+use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::keys;
-use testbed_net::tshark;
-use testbed_net::world::{SERVICE, TestEnv, World, echo_from};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::{keys, tshark};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

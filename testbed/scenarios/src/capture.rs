@@ -6,21 +6,12 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use rustix::process::Signal;
-use serde_json::Value;
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway, server};
 use testbed_net::keys;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::{CLIENT, TestEnv, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::exec::{self, Daemon};
-use testbed_support::outcome::{Context, Result};
+use testbed_support::exec::Daemon;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "troubleshooting::capture",

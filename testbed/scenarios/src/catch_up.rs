@@ -1,17 +1,7 @@
 //! Catching up over a link so slow that one transfer outlasts the transport's timeouts (10 s in profile `ci`).
 
-use std::time::{Duration, Instant};
-
-use testbed_net::fixtures::single_node::Gateway;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::Build;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::spare_voters::{follower, health_text, member_row, padded_gateway, wait_spare};
-use super::steps::expect_exit;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -1,18 +1,10 @@
 //! Key formats, P-521, AES-192 and the rarer AES modes against strongSwan; signature constraints, compared with strongSwan as the gateway;
 //! pinned certificates.
 
-use std::time::Duration;
+use testbed_net::charon::Signatures;
 
-use testbed_net::ca::{Ca, Issued, Key};
-use testbed_net::charon::{Charon, Connection, Settings, Signatures};
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, transfer_both_ways};
-use testbed_net::world::{SERVER, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::certificates::connect;
-use super::steps::{certified_gateway, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

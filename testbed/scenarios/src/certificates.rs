@@ -1,15 +1,9 @@
 //! Certificate authentication against strongSwan, with small fragments: every key type, PSK on one side and a
 //! certificate on the other, and certificates that must be rejected.
 
-use testbed_net::ca::{Ca, Issued, Key};
-use testbed_net::charon::{Connection, Settings, Signatures};
-use testbed_net::fixtures::single_node::{ALICE, Connected};
-use testbed_net::world::TestEnv;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::charon::Signatures;
 
-use super::Scenario;
-use super::steps::{certified_gateway, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

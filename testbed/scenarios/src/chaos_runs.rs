@@ -1,10 +1,7 @@
 //! `cargo chaos` runs with fixed seeds: each partition shape and each other fault once, but not all faults combined.
 
-use testbed_net::world::TestEnv;
-use testbed_support::outcome::Result;
-
-use super::Scenario;
 use crate::chaos::{self, Load, Nemesis, Plan};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

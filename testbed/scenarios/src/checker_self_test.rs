@@ -4,25 +4,19 @@ use std::net::IpAddr;
 
 use testbed_checkers::i5_stays_deleted::{self, Deleted};
 use testbed_checkers::i10_equal::{self, Sample};
-use testbed_checkers::i11_unauthenticated::Burst;
+use testbed_checkers::i11_unauthenticated::{self, Burst};
 use testbed_checkers::pcap::{Packet, Payload, esp_header};
 use testbed_checkers::s23_rekeys::{self, Rekey};
 use testbed_checkers::{
     Report, i1_no_repeats, i2_within_blocks, i3_same_bytes, i4_survives, i6_one_owner, i7_once, i8_closed,
-    i9_one_client, i11_unauthenticated, s5_skips,
+    i9_one_client, s5_skips,
 };
-use testbed_net::fixtures::cluster::{
-    Allowed, ClusterFixture, InvariantCheck, grants, of_client, rekey, views,
-};
+use testbed_net::fixtures::cluster::{grants, of_client, rekey, views};
 use testbed_net::fixtures::{SLACK_US, inner_networks};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::{SERVICE, TestEnv, echo, unauthenticated};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{echo, unauthenticated};
 
-use super::Scenario;
 use crate::chaos::GRACE_US;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "checkers::injected_faults",

@@ -6,23 +6,14 @@
 //! ```
 
 use std::path::Path;
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::netns::{self, Netns};
-use testbed_net::world::pontoon::{self, PSK};
-use testbed_net::world::{POOL, SERVICE, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec::{self, Daemon};
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{netns, pontoon};
+use testbed_support::exec::Daemon;
 use testbed_support::root;
 
-use super::Scenario;
 use super::external_steering::set_next_hops;
 use super::host_reconcile::run_ip_commands;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

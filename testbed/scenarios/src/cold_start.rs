@@ -1,17 +1,8 @@
 //! Many tunnels recover from a power cut of all nodes, although their segments change owners in the middle of the rekeys.
 
-use std::time::Duration;
-
-use serde_json::Value;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::population::Population;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "restore::reboot_handovers",

@@ -1,18 +1,10 @@
 //! Configurations that a node cannot enforce are refused before the commit, and skipped by a node that receives one
 //! anyway.
 
-use std::time::Duration;
+use testbed_net::world::cluster::{LINK_DEVICE, Placement};
+use testbed_net::world::pontoon::CliOutput;
 
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
-use testbed_net::world::cluster::{ClusterSpec, Edge, LINK_DEVICE, Placement};
-use testbed_net::world::pontoon::{CliOutput, Pontoon};
-use testbed_net::world::{NET, NET6, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -75,8 +67,8 @@ fn health(node: &Pontoon, code: &str) -> Result<Option<String>> {
 }
 
 fn refused(env: &TestEnv) -> Result {
-    let bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let (cluster, third) = (&bridge.cluster, Edge::named("edge-3")?);
+    let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let (cluster, third) = (&fixture.cluster, Edge::named("edge-3")?);
     let node = cluster.node(Edge::named("edge-1")?);
     let apply = |remote_ts: &str| run_on_file(node, &["config", "apply"], &with_site(remote_ts));
     let everything = with_site("0.0.0.0/0") + "routes = [\"0.0.0.0/0\"]\n";
@@ -101,61 +93,62 @@ fn refused(env: &TestEnv) -> Result {
     forwarding("1")?;
     let revision = &node.json(&["status"])?["config_revision"];
     ensure!(revision == 3, "a refused file was committed: revision {revision}");
-    bridge.ping()
+    fixture.ping()
 }
 
 fn last_enforceable(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let third = Edge::named("edge-3")?;
-    let reports = |bridge: &ClusterFixture, code: &str, text: &str| {
+    let reports = |fixture: &ClusterFixture, code: &str, text: &str| {
         eventually(TIMEOUT, || {
-            let node = bridge.cluster.node(third);
+            let node = fixture.cluster.node(third);
             let raised = health(node, code)?.context(format!("{code} is not raised"))?;
             ensure!(raised.contains(text), "{code} reports {raised}");
             ensure!(node.cli(&["status", "--check"])?.code != Some(0), "status --check is clean");
             Ok(())
         })
     };
-    bridge.cluster.stop(third)?;
-    bridge.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
-    bridge.cluster.any()?.apply(&with_site(SITE))?;
+    fixture.cluster.stop(third)?;
+    fixture.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
+    fixture.cluster.any()?.apply(&with_site(SITE))?;
     // At the first start the node receives the revision from the others; at the second it is in its own log.
     for _ in 0..2 {
-        bridge.cluster.restart(third)?;
-        reports(&bridge, "config-not-enforced", "serving revision 1")?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
-        bridge.reconnect_until(|owner| Ok(owner == third))?;
-        bridge.ping()?;
-        bridge.cluster.kill(third)?;
+        fixture.cluster.restart(third)?;
+        reports(&fixture, "config-not-enforced", "serving revision 1")?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_balanced()?;
+        fixture.reconnect_until(|owner| Ok(owner == third))?;
+        fixture.ping()?;
+        fixture.cluster.kill(third)?;
     }
 
     // An address in the pool conflicts with every revision.
-    bridge.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
-    bridge.cluster.restart(third)?;
-    reports(&bridge, "config-unusable", "10.99.200.1")?;
+    fixture.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
+    fixture.cluster.restart(third)?;
+    reports(&fixture, "config-unusable", "10.99.200.1")?;
     eventually(TIMEOUT, || {
         let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
         ensure!(
-            bridge.cluster.placement()?.iter().all(elsewhere),
+            fixture.cluster.placement()?.iter().all(elsewhere),
             "{third} keeps segments that it cannot serve"
         );
         Ok(())
     })?;
-    bridge.ping()?;
-    let remove =
-        |address: &str| bridge.cluster.machine(third).ip(&format!("address del {address} dev {LINK_DEVICE}"));
+    fixture.ping()?;
+    let remove = |address: &str| {
+        fixture.cluster.machine(third).ip(&format!("address del {address} dev {LINK_DEVICE}"))
+    };
     remove("10.99.200.1/16")?;
-    reports(&bridge, "config-not-enforced", "serving revision 1")?;
+    reports(&fixture, "config-not-enforced", "serving revision 1")?;
     remove(IN_SITE)?;
     eventually(TIMEOUT, || {
-        let raised = health(bridge.cluster.node(third), "config-not-enforced")?;
+        let raised = health(fixture.cluster.node(third), "config-not-enforced")?;
         ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
-        let route = bridge.cluster.machine(third).ip("route get 172.16.5.9")?;
+        let route = fixture.cluster.machine(third).ip("route get 172.16.5.9")?;
         ensure!(route.contains("pontoon0"), "revision 2 is not routed: {route}");
         Ok(())
     })?;
-    bridge.ping()
+    fixture.ping()
 }
 
 fn selectors(env: &TestEnv) -> Result {

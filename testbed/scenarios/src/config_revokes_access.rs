@@ -1,19 +1,9 @@
 //! When a configuration change withdraws access, that traffic stops and its tunnel is deleted. Other tunnels stay up.
 
-use std::time::{Duration, Instant};
+use testbed_net::charon::Ppk;
 
-use serde_json::{Value, json};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Ppk, Settings};
-use testbed_net::fixtures::single_node::CertificateAuth;
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::pontoon::{PSK, Pontoon};
-use testbed_net::world::{NET, SERVER, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::config_enforceable::run_on_file;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

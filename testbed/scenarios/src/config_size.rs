@@ -1,18 +1,8 @@
 //! A configuration with 100,000 users and 10,000 connections is checked, applied and restored under traffic.
 
 use std::fmt::Write as _;
-use std::time::{Duration, Instant};
 
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::Gateway;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::probe::{EchoProbe, ProbeCounts};
-use testbed_net::world::{NET, NET6, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

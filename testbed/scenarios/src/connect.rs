@@ -4,15 +4,9 @@
 //! The client offers one suite at a time and the gateway accepts all, so each row shows that the suite was parsed,
 //! selected and works in both directions.
 
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::single_node::{
-    ALICE, Connected, ESP, Gateway, IKE, MIB, server, transfer_both_ways,
-};
-use testbed_net::world::TestEnv;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::fixtures::single_node::{ESP, IKE};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

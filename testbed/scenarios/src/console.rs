@@ -1,19 +1,11 @@
 //! The web console in headless Chromium, against a real cluster and real clients.
 
-use serde_json::json;
 use testbed_net::browser::Browser;
-use testbed_net::charon::Connection;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
 use testbed_net::population::Population;
-use testbed_net::world::TestEnv;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::monitor::Monitor;
 use testbed_net::world::pontoon::METRICS;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -19,21 +19,11 @@
 //! node partitioned before that has already stopped sending.
 
 use std::fmt;
-use std::time::Duration;
 
 use testbed_checkers::i4_survives;
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, of_client, views};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::fixtures::cluster::{of_client, views};
 
-use super::Scenario;
-use super::steps::certified_gateway;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -199,44 +189,44 @@ fn run_steps(
     let settings =
         Settings { retransmit_timeout: 0.4, retransmit_tries: 7, fragment_size: 576, ..Settings::default() };
     let shape = ClusterSpec { nodes, ..ClusterSpec::default() };
-    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
-    bridge.client.load(&client)?;
-    let mut proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let mut fixture = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
+    fixture.client.load(&client)?;
+    let mut check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
     let mut count = 0;
     for (exchange, points) in exchanges {
         for point in *points {
             let what = format!("{exchange}, {point:?}");
             let mut tries = 0;
-            while !step(&mut bridge, *exchange, *point).context(&what)? {
+            while !step(&mut fixture, *exchange, *point).context(&what)? {
                 tries += 1;
                 ensure!(tries < TRIES, "{what}: the request never reached the partitioned node");
             }
-            proof.sample(&bridge.cluster);
+            check.sample(&fixture.cluster);
             count += 1;
         }
     }
     env.note(format_args!("{count} steps"));
-    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }
 
 /// Runs one step. Returns false if it was inconclusive because another node took over before the request arrived.
-fn step(bridge: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> Result<bool> {
+fn step(fixture: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> Result<bool> {
     let connecting = matches!(exchange, Exchange::Init | Exchange::Auth);
-    if !of_client(&bridge.client)?.is_empty() && connecting {
-        bridge.client.terminate(ALICE)?;
+    if !of_client(&fixture.client)?.is_empty() && connecting {
+        fixture.client.terminate(ALICE)?;
     }
-    if of_client(&bridge.client)?.is_empty() && !connecting {
-        bridge.client.initiate(ALICE)?;
+    if of_client(&fixture.client)?.is_empty() && !connecting {
+        fixture.client.initiate(ALICE)?;
     }
-    bridge.cluster.wait_settled()?;
+    fixture.cluster.wait_settled()?;
     if point == CrashPoint::Uncommitted && !connecting {
         // Use the node that holds the service address: it still receives the client's packets when partitioned.
-        bridge.cluster.wait_no_moves()?;
-        bridge.reconnect_until(|owner| Ok(bridge.cluster.placement()?[0].owner == Some(owner)))?;
+        fixture.cluster.wait_no_moves()?;
+        fixture.reconnect_until(|owner| Ok(fixture.cluster.placement()?[0].owner == Some(owner)))?;
     }
-    let mark = bridge.client.log_length();
-    let admin_command = exchange.admin_command(bridge)?;
-    let ClusterFixture { client, cluster } = bridge;
+    let mark = fixture.client.log_length();
+    let admin_command = exchange.admin_command(fixture)?;
+    let ClusterFixture { client, cluster } = fixture;
     // A connecting client is tied to a node only once that node has responded.
     let mut victim = if connecting { None } else { Some(cluster.owner_of(&client.only_sa(ALICE)?)?) };
     let to_victim =
@@ -299,12 +289,12 @@ fn step(bridge: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> R
         let ended = command.wait_exit(TIMEOUT)?;
         ensure!(!ended.success(), "a partitioned node executed the command");
     }
-    check_final_state(bridge, exchange, point, mark)?;
+    check_final_state(fixture, exchange, point, mark)?;
     if let Some(edge) = victim {
-        bridge.cluster.restart(edge)?;
+        fixture.cluster.restart(edge)?;
     }
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
     Ok(arrived)
 }
 
@@ -330,17 +320,17 @@ pub(super) fn node_of_new_client(cluster: &Cluster) -> Result<Edge> {
 }
 
 /// Checks that exactly one working SA exists, or none after a delete.
-fn check_final_state(bridge: &ClusterFixture, exchange: Exchange, point: CrashPoint, mark: usize) -> Result {
+fn check_final_state(fixture: &ClusterFixture, exchange: Exchange, point: CrashPoint, mark: usize) -> Result {
     let uncommitted = exchange.is_gateway_initiated() && point == CrashPoint::Uncommitted;
     let wanted =
         usize::from(uncommitted || !matches!(exchange, Exchange::Delete | Exchange::DeleteByGateway));
     // If the response to the gateway's delete was lost with the owner, the next owner retransmits until it times out.
     let repeats = matches!(exchange, Exchange::DeleteByGateway | Exchange::RekeyIkeByGateway);
     eventually(if repeats { GIVE_UP_TIMEOUT } else { TIMEOUT }, || {
-        let sas = of_client(&bridge.client)?;
+        let sas = of_client(&fixture.client)?;
         ensure!(sas.len() == wanted, "the client has {} IKE SAs", sas.len());
         ensure!(sas.iter().all(|sa| sa.children.len() == 1), "the client's Child SAs: {sas:?}");
-        let views = views(bridge)?;
+        let views = views(fixture)?;
         // The client and every node must list the same SAs.
         match wanted {
             0 => ensure!(views.iter().all(|view| view.sas.is_empty()), "{views:?}"),
@@ -350,9 +340,9 @@ fn check_final_state(bridge: &ClusterFixture, exchange: Exchange, point: CrashPo
     })?;
     if wanted == 1 {
         // The owner may have just been killed, and the new owner may not be serving yet.
-        eventually(TIMEOUT, || bridge.ping())?;
+        eventually(TIMEOUT, || fixture.ping())?;
     }
-    let log = bridge.client.log_since(mark);
+    let log = fixture.client.log_since(mark);
     for request in ["parsed CREATE_CHILD_SA request", "received DELETE"] {
         ensure!(
             !uncommitted || !log.contains(request),
@@ -380,13 +370,13 @@ impl Exchange {
     }
 
     /// Returns the command that makes the gateway initiate this exchange, if there is one.
-    fn admin_command(self, bridge: &ClusterFixture) -> Result<Option<[String; 2]>> {
+    fn admin_command(self, fixture: &ClusterFixture) -> Result<Option<[String; 2]>> {
         let verb = match self {
             Exchange::RekeyChildByGateway | Exchange::RekeyIkeByGateway => "rekey",
             Exchange::DeleteByGateway => "terminate",
             _ => return Ok(None),
         };
-        let sa = bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?;
+        let sa = fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?;
         let spi = match self {
             Exchange::RekeyChildByGateway => &sa["children"][0]["spi_in"],
             _ => &sa["spi_r"],

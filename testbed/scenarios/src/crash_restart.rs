@@ -4,16 +4,9 @@
 //! wire, although the crash lost the current counters.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
 
-use testbed_net::fixtures::single_node::{ALICE, Connected, MIB, server};
-use testbed_net::world::http::Job;
-use testbed_net::world::{TestEnv, eventually, http};
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
-
-use super::Scenario;
 use super::wire_checks::check_capture;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -1,22 +1,12 @@
 //! One node fetches a CRL for the whole cluster. A revoked client loses its tunnel and cannot reconnect, regardless of
 //! which node is killed.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected};
-use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::http::Server;
-use testbed_net::world::{SERVER, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::certificate_rules::with_remote;
-use super::steps::{certified_gateway, expect_login_refused, restart_and_rebalance};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -64,52 +54,52 @@ impl CrlPublisher {
 fn revoked(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
     let (alice, bob) = (root.issue_numbered(ALICE, &[ALICE], 7), root.issue_numbered(BOB, &[BOB], 8));
     for (name, own) in [(ALICE, &alice), (BOB, &bob)] {
         let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
-        bridge.client.load(&connection.with_certificate(own, &root))?;
+        fixture.client.load(&connection.with_certificate(own, &root))?;
     }
     let mut publisher =
-        CrlPublisher { server: Server::start(&bridge.cluster.server, PORT)?, root, this_update_s: 0 };
+        CrlPublisher { server: Server::start(&fixture.cluster.server, PORT)?, root, this_update_s: 0 };
     publisher.publish(&[])?;
     let crl = format!("[authorities.test]\ncrl = \"http://{SERVER}:{PORT}{PATH}\"\n");
-    bridge.cluster.any()?.apply(&gateway.toml().replace("[authorities.test]\n", &crl))?;
-    wait_crl_active(&bridge, 0)?;
+    fixture.cluster.any()?.apply(&gateway.toml().replace("[authorities.test]\n", &crl))?;
+    wait_crl_active(&fixture, 0)?;
     env.note(format_args!("the CRL was fetched by {:?}", publisher.server.readers(PATH)));
     for name in [ALICE, BOB] {
-        bridge.client.initiate(name).context(name)?;
+        fixture.client.initiate(name).context(name)?;
     }
-    let kept = bridge.client.only_sa(BOB)?;
+    let kept = fixture.client.only_sa(BOB)?;
 
     publisher.publish(&[7])?;
-    wait_crl_active(&bridge, 1)?;
+    wait_crl_active(&fixture, 1)?;
     eventually(TIMEOUT, || {
-        let sas = bridge.cluster.any()?.sas()?;
+        let sas = fixture.cluster.any()?.sas()?;
         ensure!(sas.len() == 1 && sas[0]["peer_id"] == BOB, "the gateway has {sas:?}");
         Ok(())
     })?;
     let down = eventually(TIMEOUT, || {
-        let mut events = bridge.cluster.events()?.into_iter().map(|(_, event)| event);
+        let mut events = fixture.cluster.events()?.into_iter().map(|(_, event)| event);
         let down = events.find(|event| event["what"] == "down" && event["peer_id"] == ALICE);
         down.context("no event reports the closed tunnel")
     })?;
     ensure!(down["why"] == "its certificate is revoked", "{down}");
-    ensure!(bridge.client.only_sa(ALICE).is_err(), "the client was not notified");
-    expect_rejected(&bridge)?;
-    bridge.client.rekey_child(BOB).context("a client that is not revoked")?;
+    ensure!(fixture.client.only_sa(ALICE).is_err(), "the client was not notified");
+    expect_rejected(&fixture)?;
+    fixture.client.rekey_child(BOB).context("a client that is not revoked")?;
 
-    let owner = bridge.cluster.owner_of(&bridge.client.only_sa(BOB)?)?;
-    bridge.cluster.kill(owner)?;
-    bridge.cluster.wait_settled()?;
-    eventually(TIMEOUT, || bridge.client.rekey_child(BOB)).context("after a kill")?;
-    ensure!(bridge.client.only_sa(BOB)?.spi_r == kept.spi_r, "the IKE SA changed");
-    expect_rejected(&bridge)?;
+    let owner = fixture.cluster.owner_of(&fixture.client.only_sa(BOB)?)?;
+    fixture.cluster.kill(owner)?;
+    fixture.cluster.wait_settled()?;
+    eventually(TIMEOUT, || fixture.client.rekey_child(BOB)).context("after a kill")?;
+    ensure!(fixture.client.only_sa(BOB)?.spi_r == kept.spi_r, "the IKE SA changed");
+    expect_rejected(&fixture)?;
 
     // With the distribution point down, the restarted node enforces its stored CRL.
     drop(publisher);
-    restart_and_rebalance(&mut bridge.cluster, owner)?;
-    expect_rejected(&bridge)
+    restart_and_rebalance(&mut fixture.cluster, owner)?;
+    expect_rejected(&fixture)
 }
 
 /// The configuration names only the root. An intermediate CA issues the clients' certificates and the CRL.
@@ -117,7 +107,7 @@ fn distribution_point(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let middle = root.intermediate("clients", |_| {});
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
     for (name, serial) in [(ALICE, 7_u64), (BOB, 8)] {
         let mut own = middle.issue_with(name, &[name], Key::P256, |params| {
             params.serial_number = Some(rcgen::SerialNumber::from(serial));
@@ -126,38 +116,41 @@ fn distribution_point(env: &TestEnv) -> Result {
         });
         own.certificate.push_str(&middle.certificate);
         let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
-        bridge.client.load(&connection.with_certificate(&own, &root))?;
+        fixture.client.load(&connection.with_certificate(&own, &root))?;
     }
-    let mut publisher =
-        CrlPublisher { server: Server::start(&bridge.cluster.server, PORT)?, root: middle, this_update_s: 0 };
+    let mut publisher = CrlPublisher {
+        server: Server::start(&fixture.cluster.server, PORT)?,
+        root: middle,
+        this_update_s: 0,
+    };
     publisher.publish(&[7])?;
-    expect_rejected(&bridge)?;
-    wait_crl_active(&bridge, 1)?;
-    bridge.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
-    bridge.client.initiate(BOB)?;
+    expect_rejected(&fixture)?;
+    wait_crl_active(&fixture, 1)?;
+    fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
+    fixture.client.initiate(BOB)?;
 
     // The new owner has never seen bob's certificate.
-    let owner = bridge.cluster.owner_of(&bridge.client.only_sa(BOB)?)?;
-    bridge.cluster.kill(owner)?;
-    bridge.cluster.wait_settled()?;
+    let owner = fixture.cluster.owner_of(&fixture.client.only_sa(BOB)?)?;
+    fixture.cluster.kill(owner)?;
+    fixture.cluster.wait_settled()?;
     publisher.publish(&[7, 8])?;
     eventually(TIMEOUT, || {
-        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains");
+        ensure!(fixture.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains");
         Ok(())
     })?;
 
     // Under this policy, only a stored CRL can reject alice.
-    bridge.cluster.any()?.apply(&gateway.toml())?;
+    fixture.cluster.any()?.apply(&gateway.toml())?;
     drop(publisher);
-    for edge in bridge.cluster.present() {
-        bridge.cluster.kill(edge)?;
+    for edge in fixture.cluster.present() {
+        fixture.cluster.kill(edge)?;
     }
-    for edge in bridge.cluster.edges() {
-        bridge.cluster.restart(edge)?;
+    for edge in fixture.cluster.edges() {
+        fixture.cluster.restart(edge)?;
     }
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_served()?;
-    expect_rejected(&bridge)
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_served()?;
+    expect_rejected(&fixture)
 }
 
 fn ldap(env: &TestEnv) -> Result {
@@ -207,10 +200,10 @@ fn ldap(env: &TestEnv) -> Result {
 }
 
 /// Waits until every node reports an active CRL with `entries` entries.
-fn wait_crl_active(bridge: &ClusterFixture, entries: u64) -> Result {
+fn wait_crl_active(fixture: &ClusterFixture, entries: u64) -> Result {
     eventually(TIMEOUT, || {
-        let events = bridge.cluster.events()?;
-        for edge in bridge.cluster.present() {
+        let events = fixture.cluster.events()?;
+        for edge in fixture.cluster.present() {
             let has = |(source, event): &(_, serde_json::Value)| {
                 *source == edge && event["what"] == "revocations" && event["entries"] == entries
             };
@@ -221,11 +214,11 @@ fn wait_crl_active(bridge: &ClusterFixture, entries: u64) -> Result {
 }
 
 /// Checks that alice is rejected. Attempts land on different segments, and therefore on different nodes.
-fn expect_rejected(bridge: &ClusterFixture) -> Result {
+fn expect_rejected(fixture: &ClusterFixture) -> Result {
     for _ in 0..6 {
-        let mark = bridge.client.log_length();
-        ensure!(bridge.client.initiate(ALICE).is_err(), "a revoked client was admitted");
-        let log = bridge.client.log_since(mark);
+        let mark = fixture.client.log_length();
+        ensure!(fixture.client.initiate(ALICE).is_err(), "a revoked client was admitted");
+        let log = fixture.client.log_since(mark);
         ensure!(log.contains("received AUTHENTICATION_FAILED"), "the client was not refused:\n{log}");
     }
     Ok(())

@@ -2,20 +2,13 @@
 //! the packets that were sent, and every query of the Grafana dashboard must return data.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use serde_json::Value;
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::server;
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
+use testbed_net::world::INSIDE;
 use testbed_net::world::pontoon::METRICS;
 use testbed_net::world::prometheus::{JOB, Prometheus, Samples};
-use testbed_net::world::{INSIDE, NET, NET6, SERVICE, TestEnv, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::root;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "monitoring::dashboard",

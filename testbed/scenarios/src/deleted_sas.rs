@@ -1,22 +1,15 @@
 //! A deleted SA must stay deleted while each node is killed in turn and all of the client's packets are replayed.
 
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use testbed_checkers::i5_stays_deleted::{self, Deleted};
 use testbed_checkers::i7_once;
-use testbed_net::charon::Connection;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, of_client, views};
-use testbed_net::fixtures::single_node::ALICE;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::{SERVICE, TestEnv, echo};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::fixtures::cluster::{of_client, views};
+use testbed_net::world::echo;
 
-use super::Scenario;
 use super::failover_replay::{esp_of_client, replay_all};
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "delete::stays_deleted",
@@ -27,46 +20,46 @@ pub(super) const LIST: &[Scenario] = &[Scenario {
 const BOB: &str = "bob";
 
 fn deleted(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     // Alice stays connected, so that there is always an SA to inspect; Bob's SA is deleted.
-    bridge.client.load(&Connection::client(BOB))?;
-    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), SnapLen::Whole)?;
-    bridge.client.initiate(BOB)?;
+    fixture.client.load(&Connection::client(BOB))?;
+    let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
+    fixture.client.initiate(BOB)?;
     let inner: IpAddr = {
-        let addresses = bridge.client.only_sa(BOB)?.virtual_addresses;
+        let addresses = fixture.client.only_sa(BOB)?.virtual_addresses;
         addresses.first().context("no inner address")?.parse().context("inner address")?
     };
     testbed_net::world::echo_from(
-        &bridge.cluster.client,
+        &fixture.cluster.client,
         testbed_net::fixtures::single_node::server(false),
         Some(inner),
         20,
     )?;
-    let gone = of_client(&bridge.client)?.into_iter().find(|sa| sa.peer == BOB).context("bob has no SA")?;
-    bridge.client.terminate(BOB)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let gone = of_client(&fixture.client)?.into_iter().find(|sa| sa.peer == BOB).context("bob has no SA")?;
+    fixture.client.terminate(BOB)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
     let at_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("clock")?.as_micros() as u64;
     let file = recording.stop()?;
-    let packets = esp_of_client(&bridge, &file)?;
+    let packets = esp_of_client(&fixture, &file)?;
     ensure!(packets.len() >= 20, "only {} packets to replay", packets.len());
 
-    let edges: Vec<Edge> = bridge.cluster.edges().collect();
+    let edges: Vec<Edge> = fixture.cluster.edges().collect();
     for edge in edges {
-        bridge.cluster.kill(edge)?;
-        bridge.cluster.wait_settled()?;
-        replay_all(&bridge, packets.clone())?;
-        restart_and_rebalance(&mut bridge.cluster, edge)?;
+        fixture.cluster.kill(edge)?;
+        fixture.cluster.wait_settled()?;
+        replay_all(&fixture, packets.clone())?;
+        restart_and_rebalance(&mut fixture.cluster, edge)?;
     }
     std::thread::sleep(Duration::from_millis(300));
-    bridge.ping()?;
-    ensure!(bridge.client.sas()?.iter().all(|sa| sa.name == ALICE), "the client has more than alice's SA");
-    let views = views(&bridge)?;
-    let seen = proof.finish(env, &bridge, Allowed::default())?;
+    fixture.ping()?;
+    ensure!(fixture.client.sas()?.iter().all(|sa| sa.name == ALICE), "the client has more than alice's SA");
+    let views = views(&fixture)?;
+    let seen = check.finish(env, &fixture, Allowed::default())?;
     let deleted = [Deleted { sa: gone, at_us }];
     i5_stays_deleted::check(&seen.outside, SERVICE.into(), &deleted, &views).must_hold("I5")?;
     // None of Bob's packets may have reached the inner network.
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| {
+    seen.for_each_inside(&fixture, |frame| {
         if frame.ip.get(12..16) == ip_octets(inner).as_deref() {
             once.observe(frame, echo::PORT);
         }

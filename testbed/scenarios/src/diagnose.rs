@@ -1,19 +1,10 @@
 //! `pontoon diagnose` with misconfigured strongSwan clients, against a cluster that has PSK, certificate and EAP
 //! connections side by side. Each client is diagnosed from another node.
 
-use std::time::Duration;
-
-use serde_json::Value;
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
 use testbed_net::fixtures::single_node::{ESP, IKE};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::flood::Flood;
-use testbed_net::world::{CLIENT, NET, POOL, SERVICE, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "troubleshooting::diagnose",

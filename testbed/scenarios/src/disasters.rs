@@ -1,23 +1,12 @@
 //! Follows each section of `docs/operate/disasters.md`, command by command, while a strongSwan client uses its tunnel.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::{Duration, Instant};
 
 use testbed_checkers::i1_no_repeats;
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::{Allowed, CapturedTraffic, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::{Capture, SnapLen};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::capture::Capture;
 
-use super::Scenario;
 use super::runbook::Runbook;
-use super::steps::{edges, expect_exit};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

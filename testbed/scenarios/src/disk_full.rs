@@ -3,17 +3,8 @@
 
 use std::io::{ErrorKind, Write};
 use std::process::Command;
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, World};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "restart::disk_full",

@@ -1,15 +1,6 @@
 //! Dead peer detection, deletes, address leases, NAT and refusals, as seen from the client.
 
-use std::time::Duration;
-
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, server, transfer_both_ways};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{SERVER, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario { name: "dpd::by_peer", description: "liveness checks by the client", run: liveness_by_client },

@@ -1,17 +1,9 @@
 //! Planned moves under load must neither lose nor duplicate packets. Every datagram is counted.
 
-use std::time::{Duration, Instant};
-
 use testbed_checkers::i7_once;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::probe::{EchoProbe, ProbeCounts};
-use testbed_net::world::{TestEnv, echo};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::echo;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -47,14 +39,14 @@ fn drain_shared_mac(env: &TestEnv) -> Result {
 
 fn drains(env: &TestEnv, shape: ClusterSpec) -> Result {
     let rounds = env.choose(3, 30);
-    run_under_load(env, shape, |bridge, probe| {
+    run_under_load(env, shape, |fixture, probe| {
         for _ in 0..rounds {
-            let owner = bridge.owner()?;
-            bridge.cluster.drain(owner)?;
-            ensure!(bridge.owner()? != owner, "{owner} is drained but still owns the tunnel");
+            let owner = fixture.owner()?;
+            fixture.cluster.drain(owner)?;
+            ensure!(fixture.owner()? != owner, "{owner} is drained but still owns the tunnel");
             probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-            bridge.cluster.undrain(owner)?;
-            bridge.cluster.wait_balanced()?;
+            fixture.cluster.undrain(owner)?;
+            fixture.cluster.wait_balanced()?;
         }
         Ok(())
     })
@@ -62,14 +54,14 @@ fn drains(env: &TestEnv, shape: ClusterSpec) -> Result {
 
 fn move_segment(env: &TestEnv) -> Result {
     let rounds = env.choose(6, 60);
-    run_under_load(env, ClusterSpec::relaxed(), |bridge, probe| {
+    run_under_load(env, ClusterSpec::relaxed(), |fixture, probe| {
         for _ in 0..rounds {
-            let tunnel = bridge.client.only_sa(testbed_net::fixtures::single_node::ALICE)?;
-            let segment = bridge.cluster.sa(&tunnel)?["segment"].as_u64().context("segment")?;
-            let owner = bridge.owner()?;
-            let to = bridge.cluster.edges().find(|edge| *edge != owner).context("another node")?;
-            bridge.cluster.move_segment(segment, to)?;
-            ensure!(bridge.owner()? == to, "the segment did not move to {to}");
+            let tunnel = fixture.client.only_sa(testbed_net::fixtures::single_node::ALICE)?;
+            let segment = fixture.cluster.sa(&tunnel)?["segment"].as_u64().context("segment")?;
+            let owner = fixture.owner()?;
+            let to = fixture.cluster.edges().find(|edge| *edge != owner).context("another node")?;
+            fixture.cluster.move_segment(segment, to)?;
+            ensure!(fixture.owner()? == to, "the segment did not move to {to}");
             probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         }
         Ok(())
@@ -83,23 +75,23 @@ fn run_under_load(
     shape: ClusterSpec,
     moves: impl FnOnce(&mut ClusterFixture, &EchoProbe) -> Result,
 ) -> Result {
-    let mut bridge = ClusterFixture::connected(env, shape)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let inner = bridge.inner()?;
+    let mut fixture = ClusterFixture::connected(env, shape)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let inner = fixture.inner()?;
     let probes: Vec<EchoProbe> = (0..STREAMS)
-        .map(|_| EchoProbe::start(&bridge.cluster.client, inner, PROBE_INTERVAL))
+        .map(|_| EchoProbe::start(&fixture.cluster.client, inner, PROBE_INTERVAL))
         .collect::<Result<_>>()?;
     probes[0].wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let started = Instant::now();
-    let before = bridge.cluster.overflowed()?;
-    moves(&mut bridge, &probes[0])?;
+    let before = fixture.cluster.overflowed()?;
+    moves(&mut fixture, &probes[0])?;
     let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
     let counted = ProbeCounts::all(&probes);
     drop(probes);
-    let overflowed = bridge.cluster.overflowed()? - before;
-    let seen = proof.finish(env, &bridge, Allowed::default())?;
+    let overflowed = fixture.cluster.overflowed()? - before;
+    let seen = check.finish(env, &fixture, Allowed::default())?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
+    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
     let ProbeCounts { sent, lost, duplicated } = counted;
     env.note(format_args!(
         "{lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} duplicated; \
@@ -107,5 +99,5 @@ fn run_under_load(
         outage.as_millis()
     ));
     once.finish(0).must_hold("I7")?;
-    bridge.cluster.check_lossless(counted, overflowed)
+    fixture.cluster.check_lossless(counted, overflowed)
 }

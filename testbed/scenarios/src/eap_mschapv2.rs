@@ -1,19 +1,8 @@
 //! EAP-MSCHAPv2 against strongSwan: valid and invalid credentials, and the owner killed between any two messages.
 
-use std::time::Duration;
-
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::{CLIENT, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
+use super::certificates;
 use super::crash_per_exchange::node_of_new_client;
-use super::steps::{expect_login_refused, restart_and_rebalance};
-use super::{Scenario, certificates};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -74,18 +63,19 @@ fn passwords(env: &TestEnv) -> Result {
 fn kill(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
     let root = Ca::root("test");
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let mut fixture =
+        ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     for answered in env.choose(&[1, 3][..], &[1, 2, 3, 4]) {
-        kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
+        kill_after(&mut fixture, *answered).context(format!("after {answered} messages"))?;
     }
     Ok(())
 }
 
-pub(super) fn kill_after(bridge: &mut ClusterFixture, answered: u32) -> Result {
-    bridge.cluster.wait_settled()?;
-    let mark = bridge.client.log_length();
-    let ClusterFixture { client, cluster } = &mut *bridge;
+pub(super) fn kill_after(fixture: &mut ClusterFixture, answered: u32) -> Result {
+    fixture.cluster.wait_settled()?;
+    let mark = fixture.client.log_length();
+    let ClusterFixture { client, cluster } = &mut *fixture;
     // IKE on port 4500, after the non-ESP marker. Each client message is one packet.
     let matching = "iifname out-client udp dport 4500 @th,64,32 0 numgen inc mod 1000";
     cluster.fabric.add_rule(&format!("{matching} >= {answered} counter drop"))?;
@@ -101,9 +91,9 @@ pub(super) fn kill_after(bridge: &mut ClusterFixture, answered: u32) -> Result {
         running.join().map_err(|_| "the client panicked")??;
         Ok(victim)
     })?;
-    let initiations = bridge.client.log_since(mark).matches("initiating IKE_SA").count();
+    let initiations = fixture.client.log_since(mark).matches("initiating IKE_SA").count();
     ensure!(initiations == 1, "the client initiated {initiations} times");
-    bridge.ping()?;
-    bridge.client.terminate(ALICE)?;
-    restart_and_rebalance(&mut bridge.cluster, victim)
+    fixture.ping()?;
+    fixture.client.terminate(ALICE)?;
+    restart_and_rebalance(&mut fixture.cluster, victim)
 }

@@ -4,21 +4,9 @@
 //! strongSwan uses TLS 1.2 here. With TLS 1.3, versions before 5.9.10 derive a key that differs from RFC 9190, and fail
 //! on the server's success indication.
 
-use std::time::Duration;
-
-use testbed_net::ca::{Ca, Issued, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::certificates::unacceptable;
 use super::eap_mschapv2::{kill_after, settings};
-use super::steps::{expect_diagnosis, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -51,46 +39,46 @@ fn certificates(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     // Large enough that each client message is one packet.
     let settings = Settings { fragment_size: 1_280, ..settings() };
-    let mut bridge =
+    let mut fixture =
         ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root, false)?, &settings)?;
     for key in [Key::Rsa, Key::P256] {
-        bridge.client.load(&client(&root.issue("alice", &[ALICE], key), &root))?;
-        bridge.client.initiate(ALICE).context(format!("{key:?}"))?;
-        bridge.ping()?;
-        bridge.client.rekey_ike(ALICE)?;
-        bridge.client.rekey_child(ALICE)?;
-        bridge.ping()?;
-        bridge.client.terminate(ALICE)?;
+        fixture.client.load(&client(&root.issue("alice", &[ALICE], key), &root))?;
+        fixture.client.initiate(ALICE).context(format!("{key:?}"))?;
+        fixture.ping()?;
+        fixture.client.rekey_ike(ALICE)?;
+        fixture.client.rekey_child(ALICE)?;
+        fixture.ping()?;
+        fixture.client.terminate(ALICE)?;
     }
-    check_invalid_certificates(&bridge, &root)?;
-    bridge.client.clear_credentials()?;
+    check_invalid_certificates(&fixture, &root)?;
+    fixture.client.clear_credentials()?;
 
-    bridge.client.load(&client(&root.issue("alice", &[ALICE], Key::P256), &root))?;
+    fixture.client.load(&client(&root.issue("alice", &[ALICE], Key::P256), &root))?;
     // Identity, ClientHello, two acknowledgements, certificate, acknowledgement, AUTH.
     for answered in env.choose(&[3, 5][..], &[1, 2, 3, 4, 5, 6]) {
-        kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
+        kill_after(&mut fixture, *answered).context(format!("after {answered} messages"))?;
     }
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
-    let (mark, owner) = (bridge.client.log_length(), bridge.owner()?);
-    bridge.cluster.kill(owner)?;
-    eventually(Duration::from_secs(10), || bridge.ping())?;
-    let log = bridge.client.log_since(mark);
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    let (mark, owner) = (fixture.client.log_length(), fixture.owner()?);
+    fixture.cluster.kill(owner)?;
+    eventually(Duration::from_secs(10), || fixture.ping())?;
+    let log = fixture.client.log_since(mark);
     ensure!(!log.contains("initiating IKE_SA"), "the client had to reconnect:\n{log}");
-    bridge.client.rekey_ike(ALICE)?;
-    bridge.ping()
+    fixture.client.rekey_ike(ALICE)?;
+    fixture.ping()
 }
 
-fn check_invalid_certificates(bridge: &ClusterFixture, root: &Ca) -> Result {
+fn check_invalid_certificates(fixture: &ClusterFixture, root: &Ca) -> Result {
     // In EAP-TLS, charon sends no certificate that lacks its identity.
     let causes = ["cert-untrusted", "cert-expired", "cert-missing"];
     for ((what, own), cause) in unacceptable(root, &Ca::root("other")).into_iter().zip(causes) {
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         let impostor = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
-        bridge.client.clear_credentials()?;
-        bridge.client.load(&impostor)?;
-        expect_login_refused(&bridge.client, bridge.cluster.any()?, "").context(what)?;
-        expect_diagnosis(bridge.cluster.any()?, cause).context(what)?;
+        fixture.client.clear_credentials()?;
+        fixture.client.load(&impostor)?;
+        expect_login_refused(&fixture.client, fixture.cluster.any()?, "").context(what)?;
+        expect_diagnosis(fixture.cluster.any()?, cause).context(what)?;
     }
     Ok(())
 }

@@ -8,26 +8,15 @@
 //! The nodes share no link: they reach each other through the inside router.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway, server, transfer_both_ways};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::netns::{self, Netns};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{NET, POOL, SERVICE, TestEnv, eventually, pontoon};
-use testbed_support::ensure;
-use testbed_support::exec::{self, Daemon};
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{netns, pontoon};
+use testbed_support::exec::Daemon;
 use testbed_support::root;
 
-use super::Scenario;
 use super::cloud_vm::manual_example;
 use super::host_reconcile::run_ip_commands;
-use super::steps::expect_exit;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

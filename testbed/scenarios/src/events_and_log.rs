@@ -1,18 +1,10 @@
 //! `pontoon events --all -f` through failures and restarts, and `pontoon log`.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use serde_json::Value;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::ALICE;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
 use testbed_support::exec::{Daemon, tail};
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "monitoring::events_and_log",

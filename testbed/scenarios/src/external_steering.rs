@@ -1,20 +1,9 @@
 //! `external` steering: routers on the outer and inner networks send each packet to a random node. Every node must
 //! accept any packet of any client.
 
-use std::time::{Duration, Instant};
+use testbed_net::world::spray;
 
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::http::Job;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{POOL, SERVICE, TestEnv, http, spray};
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "steering::external",
@@ -31,53 +20,53 @@ const ROUTER_DETECTION_TIME: Duration = Duration::from_millis(300);
 
 fn sprayed(env: &TestEnv) -> Result {
     let shape = ClusterSpec { steering: "external", ..ClusterSpec::relaxed() };
-    let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
-    let all: Vec<Edge> = bridge.cluster.edges().collect();
-    set_next_hops(&bridge, &all)?;
+    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let all: Vec<Edge> = fixture.cluster.edges().collect();
+    set_next_hops(&fixture, &all)?;
     // As between subnets, the relay carries everything.
-    bridge.cluster.block_forwarding()?;
+    fixture.cluster.block_forwarding()?;
     // Every exchange must work regardless of which node receives its messages.
-    bridge.client.initiate(ALICE)?;
-    bridge.client.rekey_child(ALICE)?;
-    bridge.client.rekey_ike(ALICE)?;
-    bridge.ping()?;
+    fixture.client.initiate(ALICE)?;
+    fixture.client.rekey_child(ALICE)?;
+    fixture.client.rekey_ike(ALICE)?;
+    fixture.ping()?;
 
-    let mut proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let owner = bridge.owner()?;
+    let owner = fixture.owner()?;
     let job = Job { server: server(false), from: None, bytes: BYTES, seed: 9, in_flight: None };
-    let download = http::download_in_background(&bridge.cluster.client, job)?;
-    bridge.cluster.kill(owner)?;
+    let download = http::download_in_background(&fixture.cluster.client, job)?;
+    fixture.cluster.kill(owner)?;
     std::thread::sleep(ROUTER_DETECTION_TIME);
     let others: Vec<Edge> = all.iter().copied().filter(|edge| *edge != owner).collect();
-    set_next_hops(&bridge, &others)?;
+    set_next_hops(&fixture, &others)?;
     let transfer = http::finish(download)?;
-    bridge.cluster.wait_settled()?;
-    proof.sample(&bridge.cluster);
-    bridge.cluster.restart(owner)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
-    set_next_hops(&bridge, &all)?;
+    fixture.cluster.wait_settled()?;
+    check.sample(&fixture.cluster);
+    fixture.cluster.restart(owner)?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
+    set_next_hops(&fixture, &all)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     drop(probe);
 
     // The router keeps sending packets to a drained node, which relays them.
-    let counted = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let counted = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let (owner, before) = (bridge.owner()?, bridge.cluster.overflowed()?);
-    bridge.cluster.drain(owner)?;
-    ensure!(bridge.owner()? != owner, "{owner} is drained but still owns the tunnel");
+    let (owner, before) = (fixture.owner()?, fixture.cluster.overflowed()?);
+    fixture.cluster.drain(owner)?;
+    ensure!(fixture.owner()? != owner, "{owner} is drained but still owns the tunnel");
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    bridge.cluster.undrain(owner)?;
-    bridge.cluster.wait_balanced()?;
+    fixture.cluster.undrain(owner)?;
+    fixture.cluster.wait_balanced()?;
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let of_drain = counted.count();
-    let overflowed = bridge.cluster.overflowed()? - before;
+    let overflowed = fixture.cluster.overflowed()? - before;
     drop(counted);
     let mut relayed = 0.0;
     for &edge in &all {
-        relayed += bridge.cluster.node(edge).metric("pontoon_esp_relayed_packets_total", "")?;
+        relayed += fixture.cluster.node(edge).metric("pontoon_esp_relayed_packets_total", "")?;
     }
     env.note(format_args!(
         "{:.0} Mbit/s across the owner's crash; {relayed} packets relayed; {} of {} datagrams lost \
@@ -87,14 +76,14 @@ fn sprayed(env: &TestEnv) -> Result {
         of_drain.sent
     ));
     ensure!(relayed > 0.0, "no packet was relayed");
-    bridge.cluster.check_lossless(of_drain, overflowed)?;
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    fixture.cluster.check_lossless(of_drain, overflowed)?;
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 /// Sets the next hops of the routers on both sides to `edges`.
-pub(super) fn set_next_hops(bridge: &ClusterFixture, edges: &[Edge]) -> Result {
+pub(super) fn set_next_hops(fixture: &ClusterFixture, edges: &[Edge]) -> Result {
     let outer: Vec<_> = edges.iter().map(|edge| edge.outside()).collect();
-    spray::over(&bridge.cluster.client, &format!("{SERVICE}/32"), &outer)?;
+    spray::over(&fixture.cluster.client, &format!("{SERVICE}/32"), &outer)?;
     let inner: Vec<_> = edges.iter().map(|edge| edge.inside()).collect();
-    spray::over(&bridge.cluster.server, POOL, &inner)
+    spray::over(&fixture.cluster.server, POOL, &inner)
 }

@@ -4,20 +4,10 @@
 //! and downloads that took 3 to 4 s longer. These scenarios use a small file; `cargo figures download` repeats the test
 //! at the paper's size.
 
-use std::time::{Duration, Instant};
-
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{MIB, server};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::fault::Fault;
-use testbed_net::world::http::Job;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, http};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context as _, Result};
+use testbed_support::outcome::Context as _;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -141,19 +131,19 @@ fn fail_owner_during_download(
     fault: Fault,
     wanted: impl Fn(&Cluster, Edge) -> Result<bool>,
 ) -> Result {
-    let mut bridge = ClusterFixture::connected(env, shape)?;
-    let owner = bridge.reconnect_until(|owner| wanted(&bridge.cluster, owner))?;
-    let gap = download_with_fault(env, &mut bridge, fault, owner)?;
+    let mut fixture = ClusterFixture::connected(env, shape)?;
+    let owner = fixture.reconnect_until(|owner| wanted(&fixture.cluster, owner))?;
+    let gap = download_with_fault(env, &mut fixture, fault, owner)?;
     // A planned move causes almost no outage; failures must beat the paper's result, which needed kernel patches.
     ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
     Ok(())
 }
 
 fn other_leader_killed(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
-    let leader = bridge.cluster.leader()?;
-    bridge.reconnect_until(|owner| Ok(owner != leader))?;
-    let gap = download_with_fault(env, &mut bridge, Fault::Killed, leader)?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let leader = fixture.cluster.leader()?;
+    fixture.reconnect_until(|owner| Ok(owner != leader))?;
+    let gap = download_with_fault(env, &mut fixture, Fault::Killed, leader)?;
     ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
     Ok(())
 }
@@ -161,36 +151,36 @@ fn other_leader_killed(env: &TestEnv) -> Result {
 /// Fails `edge` during a download, repairs it and checks the invariants. Returns the longest outage.
 fn download_with_fault(
     env: &TestEnv,
-    bridge: &mut ClusterFixture,
+    fixture: &mut ClusterFixture,
     fault: Fault,
     edge: Edge,
 ) -> Result<Duration> {
-    let mut proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let mut check = InvariantCheck::start(fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     // An unthrottled download overflows some queue even when no segment moves.
     let in_flight = (fault == Fault::Drained).then_some(IN_FLIGHT);
     let job = Job { server: server(false), from: None, bytes: BYTES, seed: 1, in_flight };
-    let download = http::download_in_background(&bridge.cluster.client, job)?;
+    let download = http::download_in_background(&fixture.cluster.client, job)?;
     std::thread::sleep(FAULT_DELAY);
     ensure!(!download.is_finished(), "the download ended before the fault");
     let injected_at = Instant::now();
-    fault.inject(&mut bridge.cluster, edge)?;
+    fault.inject(&mut fixture.cluster, edge)?;
     if let Fault::Stopped(time) = fault {
         std::thread::sleep(time);
-        fault.repair(&mut bridge.cluster, edge)?;
+        fault.repair(&mut fixture.cluster, edge)?;
     }
     let transfer = http::finish(download)?;
     let outage = probe.longest_silence(injected_at);
-    proof.sample(&bridge.cluster);
+    check.sample(&fixture.cluster);
     if matches!(fault, Fault::CutOff | Fault::OuterLinkDown) {
         std::thread::sleep((injected_at + NEIGHBOUR_TIMEOUT).saturating_duration_since(Instant::now()));
     }
     if !matches!(fault, Fault::Stopped(_)) {
-        fault.repair(&mut bridge.cluster, edge)?;
+        fault.repair(&mut fixture.cluster, edge)?;
     }
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
-    bridge.ping()?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
+    fixture.ping()?;
     let counted = probe.count();
     env.note(format_args!(
         "{fault:?} of {edge}: outage of {:.0} ms, {} of {} datagrams lost, {} duplicated, {:.0} Mbit/s",
@@ -202,11 +192,11 @@ fn download_with_fault(
     ));
     if fault == Fault::Drained {
         let which = format!("sequence numbers {:?}", probe.lost());
-        bridge.cluster.check_lossless(counted, 0).context(which)?;
+        fixture.cluster.check_lossless(counted, 0).context(which)?;
     }
     drop(probe);
     let late_max = if matches!(fault, Fault::Stopped(_)) { BATCH } else { 0 };
-    proof.finish(env, bridge, Allowed { late_max, ..Allowed::default() })?;
+    check.finish(env, fixture, Allowed { late_max, ..Allowed::default() })?;
     Ok(outage)
 }
 

@@ -2,21 +2,11 @@
 //! user connecting many devices at once.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng, SeededRng};
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::TestEnv;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::probe::EchoProbe;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -59,28 +49,28 @@ fn five_nodes(env: &TestEnv) -> Result {
 }
 
 fn run_random_kills(env: &TestEnv, shape: ClusterSpec, (tunnels, kills): (usize, usize)) -> Result {
-    let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
-    let tunnels = Tunnels::connect(&bridge.client, tunnels)?;
-    let mut proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&fixture.client, tunnels)?;
+    let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     let probes: Vec<EchoProbe> = tunnels
         .addresses()
         .iter()
-        .map(|&from| EchoProbe::start(&bridge.cluster.client, from, PROBE_INTERVAL))
+        .map(|&from| EchoProbe::start(&fixture.cluster.client, from, PROBE_INTERVAL))
         .collect::<Result<_>>()?;
     wait_all_alive(&probes, Instant::now())?;
     let mut random = SeededRng::new(3);
     let started = Instant::now();
     for number in 0..kills {
-        let edges: Vec<Edge> = bridge.cluster.edges().collect();
+        let edges: Vec<Edge> = fixture.cluster.edges().collect();
         let edge = edges[random.u32() as usize % edges.len()];
-        bridge.cluster.kill(edge)?;
+        fixture.cluster.kill(edge)?;
         std::thread::sleep(Duration::from_millis(u64::from(random.u32() % DOWNTIME_MS_MAX)));
-        bridge.cluster.restart(edge)?;
+        fixture.cluster.restart(edge)?;
         let what = || format!("kill {number}, of {edge}");
-        bridge.cluster.wait_ready().context(what())?;
-        bridge.cluster.wait_settled().context(what())?;
+        fixture.cluster.wait_ready().context(what())?;
+        fixture.cluster.wait_settled().context(what())?;
         wait_all_alive(&probes, Instant::now()).context(what())?;
-        proof.sample(&bridge.cluster);
+        check.sample(&fixture.cluster);
     }
     let mut outages: Vec<Duration> = probes.iter().map(|probe| probe.longest_silence(started)).collect();
     outages.sort();
@@ -91,7 +81,7 @@ fn run_random_kills(env: &TestEnv, shape: ClusterSpec, (tunnels, kills): (usize,
         outages[outages.len() - 1].as_millis()
     ));
     drop(probes);
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 fn wait_all_alive(probes: &[EchoProbe], since: Instant) -> Result {
@@ -104,26 +94,26 @@ fn wait_all_alive(probes: &[EchoProbe], since: Instant) -> Result {
 /// Kills the owner and restarts it before or after another node takes over. In both cases its segments get a new epoch
 /// or another owner, and no nonce or sequence number is reused.
 fn same_node_again(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, Duration::from_millis(5))?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, Duration::from_millis(5))?;
     for away_ms in [0, 100, 280] {
-        let owner = bridge.owner()?;
-        let before = epochs(&bridge.cluster, owner)?;
-        bridge.cluster.kill(owner)?;
+        let owner = fixture.owner()?;
+        let before = epochs(&fixture.cluster, owner)?;
+        fixture.cluster.kill(owner)?;
         std::thread::sleep(Duration::from_millis(away_ms));
-        bridge.cluster.restart(owner)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_settled()?;
+        fixture.cluster.restart(owner)?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_settled()?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-        let placement = bridge.cluster.placement()?;
+        let placement = fixture.cluster.placement()?;
         for (segment, epoch) in before {
             let now = placement[segment].epoch;
             ensure!(now > epoch, "segment {segment} is still in epoch {epoch} after {away_ms} ms");
         }
     }
     drop(probe);
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 /// Returns the segments that `owner` owns, with their epochs.
@@ -149,17 +139,17 @@ fn one_user(env: &TestEnv) -> Result {
         dos_protection: false,
         ..Settings::default()
     };
-    let bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings)?;
+    let fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings)?;
     let devices: Vec<String> = (0..DEVICES).map(|number| format!("device{number}")).collect();
     for device in &devices {
         let connection =
             Connection { local_id: ALICE.to_owned(), vips: vec!["0.0.0.0"], ..Connection::client(device) };
-        bridge.client.load(&connection)?;
+        fixture.client.load(&connection)?;
     }
-    let (started, mark) = (Instant::now(), bridge.client.log_length());
+    let (started, mark) = (Instant::now(), fixture.client.log_length());
     std::thread::scope(|scope| {
         let connect = |device: &String| {
-            bridge
+            fixture
                 .client
                 .initiate_within(device, CONNECT_TIMEOUT)
                 .context(format!("{device} did not connect on the first attempt"))
@@ -168,8 +158,8 @@ fn one_user(env: &TestEnv) -> Result {
         threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a thread panicked")?)
     })?;
     let took = started.elapsed();
-    ensure!(!bridge.client.log_since(mark).contains("retransmit 1 of"), "a client had to retransmit");
-    let sas = bridge.client.sas()?;
+    ensure!(!fixture.client.log_since(mark).contains("retransmit 1 of"), "a client had to retransmit");
+    let sas = fixture.client.sas()?;
     let addresses: HashSet<&String> = sas.iter().flat_map(|sa| &sa.virtual_addresses).collect();
     ensure!(
         sas.len() == devices.len() && addresses.len() == devices.len(),

@@ -6,22 +6,12 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use testbed_checkers::{i7_once, pcap};
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{SERVICE, TestEnv, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::echo;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -76,53 +66,53 @@ fn five_nodes(env: &TestEnv) -> Result {
 
 fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, bound: u64) -> Result {
     let gateway = Gateway { replay: mode, ..Gateway::default() };
-    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &Settings::default())?;
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
-    let before = bridge.client.only_sa(ALICE)?;
-    let mark = bridge.client.log_length();
-    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
-    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), SnapLen::Whole)?;
-    let owner = bridge.owner()?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let mut fixture = ClusterFixture::loaded(env, shape, &gateway, &Settings::default())?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    let before = fixture.client.only_sa(ALICE)?;
+    let mark = fixture.client.log_length();
+    let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
+    let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
+    let owner = fixture.owner()?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     std::thread::sleep(Duration::from_millis(1_500));
-    bridge.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
+    fixture.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
     match how {
-        Move::Crash => bridge.cluster.kill(owner)?,
-        Move::Drain => bridge.cluster.drain(owner)?,
+        Move::Crash => fixture.cluster.kill(owner)?,
+        Move::Drain => fixture.cluster.drain(owner)?,
     }
     drop(probe);
-    bridge.cluster.wait_settled()?;
+    fixture.cluster.wait_settled()?;
     let file = recording.stop()?;
-    bridge.cluster.fabric.heal()?;
+    fixture.cluster.fabric.heal()?;
 
-    let packets = esp_of_client(&bridge, &file)?;
+    let packets = esp_of_client(&fixture, &file)?;
     let sent = packets.len();
-    replay_all(&bridge, packets)?;
+    replay_all(&fixture, packets)?;
     match how {
-        Move::Crash => bridge.cluster.restart(owner)?,
-        Move::Drain => bridge.cluster.undrain(owner)?,
+        Move::Crash => fixture.cluster.restart(owner)?,
+        Move::Drain => fixture.cluster.undrain(owner)?,
     }
-    bridge.cluster.wait_ready()?;
-    bridge.ping()?;
+    fixture.cluster.wait_ready()?;
+    fixture.ping()?;
 
     // In strict mode, fresh packets are rejected as possible replays, which triggers one rekey of the Child SA only.
-    let after = bridge.client.only_sa(ALICE)?;
+    let after = fixture.client.only_sa(ALICE)?;
     ensure!((&before.spi_i, &before.spi_r) == (&after.spi_i, &after.spi_r), "the IKE SA changed");
-    let rekeys = bridge.client.log_since(mark).matches("parsed CREATE_CHILD_SA request").count();
+    let rekeys = fixture.client.log_since(mark).matches("parsed CREATE_CHILD_SA request").count();
     ensure!(rekeys == usize::from(mode == "strict"), "{rekeys} Child SA rekeys");
     let allowed = Allowed { new_sas: mode == "strict", ..Allowed::default() };
-    let seen = proof.finish(env, &bridge, allowed)?;
+    let seen = check.finish(env, &fixture, allowed)?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
+    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
     env.note(format_args!("{mode}: {} of {sent} replayed packets were accepted", once.duplicates()));
     ensure!(sent > 500, "only {sent} packets to replay");
     once.finish(bound).must_hold("I7")
 }
 
 /// Returns the client's ESP packets from a capture, unmodified.
-pub fn esp_of_client(bridge: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
-    let ports = bridge.cluster.fabric.ports()?;
+pub fn esp_of_client(fixture: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
+    let ports = fixture.cluster.fabric.ports()?;
     let client = Port::new(Net::Outside, "client");
     let mut packets = Vec::new();
     pcap::for_each_frame(file, |frame| {
@@ -140,11 +130,11 @@ pub fn esp_of_client(bridge: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>
 
 /// Replays the client's packets and waits until the nodes have processed them, so that the test cannot pass because the
 /// packets never arrived.
-pub fn replay_all(bridge: &ClusterFixture, packets: Vec<Vec<u8>>) -> Result {
-    let (before, count) = (bridge.cluster.esp_processed()?, packets.len() as u64);
-    bridge.cluster.client.within(move || resend(&packets))??;
+pub fn replay_all(fixture: &ClusterFixture, packets: Vec<Vec<u8>>) -> Result {
+    let (before, count) = (fixture.cluster.esp_processed()?, packets.len() as u64);
+    fixture.cluster.client.within(move || resend(&packets))??;
     eventually(TIMEOUT, || {
-        let processed = bridge.cluster.esp_processed()? - before;
+        let processed = fixture.cluster.esp_processed()? - before;
         ensure!(processed >= count, "{processed} of {count} replayed packets were processed");
         Ok(())
     })

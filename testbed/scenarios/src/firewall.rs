@@ -3,21 +3,10 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream};
-use std::time::{Duration, Instant};
 
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{SERVER, TestEnv, http};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::external_steering::set_next_hops;
 use super::forwarding::separate_owner_from_holder;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -49,75 +38,75 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
     let shape = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
-    let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
     if steering == "external" {
-        set_next_hops(&bridge, &bridge.cluster.present())?;
+        set_next_hops(&fixture, &fixture.cluster.present())?;
     }
-    bridge.client.initiate(ALICE)?;
-    bridge.reconnect_until(|owner| Ok(owner != bridge.cluster.holder()?))?;
+    fixture.client.initiate(ALICE)?;
+    fixture.reconnect_until(|owner| Ok(owner != fixture.cluster.holder()?))?;
     for rules in [DROP_INVALID, DEFAULT_DROP] {
-        install(&bridge, rules)?;
-        let owner = steer_past_owner(&bridge, steering)?;
-        check_new_flows(&bridge, steering, rules).context(format!("{rules} before the takeover"))?;
-        let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+        install(&fixture, rules)?;
+        let owner = steer_past_owner(&fixture, steering)?;
+        check_new_flows(&fixture, steering, rules).context(format!("{rules} before the takeover"))?;
+        let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-        let mut connection = bridge.cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
+        let mut connection = fixture.cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
 
-        bridge.cluster.kill(owner)?;
-        bridge.cluster.wait_served()?;
-        steer_past_owner(&bridge, steering)?;
+        fixture.cluster.kill(owner)?;
+        fixture.cluster.wait_served()?;
+        steer_past_owner(&fixture, steering)?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("a UDP flow across the takeover")?;
         check_responds(&mut connection).context("a TCP connection across the takeover")?;
-        check_new_flows(&bridge, steering, rules).context(format!("{rules} after the takeover"))?;
-        bridge.cluster.restart(owner)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
+        check_new_flows(&fixture, steering, rules).context(format!("{rules} after the takeover"))?;
+        fixture.cluster.restart(owner)?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_balanced()?;
     }
     if steering != "shared-mac" {
         // The control: through the relay, the same firewall drops the replies.
-        install(&bridge, DROP_INVALID)?;
-        steer_past_owner(&bridge, steering)?;
-        bridge.cluster.block_forwarding()?;
+        install(&fixture, DROP_INVALID)?;
+        steer_past_owner(&fixture, steering)?;
+        fixture.cluster.block_forwarding()?;
         ensure!(
-            bridge.cluster.ping(server(false), 1).is_err(),
+            fixture.cluster.ping(server(false), 1).is_err(),
             "the firewall accepts a reply without its request"
         );
     }
     Ok(())
 }
 
-fn install(bridge: &ClusterFixture, rules: &str) -> Result {
+fn install(fixture: &ClusterFixture, rules: &str) -> Result {
     let table = format!(
         "table inet filter {{}}; delete table inet filter; \
          table inet filter {{ chain forward {{ type filter hook forward priority filter; {rules} }}; }}"
     );
-    bridge.cluster.edges().try_for_each(|edge| bridge.cluster.machine(edge).run("nft", &[&table]).map(drop))
+    fixture.cluster.edges().try_for_each(|edge| fixture.cluster.machine(edge).run("nft", &[&table]).map(drop))
 }
 
 /// Makes the neighbours send to other nodes than the tunnel's owner, or in `shared-mac` to all. Returns the owner.
-fn steer_past_owner(bridge: &ClusterFixture, steering: &str) -> Result<Edge> {
-    let (owner, _) = separate_owner_from_holder(bridge)?;
+fn steer_past_owner(fixture: &ClusterFixture, steering: &str) -> Result<Edge> {
+    let (owner, _) = separate_owner_from_holder(fixture)?;
     if steering == "external" {
-        let others: Vec<Edge> = bridge.cluster.present().into_iter().filter(|edge| *edge != owner).collect();
-        set_next_hops(bridge, &others)?;
+        let others: Vec<Edge> = fixture.cluster.present().into_iter().filter(|edge| *edge != owner).collect();
+        set_next_hops(fixture, &others)?;
     }
     if steering != "shared-mac" {
-        bridge.cluster.wait_forwarding("inside")?;
+        fixture.cluster.wait_forwarding("inside")?;
     }
     Ok(owner)
 }
 
 /// Checks ICMP, UDP and TCP from the client, and that the policy decides about flows from the server.
-fn check_new_flows(bridge: &ClusterFixture, steering: &str, rules: &str) -> Result {
-    bridge.ping()?;
+fn check_new_flows(fixture: &ClusterFixture, steering: &str, rules: &str) -> Result {
+    fixture.ping()?;
     // The routers of the test network spread only IPv4.
     for ipv6 in [false, true].into_iter().filter(|ipv6| !ipv6 || steering != "external") {
-        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB / 4)?;
+        transfer_both_ways(&fixture.cluster.client, server(ipv6), MIB / 4)?;
     }
     let ping =
         |from: &Netns, to: IpAddr, size| from.run("ping", &["-nqc1", "-W3", "-s", size, &to.to_string()]);
-    ping(&bridge.cluster.client, server(false), "3000").context("inner fragments")?;
-    let is_reachable = ping(&bridge.cluster.server, bridge.inner()?, "56").is_ok();
+    ping(&fixture.cluster.client, server(false), "3000").context("inner fragments")?;
+    let is_reachable = ping(&fixture.cluster.server, fixture.inner()?, "56").is_ok();
     ensure!(is_reachable == (rules != DEFAULT_DROP), "the server reaches the client: {is_reachable}");
     Ok(())
 }

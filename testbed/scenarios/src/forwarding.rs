@@ -2,24 +2,15 @@
 //! while its daemon runs, and only to nodes that its probes reach.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
 
 use socket2::{MsgHdr, SockRef};
 use testbed_checkers::i7_once;
 use testbed_checkers::pcap::{Packet, Payload};
-use testbed_net::fixtures::cluster::{Allowed, CapturedTraffic, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, MIB, server, transfer_both_ways};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{CLIENT, OUTER_DEVICE, SERVICE, TestEnv, echo, eventually};
-use testbed_support::ensure;
+use testbed_net::world::{OUTER_DEVICE, echo};
 use testbed_support::exec::Daemon;
 use testbed_support::now_us;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -59,38 +50,38 @@ const ALIVE_REPLIES: usize = 50;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn forward(env: &TestEnv) -> Result {
-    let mut bridge = connected(env)?;
-    for edge in bridge.cluster.edges() {
+    let mut fixture = connected(env)?;
+    for edge in fixture.cluster.edges() {
         // A forwarded frame arrives on the device that routes to its source, so it passes even the strict filter.
-        bridge.cluster.machine(edge).sysctl("net.ipv4.conf.all.rp_filter", "1")?;
-        let ruleset = bridge.cluster.machine(edge).run("nft", &["list ruleset"])?;
+        fixture.cluster.machine(edge).sysctl("net.ipv4.conf.all.rp_filter", "1")?;
+        let ruleset = fixture.cluster.machine(edge).run("nft", &["list ruleset"])?;
         ensure!(ruleset.contains("table netdev pontoon_forward"), "{edge} has no table: {ruleset}");
     }
     // With offloads first, then with packets of wire size.
-    check_not_relayed(&bridge)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let first_holder = check_not_relayed(&bridge)?;
+    check_not_relayed(&fixture)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let first_holder = check_not_relayed(&fixture)?;
     for is_holder in [false, true] {
-        let drained = if is_holder { bridge.cluster.holder()? } else { bridge.owner()? };
-        check_lossless(env, &bridge, || bridge.cluster.drain(drained))?;
-        check_not_relayed(&bridge)?;
-        check_lossless(env, &bridge, || {
-            bridge.cluster.undrain(drained)?;
-            bridge.cluster.wait_balanced()
+        let drained = if is_holder { fixture.cluster.holder()? } else { fixture.owner()? };
+        check_lossless(env, &fixture, || fixture.cluster.drain(drained))?;
+        check_not_relayed(&fixture)?;
+        check_lossless(env, &fixture, || {
+            fixture.cluster.undrain(drained)?;
+            fixture.cluster.wait_balanced()
         })?;
 
-        let (owner, holder) = separate_owner_from_holder(&bridge)?;
+        let (owner, holder) = separate_owner_from_holder(&fixture)?;
         let killed = if is_holder { holder } else { owner };
-        bridge.cluster.kill(killed)?;
-        bridge.cluster.wait_served()?;
-        check_not_relayed(&bridge).context(format!("after the takeover from {killed}"))?;
-        bridge.cluster.restart(killed)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
-        separate_owner_from_holder(&bridge)?;
+        fixture.cluster.kill(killed)?;
+        fixture.cluster.wait_served()?;
+        check_not_relayed(&fixture).context(format!("after the takeover from {killed}"))?;
+        fixture.cluster.restart(killed)?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_balanced()?;
+        separate_owner_from_holder(&fixture)?;
     }
-    let seen = finish(env, &bridge, proof, Allowed::default())?;
-    let forwarded = client_esp(&bridge, &seen, &first_holder.to_string())?.len();
+    let seen = finish(env, &fixture, check, Allowed::default())?;
+    let forwarded = client_esp(&fixture, &seen, &first_holder.to_string())?.len();
     env.note(format_args!("{forwarded} of the client's ESP packets left {first_holder} again"));
     ensure!(forwarded > 0, "the capture has no forwarded packet");
     Ok(())
@@ -98,8 +89,8 @@ fn forward(env: &TestEnv) -> Result {
 
 fn mixed(env: &TestEnv) -> Result {
     const PACKET_LEN: usize = 200;
-    let bridge = connected(env)?;
-    let (cluster, (owner, holder)) = (&bridge.cluster, separate_owner_from_holder(&bridge)?);
+    let fixture = connected(env)?;
+    let (cluster, (owner, holder)) = (&fixture.cluster, separate_owner_from_holder(&fixture)?);
     let third = cluster.edges().find(|edge| ![owner, holder].contains(edge)).context("three nodes")?;
     let placement = cluster.placement()?;
     // No SA has these SPIs, so each packet is counted by the node that serves its segment.
@@ -130,38 +121,38 @@ fn mixed(env: &TestEnv) -> Result {
 }
 
 fn paused(env: &TestEnv) -> Result {
-    let mut bridge = connected(env)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let (owner, holder) = separate_owner_from_holder(&bridge)?;
+    let mut fixture = connected(env)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let (owner, holder) = separate_owner_from_holder(&fixture)?;
     // The client stands for a neighbour that misses the next holder's announcement.
     let mac =
-        bridge.cluster.machine(holder).run("cat", &[&format!("/sys/class/net/{OUTER_DEVICE}/address")])?;
+        fixture.cluster.machine(holder).run("cat", &[&format!("/sys/class/net/{OUTER_DEVICE}/address")])?;
     let pin = format!("neigh replace {SERVICE} lladdr {mac} dev eth0 nud permanent");
-    bridge.cluster.client.ip(&pin)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    fixture.cluster.client.ip(&pin)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
 
-    bridge.cluster.pause(holder)?;
+    fixture.cluster.pause(holder)?;
     let paused_us = now_us();
-    bridge.cluster.wait_served()?;
+    fixture.cluster.wait_served()?;
     std::thread::sleep(3 * LEASE);
     let unpinned_us = now_us();
-    bridge.cluster.client.ip(&format!("neigh del {SERVICE} dev eth0"))?;
+    fixture.cluster.client.ip(&format!("neigh del {SERVICE} dev eth0"))?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("through the new holder")?;
 
     let resumed_us = now_us();
-    bridge.cluster.resume(holder)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
-    place(&bridge, owner, owner)?;
-    bridge.cluster.client.ip(&pin)?;
+    fixture.cluster.resume(holder)?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
+    place(&fixture, owner, owner)?;
+    fixture.cluster.client.ip(&pin)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("through the former holder")?;
     drop(probe);
 
     // The paused node may have been between its lease check and a write.
-    let seen = finish(env, &bridge, proof, Allowed { late_max: 64, new_sas: false })?;
+    let seen = finish(env, &fixture, check, Allowed { late_max: 64, new_sas: false })?;
     let between = |machine: &str, from_us: u64, to_us: u64| -> Result<usize> {
-        let packets = client_esp(&bridge, &seen, machine)?;
+        let packets = client_esp(&fixture, &seen, machine)?;
         Ok(packets.iter().filter(|packet| (from_us..to_us).contains(&packet.at_us)).count())
     };
     let (name, expired_us) = (holder.to_string(), paused_us + (LEASE + PAUSE_SLACK).as_micros() as u64);
@@ -178,88 +169,88 @@ fn paused(env: &TestEnv) -> Result {
 }
 
 fn fallback(env: &TestEnv) -> Result {
-    let mut bridge = connected(env)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    bridge.cluster.block_forwarding()?;
-    let (owner, holder) = separate_owner_from_holder(&bridge)?;
-    wait_notice(&bridge.cluster, holder, Some(&format!("do not reach {owner} on {OUTER_DEVICE}")))?;
-    check_only_relayed(&bridge)?;
-    check_lossless(env, &bridge, || bridge.cluster.drain(owner))?;
-    check_lossless(env, &bridge, || {
-        bridge.cluster.undrain(owner)?;
-        bridge.cluster.wait_balanced()
+    let mut fixture = connected(env)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    fixture.cluster.block_forwarding()?;
+    let (owner, holder) = separate_owner_from_holder(&fixture)?;
+    wait_notice(&fixture.cluster, holder, Some(&format!("do not reach {owner} on {OUTER_DEVICE}")))?;
+    check_only_relayed(&fixture)?;
+    check_lossless(env, &fixture, || fixture.cluster.drain(owner))?;
+    check_lossless(env, &fixture, || {
+        fixture.cluster.undrain(owner)?;
+        fixture.cluster.wait_balanced()
     })?;
-    bridge.cluster.heal()?;
-    wait_notice(&bridge.cluster, holder, None)?;
-    check_not_relayed(&bridge)?;
+    fixture.cluster.heal()?;
+    wait_notice(&fixture.cluster, holder, None)?;
+    check_not_relayed(&fixture)?;
 
     // Another program owns the table's name, so the kernel refuses the table as it does without the modules.
-    let (owner, holder) = separate_owner_from_holder(&bridge)?;
-    bridge.cluster.stop(holder)?;
-    let mut command = bridge.cluster.machine(holder).command("bash");
+    let (owner, holder) = separate_owner_from_holder(&fixture)?;
+    fixture.cluster.stop(holder)?;
+    let mut command = fixture.cluster.machine(holder).command("bash");
     let script = "exec nft -i < <(echo 'add table netdev pontoon_forward { flags owner; }'; exec sleep 300)";
-    let other_program = Daemon::start(command.args(["-c", script]), &bridge.cluster.path("nft.log"))?;
+    let other_program = Daemon::start(command.args(["-c", script]), &fixture.cluster.path("nft.log"))?;
     eventually(TIMEOUT, || {
-        bridge.cluster.machine(holder).run("nft", &["list table netdev pontoon_forward"])
+        fixture.cluster.machine(holder).run("nft", &["list table netdev pontoon_forward"])
     })?;
-    bridge.cluster.restart(holder)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
-    wait_notice(&bridge.cluster, holder, Some("cannot forward in the kernel"))?;
+    fixture.cluster.restart(holder)?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
+    wait_notice(&fixture.cluster, holder, Some("cannot forward in the kernel"))?;
     // That node neither forwards nor receives forwarded frames.
     for (new_holder, new_owner) in [(holder, owner), (owner, holder)] {
-        place(&bridge, new_holder, new_owner)?;
-        check_only_relayed(&bridge)?;
+        place(&fixture, new_holder, new_owner)?;
+        check_only_relayed(&fixture)?;
     }
     drop(other_program);
-    wait_notice(&bridge.cluster, holder, None)?;
-    check_not_relayed(&bridge)?;
-    finish(env, &bridge, proof, Allowed::default()).map(drop)
+    wait_notice(&fixture.cluster, holder, None)?;
+    check_not_relayed(&fixture)?;
+    finish(env, &fixture, check, Allowed::default()).map(drop)
 }
 
 /// Starts a cluster with a tunnel that is not in segment 0. `wan` has the longest lease, and so tolerates a busy host.
 fn connected(env: &TestEnv) -> Result<ClusterFixture> {
-    let bridge = ClusterFixture::connected(env, ClusterSpec { profile: "wan", ..ClusterSpec::default() })?;
-    bridge.reconnect_until(|owner| Ok(owner != bridge.cluster.holder()?))?;
-    SIDES.iter().try_for_each(|side| bridge.cluster.wait_forwarding(side))?;
-    Ok(bridge)
+    let fixture = ClusterFixture::connected(env, ClusterSpec { profile: "wan", ..ClusterSpec::default() })?;
+    fixture.reconnect_until(|owner| Ok(owner != fixture.cluster.holder()?))?;
+    SIDES.iter().try_for_each(|side| fixture.cluster.wait_forwarding(side))?;
+    Ok(fixture)
 }
 
 /// Moves the tunnel if the holder owns it, until the placement is stable. Returns the owner and the holder.
-pub(super) fn separate_owner_from_holder(bridge: &ClusterFixture) -> Result<(Edge, Edge)> {
+pub(super) fn separate_owner_from_holder(fixture: &ClusterFixture) -> Result<(Edge, Edge)> {
     eventually(TIMEOUT, || {
-        bridge.cluster.wait_no_moves()?;
-        let (owner, holder) = (bridge.owner()?, bridge.cluster.holder()?);
+        fixture.cluster.wait_no_moves()?;
+        let (owner, holder) = (fixture.owner()?, fixture.cluster.holder()?);
         if owner != holder {
             return Ok((owner, holder));
         }
         let other =
-            bridge.cluster.placement()?.iter().find_map(|place| place.owner.filter(|it| *it != holder));
-        bridge.cluster.move_segment(tunnel_segment(bridge)?, other.context("no other node serves")?)?;
+            fixture.cluster.placement()?.iter().find_map(|place| place.owner.filter(|it| *it != holder));
+        fixture.cluster.move_segment(tunnel_segment(fixture)?, other.context("no other node serves")?)?;
         Err("the holder owns the tunnel".into())
     })
 }
 
 /// Gives the service addresses and the tunnel to these nodes, until the placement is stable.
-fn place(bridge: &ClusterFixture, holder: Edge, owner: Edge) -> Result {
+fn place(fixture: &ClusterFixture, holder: Edge, owner: Edge) -> Result {
     eventually(TIMEOUT, || {
-        bridge.cluster.move_segment(0, holder)?;
-        bridge.cluster.move_segment(tunnel_segment(bridge)?, owner)?;
-        bridge.cluster.wait_no_moves()?;
-        ensure!((bridge.cluster.holder()?, bridge.owner()?) == (holder, owner), "the segments moved again");
+        fixture.cluster.move_segment(0, holder)?;
+        fixture.cluster.move_segment(tunnel_segment(fixture)?, owner)?;
+        fixture.cluster.wait_no_moves()?;
+        ensure!((fixture.cluster.holder()?, fixture.owner()?) == (holder, owner), "the segments moved again");
         Ok(())
     })
 }
 
-fn tunnel_segment(bridge: &ClusterFixture) -> Result<u64> {
-    bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")
+fn tunnel_segment(fixture: &ClusterFixture) -> Result<u64> {
+    fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")
 }
 
 /// Checks that a tunnel whose owner is not the holder needs no relay. Returns the holder.
-fn check_not_relayed(bridge: &ClusterFixture) -> Result<Edge> {
-    let (_, holder) = separate_owner_from_holder(bridge)?;
-    SIDES.iter().try_for_each(|side| bridge.cluster.wait_forwarding(side))?;
-    let [relayed, outside, inside] = count_transfers(bridge)?;
+fn check_not_relayed(fixture: &ClusterFixture) -> Result<Edge> {
+    let (_, holder) = separate_owner_from_holder(fixture)?;
+    SIDES.iter().try_for_each(|side| fixture.cluster.wait_forwarding(side))?;
+    let [relayed, outside, inside] = count_transfers(fixture)?;
     ensure!(
         relayed == 0 && outside > 0 && inside > 0,
         "{relayed} packets were relayed; {outside} were forwarded outside and {inside} inside"
@@ -267,8 +258,8 @@ fn check_not_relayed(bridge: &ClusterFixture) -> Result<Edge> {
     Ok(holder)
 }
 
-fn check_only_relayed(bridge: &ClusterFixture) -> Result {
-    let [relayed, outside, inside] = count_transfers(bridge)?;
+fn check_only_relayed(fixture: &ClusterFixture) -> Result {
+    let [relayed, outside, inside] = count_transfers(fixture)?;
     ensure!(
         relayed > 0 && outside + inside == 0,
         "{relayed} packets relayed, {} forwarded",
@@ -278,31 +269,31 @@ fn check_only_relayed(bridge: &ClusterFixture) -> Result {
 }
 
 /// Transfers data in both directions and families. Returns the packets relayed, and those forwarded on each side.
-fn count_transfers(bridge: &ClusterFixture) -> Result<[u64; 3]> {
+fn count_transfers(fixture: &ClusterFixture) -> Result<[u64; 3]> {
     let counts = || -> Result<[u64; 3]> {
         std::thread::sleep(METRICS_DELAY);
-        let total = |metric, label| bridge.cluster.total(metric, label);
+        let total = |metric, label| fixture.cluster.total(metric, label);
         Ok([total(RELAYED, "")?, total(FORWARDED, "outside")?, total(FORWARDED, "inside")?])
     };
-    bridge.ping()?;
+    fixture.ping()?;
     let before = counts()?;
     for ipv6 in [false, true] {
-        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB / 4)?;
+        transfer_both_ways(&fixture.cluster.client, server(ipv6), MIB / 4)?;
     }
     let after = counts()?;
     Ok([0, 1, 2].map(|at| after[at] - before[at]))
 }
 
 /// Runs a planned operation under a counted stream, which must lose and duplicate nothing.
-fn check_lossless(env: &TestEnv, bridge: &ClusterFixture, operation: impl FnOnce() -> Result) -> Result {
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
-    let before = bridge.cluster.overflowed()?;
+fn check_lossless(env: &TestEnv, fixture: &ClusterFixture, operation: impl FnOnce() -> Result) -> Result {
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let before = fixture.cluster.overflowed()?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     operation()?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let counted = probe.count();
     env.note(format_args!("planned moves: {} of {} datagrams lost", counted.lost, counted.sent));
-    bridge.cluster.check_lossless(counted, bridge.cluster.overflowed()? - before)
+    fixture.cluster.check_lossless(counted, fixture.cluster.overflowed()? - before)
 }
 
 /// Waits until a node reports the code `relaying` with this text, or with `None` until it does not report it.
@@ -320,24 +311,24 @@ fn wait_notice(cluster: &Cluster, edge: Edge, text: Option<&str>) -> Result {
 /// Checks the invariants, including I7.
 fn finish(
     env: &TestEnv,
-    bridge: &ClusterFixture,
-    proof: InvariantCheck,
+    fixture: &ClusterFixture,
+    check: InvariantCheck,
     allowed: Allowed,
 ) -> Result<CapturedTraffic> {
-    let seen = proof.finish(env, bridge, allowed)?;
+    let seen = check.finish(env, fixture, allowed)?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(bridge, |frame| once.observe(frame, echo::PORT))?;
+    seen.for_each_inside(fixture, |frame| once.observe(frame, echo::PORT))?;
     once.finish(0).must_hold("I7")?;
     Ok(seen)
 }
 
 /// Returns the ESP packets with the client's source address that a machine has sent.
 fn client_esp<'a>(
-    bridge: &ClusterFixture,
+    fixture: &ClusterFixture,
     seen: &'a CapturedTraffic,
     machine: &str,
 ) -> Result<Vec<&'a Packet>> {
-    let (ports, port) = (bridge.cluster.fabric.ports()?, Port::new(Net::Outside, machine));
+    let (ports, port) = (fixture.cluster.fabric.ports()?, Port::new(Net::Outside, machine));
     let is_esp = |packet: &&Packet| packet.source == CLIENT && matches!(packet.payload, Payload::Esp(_));
     Ok(seen.outside.iter().filter(is_esp).filter(|packet| ports.get(&packet.via) == Some(&port)).collect())
 }

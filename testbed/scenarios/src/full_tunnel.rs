@@ -6,25 +6,13 @@
 //! ```
 
 use std::net::{Ipv4Addr, TcpStream};
-use std::time::Duration;
 
-use serde_json::Value;
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::netns::{self, Netns};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{NET, POOL, TestEnv, World, http};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::netns;
 
-use super::Scenario;
 use super::cloud_vm::manual_example;
 use super::external_steering::set_next_hops;
 use super::firewall::check_responds;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -2,24 +2,13 @@
 
 use std::io::Write;
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, date_time_ymd};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
-use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::flood::Flood;
 use testbed_net::world::monitor::Monitor;
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{SERVICE, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::certified_gateway;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -116,14 +105,14 @@ fn pool(env: &TestEnv) -> Result {
 }
 
 fn gauges(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let only_the_owner_counts = |bridge: &ClusterFixture| {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let only_the_owner_counts = |fixture: &ClusterFixture| {
         eventually(TIMEOUT, || {
-            let owner = bridge.owner()?;
-            ensure!(bridge.cluster.present().contains(&owner), "{owner} is down");
-            for edge in bridge.cluster.present() {
+            let owner = fixture.owner()?;
+            ensure!(fixture.cluster.present().contains(&owner), "{owner} is down");
+            for edge in fixture.cluster.present() {
                 for name in ["pontoon_ike_sas", "pontoon_child_sas"] {
-                    let value = bridge.cluster.node(edge).metric(name, "")?;
+                    let value = fixture.cluster.node(edge).metric(name, "")?;
                     ensure!(
                         value == f64::from(edge == owner),
                         "{name} is {value} on {edge}; the owner is {owner}"
@@ -133,11 +122,11 @@ fn gauges(env: &TestEnv) -> Result {
             Ok(owner)
         })
     };
-    let owner = only_the_owner_counts(&bridge)?;
-    bridge.cluster.kill(owner)?;
-    let successor = only_the_owner_counts(&bridge)?;
+    let owner = only_the_owner_counts(&fixture)?;
+    fixture.cluster.kill(owner)?;
+    let successor = only_the_owner_counts(&fixture)?;
     let monitor =
-        Monitor { node: bridge.cluster.node(successor), machine: bridge.cluster.machine(successor) };
+        Monitor { node: fixture.cluster.node(successor), machine: fixture.cluster.machine(successor) };
     monitor.wait_raised("node-down", "warning").map(drop)
 }
 

@@ -3,21 +3,13 @@
 
 use std::net::IpAddr;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::netns::Netns;
+use testbed_net::fixtures::single_node::{ESP, IKE};
+use testbed_net::world::echo;
 use testbed_net::world::networkd::Networkd;
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{
-    CLIENT, NET, NET6, POOL, POOL6, SERVER, SERVER6, TestEnv, World, echo, echo_from, eventually,
-};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::host_reconcile::{TIMEOUT, wait_healthy, wait_unhealthy, wait_warning};
 use super::wire_checks::send_probes;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -2,21 +2,11 @@
 //! reports why.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::pontoon::{Machine, Pontoon};
-use testbed_net::world::{
-    CLIENT, INSIDE, INSIDE6, NODE, POOL, POOL6, SERVER, SERVER6, SERVICE, TestEnv, World, eventually, http,
-};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::pontoon::Machine;
+use testbed_net::world::{INSIDE, INSIDE6, NODE};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -129,8 +119,8 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
 }
 
 fn hand_over(env: &TestEnv) -> Result {
-    let bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let cluster = &bridge.cluster;
+    let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let cluster = &fixture.cluster;
     type Switch = fn(&Netns, Edge, bool) -> Result;
     let faults: [(&str, &str, Switch); 3] = [
         ("cut-off", "eth1.forwarding", |machine, _, broken| {

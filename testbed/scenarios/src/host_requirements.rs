@@ -1,23 +1,12 @@
 //! A node's requirements on its host and switch: the shipped sysctls, capabilities, and MLD snooping.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use serde_json::Value;
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{INSIDE6, SERVER6, SERVICE, TestEnv, World, eventually, pontoon};
-use testbed_support::ensure;
-use testbed_support::exec;
+use testbed_net::world::{INSIDE6, pontoon};
 use testbed_support::exec::Daemon;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::host_reconcile::{TIMEOUT, run_ip_commands, wait_healthy, wait_traffic, wait_warning};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -52,9 +41,9 @@ fn sysctl_file(env: &TestEnv) -> Result {
     let file = env.path("60-pontoon.conf");
     std::fs::write(&file, lines.join("\n")).context(file.display())?;
 
-    let mut bridge =
+    let mut fixture =
         ClusterFixture::loaded(env, ClusterSpec::relaxed(), &Gateway::default(), &Settings::default())?;
-    let cluster = &mut bridge.cluster;
+    let cluster = &mut fixture.cluster;
     let edges: Vec<Edge> = cluster.edges().collect();
     for &edge in &edges {
         cluster.kill(edge)?;
@@ -78,9 +67,9 @@ fn sysctl_file(env: &TestEnv) -> Result {
 
     // Only the holder may use the service address in ARP, although the owner of the tunnel sends from it.
     let holder = cluster.placement()?[0].owner.context("segment 0 has no owner")?;
-    bridge.client.initiate(ALICE)?;
-    bridge.reconnect_until(|owner| Ok(owner != holder))?;
-    let cluster = &mut bridge.cluster;
+    fixture.client.initiate(ALICE)?;
+    fixture.reconnect_until(|owner| Ok(owner != holder))?;
+    let cluster = &mut fixture.cluster;
     for edge in edges.iter().filter(|edge| **edge != holder) {
         let port = Port::new(Net::Outside, &edge.to_string());
         cluster.fabric.add_rule(&format!("iifname {port} arp saddr ip {SERVICE} counter"))?;

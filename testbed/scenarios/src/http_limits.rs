@@ -3,17 +3,11 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::time::Duration;
 
-use testbed_net::fixtures::single_node::Connected;
 use testbed_net::world::monitor::Monitor;
-use testbed_net::world::pontoon::{METRICS, Pontoon};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::pontoon::METRICS;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "monitoring::idle_http_clients",

@@ -2,17 +2,10 @@
 //!
 //! Every tunnel uses ESP without UDP encapsulation, and must survive the loss of its owner with the same SAs.
 
-use std::time::Duration;
-
-use serde_json::Value;
 use testbed_net::vm::{Vm, image};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::{CLIENT, NET, POOL, SERVER, SERVICE, TestEnv, content, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::content;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

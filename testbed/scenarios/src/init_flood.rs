@@ -1,17 +1,9 @@
 //! 10,000 spoofed IKE_SA_INIT requests per second for ten seconds. An established tunnel keeps its throughput, memory
 //! stays bounded, the Raft log does not grow, and a legitimate client can still connect.
 
-use std::time::Duration;
-
-use testbed_net::charon::Connection;
-use testbed_net::fixtures::single_node::{ALICE, Connected, MIB, server};
 use testbed_net::world::flood::Flood;
-use testbed_net::world::http::Job;
-use testbed_net::world::{SERVICE, TestEnv, http};
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "load::init_flood",

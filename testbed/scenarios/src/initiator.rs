@@ -6,26 +6,14 @@
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
 use ipsec::types::Segment;
 use testbed_checkers::{i1_no_repeats, i3_same_bytes};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
 use testbed_net::fixtures::SLACK_US;
-use testbed_net::fixtures::cluster::{CapturedTraffic, ClusterFixture};
-use testbed_net::fixtures::single_node::{CertificateAuth, ESP, IKE};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::pontoon::Pontoon;
+use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::world::switch::Impairment;
-use testbed_net::world::{CLIENT, NET, SERVER, SERVICE, TestEnv, World, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::{expect_exit, restart_and_rebalance};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -293,34 +281,34 @@ fn kill(env: &TestEnv) -> Result {
     cluster.turn_offloads_off()?;
     let client = start_branch(&cluster.client, &cluster.path("branch"), &Settings::default())?;
     client.load(&branch())?;
-    let mut bridge = ClusterFixture { client, cluster };
-    let capture = bridge.cluster.capture(SnapLen::Whole)?;
-    let owner = owner(&bridge.cluster)?;
+    let mut fixture = ClusterFixture { client, cluster };
+    let capture = fixture.cluster.capture(SnapLen::Whole)?;
+    let owner = owner(&fixture.cluster)?;
     // Drop the IKE_AUTH responses: the branch has an IKE SA, but no node learns of it.
     let answers = "iifname out-client udp sport 4500 @th,64,32 0 counter drop";
-    bridge.cluster.fabric.add_rule(answers)?;
-    bridge.cluster.any()?.apply(&psk_config("always"))?;
+    fixture.cluster.fabric.add_rule(answers)?;
+    fixture.cluster.any()?.apply(&psk_config("always"))?;
     eventually(TIMEOUT, || {
-        ensure!(bridge.cluster.fabric.matched_frames()? > 0, "no IKE_AUTH response");
+        ensure!(fixture.cluster.fabric.matched_frames()? > 0, "no IKE_AUTH response");
         Ok(())
     })?;
-    bridge.cluster.kill(owner)?;
-    bridge.cluster.heal()?;
-    wait_established(&bridge.client, bridge.cluster.any()?)?;
-    echo(&bridge.cluster.client)?;
-    let first = bridge.client.only_sa(BRANCH)?;
-    let log = bridge.client.log();
+    fixture.cluster.kill(owner)?;
+    fixture.cluster.heal()?;
+    wait_established(&fixture.client, fixture.cluster.any()?)?;
+    echo(&fixture.cluster.client)?;
+    let first = fixture.client.only_sa(BRANCH)?;
+    let log = fixture.client.log();
     ensure!(log.matches("established between").count() == 1, "the gateway established more than one IKE SA");
-    restart_and_rebalance(&mut bridge.cluster, owner)?;
+    restart_and_rebalance(&mut fixture.cluster, owner)?;
 
-    let owner = bridge.cluster.owner_of(&first)?;
-    bridge.cluster.kill(owner)?;
-    eventually(TIMEOUT, || echo(&bridge.cluster.client))?;
-    wait_established(&bridge.client, bridge.cluster.any()?)?;
-    let second = bridge.client.only_sa(BRANCH)?;
+    let owner = fixture.cluster.owner_of(&first)?;
+    fixture.cluster.kill(owner)?;
+    eventually(TIMEOUT, || echo(&fixture.cluster.client))?;
+    wait_established(&fixture.client, fixture.cluster.any()?)?;
+    let second = fixture.client.only_sa(BRANCH)?;
     ensure!(first.spi_i == second.spi_i, "the tunnel was replaced: {first:?} and {second:?}");
 
-    let seen = CapturedTraffic::read(&bridge, capture.stop()?)?;
+    let seen = CapturedTraffic::read(&fixture, capture.stop()?)?;
     i1_no_repeats::check(&seen.outside).must_hold("I1")?;
     let established = u64::from_str_radix(&first.spi_i, 16).context("an SPI")?;
     i3_same_bytes::check(&seen.outside, SERVICE.into(), &[established], &[], SLACK_US).must_not_break("I3")

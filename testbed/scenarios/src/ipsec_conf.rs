@@ -2,18 +2,9 @@
 
 use std::fs;
 
-use serde_json::json;
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, ESP, Gateway, IKE};
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::{NET, SERVICE, TestEnv};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::fixtures::single_node::{ESP, IKE};
 
-use super::Scenario;
-use super::steps::expect_exit;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "config::ipsec_conf",

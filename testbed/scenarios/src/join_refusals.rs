@@ -1,17 +1,9 @@
 //! Unauthorized nodes cannot join a cluster. The reason appears in the command's output, in the log of the joining
 //! node, and in the log of the member that it contacted.
 
-use std::time::Duration;
-
 use raft::join::JoinToken;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::{edges, expect_exit};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "membership::join_refusals",

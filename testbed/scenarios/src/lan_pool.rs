@@ -1,20 +1,12 @@
 //! A pool inside the subnet of the inside link: the server has no route to the clients, and resolves their addresses.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, IkeSa, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::{SERVICE, TestEnv, eventually, spray};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::charon::IkeSa;
+use testbed_net::world::spray;
 
-use super::Scenario;
 use super::external_steering::set_next_hops;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -65,6 +65,7 @@ mod peer_address;
 mod peer_rules;
 mod pki;
 mod post_quantum;
+mod prelude;
 mod profiles;
 mod quick;
 mod quorum_loss;

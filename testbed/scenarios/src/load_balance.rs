@@ -2,20 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::probe::{EchoProbe, ProbeCounts};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "load::balance",

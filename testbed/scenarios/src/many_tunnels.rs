@@ -1,14 +1,8 @@
 //! 200 simultaneous tunnels from one client machine, each with its own traffic.
 
-use std::time::Instant;
-
-use testbed_net::fixtures::single_node::{ALICE, Connected};
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::TestEnv;
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "load::two_hundred_tunnels",

@@ -1,22 +1,10 @@
 //! A cluster grows, shrinks and restarts node by node under load, without packet loss or new handshakes.
 
-use std::time::{Duration, Instant};
-
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::disk::{DiskFault, DiskFaultGuard};
-use testbed_net::world::probe::{EchoProbe, ProbeCounts};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::{edges, expect_exit, restart_and_rebalance};
 use crate::chaos;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -78,8 +66,8 @@ const NOT_FOUND: i32 = 5;
 
 fn grow_and_shrink(env: &TestEnv) -> Result {
     let tunnels = env.choose(16, 100);
-    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 7, tunnels)?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let (mut fixture, tunnels) = cluster_with_tunnels(env, 3, 7, tunnels)?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let all: Vec<Edge> = cluster.edges().collect();
         for wanted in [5, 7] {
             for &edge in &all[..wanted] {
@@ -105,8 +93,8 @@ fn grow_and_shrink(env: &TestEnv) -> Result {
 }
 
 fn rolling_restart(env: &TestEnv) -> Result {
-    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 3, env.choose(16, 100))?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let (mut fixture, tunnels) = cluster_with_tunnels(env, 3, 3, env.choose(16, 100))?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         for edge in cluster.edges() {
             stop_as_follower(cluster, edge)?;
             cluster.wait_settled()?;
@@ -141,11 +129,11 @@ fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
 
 /// Loss caused by the crash itself is not counted; `c1` and `c3` cover that.
 fn drain_and_remove(env: &TestEnv) -> Result {
-    let (mut bridge, tunnels) = cluster_with_tunnels(env, 4, 4, env.choose(16, 100))?;
-    let dead = bridge.cluster.edges().last().context("four nodes")?;
-    bridge.cluster.kill(dead)?;
-    bridge.cluster.wait_settled()?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let (mut fixture, tunnels) = cluster_with_tunnels(env, 4, 4, env.choose(16, 100))?;
+    let dead = fixture.cluster.edges().last().context("four nodes")?;
+    fixture.cluster.kill(dead)?;
+    fixture.cluster.wait_settled()?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         cluster.any()?.cli_ok(&["members", "remove", &dead.to_string()])?;
         let voters = cluster.any()?.json(&["status"])?["quorum"]["voters"].clone();
         ensure!(voters == 3, "{voters} voters remain after removing one of 4");
@@ -169,32 +157,32 @@ pub(super) fn cluster_with_tunnels(
     tunnels: usize,
 ) -> Result<(ClusterFixture, Tunnels)> {
     let shape = ClusterSpec { nodes, members: Some(members), ..ClusterSpec::relaxed() };
-    let bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
-    let tunnels = Tunnels::connect(&bridge.client, tunnels)?;
-    Ok((bridge, tunnels))
+    let fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&fixture.client, tunnels)?;
+    Ok((fixture, tunnels))
 }
 
 /// Runs `steps` while a counted probe stream flows in every tunnel.
 pub(super) fn run_under_load(
     env: &TestEnv,
-    bridge: &mut ClusterFixture,
+    fixture: &mut ClusterFixture,
     tunnels: &Tunnels,
     steps: impl FnOnce(&mut Cluster, &[EchoProbe]) -> Result,
 ) -> Result {
-    let proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
+    let check = InvariantCheck::start(fixture, SnapLen::Headers)?;
     let probes: Vec<EchoProbe> = tunnels
         .addresses()
         .iter()
         .map(|&from| {
-            EchoProbe::start(&bridge.cluster.client, from, env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY))
+            EchoProbe::start(&fixture.cluster.client, from, env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY))
         })
         .collect::<Result<_>>()?;
     wait_all_alive(&probes)?;
-    let (started, before) = (Instant::now(), bridge.cluster.overflowed()?);
-    steps(&mut bridge.cluster, &probes)?;
+    let (started, before) = (Instant::now(), fixture.cluster.overflowed()?);
+    steps(&mut fixture.cluster, &probes)?;
     let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
     let counted = ProbeCounts::all(&probes);
-    let overflowed = bridge.cluster.overflowed()?.saturating_sub(before);
+    let overflowed = fixture.cluster.overflowed()?.saturating_sub(before);
     let ProbeCounts { sent, lost, duplicated } = counted;
     env.note(format_args!(
         "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} \
@@ -203,8 +191,8 @@ pub(super) fn run_under_load(
         outage.as_millis()
     ));
     drop(probes);
-    proof.finish(env, bridge, Allowed::default())?;
-    bridge.cluster.check_lossless(counted, overflowed)
+    check.finish(env, fixture, Allowed::default())?;
+    fixture.cluster.check_lossless(counted, overflowed)
 }
 
 pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
@@ -212,9 +200,9 @@ pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
 }
 
 fn leave_again(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let cluster = &mut bridge.cluster;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let cluster = &mut fixture.cluster;
     let [first, second, third] = edges(cluster)?;
     let id_of = |cluster: &Cluster, edge: Edge| -> Result<u64> {
         cluster.digest(edge)?;
@@ -265,8 +253,8 @@ fn leave_again(env: &TestEnv) -> Result {
     cluster.leave(third)?;
     cluster.join(third)?;
     cluster.wait_balanced()?;
-    bridge.ping()?;
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    fixture.ping()?;
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 fn repeated_commands(env: &TestEnv) -> Result {

@@ -7,22 +7,10 @@
 //! while its own request is outstanding.
 
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
 
-use testbed_net::charon::{Charon, Connection, IkeSa, Settings};
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, MIB, server};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::http::Job;
-use testbed_net::world::netns::Netns;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{CLIENT, TestEnv, eventually, http};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::charon::IkeSa;
 
-use super::Scenario;
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -111,35 +99,35 @@ fn roam(env: &TestEnv) -> Result {
 }
 
 fn kill(env: &TestEnv) -> Result {
-    let mut bridge =
+    let mut fixture =
         ClusterFixture::loaded(env, ClusterSpec::default(), &Gateway::default(), &Settings::default())?;
-    bridge.client.load(&mobile())?;
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
-    let before = bridge.client.only_sa(ALICE)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    fixture.client.load(&mobile())?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    let before = fixture.client.only_sa(ALICE)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     for (changes, dies_after_ms) in (0..).zip(KILL_DELAYS_MS) {
-        let (owner, mark) = (bridge.owner()?, bridge.client.log_length());
+        let (owner, mark) = (fixture.owner()?, fixture.client.log_length());
         let new = address(changes + 1);
         // Count IKE messages (non-ESP marker) from the new address.
         let rule = format!("iifname out-client ip saddr {new} udp dport 4500 @th,64,32 0 counter");
-        bridge.cluster.fabric.add_rule(&rule)?;
-        change_address(&bridge.cluster.client, changes)?;
+        fixture.cluster.fabric.add_rule(&rule)?;
+        change_address(&fixture.cluster.client, changes)?;
         eventually(TIMEOUT, || {
-            ensure!(bridge.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}");
+            ensure!(fixture.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}");
             Ok(())
         })?;
         std::thread::sleep(Duration::from_millis(dies_after_ms));
         let killed = Instant::now();
-        bridge.cluster.kill(owner)?;
+        fixture.cluster.kill(owner)?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context(format!("from {new}"))?;
         let outage = probe.longest_silence(killed).as_millis();
         env.note(format_args!(
             "killed {dies_after_ms} ms after the first message from {new}: outage of {outage} ms"
         ));
         eventually(TIMEOUT, || {
-            let sa = bridge.cluster.sa(&before)?;
+            let sa = fixture.cluster.sa(&before)?;
             let reported = sa["peer_address"].as_str().unwrap_or_default();
             ensure!(
                 reported.starts_with(&format!("{new}:")),
@@ -148,11 +136,11 @@ fn kill(env: &TestEnv) -> Result {
             Ok(())
         })?;
         // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
-        bridge.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
-        bridge.cluster.heal()?;
-        restart_and_rebalance(&mut bridge.cluster, owner)?;
+        fixture.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
+        fixture.cluster.heal()?;
+        restart_and_rebalance(&mut fixture.cluster, owner)?;
     }
     drop(probe);
-    expect_same_ike_sa(&bridge.client, &before)?;
-    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    expect_same_ike_sa(&fixture.client, &before)?;
+    check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }

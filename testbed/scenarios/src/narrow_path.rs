@@ -5,18 +5,10 @@
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Gateway, server};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::http::{self, Job};
-use testbed_net::world::netns::{self, Netns};
-use testbed_net::world::{POOL, SERVICE, TestEnv, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::netns;
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -5,18 +5,10 @@
 //! ```
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::{CLIENT, SERVICE, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
 use super::narrow_path::{PEER, add_chain, behind_router};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -5,18 +5,10 @@
 //! state.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::ALICE;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::{SERVER, TestEnv, echo, eventually, nat};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{echo, nat};
 
-use super::Scenario;
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -43,37 +35,37 @@ fn five_nodes(env: &TestEnv) -> Result {
 }
 
 fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec { nat: true, ..shape })?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
-    let inner = bridge.inner()?;
-    let receiver = bridge.cluster.client.within(move || -> Result<UdpSocket> {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec { nat: true, ..shape })?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
+    let inner = fixture.inner()?;
+    let receiver = fixture.cluster.client.within(move || -> Result<UdpSocket> {
         let socket = UdpSocket::bind((inner, DOWNLINK_PORT)).context("the client's socket")?;
         socket.set_read_timeout(Some(Duration::from_secs(1)))?;
         Ok(socket)
     })??;
-    let sender = bridge.cluster.server.within(move || -> Result<UdpSocket> {
+    let sender = fixture.cluster.server.within(move || -> Result<UdpSocket> {
         let socket = UdpSocket::bind((SERVER, 0)).context("the server's socket")?;
         socket.connect((inner, DOWNLINK_PORT))?;
         Ok(socket)
     })??;
     check_downlink(&sender, &receiver, 3)?;
     for port in [nat::FIRST_PORT + 7, nat::FIRST_PORT + 8] {
-        let owner = bridge.owner()?;
-        nat::map(bridge.cluster.nat.as_ref().context("a NAT")?, port)?;
+        let owner = fixture.owner()?;
+        nat::map(fixture.cluster.nat.as_ref().context("a NAT")?, port)?;
         receiver.send_to(b"here I am", (SERVER, echo::PORT)).context("the uplink")?;
         // The next owner can learn the new port only from the Raft log.
         eventually(TIMEOUT, || {
-            let sa = bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?;
+            let sa = fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?;
             let peer = sa["peer_address"].as_str().context("an address")?;
             ensure!(peer.ends_with(&format!(":{port}")), "the recorded client address is {peer}");
             Ok(())
         })?;
-        bridge.cluster.kill(owner)?;
-        bridge.cluster.wait_settled()?;
+        fixture.cluster.kill(owner)?;
+        fixture.cluster.wait_settled()?;
         check_downlink(&sender, &receiver, 20).context(format!("the downlink to port {port}"))?;
-        restart_and_rebalance(&mut bridge.cluster, owner)?;
+        restart_and_rebalance(&mut fixture.cluster, owner)?;
     }
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 /// Sends `count` numbered datagrams to the client and checks that each arrives.

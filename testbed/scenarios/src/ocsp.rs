@@ -1,21 +1,12 @@
 //! OCSP with OpenSSL as the responder: across takeovers and restarts, while the responder is down, and switched off.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected};
-use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::http::Server;
 use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::certificate_rules::with_remote;
-use super::steps::{certified_gateway, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -39,71 +30,71 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 fn cluster(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let (gateway, signer) = (certified_gateway(env, &root, Key::P256)?, signer(&root, "responder"));
-    let mut bridge = ClusterFixture::loaded(
+    let mut fixture = ClusterFixture::loaded(
         env,
         ClusterSpec { profile: "wan", ..ClusterSpec::default() },
         &gateway,
         &Settings::default(),
     )?;
-    bridge.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"strict\""))?;
-    let (place, dir) = ((&bridge.cluster.server, PORT), env.path("responder"));
+    fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"strict\""))?;
+    let (place, dir) = ((&fixture.cluster.server, PORT), env.path("responder"));
     let responder = Responder::start(place, &dir, (&root, &signer), (&[1, 2, 3], &[4]))?;
-    let present = |bridge: &ClusterFixture, serial: u8| {
+    let present = |fixture: &ClusterFixture, serial: u8| {
         let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| name_responder(params, serial, PORT));
-        bridge.client.clear_credentials()?;
-        bridge.client.load(
+        fixture.client.clear_credentials()?;
+        fixture.client.load(
             &Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) }.with_certificate(&own, &root),
         )
     };
-    let wait_closed = |bridge: &ClusterFixture| {
+    let wait_closed = |fixture: &ClusterFixture| {
         eventually(TIMEOUT, || {
-            ensure!(bridge.cluster.any()?.sas()?.is_empty(), "the tunnel remains");
-            ensure!(bridge.client.sas()?.is_empty(), "the client was not notified");
+            ensure!(fixture.cluster.any()?.sas()?.is_empty(), "the tunnel remains");
+            ensure!(fixture.client.sas()?.is_empty(), "the client was not notified");
             Ok(())
         })
     };
     for (serial, what) in [(4, "a revoked certificate"), (5, "an unknown certificate")] {
-        present(&bridge, serial)?;
-        expect_login_refused(&bridge.client, bridge.cluster.any()?, REFUSED).context(what)?;
+        present(&fixture, serial)?;
+        expect_login_refused(&fixture.client, fixture.cluster.any()?, REFUSED).context(what)?;
     }
     eventually(TIMEOUT, || {
-        for edge in bridge.cluster.present() {
-            let stored = bridge.cluster.node(edge).data_dir().join("revocations/ocsp/responders");
+        for edge in fixture.cluster.present() {
+            let stored = fixture.cluster.node(edge).data_dir().join("revocations/ocsp/responders");
             ensure!(stored.exists(), "{edge} has not learned the responder");
         }
         Ok(())
     })?;
 
     // The new owner has never seen the certificate.
-    present(&bridge, 1)?;
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
-    let owner = bridge.owner()?;
-    bridge.cluster.kill(owner)?;
-    bridge.cluster.wait_settled()?;
+    present(&fixture, 1)?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    let owner = fixture.owner()?;
+    fixture.cluster.kill(owner)?;
+    fixture.cluster.wait_settled()?;
     responder.set(&[2, 3], &[1, 4])?;
-    wait_closed(&bridge).context("after a kill")?;
+    wait_closed(&fixture).context("after a kill")?;
 
-    present(&bridge, 2)?;
-    bridge.client.initiate(ALICE)?;
-    for edge in bridge.cluster.present() {
-        bridge.cluster.kill(edge)?;
+    present(&fixture, 2)?;
+    fixture.client.initiate(ALICE)?;
+    for edge in fixture.cluster.present() {
+        fixture.cluster.kill(edge)?;
     }
     responder.set(&[3], &[1, 2, 4])?;
-    for edge in bridge.cluster.edges() {
-        bridge.cluster.restart(edge)?;
+    for edge in fixture.cluster.edges() {
+        fixture.cluster.restart(edge)?;
     }
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_served()?;
-    wait_closed(&bridge).context("after a restart of all nodes")?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_served()?;
+    wait_closed(&fixture).context("after a restart of all nodes")?;
 
-    present(&bridge, 3)?;
-    bridge.client.initiate(ALICE)?;
-    let first = bridge.owner()?;
+    present(&fixture, 3)?;
+    fixture.client.initiate(ALICE)?;
+    let first = fixture.owner()?;
     drop(responder);
-    let other = bridge.reconnect_until(|owner| Ok(owner != first)).context("while the responder is down")?;
+    let other = fixture.reconnect_until(|owner| Ok(owner != first)).context("while the responder is down")?;
     eventually(TIMEOUT, || {
-        let status = bridge.cluster.node(other).json(&["status"])?.to_string();
+        let status = fixture.cluster.node(other).json(&["status"])?.to_string();
         ensure!(status.contains("no OCSP status from"), "the failure is not reported: {status}");
         Ok(())
     })

@@ -3,20 +3,11 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{CLIENT, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::sandbox;
 
-use super::Scenario;
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
-use super::steps::expect_exit;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -2,20 +2,11 @@
 //! `swanctl.conf`, and must admit the same clients.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, IsCa, KeyPair};
-use testbed_net::ca::{Ca, Issued, Key};
-use testbed_net::charon::{Charon, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
 use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{CLIENT, NET, SERVER, SERVICE, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "certificates::peer_rules",

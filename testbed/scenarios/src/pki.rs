@@ -1,19 +1,7 @@
 //! The life of certificates from `pontoon pki`, with a strongSwan client: from a directory into the cluster, through
 //! renewal and revocation, the loss of the first node, a new configuration, and a restore.
 
-use std::time::Duration;
-
-use testbed_net::ca::Issued;
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, server};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{NET, NET6, POOL, POOL6, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
-use super::steps::{edges, expect_exit, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "certificates::built_in_ca",

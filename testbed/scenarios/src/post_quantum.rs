@@ -3,22 +3,11 @@
 //!
 //! The installed strongSwan lacks ML-KEM, so `charon::newer` provides a newer build.
 
-use std::time::Duration;
+use testbed_net::charon::Ppk;
+use testbed_net::fixtures::single_node::{ESP, IKE};
 
-use serde_json::Value;
-use testbed_net::charon::{Connection, Ppk, Settings};
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::ClusterSpec;
-use testbed_net::world::pontoon::{PSK, Pontoon};
-use testbed_net::world::{TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -118,46 +107,46 @@ fn mlkem(env: &TestEnv) -> Result {
     let (ike, esp) = (format!("{IKE}-{MLKEM}"), format!("{ESP}-ecp384-{MLKEM}"));
     let gateway = Gateway { ike: vec![ike.clone()], esp: vec![esp.clone()], ..Gateway::default() };
     let settings = Settings { newer: true, ..Settings::default() };
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &settings)?;
-    bridge.client.load(&Connection::client(ALICE).suites(&ike, &esp))?;
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
-    expect_mlkem(&bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?, false)?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &settings)?;
+    fixture.client.load(&Connection::client(ALICE).suites(&ike, &esp))?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
+    expect_mlkem(&fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?, false)?;
 
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     for round in 0..2 {
-        bridge.client.rekey_child(ALICE)?;
-        bridge.ping().context("after a rekey of the Child SA")?;
-        bridge.client.rekey_ike(ALICE)?;
-        bridge.ping().context("after a rekey of the IKE SA")?;
-        rekey_by_gateway(&bridge)?;
-        expect_mlkem(&bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?, true)?;
+        fixture.client.rekey_child(ALICE)?;
+        fixture.ping().context("after a rekey of the Child SA")?;
+        fixture.client.rekey_ike(ALICE)?;
+        fixture.ping().context("after a rekey of the IKE SA")?;
+        rekey_by_gateway(&fixture)?;
+        expect_mlkem(&fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?, true)?;
         if round == 0 {
-            let before = bridge.client.only_sa(ALICE)?;
-            let owner = bridge.owner()?;
-            bridge.cluster.kill(owner)?;
-            eventually(TIMEOUT, || bridge.ping())?;
-            let after = bridge.client.only_sa(ALICE)?;
+            let before = fixture.client.only_sa(ALICE)?;
+            let owner = fixture.owner()?;
+            fixture.cluster.kill(owner)?;
+            eventually(TIMEOUT, || fixture.ping())?;
+            let after = fixture.client.only_sa(ALICE)?;
             ensure!(
                 before.spi_i == after.spi_i && before.child()?.spi_in == after.child()?.spi_in,
                 "the SAs changed"
             );
-            restart_and_rebalance(&mut bridge.cluster, owner)?;
+            restart_and_rebalance(&mut fixture.cluster, owner)?;
         }
     }
-    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }
 
 /// Rekeys the Child SA and the IKE SA with the `rekey` command.
-fn rekey_by_gateway(bridge: &ClusterFixture) -> Result {
+fn rekey_by_gateway(fixture: &ClusterFixture) -> Result {
     for child in [true, false] {
-        let before = bridge.client.only_sa(ALICE)?;
-        let sa = bridge.cluster.sa(&before)?;
+        let before = fixture.client.only_sa(ALICE)?;
+        let sa = fixture.cluster.sa(&before)?;
         let ours = if sa["initiator"] == "us" { "spi_i" } else { "spi_r" };
         let spi = if child { &sa["children"][0]["spi_in"] } else { &sa[ours] };
-        bridge.cluster.any()?.cli_ok(&["rekey", spi.as_str().context("an SPI")?])?;
+        fixture.cluster.any()?.cli_ok(&["rekey", spi.as_str().context("an SPI")?])?;
         eventually(TIMEOUT, || {
-            let now = bridge.client.only_sa(ALICE)?;
+            let now = fixture.client.only_sa(ALICE)?;
             let (old, new) = (before.child()?, now.child()?);
             let changed = if child {
                 new.spi_in != old.spi_in
@@ -167,7 +156,7 @@ fn rekey_by_gateway(bridge: &ClusterFixture) -> Result {
             ensure!(changed && new.state == "INSTALLED", "still {now:?}");
             Ok(())
         })?;
-        bridge.ping()?;
+        fixture.ping()?;
     }
     Ok(())
 }

@@ -4,18 +4,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use serde_json::{Value, json};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Settings};
-use testbed_net::world::pontoon::{PSK, Pontoon};
-use testbed_net::world::{NET, NET6, POOL, POOL6, SERVER, SERVER6, SERVICE, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -3,22 +3,12 @@
 //! These scenarios check only invariants and eventual convergence, so they pass on a slow host. The scenarios `failover`,
 //! `drain`, `membership` and `chaos` check how long an outage lasts and whether a planned move loses packets.
 
-use std::time::{Duration, Instant};
-
 use testbed_checkers::i7_once;
-use testbed_net::charon::Settings;
 use testbed_net::fixtures::cluster;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::echo;
 
-use super::Scenario;
 use crate::chaos::{self, Load, Nemesis, Plan};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -66,55 +56,55 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const LATE_MAX: u64 = 64;
 
 fn connect(env: &TestEnv) -> Result {
-    let bridge = connected(env, 3, 3)?;
+    let fixture = connected(env, 3, 3)?;
     for ipv6 in [false, true] {
-        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB)?;
+        transfer_both_ways(&fixture.cluster.client, server(ipv6), MIB)?;
     }
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    cluster::rekey(&bridge.client, ALICE)?;
-    bridge.client.rekey_ike(ALICE)?;
-    eventually(TIMEOUT, || bridge.ping())?;
-    proof.finish(env, &bridge, Allowed { late_max: LATE_MAX, new_sas: true })?;
-    bridge.client.terminate(ALICE)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    cluster::rekey(&fixture.client, ALICE)?;
+    fixture.client.rekey_ike(ALICE)?;
+    eventually(TIMEOUT, || fixture.ping())?;
+    check.finish(env, &fixture, Allowed { late_max: LATE_MAX, new_sas: true })?;
+    fixture.client.terminate(ALICE)?;
     eventually(TIMEOUT, || {
-        let left = bridge.cluster.any()?.sas()?.len();
+        let left = fixture.cluster.any()?.sas()?.len();
         ensure!(left == 0, "the gateway still has {left} IKE SAs");
         Ok(())
     })
 }
 
 fn failover(env: &TestEnv) -> Result {
-    under_traffic(env, connected(env, 3, 3)?, |bridge, probe| {
+    under_traffic(env, connected(env, 3, 3)?, |fixture, probe| {
         for kill_leader in [false, true] {
-            let victim = if kill_leader { bridge.cluster.leader()? } else { owner(bridge)? };
-            bridge.cluster.kill(victim)?;
-            wait_serving(&bridge.cluster, probe)?;
-            bridge.cluster.restart(victim)?;
-            wait_converged(&mut bridge.cluster, probe)?;
+            let victim = if kill_leader { fixture.cluster.leader()? } else { owner(fixture)? };
+            fixture.cluster.kill(victim)?;
+            wait_serving(&fixture.cluster, probe)?;
+            fixture.cluster.restart(victim)?;
+            wait_converged(&mut fixture.cluster, probe)?;
         }
         Ok(())
     })
 }
 
 fn drain(env: &TestEnv) -> Result {
-    under_traffic(env, connected(env, 3, 3)?, |bridge, probe| {
-        let drained = owner(bridge)?;
-        bridge.cluster.drain(drained)?;
-        wait_serving(&bridge.cluster, probe)?;
-        ensure!(owner(bridge)? != drained, "{drained} is drained but still owns the tunnel");
-        bridge.cluster.undrain(drained)?;
-        wait_converged(&mut bridge.cluster, probe)?;
+    under_traffic(env, connected(env, 3, 3)?, |fixture, probe| {
+        let drained = owner(fixture)?;
+        fixture.cluster.drain(drained)?;
+        wait_serving(&fixture.cluster, probe)?;
+        ensure!(owner(fixture)? != drained, "{drained} is drained but still owns the tunnel");
+        fixture.cluster.undrain(drained)?;
+        wait_converged(&mut fixture.cluster, probe)?;
 
-        let stopped = owner(bridge)?;
-        bridge.cluster.stop(stopped)?;
-        wait_serving(&bridge.cluster, probe)?;
-        bridge.cluster.restart(stopped)?;
-        wait_converged(&mut bridge.cluster, probe)
+        let stopped = owner(fixture)?;
+        fixture.cluster.stop(stopped)?;
+        wait_serving(&fixture.cluster, probe)?;
+        fixture.cluster.restart(stopped)?;
+        wait_converged(&mut fixture.cluster, probe)
     })
 }
 
 fn join_leave(env: &TestEnv) -> Result {
-    under_traffic(env, connected(env, 4, 3)?, |bridge, probe| {
+    under_traffic(env, connected(env, 4, 3)?, |fixture, probe| {
         let voters = |cluster: &Cluster, wanted: u64| {
             eventually(TIMEOUT, || {
                 let voters = &cluster.any()?.json(&["status"])?["quorum"]["voters"];
@@ -122,34 +112,34 @@ fn join_leave(env: &TestEnv) -> Result {
                 Ok(())
             })
         };
-        bridge.cluster.join(bridge.cluster.edges().last().context("four nodes")?)?;
-        wait_converged(&mut bridge.cluster, probe)?;
-        voters(&bridge.cluster, 4)?;
-        bridge.cluster.leave(owner(bridge)?)?;
-        wait_converged(&mut bridge.cluster, probe)?;
-        voters(&bridge.cluster, 3)
+        fixture.cluster.join(fixture.cluster.edges().last().context("four nodes")?)?;
+        wait_converged(&mut fixture.cluster, probe)?;
+        voters(&fixture.cluster, 4)?;
+        fixture.cluster.leave(owner(fixture)?)?;
+        wait_converged(&mut fixture.cluster, probe)?;
+        voters(&fixture.cluster, 3)
     })
 }
 
 fn partition(env: &TestEnv) -> Result {
-    under_traffic(env, connected(env, 5, 5)?, |bridge, probe| {
-        let first = owner(bridge)?;
-        let mut candidates = [bridge.cluster.leader()?].into_iter().chain(bridge.cluster.edges());
+    under_traffic(env, connected(env, 5, 5)?, |fixture, probe| {
+        let first = owner(fixture)?;
+        let mut candidates = [fixture.cluster.leader()?].into_iter().chain(fixture.cluster.edges());
         let minority = [first, candidates.find(|edge| *edge != first).context("five nodes")?];
-        bridge.cluster.partition(&minority)?;
-        wait_serving(&bridge.cluster, probe)?;
-        minority.into_iter().try_for_each(|edge| wait_unhealthy(&bridge.cluster, edge))?;
-        bridge.cluster.heal()?;
-        wait_converged(&mut bridge.cluster, probe)?;
+        fixture.cluster.partition(&minority)?;
+        wait_serving(&fixture.cluster, probe)?;
+        minority.into_iter().try_for_each(|edge| wait_unhealthy(&fixture.cluster, edge))?;
+        fixture.cluster.heal()?;
+        wait_converged(&mut fixture.cluster, probe)?;
 
-        let mute = owner(bridge)?;
+        let mute = owner(fixture)?;
         let directions: Vec<_> =
-            bridge.cluster.edges().filter(|edge| *edge != mute).map(|to| (mute, to)).collect();
-        bridge.cluster.sever(&directions, &[mute])?;
-        wait_serving(&bridge.cluster, probe)?;
-        wait_unhealthy(&bridge.cluster, mute)?;
-        bridge.cluster.heal()?;
-        wait_converged(&mut bridge.cluster, probe)
+            fixture.cluster.edges().filter(|edge| *edge != mute).map(|to| (mute, to)).collect();
+        fixture.cluster.sever(&directions, &[mute])?;
+        wait_serving(&fixture.cluster, probe)?;
+        wait_unhealthy(&fixture.cluster, mute)?;
+        fixture.cluster.heal()?;
+        wait_converged(&mut fixture.cluster, probe)
     })
 }
 
@@ -157,34 +147,34 @@ fn partition(env: &TestEnv) -> Result {
 /// pauses.
 fn connected(env: &TestEnv, nodes: usize, members: usize) -> Result<ClusterFixture> {
     let shape = ClusterSpec { nodes, members: Some(members), profile: "wan", ..ClusterSpec::default() };
-    let bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
-    bridge.client.initiate_within(ALICE, TIMEOUT)?;
-    eventually(TIMEOUT, || bridge.ping())?;
-    Ok(bridge)
+    let fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    fixture.client.initiate_within(ALICE, TIMEOUT)?;
+    eventually(TIMEOUT, || fixture.ping())?;
+    Ok(fixture)
 }
 
 /// Runs `script` while datagrams flow through the tunnel, then checks the invariants over everything that was recorded.
 fn under_traffic(
     env: &TestEnv,
-    mut bridge: ClusterFixture,
+    mut fixture: ClusterFixture,
     script: impl FnOnce(&mut ClusterFixture, &EchoProbe) -> Result,
 ) -> Result {
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
     let started = Instant::now();
-    wait_converged(&mut bridge.cluster, &probe)?;
-    script(&mut bridge, &probe)?;
+    wait_converged(&mut fixture.cluster, &probe)?;
+    script(&mut fixture, &probe)?;
     env.note(format_args!("longest outage {} ms", probe.longest_silence(started).as_millis()));
     drop(probe);
-    let seen = proof.finish(env, &bridge, Allowed { late_max: LATE_MAX, new_sas: false })?;
+    let seen = check.finish(env, &fixture, Allowed { late_max: LATE_MAX, new_sas: false })?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
+    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
     once.finish(0).must_hold("I7")
 }
 
 /// Returns the tunnel's owner, waiting while its segment moves.
-fn owner(bridge: &ClusterFixture) -> Result<Edge> {
-    eventually(TIMEOUT, || bridge.owner())
+fn owner(fixture: &ClusterFixture) -> Result<Edge> {
+    eventually(TIMEOUT, || fixture.owner())
 }
 
 /// Waits until the nodes that are present serve every segment and the tunnel carries traffic.

@@ -2,22 +2,12 @@
 //! the owner killed during EAP and during a session.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::netns::Netns;
 use testbed_net::world::radius::{AccountingRecord, FreeRadius, NAME};
-use testbed_net::world::{CLIENT, SERVER, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, kill_after, settings};
-use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -70,10 +60,10 @@ fn serve(env: &TestEnv, namespace: &Netns, root: &Ca) -> Result<FreeRadius> {
 /// Starts a cluster and its RADIUS server, and loads alice's password into the client.
 fn cluster_with_server(env: &TestEnv) -> Result<(ClusterFixture, FreeRadius)> {
     let root = Ca::root("test");
-    let bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
-    let server = serve(env, &bridge.cluster.server, &root)?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    Ok((bridge, server))
+    let fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let server = serve(env, &fixture.cluster.server, &root)?;
+    fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    Ok((fixture, server))
 }
 
 fn users(env: &TestEnv) -> Result {
@@ -164,16 +154,19 @@ fn second_factor(env: &TestEnv) -> Result {
     // strongSwan's default schedule.
     let patient = Settings { retransmit_timeout: 4.0, retransmit_tries: 5, ..settings() };
     let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
-    let bridge = ClusterFixture::loaded(env, spec, &gateway, &patient)?;
-    bridge.cluster.any()?.apply(&gateway.toml().replace("timeout = \"1s\"", "timeout = \"100s\""))?;
-    let (namespace, dir) = (&bridge.cluster.server, env.path("freeradius"));
+    let fixture = ClusterFixture::loaded(env, spec, &gateway, &patient)?;
+    fixture.cluster.any()?.apply(&gateway.toml().replace("timeout = \"1s\"", "timeout = \"100s\""))?;
+    let (namespace, dir) = (&fixture.cluster.server, env.path("freeradius"));
     let _server =
         FreeRadius::start_slow(namespace, &dir, &root, (ALICE, PASSWORD), &["Class = 0x61"], DELAY)?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    bridge.client.initiate_within(ALICE, Duration::from_secs(110))?;
+    fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    fixture.client.initiate_within(ALICE, Duration::from_secs(110))?;
     // The fourth retransmission is due after 47 s.
-    ensure!(bridge.client.log().contains("retransmit 4 of request"), "the server did not delay its response");
-    bridge.ping()
+    ensure!(
+        fixture.client.log().contains("retransmit 4 of request"),
+        "the server did not delay its response"
+    );
+    fixture.ping()
 }
 
 /// Waits until `count` sessions have ended, and returns the accounting records of each.
@@ -218,20 +211,20 @@ fn number(records: &AccountingRecord, name: &str) -> Result<u64> {
 }
 
 fn kill(env: &TestEnv) -> Result {
-    let (mut bridge, server) = cluster_with_server(env)?;
+    let (mut fixture, server) = cluster_with_server(env)?;
     let steps = env.choose(&[2, 3][..], &[1, 2, 3, 4]);
     for answered in steps {
-        kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
+        kill_after(&mut fixture, *answered).context(format!("after {answered} messages"))?;
     }
 
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
     // Accounting counters are sent to the standby every second.
     std::thread::sleep(Duration::from_millis(2_500));
-    let owner = bridge.owner()?;
-    bridge.cluster.kill(owner)?;
-    eventually(Duration::from_secs(10), || bridge.ping())?;
-    bridge.client.terminate(ALICE)?;
+    let owner = fixture.owner()?;
+    fixture.cluster.kill(owner)?;
+    eventually(Duration::from_secs(10), || fixture.ping())?;
+    fixture.client.terminate(ALICE)?;
     // Ignore the earlier sessions. They were short and close to a change of owner, so their records may be missing
     // (docs/reference/limits.md).
     let records = eventually(Duration::from_secs(10), || {
@@ -254,66 +247,66 @@ fn kill(env: &TestEnv) -> Result {
 
 fn disconnect(env: &TestEnv) -> Result {
     FreeRadius::require_radclient()?;
-    let (mut bridge, server) = cluster_with_server(env)?;
-    let request = |bridge: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
-        server.send_request(&bridge.cluster.server, to.inside().into(), what, attributes)
+    let (mut fixture, server) = cluster_with_server(env)?;
+    let request = |fixture: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
+        server.send_request(&fixture.cluster.server, to.inside().into(), what, attributes)
     };
     let user = format!("User-Name = {ALICE}");
 
     // Disconnect by user name, through a node that does not own the tunnel.
-    let id = connect(&bridge, &server)?;
-    let other = non_owner(&bridge)?;
-    let response = request(&bridge, other, "disconnect", std::slice::from_ref(&user))?;
+    let id = connect(&fixture, &server)?;
+    let other = non_owner(&fixture)?;
+    let response = request(&fixture, other, "disconnect", std::slice::from_ref(&user))?;
     ensure!(
         response.contains("Disconnect-NAK") && response.contains("Missing-Attribute"),
         "without Event-Timestamp: {response}"
     );
     let elsewhere = format!("Acct-Session-Id = {}", "0".repeat(id.len()));
-    let response = request(&bridge, other, "disconnect", &[elsewhere])?;
+    let response = request(&fixture, other, "disconnect", &[elsewhere])?;
     ensure!(
         response.contains("Disconnect-NAK") && response.contains("Session-Context-Not-Found"),
         "unknown session: {response}"
     );
-    bridge.ping()?;
-    let response = request(&bridge, other, "disconnect", &[user, event_timestamp()])?;
+    fixture.ping()?;
+    let response = request(&fixture, other, "disconnect", &[user, event_timestamp()])?;
     ensure!(response.contains("Disconnect-ACK"), "{response}");
-    let stop = wait_session_ended(&bridge, &server, &id)?;
+    let stop = wait_session_ended(&fixture, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Admin-Reset", "{stop:?}");
 
     // Each of these attributes selects a session on its own.
     for (name, value) in [("Framed-IP-Address", INNER.to_owned()), ("Calling-Station-Id", CLIENT.to_string())]
     {
-        let id = connect(&bridge, &server)?;
-        let other = non_owner(&bridge)?;
+        let id = connect(&fixture, &server)?;
+        let other = non_owner(&fixture)?;
         let select = |value: &str| [format!("{name} = {value}"), event_timestamp()];
-        let response = request(&bridge, other, "disconnect", &select(DEAD))?;
+        let response = request(&fixture, other, "disconnect", &select(DEAD))?;
         ensure!(response.contains("Session-Context-Not-Found"), "unknown {name}: {response}");
-        let response = request(&bridge, other, "disconnect", &select(&value))?;
+        let response = request(&fixture, other, "disconnect", &select(&value))?;
         ensure!(response.contains("Disconnect-ACK"), "{name}: {response}");
-        wait_session_ended(&bridge, &server, &id)?;
+        wait_session_ended(&fixture, &server, &id)?;
     }
 
     // Set a timeout on a session that had none, then shorten it.
-    let id = connect(&bridge, &server)?;
+    let id = connect(&fixture, &server)?;
     let session = format!("Acct-Session-Id = {id}");
-    let other = non_owner(&bridge)?;
+    let other = non_owner(&fixture)?;
     let change = |seconds: u32| [session.clone(), format!("Session-Timeout = {seconds}"), event_timestamp()];
     for seconds in [600, 3] {
-        let response = request(&bridge, other, "coa", &change(seconds))?;
+        let response = request(&fixture, other, "coa", &change(seconds))?;
         ensure!(response.contains("CoA-ACK"), "{response}");
-        bridge.ping()?;
+        fixture.ping()?;
     }
-    let stop = wait_session_ended(&bridge, &server, &id)?;
+    let stop = wait_session_ended(&fixture, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Session-Timeout", "{stop:?}");
 
     // After the owner is killed, a surviving node handles the request. An unauthorized sender gets no response.
-    let id = connect(&bridge, &server)?;
-    let owner = bridge.owner()?;
-    bridge.cluster.kill(owner)?;
-    eventually(Duration::from_secs(10), || bridge.ping())?;
-    let other = non_owner(&bridge)?;
+    let id = connect(&fixture, &server)?;
+    let owner = fixture.owner()?;
+    fixture.cluster.kill(owner)?;
+    eventually(Duration::from_secs(10), || fixture.ping())?;
+    let other = non_owner(&fixture)?;
     let session = format!("Acct-Session-Id = {id}");
-    let unauthorized = bridge.cluster.machine(bridge.owner()?);
+    let unauthorized = fixture.cluster.machine(fixture.owner()?);
     let response = server.send_request(
         unauthorized,
         other.inside().into(),
@@ -321,25 +314,25 @@ fn disconnect(env: &TestEnv) -> Result {
         std::slice::from_ref(&session),
     )?;
     ensure!(!response.contains("Received"), "an unauthorized sender got a response: {response}");
-    let metrics = bridge.cluster.node(other).metrics()?;
+    let metrics = fixture.cluster.node(other).metrics()?;
     ensure!(metrics.contains("radius_stranger"), "unauthorized requests are not counted");
-    bridge.ping()?;
-    let response = request(&bridge, other, "disconnect", &[session])?;
+    fixture.ping()?;
+    let response = request(&fixture, other, "disconnect", &[session])?;
     ensure!(response.contains("Disconnect-ACK"), "{response}");
-    wait_session_ended(&bridge, &server, &id).map(drop)
+    wait_session_ended(&fixture, &server, &id).map(drop)
 }
 
 /// Returns a running node that does not own alice's tunnel.
-fn non_owner(bridge: &ClusterFixture) -> Result<Edge> {
-    let owner = bridge.owner()?;
-    bridge.cluster.present().into_iter().find(|edge| *edge != owner).context("no other node")
+fn non_owner(fixture: &ClusterFixture) -> Result<Edge> {
+    let owner = fixture.owner()?;
+    fixture.cluster.present().into_iter().find(|edge| *edge != owner).context("no other node")
 }
 
 /// Connects, and returns the session ID once the server has the Start record.
-fn connect(bridge: &ClusterFixture, server: &FreeRadius) -> Result<String> {
+fn connect(fixture: &ClusterFixture, server: &FreeRadius) -> Result<String> {
     let known = server.accounting_records().len();
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()?;
     eventually(Duration::from_secs(10), || {
         let records = server.accounting_records();
         let start = records[known..].iter().find(|records| records["Acct-Status-Type"] == "Start");
@@ -348,10 +341,10 @@ fn connect(bridge: &ClusterFixture, server: &FreeRadius) -> Result<String> {
 }
 
 /// Waits until the session has ended on the client, the gateway and the server. Returns its Stop record.
-fn wait_session_ended(bridge: &ClusterFixture, server: &FreeRadius, id: &str) -> Result<AccountingRecord> {
+fn wait_session_ended(fixture: &ClusterFixture, server: &FreeRadius, id: &str) -> Result<AccountingRecord> {
     eventually(Duration::from_secs(15), || {
-        ensure!(bridge.client.sas()?.is_empty(), "the client has an SA");
-        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "the gateway has an SA");
+        ensure!(fixture.client.sas()?.is_empty(), "the client has an SA");
+        ensure!(fixture.cluster.any()?.sas()?.is_empty(), "the gateway has an SA");
         let ended = |records: &AccountingRecord| {
             records["Acct-Session-Id"] == id && records["Acct-Status-Type"] == "Stop"
         };

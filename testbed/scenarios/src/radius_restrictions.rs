@@ -1,27 +1,16 @@
 //! FreeRADIUS authorizes a user with restrictions that the gateway does not enforce.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use raft::state::{Command, Configure};
 use raft::{Cluster, Opened};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
 use testbed_net::world::monitor::Monitor;
-use testbed_net::world::pontoon::{Build, Pontoon};
 use testbed_net::world::radius::FreeRadius;
-use testbed_net::world::{SERVER, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 
-use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, settings};
 use super::radius::event_timestamp;
-use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
+use crate::prelude::*;
 use crate::standalone;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -140,34 +129,34 @@ fn beside_release(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let gateway = gateway(env, &root)?;
     let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
-    let mut bridge = ClusterFixture::loaded(env, spec, &gateway, &settings())?;
+    let mut fixture = ClusterFixture::loaded(env, spec, &gateway, &settings())?;
     let _server = FreeRadius::start(
-        &bridge.cluster.server,
+        &fixture.cluster.server,
         &env.path("freeradius"),
         &root,
         (ALICE, PASSWORD),
         &[FILTER],
     )?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    let edges: Vec<Edge> = bridge.cluster.edges().collect();
+    fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let edges: Vec<Edge> = fixture.cluster.edges().collect();
     let (current, released) = (edges[0], edges[2]);
-    let upgrade = |bridge: &mut ClusterFixture, edge: Edge| {
-        bridge.cluster.stop(edge)?;
-        bridge.cluster.install(edge, Build::Current);
-        bridge.cluster.restart(edge)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_settled()
+    let upgrade = |fixture: &mut ClusterFixture, edge: Edge| {
+        fixture.cluster.stop(edge)?;
+        fixture.cluster.install(edge, Build::Current);
+        fixture.cluster.restart(edge)?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_settled()
     };
-    edges[..2].iter().try_for_each(|edge| upgrade(&mut bridge, *edge))?;
+    edges[..2].iter().try_for_each(|edge| upgrade(&mut fixture, *edge))?;
 
     let ignoring = format!("{}ignore_attributes = [\"Filter-Id\"]\n", gateway.toml());
     eventually(Duration::from_secs(30), || {
-        let refusal = bridge.cluster.node(current).apply(&ignoring).err().context("the key was accepted")?;
+        let refusal = fixture.cluster.node(current).apply(&ignoring).err().context("the key was accepted")?;
         ensure!(refusal.to_string().contains(&format!("the release on {released} cannot read")), "{refusal}");
         Ok(())
     })?;
-    bridge.cluster.node(current).apply(&gateway.toml())?;
-    let old = bridge.cluster.node(released);
+    fixture.cluster.node(current).apply(&gateway.toml())?;
+    let old = fixture.cluster.node(released);
     old.wait_ready()?;
     ensure!(
         old.json(&["status"])?["config_revision"] == 2,
@@ -175,11 +164,11 @@ fn beside_release(env: &TestEnv) -> Result {
     );
     ensure!(!old.log().contains("not understood"), "the released program cannot read the new revision");
 
-    upgrade(&mut bridge, released)?;
-    ensure!(bridge.client.initiate(ALICE).is_err(), "the user was admitted despite Filter-Id");
-    bridge.cluster.node(current).apply(&ignoring)?;
-    bridge.client.initiate(ALICE)?;
-    bridge.ping()
+    upgrade(&mut fixture, released)?;
+    ensure!(fixture.client.initiate(ALICE).is_err(), "the user was admitted despite Filter-Id");
+    fixture.cluster.node(current).apply(&ignoring)?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()
 }
 
 /// Commits the current configuration of a stopped node again, with only the files that its text names.

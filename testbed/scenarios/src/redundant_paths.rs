@@ -1,19 +1,11 @@
 //! Nodes that advertise two paths. The tunnel's packets are relayed between nodes, so they depend on a working path.
 
-use std::time::{Duration, Instant};
-
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, rekey};
-use testbed_net::fixtures::single_node::ALICE;
-use testbed_net::world::capture::SnapLen;
+use testbed_net::fixtures::cluster::rekey;
+use testbed_net::world::cluster::LINK_DEVICE;
 use testbed_net::world::cluster::paths::LinkPath;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge, LINK_DEVICE};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::spare_voters::{follower, health_text, member_row, wait_spare};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -93,7 +85,7 @@ fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
 fn restart(env: &TestEnv) -> Result {
     let spec = ClusterSpec { second_path: true, members: Some(2), ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::connected(env, spec)?;
-    let [first, second, third] = super::steps::edges(&fixture.cluster)?;
+    let [first, second, third] = edges(&fixture.cluster)?;
     let cluster = &mut fixture.cluster;
     cluster.cut_path(LinkPath::First)?;
     let token = cluster.node(first).cli_ok(&["token", "create"])?;
@@ -112,7 +104,7 @@ fn restart(env: &TestEnv) -> Result {
     cluster.wait_served()?;
     let first_address = format!("{}/24", second.link());
     cluster.machine(second).ip(&format!("address del {first_address} dev {LINK_DEVICE}"))?;
-    super::steps::restart_and_rebalance(cluster, second)?;
+    restart_and_rebalance(cluster, second)?;
     wait_spare(cluster, 1)?;
     eventually(TIMEOUT, || all_warn(cluster, LinkPath::First))?;
     fixture.ping()?;

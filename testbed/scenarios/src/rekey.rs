@@ -2,14 +2,9 @@
 //!
 //! A rekey may lose only the packets in flight on the old SA when its delete arrives. Afterwards one SA pair remains.
 
-use std::time::Duration;
+use testbed_net::world::echo;
 
-use testbed_net::fixtures::single_node::{ALICE, Connected, MIB, server, transfer_both_ways};
-use testbed_net::world::{TestEnv, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

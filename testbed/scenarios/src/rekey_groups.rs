@@ -1,15 +1,7 @@
 //! Child SA rekeys initiated by the gateway, with a peer whose PFS group differs from its IKE group (RFC 7296, 1.3).
 
-use std::time::Duration;
-
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::rekey::{rekey_child_by_gateway, wait_single_sa_pair};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

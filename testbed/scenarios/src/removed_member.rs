@@ -4,20 +4,10 @@
 //! a node that still has the session key drops them as replayed, and one without it as of an unknown session.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
 
 use testbed_checkers::pcap;
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::{edges, expect_exit};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "membership::removed_credentials",

@@ -8,24 +8,15 @@
 //! stale, and checks health and the recording in that state. One capture covers all rounds.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use testbed_checkers::{i1_no_repeats, i7_once, i8_closed, pcap};
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::fixtures::cluster::{CapturedTraffic, ClusterFixture};
 use testbed_net::fixtures::inner_networks;
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::{Capture, SnapLen};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result, Stop};
+use testbed_net::world::capture::Capture;
+use testbed_net::world::echo;
+use testbed_support::outcome::Stop;
 
-use super::Scenario;
 use super::failover_replay::resend;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario { name: "restore::one_node", description: "a cluster of one is restored", run: one_node },
@@ -105,10 +96,10 @@ fn restart(env: &TestEnv) -> Result {
     let before = run.spis()?;
     run.stop()?;
     let edges: Vec<_> = run.cluster().edges().collect();
-    run.bridge.cluster.restart(edges[0])?;
+    run.fixture.cluster.restart(edges[0])?;
     eventually(TIMEOUT, || run.cluster().node(edges[0]).metrics())?;
     run.expect_unhealthy()?;
-    edges[1..].iter().try_for_each(|&edge| run.bridge.cluster.restart(edge))?;
+    edges[1..].iter().try_for_each(|&edge| run.fixture.cluster.restart(edge))?;
     run.wait_for_traffic(Instant::now(), TIMEOUT, "the start")?;
     run.expect_healthy()?;
     run.replay(&recorded)?;
@@ -122,7 +113,7 @@ fn lost_ike_rekey(env: &TestEnv) -> Result {
     let connection =
         Connection { dpd_seconds: env.choose(1, 30), reconnects: true, ..Connection::client(ALICE) };
     let mut run = Run::begin(env, 1, "60s", &env.choose(short_timers(), default_timers()), &connection)?;
-    let recorded = run.roll_back(|run| run.bridge.client.rekey_ike(ALICE))?;
+    let recorded = run.roll_back(|run| run.fixture.client.rekey_ike(ALICE))?;
     run.reconnect(&recorded)?;
     run.end()
 }
@@ -132,9 +123,9 @@ fn lost_reconnect(env: &TestEnv) -> Result {
     let mut run = Run::begin(env, 1, "60s", &env.choose(short_timers(), default_timers()), &connection)?;
     let rekeying = Connection { rekey_seconds: env.choose(6, 60), reconnects: true, ..connection };
     let recorded = run.roll_back(|run| {
-        run.bridge.client.terminate(ALICE)?;
-        run.bridge.client.load(&rekeying)?;
-        run.bridge.client.initiate(ALICE)
+        run.fixture.client.terminate(ALICE)?;
+        run.fixture.client.load(&rekeying)?;
+        run.fixture.client.initiate(ALICE)
     })?;
     run.reconnect(&recorded)?;
     run.end()
@@ -160,7 +151,7 @@ struct Recorded {
 struct Run<'a> {
     env: &'a TestEnv,
     capture: Capture,
-    bridge: ClusterFixture,
+    fixture: ClusterFixture,
 }
 
 impl<'a> Run<'a> {
@@ -172,26 +163,26 @@ impl<'a> Run<'a> {
         connection: &Connection,
     ) -> Result<Run<'a>> {
         let gateway = Gateway { dpd, ..Gateway::default() };
-        let bridge =
+        let fixture =
             ClusterFixture::loaded(env, ClusterSpec { nodes, ..ClusterSpec::relaxed() }, &gateway, settings)?;
-        bridge.cluster.turn_offloads_off()?;
-        let capture = bridge.cluster.capture(SnapLen::Whole)?;
-        bridge.client.load(connection)?;
-        bridge.client.initiate(ALICE)?;
-        bridge.ping()?;
-        Ok(Run { env, capture, bridge })
+        fixture.cluster.turn_offloads_off()?;
+        let capture = fixture.cluster.capture(SnapLen::Whole)?;
+        fixture.client.load(connection)?;
+        fixture.client.initiate(ALICE)?;
+        fixture.ping()?;
+        Ok(Run { env, capture, fixture })
     }
 
     fn cluster(&self) -> &Cluster {
-        &self.bridge.cluster
+        &self.fixture.cluster
     }
 
     fn stop(&mut self) -> Result {
-        self.cluster().edges().try_for_each(|edge| self.bridge.cluster.stop(edge))
+        self.cluster().edges().try_for_each(|edge| self.fixture.cluster.stop(edge))
     }
 
     fn start(&mut self) -> Result<Instant> {
-        self.cluster().edges().try_for_each(|edge| self.bridge.cluster.restart(edge))?;
+        self.cluster().edges().try_for_each(|edge| self.fixture.cluster.restart(edge))?;
         Ok(Instant::now())
     }
 
@@ -201,7 +192,7 @@ impl<'a> Run<'a> {
         let backups = self.cluster().edges().map(|edge| self.cluster().back_up(edge, "old"));
         let backups = backups.collect::<Result<Vec<_>>>()?;
         self.start()?;
-        self.bridge.cluster.wait_ready()?;
+        self.fixture.cluster.wait_ready()?;
         let recorded = self.record(history)?;
         self.stop()?;
         backups.iter().try_for_each(|backup| self.cluster().restore(backup))?;
@@ -211,9 +202,9 @@ impl<'a> Run<'a> {
     fn record(&self, history: impl FnOnce(&Self) -> Result) -> Result<Recorded> {
         let cluster = self.cluster();
         let recording = cluster.fabric.capture(&cluster.path("history.pcap"), SnapLen::Whole)?;
-        self.bridge.ping()?;
+        self.fixture.ping()?;
         history(self)?;
-        self.bridge.ping()?;
+        self.fixture.ping()?;
         let (file, ports) = (recording.stop()?, cluster.fabric.ports()?);
         let mut recorded = Recorded::default();
         pcap::for_each_frame(&file, |frame| {
@@ -232,12 +223,12 @@ impl<'a> Run<'a> {
     }
 
     fn rekey_child(&self) -> Result {
-        self.bridge.client.rekey_child(ALICE)
+        self.fixture.client.rekey_child(ALICE)
     }
 
     /// Starts the nodes, and expects that they rekey the client's SAs. With `hold`, only after the checks of `hold_stale`.
     fn recover(&mut self, recorded: &Recorded, hold: bool) -> Result {
-        let (before, mark) = (self.bridge.client.only_sa(ALICE)?, self.bridge.client.log_length());
+        let (before, mark) = (self.fixture.client.only_sa(ALICE)?, self.fixture.client.log_length());
         if hold {
             self.hold_stale(recorded)?;
             self.wait_for_traffic(Instant::now(), TIMEOUT, "the network recovered")?;
@@ -246,10 +237,10 @@ impl<'a> Run<'a> {
             self.wait_for_traffic(started, TIMEOUT, "the start")?;
         }
         self.expect_healthy()?;
-        let after = eventually(TIMEOUT, || self.bridge.client.only_sa(ALICE))?;
+        let after = eventually(TIMEOUT, || self.fixture.client.only_sa(ALICE))?;
         ensure!(after.spi_i != before.spi_i, "the IKE SA was not rekeyed");
         ensure!(after.virtual_addresses == before.virtual_addresses, "the client has other addresses");
-        ensure!(!self.bridge.client.log_since(mark).contains("initiating IKE_SA"), "the client reconnected");
+        ensure!(!self.fixture.client.log_since(mark).contains("initiating IKE_SA"), "the client reconnected");
         eventually(TIMEOUT, || {
             let events = self.cluster().events()?;
             ensure!(
@@ -260,8 +251,8 @@ impl<'a> Run<'a> {
         })?;
         self.replay(recorded)?;
         // A Child SA that the client created in the lost history would interfere with `rekey_child`.
-        self.bridge.client.terminate(ALICE)?;
-        self.bridge.client.initiate(ALICE)
+        self.fixture.client.terminate(ALICE)?;
+        self.fixture.client.initiate(ALICE)
     }
 
     /// Starts the nodes, and expects the client to reconnect on its own.
@@ -288,7 +279,7 @@ impl<'a> Run<'a> {
             Ok(())
         })?;
         self.expect_unhealthy()?;
-        self.bridge.cluster.wait_served()?;
+        self.fixture.cluster.wait_served()?;
 
         let inner = sa["inner_addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let inner: Ipv4Addr = inner.filter_map(|ip| ip.parse().ok()).next().context("no inner address")?;
@@ -338,8 +329,10 @@ impl<'a> Run<'a> {
         let probe = EchoProbe::start(&self.cluster().client, any, Duration::from_millis(20))?;
         let flows = probe.wait_for(since, 20, timeout).context("no traffic");
         // Check I1 first: a repeated IV is more informative than the outage that accompanies it.
-        i1_no_repeats::check(&CapturedTraffic::read(&self.bridge, self.cluster().path("wire.pcap"))?.outside)
-            .must_hold("I1")?;
+        i1_no_repeats::check(
+            &CapturedTraffic::read(&self.fixture, self.cluster().path("wire.pcap"))?.outside,
+        )
+        .must_hold("I1")?;
         flows?;
         let took = probe.next_reply(since).context("no answer")?;
         self.env.note(format_args!("traffic flows {:.2} s after {event}", took.as_secs_f64()));
@@ -413,12 +406,12 @@ impl<'a> Run<'a> {
 
     /// Checks I1, I7 and I8 on the capture.
     fn end(self) -> Result {
-        self.bridge.ping()?;
-        let seen = CapturedTraffic::read(&self.bridge, self.capture.stop()?)?;
+        self.fixture.ping()?;
+        let seen = CapturedTraffic::read(&self.fixture, self.capture.stop()?)?;
         i1_no_repeats::check(&seen.outside).must_hold("I1")?;
         i8_closed::check_outside(&seen.outside, &inner_networks()?).must_hold("I8")?;
         let mut once = i7_once::Checker::default();
-        seen.for_each_inside(&self.bridge, |frame| once.observe(frame, echo::PORT))?;
+        seen.for_each_inside(&self.fixture, |frame| once.observe(frame, echo::PORT))?;
         once.finish(0).must_hold("I7")
     }
 }

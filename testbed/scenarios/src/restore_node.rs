@@ -1,22 +1,11 @@
 //! The Raft side of a restore: a node with an older log is detected, does not vote based on it, and catches up
 //! automatically.
 
-use std::time::Duration;
-
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::Gateway;
-use testbed_net::world::capture::SnapLen;
 use testbed_net::world::cluster::restore::Backup;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::Build;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 
-use super::Scenario;
 use super::spare_voters::health_text;
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -44,115 +33,115 @@ pub(super) const LIST: &[Scenario] = &[
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn one_restored(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     for reboots in [false, true] {
-        let leader = bridge.cluster.leader()?;
-        let [restored, _] = others(&bridge.cluster, leader)?;
-        let backup = back_up(&mut bridge.cluster, restored)?;
-        eventually(TIMEOUT, || bridge.ping())?;
-        bridge.cluster.kill(restored)?;
-        restore_and_restart(&mut bridge.cluster, &backup, reboots)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_settled()?;
+        let leader = fixture.cluster.leader()?;
+        let [restored, _] = others(&fixture.cluster, leader)?;
+        let backup = back_up(&mut fixture.cluster, restored)?;
+        eventually(TIMEOUT, || fixture.ping())?;
+        fixture.cluster.kill(restored)?;
+        restore_and_restart(&mut fixture.cluster, &backup, reboots)?;
+        fixture.cluster.wait_ready()?;
+        fixture.cluster.wait_settled()?;
 
-        bridge.cluster.kill(leader)?;
-        bridge.cluster.wait_settled()?;
-        eventually(TIMEOUT, || bridge.ping())?;
-        start(&mut bridge.cluster, leader)?;
+        fixture.cluster.kill(leader)?;
+        fixture.cluster.wait_settled()?;
+        eventually(TIMEOUT, || fixture.ping())?;
+        start(&mut fixture.cluster, leader)?;
     }
-    require_no_discontinuity(&bridge.cluster)?;
-    proof.finish(env, &bridge, Allowed::default()).map(drop)
+    require_no_discontinuity(&fixture.cluster)?;
+    check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
 fn no_vote(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let complete = bridge.cluster.leader()?;
-    let [restored, lagging] = others(&bridge.cluster, complete)?;
-    let backup = back_up(&mut bridge.cluster, restored)?;
-    bridge.cluster.kill(lagging)?;
-    bridge.cluster.wait_settled()?;
-    let revision = change_configuration(&bridge.cluster, complete)?;
-    bridge.cluster.kill(complete)?;
-    bridge.cluster.kill(restored)?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let complete = fixture.cluster.leader()?;
+    let [restored, lagging] = others(&fixture.cluster, complete)?;
+    let backup = back_up(&mut fixture.cluster, restored)?;
+    fixture.cluster.kill(lagging)?;
+    fixture.cluster.wait_settled()?;
+    let revision = change_configuration(&fixture.cluster, complete)?;
+    fixture.cluster.kill(complete)?;
+    fixture.cluster.kill(restored)?;
 
-    restore_and_restart(&mut bridge.cluster, &backup, false)?;
-    bridge.cluster.restart(lagging)?;
+    restore_and_restart(&mut fixture.cluster, &backup, false)?;
+    fixture.cluster.restart(lagging)?;
     eventually(TIMEOUT, || {
-        let log = bridge.cluster.node(lagging).log();
+        let log = fixture.cluster.node(lagging).log();
         ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
-        health_text(bridge.cluster.node(restored), "log-unverified")
+        health_text(fixture.cluster.node(restored), "log-unverified")
     })?;
     for edge in [restored, lagging] {
-        let output = bridge.cluster.node(edge).cli(&["status", "--check"])?;
+        let output = fixture.cluster.node(edge).cli(&["status", "--check"])?;
         ensure!(output.code != Some(0), "`status --check` on {edge} reports no problem");
     }
 
-    start(&mut bridge.cluster, complete)?;
-    require_revision(&bridge.cluster, revision)?;
-    require_no_discontinuity(&bridge.cluster)?;
-    eventually(TIMEOUT, || bridge.ping())
+    start(&mut fixture.cluster, complete)?;
+    require_revision(&fixture.cluster, revision)?;
+    require_no_discontinuity(&fixture.cluster)?;
+    eventually(TIMEOUT, || fixture.ping())
 }
 
 fn diverged(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let survivor = bridge.cluster.leader()?;
-    let restored = others(&bridge.cluster, survivor)?;
-    let backups = [back_up(&mut bridge.cluster, restored[0])?, back_up(&mut bridge.cluster, restored[1])?];
-    let lost_revision = change_configuration(&bridge.cluster, survivor)?;
-    eventually(TIMEOUT, || bridge.ping())?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let survivor = fixture.cluster.leader()?;
+    let restored = others(&fixture.cluster, survivor)?;
+    let backups = [back_up(&mut fixture.cluster, restored[0])?, back_up(&mut fixture.cluster, restored[1])?];
+    let lost_revision = change_configuration(&fixture.cluster, survivor)?;
+    eventually(TIMEOUT, || fixture.ping())?;
 
-    bridge.cluster.partition(&[survivor])?;
-    restored.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
-    backups.iter().try_for_each(|backup| restore_and_restart(&mut bridge.cluster, backup, true))?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_settled()?;
-    eventually(TIMEOUT, || bridge.ping())?;
+    fixture.cluster.partition(&[survivor])?;
+    restored.iter().try_for_each(|edge| fixture.cluster.kill(*edge))?;
+    backups.iter().try_for_each(|backup| restore_and_restart(&mut fixture.cluster, backup, true))?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_settled()?;
+    eventually(TIMEOUT, || fixture.ping())?;
 
-    bridge.cluster.heal()?;
+    fixture.cluster.heal()?;
     eventually(TIMEOUT, || {
-        let log = bridge.cluster.node(survivor).log();
+        let log = fixture.cluster.node(survivor).log();
         ensure!(log.contains("discarded a log"), "{survivor} still has the lost history");
         Ok(())
     })?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
-    require_revision(&bridge.cluster, lost_revision - 1)?;
-    bridge.cluster.kill(restored[0])?;
-    bridge.cluster.wait_settled()?;
-    eventually(TIMEOUT, || bridge.ping())
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_balanced()?;
+    require_revision(&fixture.cluster, lost_revision - 1)?;
+    fixture.cluster.kill(restored[0])?;
+    fixture.cluster.wait_settled()?;
+    eventually(TIMEOUT, || fixture.ping())
 }
 
 fn beside_release(env: &TestEnv) -> Result {
     Release::FIRST.program()?;
-    let mut bridge = ClusterFixture::connected(
+    let mut fixture = ClusterFixture::connected(
         env,
         ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() },
     )?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let edges: Vec<Edge> = bridge.cluster.edges().collect();
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let edges: Vec<Edge> = fixture.cluster.edges().collect();
     for &edge in &edges {
         // The others elect a leader and take over, in each mix of the two programs.
-        bridge.cluster.kill(edge)?;
-        bridge.cluster.wait_settled()?;
-        eventually(TIMEOUT, || bridge.ping())?;
-        bridge.cluster.install(edge, Build::Current);
-        start(&mut bridge.cluster, edge)?;
+        fixture.cluster.kill(edge)?;
+        fixture.cluster.wait_settled()?;
+        eventually(TIMEOUT, || fixture.ping())?;
+        fixture.cluster.install(edge, Build::Current);
+        start(&mut fixture.cluster, edge)?;
     }
-    require_no_discontinuity(&bridge.cluster)?;
-    proof.finish(env, &bridge, Allowed::default())?;
+    require_no_discontinuity(&fixture.cluster)?;
+    check.finish(env, &fixture, Allowed::default())?;
 
-    edges.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
-    edges.iter().try_for_each(|edge| bridge.cluster.reboot(*edge))?;
-    edges.iter().try_for_each(|edge| bridge.cluster.restart(*edge))?;
-    bridge.cluster.wait_ready()?;
-    eventually(TIMEOUT, || bridge.ping())?;
-    bridge.cluster.stop(edges[0])?;
-    bridge.cluster.install(edges[0], Build::Released(Release::FIRST));
-    start(&mut bridge.cluster, edges[0])?;
-    let digests = bridge.cluster.digests()?;
+    edges.iter().try_for_each(|edge| fixture.cluster.kill(*edge))?;
+    edges.iter().try_for_each(|edge| fixture.cluster.reboot(*edge))?;
+    edges.iter().try_for_each(|edge| fixture.cluster.restart(*edge))?;
+    fixture.cluster.wait_ready()?;
+    eventually(TIMEOUT, || fixture.ping())?;
+    fixture.cluster.stop(edges[0])?;
+    fixture.cluster.install(edges[0], Build::Released(Release::FIRST));
+    start(&mut fixture.cluster, edges[0])?;
+    let digests = fixture.cluster.digests()?;
     ensure!(digests.iter().all(|(.., digest)| *digest == digests[0].2), "the states differ: {digests:?}");
-    eventually(TIMEOUT, || bridge.ping())
+    eventually(TIMEOUT, || fixture.ping())
 }
 
 fn others(cluster: &Cluster, edge: Edge) -> Result<[Edge; 2]> {

@@ -4,25 +4,13 @@
 //! The next version is this code built with the `next-version` feature and activated at run time. It supports one
 //! additional command. An upgrade from a release runs that release's own program.
 
-use std::time::Duration;
-
 use raft::state::LATEST_VERSION;
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::Build;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 
-use super::Scenario;
 use super::config_enforceable::run_on_file;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
-use super::steps::{edges, expect_exit, restart_and_rebalance};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -48,8 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 const NEW_FEATURE_LOG: &str = "removing expired join tokens";
 
 fn upgrade(env: &TestEnv) -> Result {
-    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 4, env.choose(8, 100))?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let (mut fixture, tunnels) = cluster_with_tunnels(env, 3, 4, env.choose(8, 100))?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let [first, second, third, new_node] = edges(cluster)?;
         // Mixed versions work with either as leader, and a downgrade is possible while the older cluster version is
         // active.
@@ -85,9 +73,9 @@ fn upgrade(env: &TestEnv) -> Result {
 fn from_first_release(env: &TestEnv) -> Result {
     Release::FIRST.program()?;
     let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
-    let mut bridge = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
-    let tunnels = Tunnels::connect(&bridge.client, 8)?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&fixture.client, 8)?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let [first, second, third] = edges(cluster)?;
         for edge in [third, first] {
             replace_build(cluster, probes, edge, Build::Current)?;
@@ -113,9 +101,9 @@ fn from_last_release(env: &TestEnv) -> Result {
     let old = Build::Released(Release::LAST);
     Release::LAST.program()?;
     let spec = ClusterSpec { build: old, ..ClusterSpec::relaxed() };
-    let mut bridge = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
-    let tunnels = Tunnels::connect(&bridge.client, 8)?;
-    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&fixture.client, 8)?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let [first, second, third] = edges(cluster)?;
         let new = Build::Current;
         for (step, (edge, build)) in

@@ -2,17 +2,8 @@
 //! before and after a takeover. Every peer is a strongSwan on the outside network.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::fabric::{Net, Port};
-use testbed_net::world::netns::Netns;
-use testbed_net::world::{NET, POOL, SERVER, SERVICE, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
+use crate::prelude::*;
 
 const SITES: &str = "routes and priority; one remote_ts with two local_ts; connections from the nodes";
 const HOSTS: &str = "client to client, without a pool, host to host, and a peer inside its remote_ts";

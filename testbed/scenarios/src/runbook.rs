@@ -5,10 +5,9 @@
 
 use std::collections::VecDeque;
 
-use testbed_net::world::cluster::{Cluster, Edge};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 use testbed_support::root;
+
+use crate::prelude::*;
 
 /// The commands of a section that have not run yet.
 pub struct Runbook {

@@ -5,22 +5,12 @@ mod cases;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use cases::{Case, Expected, in_hex};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Gateway, server};
-use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::http::Server;
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -1,21 +1,8 @@
 //! The session history with a strongSwan client: what it records, and what it survives.
 
 use std::process::Command;
-use std::time::Duration;
 
-use serde_json::{Value, json};
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, server, transfer_both_ways};
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{CLIENT, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
-use super::steps::{edges, expect_exit};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

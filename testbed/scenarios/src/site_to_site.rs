@@ -5,21 +5,13 @@
 //! ```
 
 use std::path::Path;
-use std::time::Duration;
 
 use testbed_checkers::i1_no_repeats;
 use testbed_checkers::pcap::{self, Packet};
 use testbed_net::fixtures::single_node::{ESP, IKE};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::fabric::Net;
 use testbed_net::world::site::Site;
-use testbed_net::world::{SERVER, SERVICE, TestEnv, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::restart_and_rebalance;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "initiator::site_to_site",

@@ -1,20 +1,10 @@
 //! "N more may fail" counts only voters that replicate. Every node must report a voter that responds but stores
 //! nothing.
 
-use std::time::{Duration, Instant};
-
 use crypto::rng::{OsRng, Rng};
-use serde_json::Value;
-use testbed_net::fixtures::single_node::Gateway;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::disk::DiskFault;
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
-use super::steps::expect_exit;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

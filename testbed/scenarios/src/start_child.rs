@@ -1,17 +1,11 @@
 //! `start` per child, with strongSwan as the branch gateway.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use ipsec::types::Segment;
-use testbed_net::charon::{Connection, Settings};
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::{NET, TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
 use super::initiator::{BRANCH, branch, psk_config, start_branch};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "initiator::start_child",

@@ -1,19 +1,9 @@
 //! Starts that wait or fail: a node without a majority, and a joining node whose actors cannot start.
 
 use std::os::unix::net::UnixDatagram;
-use std::time::{Duration, Instant};
 
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, Gateway, server};
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::spare_voters::{health_text, member_row, wait_spare};
-use super::steps::{edges, expect_exit};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -33,9 +23,9 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 const ALONE_FOR: Duration = Duration::from_secs(65);
 
 fn cold_start(env: &TestEnv) -> Result {
-    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let before = bridge.client.only_sa(ALICE)?;
-    let cluster = &mut bridge.cluster;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let before = fixture.client.only_sa(ALICE)?;
+    let cluster = &mut fixture.cluster;
     let [alone, second, third] = edges(cluster)?;
     [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
 
@@ -69,8 +59,8 @@ fn cold_start(env: &TestEnv) -> Result {
     cluster.restart(third)?;
     cluster.wait_ready()?;
     wait_spare(cluster, 1)?;
-    bridge.ping()?;
-    ensure!(bridge.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
+    fixture.ping()?;
+    ensure!(fixture.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
     Ok(())
 }
 

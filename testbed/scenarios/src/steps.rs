@@ -1,15 +1,6 @@
 //! Steps and checks that several scenarios share.
 
-use std::time::Duration;
-
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::Charon;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
-use testbed_net::world::cluster::{Cluster, Edge};
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use crate::prelude::*;
 
 /// Returns a gateway that has a certificate from `root` and accepts the certificates that `root` issues.
 pub fn certified_gateway(env: &TestEnv, root: &Ca, key: Key) -> Result<Gateway> {

@@ -1,14 +1,11 @@
 //! The shipped unit under systemd, on a machine whose cluster address comes up after the service has started.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
-use testbed_net::world::{INNER_DEVICE, TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::INNER_DEVICE;
 
-use super::Scenario;
 use super::systemd_service::{boot, configure_and_connect};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "systemd::late_address",

@@ -3,19 +3,11 @@
 
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixDatagram;
-use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::pontoon::{PSK, Pontoon};
 use testbed_net::world::systemd::{Systemd, UNIT, unpack};
-use testbed_net::world::{
-    INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, SERVER, SERVICE, TestEnv, World, pontoon,
-};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, pontoon};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

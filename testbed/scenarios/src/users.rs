@@ -2,28 +2,17 @@
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use node_api::{UserAction, UserChanged};
 use node_control::users::{UserCall, UserRequest};
 use node_control::wire::HexSecret;
 use node_control::{Call, Client};
-use serde_json::{Value, json};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::{Charon, Connection};
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
 use testbed_net::population::Population;
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
-use testbed_net::world::pontoon::{Pontoon, program};
-use testbed_net::world::{TestEnv, World, eventually};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::pontoon::program;
 
-use super::steps::{edges, expect_exit};
-use super::{Scenario, eap_mschapv2};
+use super::eap_mschapv2;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -5,21 +5,15 @@
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
-use std::time::Duration;
 
-use testbed_checkers::i2_within_blocks::Grant;
-use testbed_checkers::{i1_no_repeats, i2_within_blocks, i3_same_bytes, i8_closed, pcap};
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::single_node::{ALICE, Connected, Gateway, MIB, server, transfer_both_ways};
+use testbed_checkers::i2_within_blocks::{self, Grant};
+use testbed_checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
 use testbed_net::fixtures::{SLACK_US, inner_networks, networks};
-use testbed_net::keys;
-use testbed_net::tshark;
 use testbed_net::world::capture::Capture;
-use testbed_net::world::{NET, NET6, OUTER_DEVICE, POOL, POOL6, SERVICE, TestEnv, account, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::{OUTER_DEVICE, account, echo};
+use testbed_net::{keys, tshark};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -1,19 +1,8 @@
 //! Two gateways and a witness: either gateway may fail, and every command gives a sensible result.
 
-use std::time::Duration;
+use testbed_net::world::{pontoon, unprivileged};
 
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::pontoon::{self, Pontoon};
-use testbed_net::world::{TestEnv, eventually, unprivileged};
-use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
-use super::steps::{edges, expect_exit, restart_and_rebalance};
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

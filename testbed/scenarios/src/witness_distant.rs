@@ -1,17 +1,8 @@
 //! A witness 25 ms away, in profile `lan`: it slows no set-up, and delays a takeover by at most four round trips.
 
-use std::time::{Duration, Instant};
-
-use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::ALICE;
-use testbed_net::world::TestEnv;
-use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::fault::Fault;
-use testbed_net::world::probe::EchoProbe;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
-use super::Scenario;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "witness::distant",

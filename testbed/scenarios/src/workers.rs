@@ -1,20 +1,7 @@
 //! Nodes with different numbers of packet workers, and the relay between them.
 
-use std::time::{Duration, Instant};
-
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
-use testbed_net::fixtures::single_node::{ALICE, Gateway, MIB, server};
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{ClusterSpec, Edge};
-use testbed_net::world::http::Job;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, eventually, http};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
-
-use super::Scenario;
 use super::external_steering::set_next_hops;
+use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {

@@ -50,12 +50,12 @@ impl Bed {
             })
         });
         let sockets = nodes.iter().map(|node| node.call(|_| service_sockets())).collect();
-        let mut bed = Bed { forwarders: forwarders.collect(), sockets, nodes, env };
+        let mut fixture = Bed { forwarders: forwarders.collect(), sockets, nodes, env };
         for at in 0..NODES {
-            bed.set_owners(at, |segment| usize::from(segment.0) % NODES);
-            bed.forwarders[at].refresh().unwrap();
+            fixture.set_owners(at, |segment| usize::from(segment.0) % NODES);
+            fixture.forwarders[at].refresh().unwrap();
         }
-        Some(bed)
+        Some(fixture)
     }
 
     fn mac(&self, at: usize) -> Mac {
@@ -176,42 +176,50 @@ fn esp(segment: u8) -> Vec<u8> {
 
 #[test]
 fn esp_follows_its_segment_and_all_else_stays() {
-    let Some(mut bed) = Bed::build("fesp", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Bed::build("fesp", NO_EXPIRY) else { return };
     for ip in SERVICE {
         for segment in [0, 1, 2, 254, 255] {
             let owner = usize::from(segment) % NODES;
-            assert_eq!(bed.arrival(bed.frame(ip, ESP, &esp(segment))), owner, "{ip} {segment}");
-            assert_eq!(bed.arrival(bed.frame(ip, UDP, &udp(4_500, &esp(segment)))), owner, "{ip} {segment}");
+            assert_eq!(fixture.arrival(fixture.frame(ip, ESP, &esp(segment))), owner, "{ip} {segment}");
+            assert_eq!(
+                fixture.arrival(fixture.frame(ip, UDP, &udp(4_500, &esp(segment)))),
+                owner,
+                "{ip} {segment}"
+            );
         }
     }
-    assert_eq!(bed.forwarders[0].take_count(Ingress::Outside).unwrap().packets, 12);
+    assert_eq!(fixture.forwarders[0].take_count(Ingress::Outside).unwrap().packets, 12);
 
     // Node 1 does not serve what it now gets, but takes a frame from a member up the stack.
-    bed.set_owners(0, |_| 1);
+    fixture.set_owners(0, |_| 1);
     for ip in SERVICE {
-        assert_eq!(bed.arrival(bed.frame(ip, ESP, &esp(2))), 1, "forwarded only once");
+        assert_eq!(fixture.arrival(fixture.frame(ip, ESP, &esp(2))), 1, "forwarded only once");
         let ike = udp(4_500, &[&[0; 4], PAYLOAD].concat());
-        assert_eq!(bed.arrival(bed.frame(ip, UDP, &ike)), 0, "IKE");
-        assert_eq!(bed.arrival(bed.frame(ip, UDP, &udp(4_500, &[0xff]))), 0, "a keepalive in a padded frame");
+        assert_eq!(fixture.arrival(fixture.frame(ip, UDP, &ike)), 0, "IKE");
+        assert_eq!(
+            fixture.arrival(fixture.frame(ip, UDP, &udp(4_500, &[0xff]))),
+            0,
+            "a keepalive in a padded frame"
+        );
 
-        bed.nodes[0].hold();
+        fixture.nodes[0].hold();
         let to = SocketAddr::new(ip.parse().unwrap(), 4_500);
-        bed.env.listen(CLIENT[usize::from(to.is_ipv6())]).send_to(&[1; 3_000], to).unwrap();
-        assert_eq!(bed.receiver(), 0, "fragments");
+        fixture.env.listen(CLIENT[usize::from(to.is_ipv6())]).send_to(&[1; 3_000], to).unwrap();
+        assert_eq!(fixture.receiver(), 0, "fragments");
     }
-    let mut tagged = bed.frame(SERVICE[0], ESP, &esp(1));
+    let mut tagged = fixture.frame(SERVICE[0], ESP, &esp(1));
     tagged.splice(12..12, [0x81, 0x00, 0, 7]);
-    bed.send(tagged);
-    bed.send(bed.frame(&bed.env.node_address(0, false), ESP, &esp(1)));
-    assert_eq!(bed.arrival(bed.frame(SERVICE[0], ESP, &esp(1))), 1);
-    let count = bed.forwarders[0].take_count(Ingress::Outside).unwrap();
+    fixture.send(tagged);
+    fixture.send(fixture.frame(&fixture.env.node_address(0, false), ESP, &esp(1)));
+    assert_eq!(fixture.arrival(fixture.frame(SERVICE[0], ESP, &esp(1))), 1);
+    let count = fixture.forwarders[0].take_count(Ingress::Outside).unwrap();
     assert_eq!(count.packets, 3, "neither another VLAN's frame nor ESP to another address");
 }
 
 #[test]
 fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
-    let Some(mut bed) = Bed::build("finner", NO_EXPIRY) else { return };
-    bed.set_sas(&[
+    let Some(mut fixture) = Bed::build("finner", NO_EXPIRY) else { return };
+    fixture.set_sas(&[
         (1, &["10.99.0.0/16", "fd00:99::/48", "10.99.2.7/32"]),
         (2, &["10.99.0.0/24", "10.99.1.10-10.99.1.20", "fd00:99::7/128", "10.99.3.0/24", "172.16.0.0/16"]),
         (3, &["10.99.2.0/24", "fd00:99:0:2::/64"]),
@@ -235,26 +243,26 @@ fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
         ("fd00:99::7", 2),
         ("fd00:99:0:2::1", 0),
     ] {
-        assert_eq!(bed.inner_arrival(to), node, "{to}");
+        assert_eq!(fixture.inner_arrival(to), node, "{to}");
     }
-    bed.set_sas(&[(5, &[]), (3, &[])]);
-    assert_eq!(["10.99.3.1", "10.99.2.1", "fd00:99:0:2::1"].map(|to| bed.inner_arrival(to)), [2, 1, 1]);
-    assert!(bed.nft("list ruleset").contains("10.99.2.7"), "nft can list the table");
-    assert!(bed.forwarders[0].is_intact());
+    fixture.set_sas(&[(5, &[]), (3, &[])]);
+    assert_eq!(["10.99.3.1", "10.99.2.1", "fd00:99:0:2::1"].map(|to| fixture.inner_arrival(to)), [2, 1, 1]);
+    assert!(fixture.nft("list ruleset").contains("10.99.2.7"), "nft can list the table");
+    assert!(fixture.forwarders[0].is_intact());
 
-    bed.forwarders[0].take_count(Ingress::Inside).unwrap();
-    let ip = |line: &str| run(&format!("ip -n {} {line}", bed.env.node(0)));
+    fixture.forwarders[0].take_count(Ingress::Inside).unwrap();
+    let ip = |line: &str| run(&format!("ip -n {} {line}", fixture.env.node(0)));
     ip("route add 10.99.20.0/24 dev out0");
     ip("route add blackhole 10.99.21.0/24");
     ip("address add 10.99.22.1/32 dev lo");
     ip("route add fd00:99:0:20::/64 dev out0");
     ip("address add fd00:99:0:22::1/128 dev lo");
     for to in ["10.99.20.1", "10.99.21.1", "10.99.22.1", "172.16.0.1", "fd00:99:0:20::1", "fd00:99:0:22::1"] {
-        bed.send(bed.frame(to, UDP, &udp(9, PAYLOAD)));
+        fixture.send(fixture.frame(to, UDP, &udp(9, PAYLOAD)));
     }
-    assert_eq!(bed.inner_arrival("10.99.23.1"), 1);
+    assert_eq!(fixture.inner_arrival("10.99.23.1"), 1);
     assert_eq!(
-        bed.forwarders[0].take_count(Ingress::Inside).unwrap().packets,
+        fixture.forwarders[0].take_count(Ingress::Inside).unwrap().packets,
         1,
         "other routes are honoured"
     );
@@ -262,30 +270,31 @@ fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
 
 #[test]
 fn forwarding_expires_without_a_refresh() {
-    let Some(bed) = Bed::build("fexpiry", Duration::from_millis(500)) else { return };
-    let arrival = || bed.arrival(bed.frame(SERVICE[0], ESP, &esp(1)));
+    let Some(fixture) = Bed::build("fexpiry", Duration::from_millis(500)) else { return };
+    let arrival = || fixture.arrival(fixture.frame(SERVICE[0], ESP, &esp(1)));
     for _ in 0..2 {
-        bed.env.wait_until(TIMEOUT, || bed.forwarders[0].refresh().is_ok() && arrival() == 1);
-        bed.env.wait_until(TIMEOUT, || arrival() == 0);
+        fixture.env.wait_until(TIMEOUT, || fixture.forwarders[0].refresh().is_ok() && arrival() == 1);
+        fixture.env.wait_until(TIMEOUT, || arrival() == 0);
     }
 }
 
 #[test]
 fn only_a_node_that_knows_the_sender_returns_its_probe() {
-    let Some(mut bed) = Bed::build("fprobe", NO_EXPIRY) else { return };
-    let probe = |bed: &Bed, to: usize, nonce| Probe { side: Ingress::Inside, mac: bed.mac(to), nonce };
-    let refused = [probe(&bed, 1, 1), probe(&bed, 2, 2)];
-    bed.forwarders[1].set_neighbours(Neighbours::default()).unwrap();
-    let ports = bed.forwarders[2].ports().clone();
-    bed.forwarders[2].remove().unwrap();
-    refused.into_iter().for_each(|probe| bed.forwarders[0].send_probe(probe).unwrap());
+    let Some(mut fixture) = Bed::build("fprobe", NO_EXPIRY) else { return };
+    let probe =
+        |fixture: &Bed, to: usize, nonce| Probe { side: Ingress::Inside, mac: fixture.mac(to), nonce };
+    let refused = [probe(&fixture, 1, 1), probe(&fixture, 2, 2)];
+    fixture.forwarders[1].set_neighbours(Neighbours::default()).unwrap();
+    let ports = fixture.forwarders[2].ports().clone();
+    fixture.forwarders[2].remove().unwrap();
+    refused.into_iter().for_each(|probe| fixture.forwarders[0].send_probe(probe).unwrap());
 
-    bed.forwarders[2].install(ports).unwrap();
-    bed.set_owners(2, |_| 2);
-    let returned = probe(&bed, 2, 3);
-    bed.forwarders[0].send_probe(returned).unwrap();
-    let replies = bed.forwarders[0].replies();
-    let first = bed.nodes[0].call(move |inner| {
+    fixture.forwarders[2].install(ports).unwrap();
+    fixture.set_owners(2, |_| 2);
+    let returned = probe(&fixture, 2, 3);
+    fixture.forwarders[0].send_probe(returned).unwrap();
+    let replies = fixture.forwarders[0].replies();
+    let first = fixture.nodes[0].call(move |inner| {
         let mut frame = [0; FRAME_LEN_MAX];
         let reply = async { tokio::time::timeout(TIMEOUT, replies.receive(&mut frame)).await };
         let len = inner.runtime.block_on(reply).unwrap().unwrap();
@@ -296,46 +305,46 @@ fn only_a_node_that_knows_the_sender_returns_its_probe() {
 
 #[test]
 fn table_is_rebuilt_for_a_new_device_and_ends_with_its_socket() {
-    let Some(mut bed) = Bed::build("fdevice", NO_EXPIRY) else { return };
-    bed.nft("flush ruleset");
-    assert!(bed.forwarders[0].is_intact(), "other programs cannot change the table");
-    let mut ports = bed.forwarders[0].ports().clone();
-    let namespace = bed.env.node(0);
+    let Some(mut fixture) = Bed::build("fdevice", NO_EXPIRY) else { return };
+    fixture.nft("flush ruleset");
+    assert!(fixture.forwarders[0].is_intact(), "other programs cannot change the table");
+    let mut ports = fixture.forwarders[0].ports().clone();
+    let namespace = fixture.env.node(0);
     let shown = ["link del out0", "link add out0 type veth peer name end0", "-o link show out0"]
         .map(|line| run(&format!("ip -n {namespace} {line}")));
     for port in ports.0.iter_mut().flatten() {
         port.index = shown[2].split(':').next().unwrap().parse().unwrap();
     }
-    bed.forwarders[0].install(ports).unwrap();
-    assert!(bed.nft("list table netdev pontoon_forward").contains("fwd to \"out0\""));
-    bed.forwarders.clear();
-    bed.env.wait_until(TIMEOUT, || bed.nft("list tables netdev").is_empty());
+    fixture.forwarders[0].install(ports).unwrap();
+    assert!(fixture.nft("list table netdev pontoon_forward").contains("fwd to \"out0\""));
+    fixture.forwarders.clear();
+    fixture.env.wait_until(TIMEOUT, || fixture.nft("list tables netdev").is_empty());
 }
 
 #[test]
 fn takeover_of_100_000_tunnels_is_one_transaction() {
-    let Some(mut bed) = Bed::build("fmany", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Bed::build("fmany", NO_EXPIRY) else { return };
     let address = |number: u32| IpAddr::from(Ipv4Addr::from(0x0a64_0000 + number));
     let sa = |number: u32| {
         let spi = Spi(u64::from(number % 256) << 56 | u64::from(number + 1));
         (spi, vec![Selector::addresses(address(number), address(number))])
     };
     let started = thread_time();
-    bed.forwarders[0].set_remote_selectors((0..100_000).map(sa)).unwrap();
+    fixture.forwarders[0].set_remote_selectors((0..100_000).map(sa)).unwrap();
     let loaded = thread_time();
     let last = address(99_998).to_string();
-    assert_eq!(bed.inner_arrival(&last), 99_998 % 256 % NODES);
+    assert_eq!(fixture.inner_arrival(&last), 99_998 % 256 % NODES);
 
     // The number of the ruleset's generation counts transactions.
-    let generation = |bed: &Bed| bed.nodes[0].call(|_| ruleset_generation());
-    let (before, takeover) = (generation(&bed), thread_time());
-    bed.set_owners(0, |_| 1);
+    let generation = |fixture: &Bed| fixture.nodes[0].call(|_| ruleset_generation());
+    let (before, takeover) = (generation(&fixture), thread_time());
+    fixture.set_owners(0, |_| 1);
     println!("CPU time: {:?} to load, {:?} for the takeover", loaded - started, thread_time() - takeover);
-    assert_eq!(generation(&bed), before + 1);
-    assert_eq!(bed.inner_arrival(&last), 1);
-    bed.forwarders[0].set_remote_selectors((0..1_000).map(sa)).unwrap();
-    assert_eq!(generation(&bed), before + 1, "unchanged SAs write nothing");
-    assert_eq!(bed.forwarders[0].sas(), (0..100_000).map(|number| sa(number).0).collect::<BTreeSet<_>>());
+    assert_eq!(generation(&fixture), before + 1);
+    assert_eq!(fixture.inner_arrival(&last), 1);
+    fixture.forwarders[0].set_remote_selectors((0..1_000).map(sa)).unwrap();
+    assert_eq!(generation(&fixture), before + 1, "unchanged SAs write nothing");
+    assert_eq!(fixture.forwarders[0].sas(), (0..100_000).map(|number| sa(number).0).collect::<BTreeSet<_>>());
 }
 
 /// Sends NFT_MSG_GETGEN. The first attribute of the reply is the number.

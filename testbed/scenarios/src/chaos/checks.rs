@@ -1,21 +1,17 @@
 //! The checks that run after a chaos run has ended and settled.
 
 use testbed_checkers::history::Absence;
-use testbed_checkers::i11_unauthenticated::Burst;
-use testbed_checkers::s23_rekeys::Rekey;
+use testbed_checkers::i11_unauthenticated::{self, Burst};
+use testbed_checkers::s23_rekeys::{self, Rekey};
 use testbed_checkers::view::{Sa, View};
-use testbed_checkers::{
-    i4_survives, i5_stays_deleted, i7_once, i11_unauthenticated, revisions, s5_skips, s23_rekeys,
-};
-use testbed_net::fixtures::cluster::{
-    Allowed, CapturedTraffic, ClusterFixture, InvariantCheck, grants, views,
-};
-use testbed_net::world::{SERVICE, TestEnv, echo};
+use testbed_checkers::{i4_survives, i5_stays_deleted, i7_once, revisions, s5_skips};
+use testbed_net::fixtures::cluster::{grants, views};
+use testbed_net::world::echo;
 use testbed_support::now_us;
-use testbed_support::outcome::Result;
 
 use super::load::History;
 use super::{Plan, REKEYER, Round, TRANSIENT_PREFIX, exercised, extra_checks, rekey_collision, silence};
+use crate::prelude::*;
 
 /// How long an owner may keep using a replaced Child SA. A partitioned owner continues until its lease expires.
 pub const GRACE_US: u64 = 1_000_000;
@@ -45,27 +41,27 @@ pub struct RunRecord<'a> {
 
 impl RunRecord<'_> {
     /// Runs all checks. Also fails if the run did not exercise its faults.
-    pub fn check(&self, env: &TestEnv, bridge: &ClusterFixture, proof: InvariantCheck) -> Result {
+    pub fn check(&self, env: &TestEnv, fixture: &ClusterFixture, check: InvariantCheck) -> Result {
         let RunRecord { plan, rounds, history, collisions, visits, initial_sas: reported, first, last } =
             self;
         i11_unauthenticated::check(visits).must_hold("I11")?;
-        let views = views(bridge)?;
+        let views = views(fixture)?;
         check_sas_survived(reported, &views)?;
         let suspends = plan.faults.iter().any(|nemesis| nemesis.stops_processes());
         let late_max = if suspends { LATE_MAX } else { 0 };
-        let seen = proof.finish(env, bridge, Allowed { late_max, new_sas: true })?;
-        silence::check(env, &bridge.cluster, &seen, rounds)?;
-        s5_skips::check(&grants(&bridge.cluster)?, &seen.outside, SERVICE.into()).must_hold("S5")?;
+        let seen = check.finish(env, fixture, Allowed { late_max, new_sas: true })?;
+        silence::check(env, &fixture.cluster, &seen, rounds)?;
+        s5_skips::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("S5")?;
         let rekeys = [history.rekeys(), collisions.clone(), left_at_nodes(&views)].concat();
         s23_rekeys::check(&seen.outside, SERVICE.into(), &rekeys, GRACE_US, late_max).must_hold("S23")?;
         let (attempts, exchanges) = (history.attempts(), history.exchanges());
         revisions::check(&attempts, &history.reads(), *first, *last).must_hold("S19")?;
         i5_stays_deleted::check(&seen.outside, SERVICE.into(), &history.deleted(), &views).must_hold("I5")?;
-        check_at_most_once(env, bridge, &seen, rounds)?;
+        check_at_most_once(env, fixture, &seen, rounds)?;
         let absences: Vec<Absence> = rounds.iter().flat_map(Round::absences).collect();
         let mut pages = history.pages();
         pages.retain(|page| !rounds.iter().any(|round| round.may_have_lost_term(page)));
-        extra_checks::check(env, bridge, &seen, &pages, &absences)?;
+        extra_checks::check(env, fixture, &seen, &pages, &absences)?;
         env.note(format_args!(
             "{} of {} exchanges of transient clients; {} rekeys under traffic, {} collisions; {} \
              configuration attempts; {} unauthenticated packets",
@@ -78,19 +74,19 @@ impl RunRecord<'_> {
         ));
         let (load, collisions) = (plan.load, collisions.len());
         let run = exercised::Run { load, rounds, exchanges: &exchanges, attempts: &attempts, collisions };
-        exercised::check(&run, &bridge.cluster)
+        exercised::check(&run, &fixture.cluster)
     }
 }
 
 /// Checks I7 for the datagrams of all tunnels.
 fn check_at_most_once(
     env: &TestEnv,
-    bridge: &ClusterFixture,
+    fixture: &ClusterFixture,
     seen: &CapturedTraffic,
     rounds: &[Round],
 ) -> Result {
     let mut checker = i7_once::Checker::default();
-    seen.for_each_inside(bridge, |frame| checker.observe(frame, echo::PORT))?;
+    seen.for_each_inside(fixture, |frame| checker.observe(frame, echo::PORT))?;
     env.note(format_args!("{} datagrams were delivered twice", checker.duplicates()));
     checker.finish(DUPLICATES_MAX * rounds.len() as u64).must_hold("I7")
 }

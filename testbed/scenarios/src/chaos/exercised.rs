@@ -18,18 +18,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use testbed_checkers::revisions::{Attempt, Outcome};
 use testbed_net::fixtures::cluster::grants;
-use testbed_net::world::cluster::{Cluster, Edge};
 use testbed_net::world::switch::FaultCounts;
 use testbed_net::world::{account, clock};
-use testbed_support::ensure;
 use testbed_support::now_us;
-use testbed_support::outcome::Result;
 
 use super::Round;
 use super::extra::{Load, MANY_BLOCKS};
 use super::interrupted::ExchangeKind;
 use super::load::{self, Exchange};
 use super::nemesis::{Injection, Nemesis};
+use crate::prelude::*;
 
 /// What the clients and administrators observed.
 pub struct Run<'a> {

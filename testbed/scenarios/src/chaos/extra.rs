@@ -12,20 +12,15 @@
 use std::net::{IpAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng as _, SeededRng};
-use testbed_net::fixtures::cluster::ClusterFixture;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::cluster::Cluster;
-use testbed_net::world::pontoon::{Build, CliHandle};
-use testbed_net::world::{SERVER, echo_from, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
+use testbed_net::world::pontoon::CliHandle;
 
 use super::exercised::{block_waits, most_blocks};
 use super::storm::{self, StormStats};
 use super::work::Workers;
+use crate::prelude::*;
 
 /// Number of test clients in a storm.
 const STORM_CLIENTS: u64 = 6;
@@ -96,8 +91,8 @@ pub enum ExtraLoad {
 
 impl ExtraLoad {
     /// Starts `load`. `steady` holds the inner addresses of the tunnels that carry the steady load.
-    pub fn start(load: Load, bridge: &ClusterFixture, steady: &[IpAddr], seed: u64) -> Result<ExtraLoad> {
-        let ClusterFixture { client, cluster } = bridge;
+    pub fn start(load: Load, fixture: &ClusterFixture, steady: &[IpAddr], seed: u64) -> Result<ExtraLoad> {
+        let ClusterFixture { client, cluster } = fixture;
         Ok(match load {
             Load::Steady => ExtraLoad::Nothing,
             Load::Storm => {
@@ -135,7 +130,7 @@ impl ExtraLoad {
     }
 
     /// Stops the load and returns a summary. Fails if the load did not reach its goal.
-    pub fn end(self, bridge: &ClusterFixture) -> Result<String> {
+    pub fn end(self, fixture: &ClusterFixture) -> Result<String> {
         match self {
             ExtraLoad::Nothing => Ok("no other load".into()),
             ExtraLoad::Storm(work) => {
@@ -147,14 +142,14 @@ impl ExtraLoad {
                 // The block size, and therefore the time to exhaust a block, depends on the rate that this machine
                 // sustains.
                 eventually(MANY_BLOCKS_TIMEOUT, || {
-                    let blocks = most_blocks(&bridge.cluster)?;
+                    let blocks = most_blocks(&fixture.cluster)?;
                     ensure!(blocks >= MANY_BLOCKS, "no SA has had more than {blocks} blocks");
                     Ok(())
                 })?;
                 Ok(format!("fast: {} packets for one client", work.end()?.iter().sum::<u64>()))
             }
             ExtraLoad::Bursts(work) => {
-                let (sent, waits) = (work.end()?.iter().sum::<u64>(), block_waits(&bridge.cluster)?);
+                let (sent, waits) = (work.end()?.iter().sum::<u64>(), block_waits(&fixture.cluster)?);
                 Ok(format!("tiny: {sent} packets in bursts for one client, {waits} waits for a block"))
             }
             ExtraLoad::Moves(work, _) => {
@@ -165,7 +160,7 @@ impl ExtraLoad {
             ExtraLoad::Idle(tunnels) => {
                 let started = Instant::now();
                 for &from in tunnels.addresses() {
-                    echo_from(&bridge.cluster.client, SERVER.into(), Some(from), 1)
+                    echo_from(&fixture.cluster.client, SERVER.into(), Some(from), 1)
                         .context(format!("an idle tunnel, {from}"))?;
                 }
                 let (count, took) = (tunnels.addresses().len(), started.elapsed().as_millis());

@@ -9,40 +9,39 @@
 use testbed_checkers::history::{Absence, MembersReport};
 use testbed_checkers::s22_secrets::Search;
 use testbed_checkers::{s4_blocks, s7_message_ids, s20_never_back, s21_node_ids, s24_no_crash};
-use testbed_net::fixtures::cluster::{CapturedTraffic, ClusterFixture, grants};
+use testbed_net::fixtures::cluster::grants;
 use testbed_net::keys;
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::{SERVICE, TestEnv};
-use testbed_support::outcome::Result;
+
+use crate::prelude::*;
 
 /// Runs these checks. `absences` lists the nodes that restarted or rejoined during the run.
 pub fn check(
     env: &TestEnv,
-    bridge: &ClusterFixture,
+    fixture: &ClusterFixture,
     seen: &CapturedTraffic,
     pages: &[MembersReport],
     absences: &[Absence],
 ) -> Result {
-    s4_blocks::check(&grants(&bridge.cluster)?, &seen.outside, SERVICE.into()).must_hold("S4")?;
+    s4_blocks::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("S4")?;
     s7_message_ids::check(&seen.outside, SERVICE.into()).must_hold("S7")?;
     s20_never_back::check(pages, absences).must_hold("S20")?;
     s21_node_ids::check(pages, absences).must_hold("S21")?;
-    s24_no_crash::check(&bridge.cluster.histories()).must_hold("S24")?;
-    check_no_key_leak(env, bridge, seen)
+    s24_no_crash::check(&fixture.cluster.histories()).must_hold("S24")?;
+    check_no_key_leak(env, fixture, seen)
 }
 
 /// I12: no key from the client's log appears on any disk or cluster link of the gateway.
-fn check_no_key_leak(env: &TestEnv, bridge: &ClusterFixture, seen: &CapturedTraffic) -> Result {
-    let secrets = keys::all_in(&bridge.client.log())?;
+fn check_no_key_leak(env: &TestEnv, fixture: &ClusterFixture, seen: &CapturedTraffic) -> Result {
+    let secrets = keys::all_in(&fixture.client.log())?;
     let count = secrets.len();
     let mut search =
         Search::new(secrets.into_iter().chain([("the PSK".to_owned(), PSK.as_bytes().to_vec())]));
-    for edge in bridge.cluster.edges() {
-        let node = bridge.cluster.node(edge);
+    for edge in fixture.cluster.edges() {
+        let node = fixture.cluster.node(edge);
         search.scan(&format!("the log of {edge}"), node.log().as_bytes());
         search.scan_dir(&node.data_dir());
     }
-    seen.for_each_link(bridge, |frame| search.scan("a frame between nodes", frame.ip))?;
+    seen.for_each_link(fixture, |frame| search.scan("a frame between nodes", frame.ip))?;
     let report = search.finish();
     report.must_hold("I12")?;
     env.note(format_args!(

@@ -11,18 +11,14 @@
 use std::fmt;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crypto::rng::SeededRng;
 use ipsec::client::ClientCommand;
 use ipsec::types::ChildSpi;
-use testbed_net::world::cluster::{Cluster, Edge};
-use testbed_net::world::pontoon::PSK;
 use testbed_net::world::test_client::{SendFaults, TestClient};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
 use super::TRANSIENT_PREFIX;
+use crate::prelude::*;
 
 /// With five nodes, the chance that none of this many connections lands on the victim is one in a billion.
 const ATTEMPTS: u64 = 100;

@@ -5,21 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Scope, ScopedJoinHandle};
-use std::time::Duration;
 
-use serde_json::Value;
 use testbed_checkers::history::{Member, MembersReport};
 use testbed_checkers::i5_stays_deleted::Deleted;
 use testbed_checkers::revisions::{Attempt, Outcome, Read};
 use testbed_checkers::s23_rekeys::Rekey;
-use testbed_net::charon::{Charon, Connection};
-use testbed_net::fixtures::cluster::{ClusterFixture, of_client, rekey};
-use testbed_net::world::cluster::Cluster;
+use testbed_net::fixtures::cluster::{of_client, rekey};
 use testbed_net::world::pontoon::CliHandle;
 use testbed_support::now_us;
-use testbed_support::outcome::{Context, Result};
 
 use super::{GRACE_US, REKEYER, TRANSIENT_PREFIX};
+use crate::prelude::*;
 
 /// Time that a client waits for a tunnel before it starts over.
 const CONNECT_WITHIN: Duration = Duration::from_secs(8);
@@ -104,14 +100,14 @@ fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Runs `work` while the clients, the rekeying client, the administrators and the observers are active.
 pub fn run_with_workload<T>(
-    bridge: &mut ClusterFixture,
+    fixture: &mut ClusterFixture,
     toml: &str,
     tools: &[CliHandle],
     history: &History,
     work: impl FnOnce(&mut Cluster, &Charon) -> Result<T>,
 ) -> Result<T> {
     let stop = AtomicBool::new(false);
-    let ClusterFixture { client: charon, cluster } = bridge;
+    let ClusterFixture { client: charon, cluster } = fixture;
     let charon = &*charon;
     let rekeyer_name = format!("{REKEYER}0");
     let (done, threads) = std::thread::scope(|scope| {

@@ -28,31 +28,28 @@ mod storm;
 mod work;
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
-pub use checks::GRACE_US;
 use checks::RunRecord;
 use crypto::rng::{Rng, SeededRng};
 use extra::ExtraLoad;
-pub use extra::Load;
 use interrupted::{Interrupted, PendingExchanges};
 use load::History;
-pub use nemesis::Nemesis;
 use nemesis::{Injection, Roles};
 use testbed_checkers::history::{Absence, MembersReport};
-use testbed_net::charon::{Charon, Settings};
 use testbed_net::client::IKE as TEST_CLIENT_IKE;
-use testbed_net::fixtures::cluster::{ClusterFixture, InvariantCheck, of_client};
-use testbed_net::fixtures::single_node::{Gateway, IKE};
+use testbed_net::fixtures::cluster::of_client;
+use testbed_net::fixtures::single_node::IKE;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::pontoon::CliHandle;
-use testbed_net::world::probe::EchoProbe;
-use testbed_net::world::{TestEnv, eventually, unauthenticated};
-use testbed_support::ensure;
+use testbed_net::world::unauthenticated;
 use testbed_support::now_us;
-use testbed_support::outcome::{Context, Result, Stop};
+use testbed_support::outcome::Stop;
+
+use crate::prelude::*;
+
+pub use checks::GRACE_US;
+pub use extra::Load;
+pub use nemesis::Nemesis;
 
 const TUNNELS: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
@@ -157,37 +154,37 @@ pub fn run(env: &TestEnv, plan: &Plan) -> Result {
         ..ClusterSpec::relaxed()
     };
     let settings = Settings { log_keys: true, ..Settings::default() };
-    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
-    let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;
-    let mut visits = vec![unauthenticated::send_burst(&bridge.cluster)?];
-    let extra = ExtraLoad::start(plan.load, &bridge, tunnels.addresses(), plan.seed)?;
-    let reported = of_client(&bridge.client)?;
-    let rekeying = Tunnels::named(&bridge.client, REKEYER, 1)?;
-    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
-    let probe = |&from: &IpAddr| EchoProbe::start(&bridge.cluster.client, from, PROBE_INTERVAL);
+    let mut fixture = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
+    let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
+    let mut visits = vec![unauthenticated::send_burst(&fixture.cluster)?];
+    let extra = ExtraLoad::start(plan.load, &fixture, tunnels.addresses(), plan.seed)?;
+    let reported = of_client(&fixture.client)?;
+    let rekeying = Tunnels::named(&fixture.client, REKEYER, 1)?;
+    let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    let probe = |&from: &IpAddr| EchoProbe::start(&fixture.cluster.client, from, PROBE_INTERVAL);
     let probes: Vec<EchoProbe> = tunnels.addresses().iter().map(probe).collect::<Result<_>>()?;
     let under_rekeys: Vec<EchoProbe> = rekeying.addresses().iter().map(probe).collect::<Result<_>>()?;
     let tools: Vec<CliHandle> =
-        bridge.cluster.edges().map(|edge| bridge.cluster.node(edge).cli_handle()).collect();
-    let crossing = rekey_collision::start(&bridge.cluster, tools.clone())?;
+        fixture.cluster.edges().map(|edge| fixture.cluster.node(edge).cli_handle()).collect();
+    let crossing = rekey_collision::start(&fixture.cluster, tools.clone())?;
     let (history, first) =
         (History::default(), load::active_revision(&tools[0]).context("no configuration")?);
     let toml = gateway.toml();
-    let rounds = load::run_with_workload(&mut bridge, &toml, &tools, &history, |cluster, client| {
+    let rounds = load::run_with_workload(&mut fixture, &toml, &tools, &history, |cluster, client| {
         all_rounds(cluster, client, plan, &probes, &history, &extra)
     })?;
     let collisions = crossing.end()?.concat();
-    let extra = extra.end(&bridge)?;
+    let extra = extra.end(&fixture)?;
     drop((probes, under_rekeys));
     for round in &rounds {
         env.note(format_args!("{round}"));
     }
-    env.note(format_args!("{}", bridge.cluster.fabric.fault_counts()));
+    env.note(format_args!("{}", fixture.cluster.fabric.fault_counts()));
     env.note(extra);
     let last = final_reads(&tools)?;
-    visits.push(unauthenticated::send_burst(&bridge.cluster)?);
+    visits.push(unauthenticated::send_burst(&fixture.cluster)?);
     let ended = RunRecord { plan, rounds, history, collisions, visits, initial_sas: reported, first, last };
-    ended.check(env, &bridge, proof)
+    ended.check(env, &fixture, check)
 }
 
 fn all_rounds(

@@ -27,18 +27,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use crypto::rng::Rng;
 use testbed_net::world::clock;
 use testbed_net::world::cluster::paths::LinkPath;
-use testbed_net::world::cluster::{Cluster, Edge};
 use testbed_net::world::disk::{DiskFault, DiskFaultGuard};
 use testbed_net::world::switch::Impairment;
-use testbed_support::outcome::{Context, Result, Stop};
-use testbed_support::{exec, now_us};
+use testbed_support::now_us;
+use testbed_support::outcome::Stop;
 
 use super::restored::Restore;
+use crate::prelude::*;
 
 /// A path with a low rate of every kind of damage.
 pub(super) const LOSSY_PATH: Impairment = Impairment {

@@ -8,26 +8,18 @@
 //! across two: I1, I7 and I8 over every frame, and that every tunnel is rekeyed and keeps its address.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng, SeededRng};
 use testbed_checkers::{i1_no_repeats, i7_once, i8_closed};
-use testbed_net::charon::Settings;
-use testbed_net::fixtures::cluster::{CapturedTraffic, ClusterFixture};
 use testbed_net::fixtures::inner_networks;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::capture::SnapLen;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
-use testbed_net::world::probe::EchoProbe;
+use testbed_net::world::echo;
 use testbed_net::world::switch::Impairment;
-use testbed_net::world::{TestEnv, echo, eventually};
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
 use super::checks::DUPLICATES_MAX;
 use super::nemesis::LOSSY_PATH;
 use super::{PROBE_INTERVAL, TIMEOUT, TUNNELS, wait_all_alive};
+use crate::prelude::*;
 
 /// The longest delay from the moment at which the new cluster is on disk until the survivor is killed.
 const KILL_DELAY_MS_MAX: u32 = 300;

@@ -6,20 +6,16 @@
 //! ```
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use crypto::rng::SeededRng;
 use ipsec::client::ClientCommand;
-use serde_json::Value;
 use testbed_checkers::s23_rekeys::Rekey;
-use testbed_net::world::cluster::Cluster;
-use testbed_net::world::pontoon::{CliHandle, PSK};
+use testbed_net::world::pontoon::CliHandle;
 use testbed_net::world::test_client::{SendFaults, TestClient};
-use testbed_support::ensure;
 use testbed_support::now_us;
-use testbed_support::outcome::{Context, Result};
 
 use super::work::Workers;
+use crate::prelude::*;
 
 /// Name of the test client, which stays connected and only rekeys.
 pub const NAME: &str = "visitor-crossing";

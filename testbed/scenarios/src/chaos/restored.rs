@@ -4,13 +4,10 @@
 //! unchanged. Restores that lose entries are left to the simulation and to scenarios of their own.
 
 use testbed_net::world::cluster::restore::Backup;
-use testbed_net::world::cluster::{Cluster, Edge};
-use testbed_net::world::eventually;
-use testbed_support::ensure;
-use testbed_support::outcome::{Context, Result};
 
 use super::TIMEOUT;
 use super::nemesis::Nemesis;
+use crate::prelude::*;
 
 /// Entries that every node has applied beyond its snapshot before the restore.
 const ENTRIES_LOST_MIN: u64 = 20;

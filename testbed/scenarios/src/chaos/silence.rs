@@ -1,14 +1,8 @@
 //! Checks that nodes without quorum stop sending, using the packet capture and not the nodes' own reports.
 
-use testbed_net::fixtures::cluster::CapturedTraffic;
-use testbed_net::world::cluster::{Cluster, Edge};
-use testbed_net::world::fabric::Net;
-use testbed_net::world::{SERVICE, TestEnv};
-use testbed_support::ensure;
-use testbed_support::outcome::Result;
-
 use super::Round;
 use super::nemesis::Nemesis;
+use crate::prelude::*;
 
 /// How long a node without quorum may keep sending: its lease (200 ms in the profile of these runs), plus a margin for
 /// a busy machine.

@@ -3,15 +3,13 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use crypto::rng::SeededRng;
 use ipsec::client::ClientCommand;
-use testbed_net::world::pontoon::PSK;
 use testbed_net::world::test_client::{SendCounters, SendFaults, TestClient};
-use testbed_support::outcome::{Context, Result};
 
 use super::TRANSIENT_PREFIX;
+use crate::prelude::*;
 
 const IMPAIRMENT: SendFaults = SendFaults { lost: 10, duplicated: 25 };
 

@@ -4,13 +4,10 @@
 use std::net::Ipv4Addr;
 
 use rcgen::{CrlDistributionPoint, DnType, DnValue, SerialNumber};
-use testbed_net::ca::{Ca, Key};
-use testbed_net::charon::Connection;
 use testbed_net::fixtures::single_node::{ESP, IKE};
-use testbed_net::world::pontoon::PSK;
-use testbed_net::world::{CLIENT, SERVER, SERVICE};
 
 use super::{CRL_PATH, CRL_PORT, REVOKED_SERIAL};
+use crate::prelude::*;
 
 pub struct Case {
     pub name: &'static str,
