@@ -4,11 +4,14 @@
 //! The SPI stands in for the key, since both identify one direction of one SA. An identical packet seen twice is a
 //! retransmission, not a repeat. For AES-CBC, the first half of the random IV is compared, which is strict enough: a
 //! chance collision takes about 2^32 packets.
+//!
+//! A node may forward a packet that the test switch has corrupted on its way there. The capture then has one number with
+//! two contents. Only the exact contents that the switch has produced are excused.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use super::pcap::{IKE_INTERMEDIATE, IkeHeader, Packet, Payload, esp_header};
+use super::pcap::{Frame, IKE_INTERMEDIATE, IkeHeader, Packet, Payload, esp_header};
 use super::{Report, fingerprint};
 
 /// Processes packets one at a time, so that captures can be large.
@@ -70,10 +73,34 @@ impl Checker {
     }
 }
 
+/// The packets that the test switch has produced by corrupting others.
+#[derive(Debug, Default)]
+pub struct Corrupted(HashSet<(IpAddr, Payload)>);
+
+impl Corrupted {
+    /// Records that `sent` was delivered as `delivered`. A change in bytes that I1 does not compare excuses nothing.
+    pub fn record(&mut self, sent: &Frame<'_>, delivered: &Frame<'_>) {
+        let compared = |frame: &Frame<'_>| super::pcap::packet(frame).map(|it| (it.destination, it.payload));
+        let delivered = compared(delivered);
+        if delivered != compared(sent) {
+            self.0.extend(delivered);
+        }
+    }
+
+    fn contains(&self, packet: &Packet) -> bool {
+        !self.0.is_empty() && self.0.contains(&(packet.destination, packet.payload.clone()))
+    }
+}
+
 /// Checks a complete list of packets.
 pub fn check(packets: &[Packet]) -> Report {
+    check_except(packets, &Corrupted::default())
+}
+
+/// Like `check`, for a network that corrupts packets.
+pub fn check_except(packets: &[Packet], corrupted: &Corrupted) -> Report {
     let mut checker = Checker::default();
-    packets.iter().for_each(|packet| checker.observe(packet));
+    packets.iter().filter(|packet| !corrupted.contains(packet)).for_each(|packet| checker.observe(packet));
     checker.finish()
 }
 

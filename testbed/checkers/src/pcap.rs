@@ -23,7 +23,7 @@ pub struct Packet {
     pub via: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Payload {
     /// An IKE message without its non-ESP marker.
     Ike(Vec<u8>),
@@ -117,7 +117,7 @@ fn u32_at(octets: &[u8], at: usize) -> u32 {
 }
 
 /// Parses an IP packet. Non-initial fragments count as `Other` of their protocol.
-fn packet(frame: &Frame<'_>) -> Option<Packet> {
+pub(crate) fn packet(frame: &Frame<'_>) -> Option<Packet> {
     let Frame { at_us, via, ip, whole } = *frame;
     // A truncated packet is shorter than its length field.
     let until = |end: usize| if whole { end } else { end.min(ip.len()) };

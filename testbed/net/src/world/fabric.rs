@@ -19,6 +19,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use testbed_checkers::i1_no_repeats::Corrupted;
 use testbed_support::outcome::{Context, Result, Stop};
 
 use super::capture::{Capture, SnapLen};
@@ -187,8 +188,8 @@ impl Fabric {
         if self.impaired.is_some() { 20_000 } else { 0 }
     }
 
-    /// Stops the capture of an impaired fabric and returns its file, if any.
-    pub fn finish_capture(&self) -> Result<Option<PathBuf>> {
+    /// Stops the capture of an impaired fabric and returns its file and the corrupted packets.
+    pub fn finish_capture(&self) -> Result<Option<(PathBuf, Corrupted)>> {
         self.impaired.as_ref().map_or(Ok(None), Switch::finish_capture)
     }
 

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crypto::hash::sha256;
 use crypto::rng::{Rng as _, SeededRng};
+use testbed_checkers::i1_no_repeats::Corrupted;
+use testbed_checkers::pcap::Frame;
 use testbed_support::outcome::{Context, Result};
 use tun::{Configuration, Device, Layer};
 
@@ -196,8 +198,8 @@ impl Switch {
         Ok(())
     }
 
-    /// Stops the capture and returns its file, if any.
-    pub fn finish_capture(&self) -> Result<Option<PathBuf>> {
+    /// Stops the capture and returns its file and the packets corrupted meanwhile, if there was one.
+    pub fn finish_capture(&self) -> Result<Option<(PathBuf, Corrupted)>> {
         let recorder = lock(&self.core.recorder).take();
         recorder.map(|recorder| recorder.finish().context("recording")).transpose()
     }
@@ -261,11 +263,15 @@ impl Core {
                 let outcome = FrameOutcome::draw(&impairment, rng, free, frame.len(), Instant::now());
                 outcome.count(&mut table.counts);
                 let device = table.ports[to].device.clone();
-                for at in outcome.deliveries {
-                    let mut frame = frame.to_vec();
-                    if let Some((octet, bit)) = outcome.flip.filter(|_| is_ip(&frame)) {
-                        frame[octet] ^= bit;
+                let mut delivered = frame.to_vec();
+                if let Some((octet, bit)) = outcome.flip.filter(|_| is_ip(frame)) {
+                    delivered[octet] ^= bit;
+                    if let Some(recorder) = &mut *lock(&self.recorder) {
+                        recorder.record_corruption(frame, &delivered);
                     }
+                }
+                for at in outcome.deliveries {
+                    let frame = delivered.clone();
                     match at {
                         None => now.push((device.clone(), frame)),
                         Some(at) => {
@@ -411,6 +417,7 @@ struct Recorder {
     file: BufWriter<File>,
     path: PathBuf,
     octets: usize,
+    corrupted: Corrupted,
     failed: Option<io::Error>,
 }
 
@@ -423,12 +430,21 @@ impl Recorder {
         for word in [0xa1b2_c3d4u32, 2 | (4 << 16), 0, 0, 1 << 18, LINK_SLL2] {
             file.write_all(&word.to_le_bytes())?;
         }
-        Ok(Recorder { file, path: path.to_owned(), octets, failed: None })
+        Ok(Recorder { file, path: path.to_owned(), octets, corrupted: Corrupted::default(), failed: None })
+    }
+
+    /// Returns the part of an Ethernet frame that the capture keeps.
+    fn captured<'a>(&self, frame: &'a [u8]) -> Frame<'a> {
+        let ip = &frame[ETHERNET_LEN..];
+        Frame { at_us: 0, via: 0, ip: &ip[..ip.len().min(self.octets)], whole: ip.len() <= self.octets }
+    }
+
+    fn record_corruption(&mut self, sent: &[u8], delivered: &[u8]) {
+        self.corrupted.record(&self.captured(sent), &self.captured(delivered));
     }
 
     fn write(&mut self, via: u32, frame: &[u8]) {
-        let packet = &frame[ETHERNET_LEN..];
-        let kept = &packet[..packet.len().min(self.octets)];
+        let (packet, kept) = (&frame[ETHERNET_LEN..], self.captured(frame).ip);
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let [length, captured] = [packet.len(), kept.len()].map(|len| (SLL2_LEN + len) as u32);
         let mut head = Vec::with_capacity(16 + SLL2_LEN);
@@ -449,11 +465,11 @@ impl Recorder {
     }
 
     /// Flushes the file. Fails if any write failed, since an incomplete capture proves nothing.
-    fn finish(mut self) -> io::Result<PathBuf> {
+    fn finish(mut self) -> io::Result<(PathBuf, Corrupted)> {
         self.file.flush()?;
         match self.failed {
             Some(error) => Err(error),
-            None => Ok(self.path),
+            None => Ok((self.path, self.corrupted)),
         }
     }
 }
@@ -470,6 +486,8 @@ impl fmt::Debug for Core {
 
 #[cfg(test)]
 mod tests {
+    use testbed_checkers::{i1_no_repeats, pcap};
+
     use super::*;
 
     const LEN: usize = 114;
@@ -547,6 +565,32 @@ mod tests {
     }
 
     #[test]
+    fn i1_excuses_only_what_the_switch_corrupted() {
+        const TTL: usize = ETHERNET_LEN + 8;
+        const NOT_CAPTURED: usize = 300;
+        let ip = [0x45, 0, 1, 144, 0, 0, 0, 0, 64, 50, 0, 0, 198, 51, 100, 10, 198, 51, 100, 1];
+        let sent = [&[2; 12][..], &[8, 0], &ip, &[7; 380]].concat();
+        let flipped = |at: usize| {
+            let mut frame = sent.clone();
+            frame[at] ^= 1;
+            frame
+        };
+        // The byte that the switch changes, and the byte that differs in the frame that a node then sends.
+        for (by_switch, forwarded, holds) in
+            [(100, 100, true), (100, 101, false), (TTL, 100, false), (NOT_CAPTURED, 100, false)]
+        {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let mut recorder = Recorder::create(file.path(), 192).unwrap();
+            recorder.write(FIRST_PORT_INDEX, &sent);
+            recorder.record_corruption(&sent, &flipped(by_switch));
+            recorder.write(FIRST_PORT_INDEX + 1, &flipped(forwarded));
+            let (path, corrupted) = recorder.finish().unwrap();
+            let report = i1_no_repeats::check_except(&pcap::read(&path).unwrap(), &corrupted);
+            assert_eq!(report.must_hold("I1").is_ok(), holds, "{by_switch}, {forwarded}: {report:?}");
+        }
+    }
+
+    #[test]
     fn capture_is_readable_by_checkers() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wire.pcap");
@@ -555,9 +599,9 @@ mod tests {
         frame[12..14].copy_from_slice(&[8, 0]);
         frame.extend([0x45; 400]);
         recorder.write(FIRST_PORT_INDEX + 3, &frame);
-        assert_eq!(recorder.finish().unwrap(), file);
+        assert_eq!(recorder.finish().unwrap().0, file);
         let mut seen = Vec::new();
-        testbed_checkers::pcap::for_each_frame(&file, |frame| {
+        pcap::for_each_frame(&file, |frame| {
             seen.push((frame.via, frame.ip.len(), frame.whole));
             Ok(())
         })
