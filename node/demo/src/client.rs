@@ -15,11 +15,11 @@ use crypto::rng::OsRng;
 use ipsec::client::{Client, Config, Event};
 use ipsec::policy::{Identity, Network};
 use node_api::error::UserError;
+use node_io::client_driver::{ClientEvent, Driver, Inbound};
 use node_io::clock::{Clock, SystemClock};
 use node_io::{OpenError, TunDevice, TunOptions, Waker};
 use node_steering as steering;
 
-use super::driver::{ClientEvent, Driver};
 use super::ledger::{IntervalSet, WireRecorder, WireReport};
 use super::net::{CLIENT, NET, Net, OUTSIDE_DEVICE, PREFIX, SERVICE, Via};
 use super::part;
@@ -224,8 +224,10 @@ impl Connected {
         loop {
             // The clock is read once per batch.
             let mut arrived = None;
-            let events = self.driver.poll(None, |packet| {
-                if let Some(resumed) = self.wire.record_esp(packet, *arrived.get_or_insert_with(Instant::now))
+            let events = self.driver.poll(None, |inbound| {
+                if let Inbound::Esp(packet) = inbound
+                    && let Some(resumed) =
+                        self.wire.record_esp(packet, *arrived.get_or_insert_with(Instant::now))
                 {
                     part::send_report(&FromClient::Resumed(resumed));
                 }

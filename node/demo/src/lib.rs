@@ -10,14 +10,13 @@
 //!
 //! `sandbox` creates the namespaces, `net` the bridges and veth pairs, and `part` the subprocesses, which exchange
 //! `protocol` messages. `gateway` administers the cluster. `machine`, `client` and `server` are the subprocesses' main
-//! loops, supported by `driver`, `ledger` and `transfer`. `show` prints progress and `results` checks the outcome. The
+//! loops, supported by `ledger` and `transfer`. `show` prints progress and `results` checks the outcome. The
 //! demo is also the smoke test of a release. With `--keep`, `keep` continues with `visitors` and `console_proxy`.
 
 mod args;
 pub mod bench;
 mod client;
 mod console_proxy;
-pub mod driver;
 mod gateway;
 mod keep;
 mod ledger;

@@ -5,7 +5,7 @@
 
 use std::f64::consts::TAU;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Instant;
 
 use crypto::cipher::Cipher;
@@ -14,10 +14,9 @@ use ipsec::client::{Client, Config};
 use ipsec::policy::Network;
 use node_api::error::UserError;
 use node_io::UdpSocket;
+use node_io::client_driver::{Driver, udp_packet};
 use node_io::clock::{Clock, SystemClock};
-use node_io::offload::Sum;
 
-use super::driver::Driver;
 use super::net::{NET, Net, OUTSIDE_DEVICE, PREFIX, SERVER, SERVICE};
 use super::server::{self, ECHO};
 
@@ -86,7 +85,10 @@ fn drive(sockets: Vec<UdpSocket>, configs: Vec<Config>) -> io::Result<()> {
             if *credit >= 1.0 {
                 *credit -= 1.0;
                 if let Some(&IpAddr::V4(inner)) = driver.clients()[client].addresses().first() {
-                    driver.send_inner(client, &echo_request(inner));
+                    driver.send_inner(
+                        client,
+                        &udp_packet(inner, SocketAddrV4::new(SERVER, ECHO.port()), PACKET_LEN),
+                    );
                 }
             }
         }
@@ -97,17 +99,4 @@ fn drive(sockets: Vec<UdpSocket>, configs: Vec<Config>) -> io::Result<()> {
 fn activity(client: usize, seconds: f64) -> f64 {
     let (period, height) = (25.0 + 7.0 * client as f64, 1.0 / (1 + client % 3) as f64);
     height * (0.55 + 0.45 * (TAU * seconds / period + client as f64).sin())
-}
-
-/// Builds an IPv4 packet (RFC 791) with a UDP datagram that has no checksum (RFC 768).
-fn echo_request(from: Ipv4Addr) -> Vec<u8> {
-    const HEADER_LEN: u16 = 20;
-    // Version and header length, total length, identification, Don't Fragment, time to live and protocol, checksum.
-    let mut packet = [0x4500, PACKET_LEN, 0, 0x4000, 0x4011, 0].map(u16::to_be_bytes).concat();
-    packet.extend([from.octets(), SERVER.octets()].concat());
-    let checksum = Sum::default().octets(&packet).checksum();
-    packet[10..12].copy_from_slice(&checksum);
-    packet.extend([49_152, ECHO.port(), PACKET_LEN - HEADER_LEN, 0].map(u16::to_be_bytes).concat());
-    packet.resize(PACKET_LEN.into(), 0);
-    packet
 }

@@ -11,6 +11,7 @@
 #![allow(unsafe_code)] // system calls: recvmmsg, sendmmsg, ioctl and clock_gettime have no safe wrapper in std
 
 pub mod batch;
+pub mod client_driver;
 pub mod clock;
 pub mod drops;
 #[cfg(any(test, feature = "test-util"))]
@@ -84,7 +85,5 @@ pub trait Inside: Send {
     fn fd(&self) -> Option<BorrowedFd<'_>>;
 }
 
-#[cfg(test)]
-mod bench;
 #[cfg(test)]
 mod tests;

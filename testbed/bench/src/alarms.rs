@@ -1,19 +1,17 @@
 //! False alarms: how often a healthy cluster moves segments or elects a leader without a failure, with all CPUs busy
 //! and the default timing.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use testbed_net::client::Tunnel;
 use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::{Cluster, ClusterSpec};
 use testbed_net::world::probe::EchoProbe;
+use testbed_support::netns::Repeater;
 use testbed_support::outcome::Result;
 
 use super::options::Options;
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Cell, Table};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,7 +26,8 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     );
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     for (name, threads) in [("all busy", threads), ("otherwise idle", 0)] {
-        let busy = Busy::start(threads);
+        let spin = |_| Repeater::start(&cluster.client, std::hint::spin_loop);
+        let busy: Vec<Repeater> = (0..threads).map(spin).collect::<Result<_>>()?;
         let before = Alarms::count(&cluster)?;
         let probe = EchoProbe::start(&cluster.client, tunnel.inner, PROBE_INTERVAL)?;
         let started = Instant::now();
@@ -74,36 +73,5 @@ impl Alarms {
         terms.sort_unstable();
         terms.dedup();
         Ok(Alarms { handovers, elections: terms.len() })
-    }
-}
-
-/// Threads that busy-loop until dropped.
-struct Busy {
-    stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
-}
-
-impl Busy {
-    fn start(count: usize) -> Busy {
-        let stop = Arc::new(AtomicBool::new(false));
-        let spin = || {
-            let seen = stop.clone();
-            std::thread::spawn(move || {
-                while !seen.load(Ordering::Relaxed) {
-                    std::hint::spin_loop();
-                }
-            })
-        };
-        let threads = (0..count).map(|_| spin()).collect();
-        Busy { stop, threads }
-    }
-}
-
-impl Drop for Busy {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
-        }
     }
 }

@@ -17,7 +17,7 @@ use testbed_support::host_stall::StallMonitor;
 use testbed_support::outcome::{Context, Result};
 
 use super::options::{Options, names_of};
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 
 const ALICE: &str = "alice";

@@ -13,7 +13,7 @@ use testbed_net::world::{TestEnv, World};
 use testbed_support::outcome::{Context, Result};
 
 use super::options::Options;
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(1);

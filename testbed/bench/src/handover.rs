@@ -18,7 +18,7 @@ use super::nodes::PLACEMENT_ATTEMPTS;
 use super::options::{Options, names_of};
 use super::plot::{self, Panel, Series};
 use super::samples::Samples;
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(1);

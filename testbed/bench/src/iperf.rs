@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use testbed_net::world::eventually;
-use testbed_net::world::netns::Netns;
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
 
 const PORT: &str = "5201";
@@ -43,9 +42,6 @@ pub struct Traffic {
     pub seconds: f64,
     /// TCP only.
     pub retransmits: u64,
-    /// UDP only.
-    pub packets: u64,
-    pub lost_packets: u64,
 }
 
 impl Iperf {
@@ -86,20 +82,12 @@ impl Traffic {
         }
         let (end, number) = (&report["end"], |value: &Value| value.as_u64().unwrap_or(0));
         let received = &end["sum_received"];
-        // For UDP, `sum` has the loss, but its byte count includes datagrams that never arrived.
-        let (packets, lost_packets) = (number(&end["sum"]["packets"]), number(&end["sum"]["lost_packets"]));
+        // For UDP, the byte count of `sum` includes datagrams that never arrived.
         Ok(Traffic {
             bytes: received["bytes"].as_u64().context("iperf3 reported no bytes")?,
             seconds: received["seconds"].as_f64().context("iperf3 reported no seconds")?,
             retransmits: number(&end["sum_sent"]["retransmits"]),
-            packets,
-            lost_packets,
         })
-    }
-
-    /// Returns the share of datagrams that were lost, 0 to 1.
-    pub fn loss(&self) -> f64 {
-        if self.packets == 0 { 0.0 } else { self.lost_packets as f64 / self.packets as f64 }
     }
 
     pub fn gbit_per_s(&self) -> f64 {
@@ -115,16 +103,13 @@ mod tests {
     fn parse_reads_tcp_and_udp_results() {
         let tcp = r#"{"end": {"sum_sent": {"seconds": 1.0, "bytes": 706347008, "retransmits": 6},
             "sum_received": {"seconds": 1.25, "bytes": 700000000}}}"#;
-        let traffic = Traffic { bytes: 700_000_000, seconds: 1.25, retransmits: 6, ..Traffic::default() };
+        let traffic = Traffic { bytes: 700_000_000, seconds: 1.25, retransmits: 6 };
         assert_eq!(Traffic::parse(tcp).unwrap(), traffic);
-        assert_eq!((traffic.gbit_per_s(), traffic.loss()), (4.48, 0.0));
+        assert_eq!(traffic.gbit_per_s(), 4.48);
         let udp = r#"{"end": {"sum": {"seconds": 1.0, "bytes": 1000, "packets": 380, "lost_packets": 19},
             "sum_sent": {"bytes": 1000, "seconds": 1.0}, "sum_received": {"seconds": 1.0, "bytes": 950}}}"#;
         let traffic = Traffic::parse(udp).unwrap();
-        assert_eq!(
-            (traffic.bytes, traffic.packets, traffic.lost_packets, traffic.loss()),
-            (950, 380, 19, 0.05)
-        );
+        assert_eq!(traffic.bytes, 950);
     }
 
     #[test]

@@ -19,11 +19,11 @@
 //!
 //!   options     the command line
 //!   samples     raw data, written as CSV; `table` prints it and `plot` draws it
+//!   site        a gateway to measure, pontoon or strongSwan, and set-ups against it
 //!   nodes       counters of a cluster, and the placement of its tunnel
 //!   affinity    gateways on a subset of the CPUs
 //!   measure     CPU time of a process and of the whole machine during a workload
 //!   iperf       the traffic: iperf3 between two namespaces, and its JSON output
-//!   pairs       A-B-B-A rounds of two contenders, the median ratio and its confidence interval
 //! ```
 //!
 //! Client, gateway and server share one machine, so throughput alone means little. The gateway's CPU time per gigabyte
@@ -39,18 +39,18 @@ mod download;
 mod gap;
 mod ha;
 mod handover;
-pub mod iperf;
-pub mod measure;
+mod iperf;
+mod measure;
 mod memory;
 mod nodes;
 mod options;
-pub mod pairs;
 mod paper;
 mod plot;
 mod replication;
 mod samples;
 mod scale;
 mod setup;
+mod site;
 mod soak;
 #[path = "../../../raft/tests/it/common/standalone.rs"]
 mod standalone;
@@ -62,10 +62,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Instant;
 
-pub use iperf::{Iperf, Traffic};
-pub use measure::{CpuUsage, measure};
 pub use options::Options;
-pub use pairs::{Ratio, compare};
 use serde_json::{Value, json};
 use table::Table;
 use testbed_net::world::{TestEnv, pontoon};

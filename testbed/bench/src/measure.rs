@@ -7,15 +7,13 @@
 use std::fs;
 use std::time::Instant;
 
-use serde::Serialize;
-use testbed_net::client::{ClientPool, ConnectStats};
 use testbed_support::outcome::{Context, Result};
 
 /// The unit of times in /proc (USER_HZ), the same on all machines.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The CPU cost of a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuUsage {
     pub wall_s: f64,
     /// Payload bytes transferred, as counted by the receiver.
@@ -26,8 +24,6 @@ pub struct CpuUsage {
     pub threads_cpu_s: f64,
     /// Busy time of all CPUs of the machine, including the process.
     pub machine_cpu_s: f64,
-    /// Share of the machine's time stolen by the hypervisor, 0 to 1.
-    pub steal_share: f64,
 }
 
 impl CpuUsage {
@@ -50,12 +46,7 @@ impl CpuUsage {
     }
 }
 
-/// Measures the CPU time that process `pid` uses during `run`, which returns the bytes transferred.
-pub fn measure(pid: u32, run: impl FnOnce() -> Result<u64>) -> Result<CpuUsage> {
-    measure_all(&[pid], run)
-}
-
-/// Like `measure`, summed over several processes.
+/// Measures the CPU time that the processes `pids` use during `run`, which returns the bytes transferred.
 pub fn measure_all(pids: &[u32], run: impl FnOnce() -> Result<u64>) -> Result<CpuUsage> {
     let before = Reading::take(pids)?;
     let bytes = run()?;
@@ -63,36 +54,12 @@ pub fn measure_all(pids: &[u32], run: impl FnOnce() -> Result<u64>) -> Result<Cp
     Ok(after.since(&before, bytes))
 }
 
-/// Measures `count` tunnel set-ups, `concurrency` at a time, and then closes the tunnels.
-pub(super) fn measure_setups(
-    pids: &[u32],
-    mut pool: ClientPool,
-    count: usize,
-    concurrency: usize,
-) -> Result<(ConnectStats, CpuUsage)> {
-    let mut connected = None;
-    let usage = measure_all(pids, || {
-        connected = Some(pool.connect(count, concurrency)?);
-        Ok(0)
-    })?;
-    pool.disconnect()?;
-    Ok((connected.context("nothing was measured")?, usage))
-}
-
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     at: Instant,
     process_ticks: u64,
     threads_ns: u64,
-    machine: Machine,
-}
-
-/// The first line of /proc/stat, in ticks summed over all CPUs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Machine {
-    busy: u64,
-    idle: u64,
-    steal: u64,
+    machine_ticks: u64,
 }
 
 impl Reading {
@@ -103,34 +70,29 @@ impl Reading {
             ticks += process_ticks(&stat).context(format!("process {pid}: no times in its stat"))?;
             ns += threads_ns(pid);
         }
-        let machine = Machine::parse(&read("/proc/stat")?).context("no times in /proc/stat")?;
-        Ok(Reading { at: Instant::now(), process_ticks: ticks, threads_ns: ns, machine })
+        let machine = machine_ticks(&read("/proc/stat")?).context("no times in /proc/stat")?;
+        Ok(Reading { at: Instant::now(), process_ticks: ticks, threads_ns: ns, machine_ticks: machine })
     }
 
     fn since(&self, before: &Reading, bytes: u64) -> CpuUsage {
         let ticks = |now: u64, then: u64| now.saturating_sub(then) as f64 / TICKS_PER_SECOND;
-        let busy = ticks(self.machine.busy, before.machine.busy);
-        let idle = ticks(self.machine.idle, before.machine.idle);
-        let steal = ticks(self.machine.steal, before.machine.steal);
         CpuUsage {
             wall_s: (self.at - before.at).as_secs_f64(),
             bytes,
             process_cpu_s: ticks(self.process_ticks, before.process_ticks),
             threads_cpu_s: self.threads_ns.saturating_sub(before.threads_ns) as f64 / 1e9,
-            machine_cpu_s: busy,
-            steal_share: if steal > 0.0 { steal / (busy + idle + steal) } else { 0.0 },
+            machine_cpu_s: ticks(self.machine_ticks, before.machine_ticks),
         }
     }
 }
 
-impl Machine {
-    fn parse(stat: &str) -> Option<Machine> {
-        let line = stat.lines().next()?.strip_prefix("cpu ")?;
-        let times: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        // user nice system idle iowait irq softirq steal; guest time is already included in user and nice.
-        let [user, nice, system, idle, iowait, irq, softirq, steal] = *times.first_chunk()?;
-        Some(Machine { busy: user + nice + system + irq + softirq, idle: idle + iowait, steal })
-    }
+/// Returns the busy time of all CPUs from the first line of /proc/stat.
+fn machine_ticks(stat: &str) -> Option<u64> {
+    let line = stat.lines().next()?.strip_prefix("cpu ")?;
+    let times: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    // Guest time is already included in user and nice.
+    let [user, nice, system, _idle, _iowait, irq, softirq] = *times.first_chunk()?;
+    Some(user + nice + system + irq + softirq)
 }
 
 /// Returns the user and system time of a process, including exited threads. The command name may contain any character.
@@ -181,7 +143,7 @@ mod tests {
             }
             Ok(2_000_000_000)
         };
-        measure(child.0.id(), run).unwrap()
+        measure_all(&[child.0.id()], run).unwrap()
     }
 
     #[test]
@@ -200,7 +162,7 @@ mod tests {
         let mut child = Command::new("true").spawn().unwrap();
         let pid = child.id();
         child.wait().unwrap();
-        assert!(measure(pid, || Ok(1)).is_err());
+        assert!(measure_all(&[pid], || Ok(1)).is_err());
     }
 
     #[test]
@@ -209,7 +171,7 @@ mod tests {
         assert_eq!(process_ticks(stat), Some(200));
         assert_eq!(process_ticks("42 (a) S 1 42"), None);
         let machine = "cpu  100 20 30 400 50 6 7 8 90 10\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
-        assert_eq!(Machine::parse(machine), Some(Machine { busy: 163, idle: 450, steal: 8 }));
-        assert_eq!(Machine::parse("cpu  1 2 3\n"), None);
+        assert_eq!(machine_ticks(machine), Some(163));
+        assert_eq!(machine_ticks("cpu  1 2 3\n"), None);
     }
 }

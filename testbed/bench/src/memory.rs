@@ -7,7 +7,7 @@ use testbed_support::exec::resident_kib;
 use testbed_support::outcome::{Context, Result};
 
 use super::options::Options;
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Cell, Table};
 
 /// Number of clients that connect concurrently.
@@ -19,24 +19,16 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let node = Pontoon::start(&world, &gateway().toml())?;
     let pid = node.pid().context("the node is not running")?;
     let none = resident_kib(pid)?;
-    let counts = tunnels.clone();
-    let measured = world.client.within(move || -> Result<Vec<u64>> {
-        let mut pool = ClientPool::open()?;
-        let (mut up, mut resident) = (0, Vec::new());
-        for count in counts {
-            pool.connect(count - up, CONCURRENCY)?;
-            up = count;
-            resident.push(resident_kib(pid)?);
-        }
-        Ok(resident)
-    })??;
+    let mut pool = ClientPool::open(&world.client)?;
     let mut table = Table::new("resident memory of the node", &["tunnels", "MiB", "KiB for each more"]).note(
         "for each more: per tunnel added since the row above; includes recent log entries, so it \
              falls over time",
     );
     table.row(vec!["0".into(), Cell::Number(none as f64 / 1_024.0), Cell::Nothing]);
     let mut before = (0, none);
-    for (&count, &kib) in tunnels.iter().zip(&measured) {
+    for count in tunnels {
+        pool.connect(count - before.0, CONCURRENCY)?;
+        let kib = resident_kib(pid)?;
         let each = (kib as f64 - before.1 as f64) / (count - before.0) as f64;
         table.row(vec![
             Cell::Text(count.to_string()),

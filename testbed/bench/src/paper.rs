@@ -20,8 +20,8 @@ use testbed_net::world::cluster::{Cluster, ClusterSpec};
 use testbed_net::world::fabric::{Net, Port};
 use testbed_net::world::fault::Fault;
 use testbed_net::world::http::{self, Job, Transfer};
-use testbed_net::world::netns::Netns;
 use testbed_net::world::{SERVER, TestEnv, echo_from, eventually};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::affinity;
@@ -31,7 +31,7 @@ use super::nodes::{self, Owner, Position};
 use super::options::{Options, names_of};
 use super::plot::{self, Panel, Series};
 use super::samples::Samples;
-use super::setup::{Site, gateway};
+use super::site::{Site, gateway};
 use super::table::{Cell, Table};
 
 /// The paper's ESP suite in strongSwan's notation. pontoon accepts it as part of the profile `legacy`.

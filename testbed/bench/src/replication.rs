@@ -2,7 +2,7 @@
 //!
 //! Measures tunnels per second, commit latency, and what ESP traffic writes to the log (only sequence number blocks).
 
-use testbed_net::client::{ClientPool, Tunnel};
+use testbed_net::client::{ClientCredentials, Tunnel};
 use testbed_net::fixtures::peered::build_with_workers;
 use testbed_net::world::cluster::{Cluster, ClusterSpec};
 use testbed_net::world::{SERVER, TestEnv};
@@ -10,31 +10,27 @@ use testbed_support::exec;
 use testbed_support::outcome::{Context, Result};
 
 use super::iperf::Iperf;
-use super::measure::measure_setups;
 use super::nodes;
 use super::options::Options;
-use super::setup::gateway;
-use super::table::{Cell, Table, quantile, sorted};
-
-/// A gateway of one node or of several, on the same networks.
-struct Site {
-    name: &'static str,
-    cluster: Cluster,
-}
+use super::site::{Setups, Target, gateway};
+use super::table::{Cell, Table};
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
-    let mut sites = Vec::new();
-    for (name, nodes) in [("one node", 1), ("three nodes", 3)] {
-        let mut cluster =
-            build_with_workers(env, ClusterSpec { nodes, ..ClusterSpec::default() }, options.workers)?;
-        cluster.form(nodes, &gateway().toml())?;
-        sites.push(Site { name, cluster });
-    }
+    let sites = one_and_three_nodes(env, options.workers)?;
     Ok(vec![setups(&sites, options)?, log_growth(env, &sites, options)?])
 }
 
+/// Starts two gateways that differ only in their number of nodes. Returns them with their names.
+pub fn one_and_three_nodes(env: &TestEnv, workers: Option<u32>) -> Result<[(&'static str, Cluster); 2]> {
+    let start = |nodes| {
+        let mut cluster = build_with_workers(env, ClusterSpec { nodes, ..ClusterSpec::default() }, workers)?;
+        cluster.form(nodes, &gateway().toml()).map(|()| cluster)
+    };
+    Ok([("one node", start(1)?), ("three nodes", start(3)?)])
+}
+
 /// Measures tunnel set-ups, and the commit latency that the nodes report for them.
-fn setups(sites: &[Site], options: &Options) -> Result<Table> {
+fn setups(sites: &[(&'static str, Cluster)], options: &Options) -> Result<Table> {
     let (rounds, (count, concurrency)) = (options.rounds(1, 5), options.choose((100, 16), (500, 64)));
     let mut table = Table::new(
         format!("{count} tunnels by built-in clients, {concurrency} at once, {rounds} alternating rounds"),
@@ -49,32 +45,19 @@ fn setups(sites: &[Site], options: &Options) -> Result<Table> {
         ],
     )
     .note("commit: from proposal to apply, over all commands of the run; bucket upper bounds");
-    let mut samples: Vec<[Vec<f64>; 4]> = vec![Default::default(); sites.len()];
-    for _ in 0..rounds {
-        for (site, samples) in sites.iter().zip(&mut samples) {
-            let pids = nodes::pids(&site.cluster)?;
-            let (connected, usage) = site
-                .cluster
-                .client
-                .within(move || measure_setups(&pids, ClientPool::open()?, count, concurrency))??;
-            let took_ms = sorted(&connected.took_ms);
-            samples[0].push(count as f64 / connected.elapsed.as_secs_f64());
-            samples[1].extend(quantile(&took_ms, 0.5));
-            samples[2].extend(quantile(&took_ms, 0.99));
-            samples[3].push(usage.threads_cpu_s * 1e3 / count as f64);
-        }
-    }
-    for (site, samples) in sites.iter().zip(&samples) {
-        let [rate, p50, p99, cpu] = samples.each_ref().map(|values| Cell::spread(values));
-        let commits = Histogram::read(&site.cluster, "pontoon_raft_commit_seconds")?;
+    let (targets, loads) = (Target::of_clusters(sites)?, [(concurrency, count)]);
+    let rows = Setups::measure(&targets, &ClientCredentials::default(), &loads, rounds)?;
+    for ((name, cluster), row) in sites.iter().zip(rows) {
+        let [rate, p50, p99, cpu] = row.cells();
+        let commits = Histogram::read(cluster, "pontoon_raft_commit_seconds")?;
         let quantile_ms = |q| Cell::from(commits.quantile(q).map(|seconds| seconds * 1e3));
-        table.row(vec![site.name.into(), rate, p50, p99, cpu, quantile_ms(0.5), quantile_ms(0.99)]);
+        table.row(vec![(*name).into(), rate, p50, p99, cpu, quantile_ms(0.5), quantile_ms(0.99)]);
     }
     Ok(table)
 }
 
 /// Measures how much an ESP stream writes to the log.
-fn log_growth(env: &TestEnv, sites: &[Site], options: &Options) -> Result<Table> {
+fn log_growth(env: &TestEnv, sites: &[(&'static str, Cluster)], options: &Options) -> Result<Table> {
     let seconds = options.seconds(3, 20);
     let mut table = Table::new(
         format!("the log under {seconds} s of one TCP download"),
@@ -87,16 +70,16 @@ fn log_growth(env: &TestEnv, sites: &[Site], options: &Options) -> Result<Table>
         ],
     )
     .note("octets: growth of the leader's data directory on disk, including compaction");
-    for site in sites {
-        let _tunnel = Tunnel::open(&site.cluster.client)?;
-        let before = LogSample::take(&site.cluster)?;
+    for (name, cluster) in sites {
+        let _tunnel = Tunnel::open(&cluster.client)?;
+        let before = LogSample::take(cluster)?;
         let iperf = Iperf { seconds, download: true, ..Iperf::default() };
-        iperf.run(&site.cluster.client, &site.cluster.server, SERVER.into(), &env.path(""))?;
-        let after = LogSample::take(&site.cluster)?;
+        iperf.run(&cluster.client, &cluster.server, SERVER.into(), &env.path(""))?;
+        let after = LogSample::take(cluster)?;
         let packets = after.packets - before.packets;
         let per_million = |grown: f64| Cell::Number(grown * 1e6 / packets);
         table.row(vec![
-            site.name.into(),
+            (*name).into(),
             Cell::Number(packets),
             Cell::Number(after.entries - before.entries),
             per_million(after.entries - before.entries),

@@ -21,7 +21,7 @@ use super::nodes;
 use super::options::Options;
 use super::plot::{self, Panel, Series};
 use super::samples::Samples;
-use super::setup::gateway;
+use super::site::gateway;
 use super::table::{Table, quantile, short, sorted};
 
 /// Has more addresses than `--tunnels` allows.

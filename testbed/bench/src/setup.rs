@@ -7,23 +7,17 @@
 use std::time::Instant;
 
 use testbed_net::charon::{Charon, Connection, Settings};
-use testbed_net::client::{ClientPool, ConnectStats, ESP, IKE};
-use testbed_net::fixtures::single_node::Gateway;
-use testbed_net::world::pontoon::Pontoon;
-use testbed_net::world::{TestEnv, World};
-use testbed_support::outcome::{Context, Result, Stop};
+use testbed_net::client::{ClientCredentials, ESP, IKE};
+use testbed_net::world::TestEnv;
+use testbed_support::outcome::Result;
 
-use super::measure::{CpuUsage, measure};
 use super::options::Options;
+use super::site::{Setups, Site, Target};
 use super::table::{Cell, Table, quantile, sorted};
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let mut sites = vec![Site::pontoon(env)?];
-    match Site::strongswan(env, ESP) {
-        Ok(site) => sites.push(site),
-        Err(stop) if stop.is_skip() => println!("   strongSwan is skipped: {stop}"),
-        Err(stop) => return Err(stop),
-    }
+    sites.extend(Site::strongswan_if_installed(env)?);
     let mut tables = vec![builtin_clients(&sites, options)?];
     if sites.len() > 1 {
         tables.push(charon_clients(&sites, options)?);
@@ -31,83 +25,11 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     Ok(tables)
 }
 
-/// A gateway in its own test network.
-pub struct Site {
-    pub name: &'static str,
-    pub pid: u32,
-    // Drop order: the daemon before its namespaces.
-    _gateway: GatewayProcess,
-    pub world: World,
-}
-
-enum GatewayProcess {
-    Pontoon { _node: Pontoon },
-    Strongswan { _charon: Charon },
-}
-
-impl Site {
-    pub fn pontoon(env: &TestEnv) -> Result<Site> {
-        let world = World::new(env)?;
-        let node = Pontoon::start(&world, &gateway().toml())?;
-        let pid = node.pid().context("the node is not running")?;
-        Ok(Site { name: "pontoon", pid, _gateway: GatewayProcess::Pontoon { _node: node }, world })
-    }
-
-    pub fn strongswan(env: &TestEnv, esp: &str) -> Result<Site> {
-        Charon::require()?;
-        let world = World::new(env)?;
-        world.assign_service_addresses()?;
-        // DoS protection would reject most clients, which share one address. pontoon requests cookies and serves them.
-        let settings = Settings { dos_protection: false, ..Settings::default() };
-        let charon = Charon::start(&world.gateway, &world.path("gateway"), &settings)?;
-        charon.load(&Connection::gateway().suites(IKE, esp))?;
-        let pid = charon.pid();
-        Ok(Site { name: "strongSwan", pid, _gateway: GatewayProcess::Strongswan { _charon: charon }, world })
-    }
-}
-
-/// Returns the gateway configuration of all benchmarks.
-pub fn gateway() -> Gateway {
-    Gateway { ike: vec![IKE.to_owned()], esp: vec![ESP.to_owned()], ..Gateway::default() }
-}
-
-/// The rounds of one gateway at one concurrency.
-#[derive(Default)]
-struct Rounds {
-    p50_ms: Vec<f64>,
-    p99_ms: Vec<f64>,
-    per_second: Vec<f64>,
-    cpu_ms: Vec<f64>,
-    retransmissions: u64,
-}
-
-impl Rounds {
-    fn add(&mut self, connected: &ConnectStats, usage: &CpuUsage) {
-        let took_ms = sorted(&connected.took_ms);
-        self.p50_ms.extend(quantile(&took_ms, 0.5));
-        self.p99_ms.extend(quantile(&took_ms, 0.99));
-        let count = took_ms.len() as f64;
-        self.per_second.push(count / connected.elapsed.as_secs_f64());
-        // Thread times have nanosecond resolution; the process time only has 10 ms.
-        self.cpu_ms.push(usage.threads_cpu_s * 1e3 / count);
-        self.retransmissions += connected.retransmissions;
-    }
-}
-
 /// Measures set-ups by the built-in initiator at several concurrencies.
 fn builtin_clients(sites: &[Site], options: &Options) -> Result<Table> {
     let loads = options.choose([(1, 50), (16, 100), (128, 200)], [(1, 200), (16, 500), (128, 1_000)]);
     let rounds = options.rounds(1, 3);
-    let mut samples: Vec<Rounds> = Vec::new();
-    samples.resize_with(loads.len() * sites.len(), Rounds::default);
-    for _ in 0..rounds {
-        for (row, &(concurrency, count)) in loads.iter().enumerate() {
-            for (place, site) in sites.iter().enumerate() {
-                let (connected, usage) = connect(site, count, concurrency)?;
-                samples[row * sites.len() + place].add(&connected, &usage);
-            }
-        }
-    }
+    let targets: Vec<Target<'_>> = sites.iter().map(Target::of_site).collect();
     let mut table = Table::new(
         format!(
             "built-in clients, {IKE} / {ESP}, {rounds} alternating rounds; all SAs deleted after each round"
@@ -128,35 +50,13 @@ fn builtin_clients(sites: &[Site], options: &Options) -> Result<Table> {
         "p50, p99: from IKE_SA_INIT to the IKE_AUTH response; pontoon's SA is on disk by then, \
          strongSwan's in memory",
     );
-    for (at, rounds) in samples.iter().enumerate() {
-        let ((concurrency, count), site) = (loads[at / sites.len()], &sites[at % sites.len()]);
-        table.row(vec![
-            site.name.into(),
-            Cell::Text(concurrency.to_string()),
-            Cell::Text(count.to_string()),
-            Cell::spread(&rounds.p50_ms),
-            Cell::spread(&rounds.p99_ms),
-            Cell::spread(&rounds.per_second),
-            Cell::spread(&rounds.cpu_ms),
-            Cell::Text(rounds.retransmissions.to_string()),
-        ]);
+    for row in Setups::measure(&targets, &ClientCredentials::default(), &loads, rounds)? {
+        let [rate, p50, p99, cpu] = row.cells();
+        let [concurrency, count] = [row.concurrency, row.count].map(|it| Cell::Text(it.to_string()));
+        let repeated = Cell::Text(row.retransmissions.to_string());
+        table.row(vec![row.gateway.into(), concurrency, count, p50, p99, rate, cpu, repeated]);
     }
     Ok(table)
-}
-
-fn connect(site: &Site, count: usize, concurrency: usize) -> Result<(ConnectStats, CpuUsage)> {
-    let pid = site.pid;
-    let run = move || -> Result<(ConnectStats, CpuUsage)> {
-        let mut pool = ClientPool::open()?;
-        let mut connected = None;
-        let usage = measure(pid, || {
-            connected = Some(pool.connect(count, concurrency)?);
-            Ok(0)
-        })?;
-        pool.disconnect()?;
-        Ok((connected.context("nothing was measured")?, usage))
-    };
-    site.world.client.within(run)?.map_err(|stop| Stop::Failed(format!("{}: {stop}", site.name)))
 }
 
 /// Measures sequential set-ups with strongSwan as the client.

@@ -17,22 +17,17 @@ use testbed_net::world::{SERVER, TestEnv};
 use testbed_support::outcome::{Context, Result};
 
 use super::iperf::Iperf;
-use super::measure::{CpuUsage, measure};
+use super::measure::{CpuUsage, measure_all};
 use super::options::Options;
-use super::setup::Site;
+use super::site::Site;
 use super::table::{Cell, Table};
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     testbed_support::exec::require("iperf3")?;
     let contenders = contenders(env)?;
-    let mut tables = Vec::new();
-    for mode in [Mode::Offloads, Mode::Wire] {
-        if mode == Mode::Wire {
-            contenders.iter().try_for_each(|contender| contender.site.world.turn_offloads_off())?;
-        }
-        tables.push(compare(env, &contenders, mode, options)?);
-    }
-    Ok(tables)
+    let with_offloads = compare(env, &contenders, "link offloads on", options)?;
+    contenders.iter().try_for_each(|contender| contender.site.world.turn_offloads_off())?;
+    Ok(vec![with_offloads, compare(env, &contenders, "every packet at its size on the wire", options)?])
 }
 
 struct Contender {
@@ -45,26 +40,16 @@ enum Client {
     BuiltIn { _tunnel: Tunnel },
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Offloads,
-    Wire,
-}
-
 fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
-    match Charon::require() {
-        Ok(()) => {
-            for site in [Site::pontoon(env)?, Site::strongswan(env, ESP)?] {
-                let charon =
-                    Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?;
-                charon.load(&Connection::client("alice").suites(IKE, ESP))?;
-                charon.initiate("alice")?;
-                site.world.ping(SERVER.into(), 3).context(site.name)?;
-                contenders.push(Contender { client: Client::Strongswan { _charon: charon }, site });
-            }
+    if let Some(strongswan) = Site::strongswan_if_installed(env)? {
+        for site in [Site::pontoon(env)?, strongswan] {
+            let charon = Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?;
+            charon.load(&Connection::client("alice").suites(IKE, ESP))?;
+            charon.initiate("alice")?;
+            site.world.ping(SERVER.into(), 3).context(site.name)?;
+            contenders.push(Contender { client: Client::Strongswan { _charon: charon }, site });
         }
-        Err(stop) => println!("   strongSwan is skipped: {stop}"),
     }
     let site = Site::pontoon(env)?;
     let tunnel = Tunnel::up(&site.world)?;
@@ -72,7 +57,7 @@ fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     Ok(contenders)
 }
 
-fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, options: &Options) -> Result<Table> {
+fn compare(env: &TestEnv, contenders: &[Contender], mode: &str, options: &Options) -> Result<Table> {
     let (rounds, seconds) = (options.rounds(1, 3), options.seconds(2, 4));
     let mut table = Table::new(
         format!("{mode}, {ESP}, one TCP stream, {rounds} alternating rounds of {seconds} s"),
@@ -126,7 +111,7 @@ struct Run {
 fn measure_run(env: &TestEnv, contender: &Contender, iperf: Iperf) -> Result<Run> {
     let Site { world, pid, .. } = &contender.site;
     let mut traffic = None;
-    let cpu = measure(*pid, || {
+    let cpu = measure_all(&[*pid], || {
         let seen = iperf.run(&world.client, &world.server, SERVER.into(), &env.path(""))?;
         traffic = Some(seen);
         Ok(seen.bytes)
@@ -143,14 +128,5 @@ impl fmt::Display for Contender {
             Client::BuiltIn { .. } => "built-in client",
         };
         write!(f, "{client} -> {}", self.site.name)
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Mode::Offloads => "link offloads on",
-            Mode::Wire => "every packet at its size on the wire",
-        })
     }
 }

@@ -10,12 +10,11 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use testbed_support::ensure;
-use testbed_support::exec;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
+use testbed_support::{ensure, exec};
 
 use super::world::eventually;
-use super::world::netns::Netns;
 
 /// Time allowed for a response or a condition. Chromium starts slowly on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -2,12 +2,9 @@
 //! traffic.
 //!
 //! All clients of a pool share one UDP socket and send to port 4500 from the first message, as RFC 7296, 2.23 allows.
-//! They pretend to be behind a NAT, so ESP is UDP-encapsulated. The demo's `Driver` runs them.
+//! They pretend to be behind a NAT, so ESP is UDP-encapsulated. A `Driver` runs them.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crypto::cipher::Cipher;
@@ -15,13 +12,14 @@ use crypto::rng::OsRng;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, Event, User};
 use ipsec::policy::{Identity, Network};
 use ipsec::spec::PORT_NAT_T;
-use node_demo::driver::{ClientEvent, Driver};
+use ipsec::types::Segment;
+use node_io::client_driver::{ClientEvent, Driver};
 use node_io::clock::{Clock, SystemClock};
-use node_io::{TunDevice, TunOptions, UdpSocket, Waker};
+use node_io::{TunDevice, TunOptions, UdpSocket};
 use testbed_support::ensure;
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
-use crate::world::netns::Netns;
 use crate::world::pontoon::PSK;
 use crate::world::{CLIENT, NET, SERVER, SERVICE, World};
 
@@ -32,8 +30,12 @@ pub const ESP: &str = "aes128gcm16";
 const DEVICE_NAME: &str = "bench0";
 /// The MTU that strongSwan's libipsec uses.
 const MTU: u16 = 1_400;
-/// Timeout for connecting or disconnecting a whole pool.
+/// Timeout for disconnecting a whole pool.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// `connect` fails if no set-up completes for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for a packet before a timeout or a request to stop is noticed.
+pub(crate) const TICK_MS: u32 = 10;
 
 /// The credentials of a pool's clients. The default is the pre-shared key.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +49,9 @@ pub struct ClientCredentials {
 /// Clients that share a socket.
 pub struct ClientPool {
     credentials: ClientCredentials,
-    driver: Driver,
+    pub(crate) driver: Driver,
+    /// The segment and the index of each client that has connected.
+    pub(crate) segments: Vec<(Segment, usize)>,
 }
 
 /// The results of `ClientPool::connect`.
@@ -60,15 +64,16 @@ pub struct ConnectStats {
 }
 
 impl ClientPool {
-    /// Creates a pool that uses the pre-shared key. Call it inside the client's namespace.
-    pub fn open() -> Result<ClientPool> {
-        ClientPool::with_credentials(ClientCredentials::default())
+    /// Creates a pool that uses the pre-shared key.
+    pub fn open(namespace: &Netns) -> Result<ClientPool> {
+        ClientPool::with_credentials(namespace, ClientCredentials::default())
     }
 
     /// Like `open`, with other credentials.
-    pub fn with_credentials(credentials: ClientCredentials) -> Result<ClientPool> {
-        let socket = UdpSocket::open((CLIENT, PORT_NAT_T).into()).context("the client's socket")?;
-        Ok(ClientPool { credentials, driver: Driver::new(vec![socket])? })
+    pub fn with_credentials(namespace: &Netns, credentials: ClientCredentials) -> Result<ClientPool> {
+        let socket = namespace.within(|| UdpSocket::open((CLIENT, PORT_NAT_T).into()))?;
+        let driver = Driver::new(vec![socket.context("the clients' socket")?])?;
+        Ok(ClientPool { credentials, driver, segments: Vec::new() })
     }
 
     /// Connects `count` more clients, `concurrency` at a time. Returns when all are established.
@@ -77,7 +82,7 @@ impl ClientPool {
         self.driver.retransmissions = 0;
         // For each new client, when it started and how long it took.
         let mut times: Vec<(Instant, Option<Duration>)> = Vec::new();
-        let mut connecting = 0;
+        let (mut connecting, mut progress) = (0, started);
         loop {
             while times.len() < count && connecting < concurrency {
                 times.push((Instant::now(), None));
@@ -87,13 +92,20 @@ impl ClientPool {
             if connecting == 0 {
                 break;
             }
-            ensure!(started.elapsed() < TIMEOUT, "{connecting} clients did not connect");
-            for ClientEvent { client, at, event } in self.driver.poll(None, |_| {})? {
+            ensure!(progress.elapsed() < STALL_TIMEOUT, "set-ups stalled at {} tunnels", self.segments.len());
+            for ClientEvent { client, at, event } in self.driver.poll(Some(TICK_MS), |_| {})? {
                 let Some((since, took @ None)) = client.checked_sub(first).map(|new| &mut times[new]) else {
                     continue;
                 };
                 match event {
-                    Event::Up { .. } => (*took, connecting) = (Some(at - *since), connecting - 1),
+                    Event::Up { gateway_spi, addresses, .. } => {
+                        ensure!(
+                            addresses.first().is_some_and(IpAddr::is_ipv4),
+                            "client {client} got no IPv4 address"
+                        );
+                        self.segments.push((gateway_spi.segment(), client));
+                        (*took, connecting, progress) = (Some(at - *since), connecting - 1, at);
+                    }
                     Event::Down(end) => return Err(format!("a client failed to connect: {end:?}").into()),
                     _ => {}
                 }
@@ -107,7 +119,7 @@ impl ClientPool {
     }
 
     /// Deletes all SAs. Returns when the gateway has responded.
-    pub fn disconnect(&mut self) -> Result {
+    pub fn disconnect(mut self) -> Result {
         const CONCURRENCY: usize = 64;
         let started = Instant::now();
         let (mut waiting, mut deleting) = (0..self.driver.clients().len(), Vec::new());
@@ -119,11 +131,10 @@ impl ClientPool {
                 deleting.extend(self.driver.command(client, ClientCommand::Delete).then_some(client));
             }
             if deleting.is_empty() {
-                self.driver.clear();
                 return Ok(());
             }
             ensure!(started.elapsed() < TIMEOUT, "{} clients did not disconnect", deleting.len());
-            self.driver.poll(None, |_| {})?;
+            self.driver.poll(Some(TICK_MS), |_| {})?;
         }
     }
 
@@ -141,9 +152,7 @@ impl ClientPool {
 /// A built-in client with a TUN device in the client's namespace. A thread runs it until it is dropped.
 pub struct Tunnel {
     pub inner: IpAddr,
-    stop: Arc<AtomicBool>,
-    waker: Waker,
-    thread: Option<JoinHandle<Result<Result>>>,
+    _thread: Repeater,
 }
 
 impl Tunnel {
@@ -156,46 +165,19 @@ impl Tunnel {
 
     /// Connects to the gateway from the namespace `client`.
     pub fn open(client: &Netns) -> Result<Tunnel> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let (sender, receiver) = mpsc::channel();
-        let seen = stop.clone();
-        let thread = client.spawn(move || -> Result {
-            let mut pool = ClientPool::open()?;
-            pool.connect(1, 1)?;
-            let mut driver = pool.driver;
-            driver
-                .attach(TunDevice::open(&TunOptions::new(DEVICE_NAME, MTU)).context("the client's TUN")?)?;
-            let inner = driver.clients()[0].addresses().iter().copied().find(IpAddr::is_ipv4);
-            // The caller may have stopped waiting.
-            let _ = sender.send((inner, driver.waker()));
-            while !seen.load(Ordering::Relaxed) {
-                driver.poll(None, |_| {})?;
-            }
-            Ok(())
-        })?;
-        let Ok((inner, waker)) = receiver.recv() else {
-            let ended = thread.join().map_err(|_| "the client panicked")?;
-            return Err(ended?.err().unwrap_or_else(|| "the client ended".into()));
-        };
-        let tunnel = Tunnel {
-            inner: inner.context("the gateway leased no IPv4 address")?,
-            stop,
-            waker,
-            thread: Some(thread),
-        };
-        client.address(DEVICE_NAME, &format!("{}/32", tunnel.inner))?;
+        let mut pool = ClientPool::open(client)?;
+        pool.connect(1, 1)?;
+        let mut driver = pool.driver;
+        let device = client.within(|| TunDevice::open(&TunOptions::new(DEVICE_NAME, MTU)))?;
+        driver.attach(device.context("the client's TUN")?)?;
+        let inner = driver.clients()[0].addresses()[0];
+        client.address(DEVICE_NAME, &format!("{inner}/32"))?;
         client.ip(&format!("route add {NET} dev {DEVICE_NAME}"))?;
-        Ok(tunnel)
-    }
-}
-
-impl Drop for Tunnel {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        self.waker.wake();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        // An I/O error shows as lost traffic.
+        Ok(Tunnel {
+            inner,
+            _thread: Repeater::start(client, move || drop(driver.poll(Some(TICK_MS), |_| {})))?,
+        })
     }
 }
 

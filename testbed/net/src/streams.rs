@@ -8,10 +8,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::world::SERVER;
-use super::world::netns::Netns;
 
 const CHUNK_LEN: usize = 128 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,12 +7,11 @@
 
 use std::path::Path;
 
-use testbed_net::world::{netns, pontoon};
+use testbed_net::world::pontoon;
 use testbed_support::exec::Daemon;
-use testbed_support::root;
+use testbed_support::{netns, root};
 
 use super::external_steering::set_next_hops;
-use super::host_reconcile::run_ip_commands;
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -46,21 +45,18 @@ fn single_vm(env: &TestEnv) -> Result {
     let (provider, vm) = (&*world.gateway, Netns::create("vm")?);
     world.assign_service_addresses()?;
     netns::add_veth(&vm, "eth0", provider, "vm")?;
-    run_ip_commands(provider, &["address add 10.0.0.1/24 dev vm", &format!("route add {POOL} via {VM}")])?;
+    provider.ip_all(&["address add 10.0.0.1/24 dev vm", &format!("route add {POOL} via {VM}")])?;
     let nat = format!("ip daddr {SERVICE} dnat to {VM}");
     provider.run(
         "nft",
         &[&format!("table ip nat {{ chain in {{ type nat hook prerouting priority -100; {nat}; }}; }}")],
     )?;
     // A small MTU shows that the TUN's is derived from this device, and not from the TUN's copy of the address.
-    run_ip_commands(
-        &vm,
-        &[
-            "link set eth0 mtu 1460",
-            &format!("address add {VM}/24 dev eth0"),
-            "route add default via 10.0.0.1",
-        ],
-    )?;
+    vm.ip_all(&[
+        "link set eth0 mtu 1460",
+        &format!("address add {VM}/24 dev eth0"),
+        "route add default via 10.0.0.1",
+    ])?;
     provider.ip("link set vm mtu 1460")?;
     vm.sysctl("net.ipv4.ip_forward", "1")?;
 

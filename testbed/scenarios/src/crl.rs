@@ -175,7 +175,7 @@ fn ldap(env: &TestEnv) -> Result {
         std::fs::write(dir.join(name), bytes).context(name)?;
     }
     let program = exec::find("slapd").context("slapd")?;
-    let slapd = || world.server.command(&program.to_string_lossy());
+    let slapd = || world.server.command(&program);
     exec::run(slapd().args(["-T", "add", "-f"]).arg(dir.join("conf")).arg("-l").arg(dir.join("entry")))?;
     let listen = ["-d", "stats", "-h", &format!("ldap://{SERVER}"), "-f"];
     let _server = exec::Daemon::start(slapd().args(listen).arg(dir.join("conf")), &dir.join("output"))?;

@@ -10,12 +10,11 @@
 use std::path::Path;
 
 use rustix::process::Signal;
-use testbed_net::world::{netns, pontoon};
+use testbed_net::world::pontoon;
 use testbed_support::exec::Daemon;
-use testbed_support::root;
+use testbed_support::{netns, root};
 
 use super::cloud_vm::manual_example;
-use super::host_reconcile::run_ip_commands;
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -205,16 +204,13 @@ fn rewire(machine: &Netns, edge: Edge, routers: &[Netns; 2]) -> Result {
         machine.address(device, &format!("172.{subnet}.{n}.2/24"))?;
     }
     routers[1].ip(&format!("route add {advertise} via 172.17.{n}.2"))?;
-    run_ip_commands(
-        machine,
-        &[
-            &format!("address add {advertise}/32 dev eth1"),
-            "link del eth2",
-            &format!("route add default via 172.16.{n}.1"),
-            &format!("route add {NET} via 172.17.{n}.1"),
-            &format!("route add 198.18.0.0/24 via 172.17.{n}.1 src {advertise}"),
-        ],
-    )
+    machine.ip_all(&[
+        &format!("address add {advertise}/32 dev eth1"),
+        "link del eth2",
+        &format!("route add default via 172.16.{n}.1"),
+        &format!("route add {NET} via 172.17.{n}.1"),
+        &format!("route add 198.18.0.0/24 via 172.17.{n}.1 src {advertise}"),
+    ])
 }
 
 /// Starts BIRD and pontoon-announce on a node. Only the addresses of its routers differ from the shipped file.
@@ -226,7 +222,7 @@ fn announce(cluster: &Cluster, edge: Edge) -> Result<[Daemon; 2]> {
         bird(machine, &dir.join("bird"), &shipped.replace(".1.1;", &format!(".{}.1;", number(edge))))?;
     let program = pontoon::program()?;
     let folder = program.parent().context("the program has no directory")?;
-    let mut script = machine.command(&dist.join("pontoon-announce").to_string_lossy());
+    let mut script = machine.command(dist.join("pontoon-announce"));
     script.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", folder.display()));
     script.env("PONTOON_SOCKET", dir.join("control.sock")).env("BIRD_SOCKET", dir.join("bird/bird.ctl"));
     Ok([daemon, Daemon::start(&mut script, &dir.join("bird/output"))?])

@@ -7,7 +7,7 @@
 
 use std::net::{Ipv4Addr, TcpStream};
 
-use testbed_net::world::netns;
+use testbed_support::netns;
 
 use super::cloud_vm::manual_example;
 use super::external_steering::set_next_hops;

@@ -279,9 +279,7 @@ impl Wire<'_> {
     }
 
     fn count(&self) -> Result<u64> {
-        let table = self.world.client.run("nft", &["list table inet wire"])?;
-        let count = table.split_once("counter packets ").and_then(|(_, rest)| rest.split(' ').next());
-        count.context("no counter")?.parse().context("counter")
+        self.world.client.counted_packets("table inet wire")
     }
 }
 

@@ -51,14 +51,8 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
     let world = World::new(env)?;
     let gateway = &*world.gateway;
     for (device, port) in [("eth0", "port0"), ("eth1", "port1")] {
-        run_ip_commands(
-            gateway,
-            &[&format!("link set {device} down"), &format!("address flush dev {device}")],
-        )?;
-        run_ip_commands(
-            gateway,
-            &[&format!("link set {device} name {port}"), &format!("link set {port} up")],
-        )?;
+        gateway.ip_all(&[&format!("link set {device} down"), &format!("address flush dev {device}")])?;
+        gateway.ip_all(&[&format!("link set {device} name {port}"), &format!("link set {port} up")])?;
         // The underlying link must not answer ARP for the addresses on top of it.
         gateway.sysctl(&format!("net.ipv4.conf.{port}.arp_ignore"), "8")?;
     }
@@ -71,10 +65,10 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
     }
     if steering == "external" {
         world.client.ip(&format!("route add {SERVICE} via {NODE}"))?;
-        run_ip_commands(
-            &world.server,
-            &[&format!("route add {POOL} via 10.10.0.2"), &format!("route add {POOL6} via fd00:10::2")],
-        )?;
+        world.server.ip_all(&[
+            &format!("route add {POOL} via 10.10.0.2"),
+            &format!("route add {POOL6} via fd00:10::2"),
+        ])?;
     }
     let mut node = Pontoon::on(Machine { steering, ..world.machine() })?;
     node.cli_ok(&["init", "--name", "test"])?;
@@ -112,7 +106,7 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
         ("service addresses removed", &addresses.each_ref().map(String::as_str)),
         ("routes removed", &routes.each_ref().map(String::as_str)),
     ] {
-        run_ip_commands(gateway, commands)?;
+        gateway.ip_all(commands)?;
         recovers(what)?;
     }
     node.still_running()
@@ -168,23 +162,17 @@ fn hand_over(env: &TestEnv) -> Result {
 }
 
 fn create_outside(gateway: &Netns) -> Result {
-    run_ip_commands(gateway, &["link add eth0 link port0 type macvlan", "link set eth0 up"])?;
-    run_ip_commands(
-        gateway,
-        &[&format!("address add {NODE}/24 dev eth0"), &format!("route add default via {CLIENT}")],
-    )
+    gateway.ip_all(&["link add eth0 link port0 type macvlan", "link set eth0 up"])?;
+    gateway.ip_all(&[&format!("address add {NODE}/24 dev eth0"), &format!("route add default via {CLIENT}")])
 }
 
 fn create_inside(gateway: &Netns) -> Result {
-    run_ip_commands(
-        gateway,
-        &["link add eth1 type bridge mcast_snooping 0", "link set port1 master eth1", "link set eth1 up"],
-    )?;
+    gateway.ip_all(&[
+        "link add eth1 type bridge mcast_snooping 0",
+        "link set port1 master eth1",
+        "link set eth1 up",
+    ])?;
     ["10.10.0.2/24", "fd00:10::2/64"].iter().try_for_each(|address| gateway.address("eth1", address))
-}
-
-pub(super) fn run_ip_commands(machine: &Netns, commands: &[&str]) -> Result {
-    commands.iter().try_for_each(|command| machine.ip(command).map(drop))
 }
 
 /// The Ethernet address of the outside device.

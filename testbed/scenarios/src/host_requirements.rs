@@ -5,7 +5,7 @@ use std::path::Path;
 use testbed_net::world::{INSIDE6, pontoon};
 use testbed_support::exec::Daemon;
 
-use super::host_reconcile::{TIMEOUT, run_ip_commands, wait_healthy, wait_traffic, wait_warning};
+use super::host_reconcile::{TIMEOUT, wait_healthy, wait_traffic, wait_warning};
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -121,14 +121,15 @@ fn mld(env: &TestEnv) -> Result {
         "mcast_query_interval 50 mcast_startup_query_interval 50 mcast_query_response_interval 20 mcast_membership_interval {}",
         MEMBERSHIP.as_millis() / 10
     );
-    run_ip_commands(
-        server,
-        &["address flush dev eth0", &format!("link add br0 type bridge mcast_snooping 1 {timers}")],
-    )?;
-    run_ip_commands(
-        server,
-        &["link set eth0 master br0", "link set br0 up", "link set br0 type bridge mcast_querier 1"],
-    )?;
+    server.ip_all(&[
+        "address flush dev eth0",
+        &format!("link add br0 type bridge mcast_snooping 1 {timers}"),
+    ])?;
+    server.ip_all(&[
+        "link set eth0 master br0",
+        "link set br0 up",
+        "link set br0 type bridge mcast_querier 1",
+    ])?;
     server.address("br0", &format!("{SERVER6}/64"))?;
     let _node = Pontoon::start(&world, &Gateway::default().toml())?;
 

@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use testbed_net::world::netns;
+use testbed_support::netns;
 
 use crate::prelude::*;
 

@@ -67,9 +67,7 @@ fn keepalives(env: &TestEnv, start: &str, steering: &'static str) -> Result {
 }
 
 fn received(peer: &Netns) -> Result<u64> {
-    let chain = peer.run("nft", &["list chain inet path input"])?;
-    let (_, counter) = chain.split_once("counter packets ").context("no counter")?;
-    counter.split(' ').next().unwrap_or_default().parse().context(counter)
+    peer.counted_packets("chain inet path input")
 }
 
 fn wait_for_more_than(peer: &Netns, count: u64) -> Result {

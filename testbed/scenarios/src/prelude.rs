@@ -13,12 +13,12 @@ pub use testbed_net::world::capture::SnapLen;
 pub use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 pub use testbed_net::world::fabric::{Net, Port};
 pub use testbed_net::world::http::{self, Job};
-pub use testbed_net::world::netns::Netns;
 pub use testbed_net::world::pontoon::{Build, PSK, Pontoon};
 pub use testbed_net::world::probe::{EchoProbe, ProbeCounts};
 pub use testbed_net::world::{
     CLIENT, NET, NET6, POOL, POOL6, SERVER, SERVER6, SERVICE, TestEnv, World, echo_from,
 };
+pub use testbed_support::netns::Netns;
 pub use testbed_support::outcome::{Context, Result};
 pub use testbed_support::{ensure, eventually, exec};
 

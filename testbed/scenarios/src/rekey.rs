@@ -2,8 +2,6 @@
 //!
 //! A rekey may lose only the packets in flight on the old SA when its delete arrives. Afterwards one SA pair remains.
 
-use testbed_net::world::echo;
-
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -26,7 +24,7 @@ pub(super) const LIST: &[Scenario] = &[
 
 /// Probe interval. `IN_FLIGHT` datagrams may be lost per rekey.
 const INTERVAL: Duration = Duration::from_millis(10);
-const IN_FLIGHT: u32 = 2;
+const IN_FLIGHT: u64 = 2;
 
 fn child(env: &TestEnv) -> Result {
     under_traffic(env, rekey_child_by_client, rekey_child_by_gateway)
@@ -44,19 +42,19 @@ fn under_traffic(
     let connected = Connected::new(env)?;
     connected.ping()?;
     for (initiator, rekey) in [("the client", by_client), ("the gateway", by_gateway)] {
-        let stream = echo::Stream::start(&connected.world.client, server(false), INTERVAL)?;
+        let stream = EchoProbe::start(&connected.world.client, [0; 4].into(), INTERVAL)?;
         std::thread::sleep(Duration::from_millis(300));
         for _ in 0..3 {
             rekey(&connected).context(format!("rekey by {initiator}"))?;
             std::thread::sleep(Duration::from_millis(200));
         }
-        let echoed = stream.stop()?;
+        let echoed = stream.count();
+        drop(stream);
         env.note(format_args!(
             "three rekeys by {initiator}: {} of {} packets lost",
-            echoed.lost(),
-            echoed.sent
+            echoed.lost, echoed.sent
         ));
-        ensure!(echoed.lost() <= 3 * IN_FLIGHT, "{} of {} packets lost", echoed.lost(), echoed.sent);
+        ensure!(echoed.lost <= 3 * IN_FLIGHT, "{} of {} packets lost", echoed.lost, echoed.sent);
         transfer_both_ways(&connected.world.client, server(false), MIB)?;
         wait_single_sa_pair(&connected)?;
     }

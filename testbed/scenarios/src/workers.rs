@@ -72,9 +72,9 @@ fn relay(env: &TestEnv) -> Result {
         || http::download(&cluster.client, job()).and_then(|_| http::upload(&cluster.client, job()));
     for entry in cluster.edges().filter(|edge| *edge != owner) {
         set_next_hops(&fixture, &[entry])?;
-        let before = fragments_created(&fixture, entry)?;
+        let before = cluster.machine(entry).snmp_counter("Ip:", "FragCreates")?;
         transfer()?;
-        let fragments = fragments_created(&fixture, entry)? - before;
+        let fragments = cluster.machine(entry).snmp_counter("Ip:", "FragCreates")? - before;
         ensure!(fragments == 0, "{entry} created {fragments} IP fragments");
         eventually(TIMEOUT, || {
             let relayed = cluster.node(entry).metric("pontoon_esp_relayed_packets_total", "")?;
@@ -88,13 +88,4 @@ fn relay(env: &TestEnv) -> Result {
                  add rule inet site input udp dport 7400 udp sport != 7400 drop";
     cluster.machine(owner).run("nft", &[rules])?;
     transfer().map(drop)
-}
-
-/// Returns the kernel's count of IPv4 fragments that a node has created.
-fn fragments_created(fixture: &ClusterFixture, edge: Edge) -> Result<u64> {
-    let snmp = fixture.cluster.machine(edge).run("cat", &["/proc/net/snmp"])?;
-    let mut rows = snmp.lines().map(str::split_whitespace);
-    let (names, values) = rows.next().zip(rows.next()).context("empty /proc/net/snmp")?;
-    let (_, count) = names.zip(values).find(|(name, _)| *name == "FragCreates").context("no FragCreates")?;
-    count.parse().context("FragCreates")
 }

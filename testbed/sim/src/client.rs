@@ -230,7 +230,7 @@ impl SimClient {
                     self.handle_output(now, output, checker, out);
                 }
             }
-            Some(Incoming::Esp) => {
+            Some(Incoming::Esp(_)) => {
                 let addresses = client.addresses().to_vec();
                 let Some(inner) = client.open(&mut payload, Millis(now)) else { return };
                 match Probe::read(inner) {

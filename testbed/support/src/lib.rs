@@ -3,6 +3,7 @@
 pub mod cargo;
 pub mod exec;
 pub mod host_stall;
+pub mod netns;
 pub mod outcome;
 pub mod parallel;
 pub mod released;

@@ -4,17 +4,18 @@
 //! through `ipsec::esp`: SA selection, sequence numbers, selectors and the anti-replay window. Socket and TUN I/O is
 //! excluded.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
 use crypto::rng::OsRng;
 use ipsec::client::Client;
-use ipsec::esp::{Arrival, Flow, Install, Origin, Replay, Table, checksum};
+use ipsec::esp::{Arrival, Flow, Install, Origin, Replay, Table};
 use ipsec::policy::{EspProposal, suites};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{EspSeq, Millis};
 use node_api::output::Rows;
 use node_config::units::grouped;
+use node_io::client_driver::udp_packet;
 use serde::Serialize;
 
 use super::authentication::AuthMethod;
@@ -132,13 +133,14 @@ impl Tunnel {
         let Some(&IpAddr::V4(inner)) = client.addresses().first() else {
             return Err("the client has no address".to_owned());
         };
-        let down = packet(SERVER, inner, octets);
+        let packet = |from, to| udp_packet(from, SocketAddrV4::new(to, 4_096), octets as u16);
+        let down = packet(SERVER, inner);
         let mut tunnel = Tunnel {
             table: install(record)?,
             client,
             flow: Flow::of(&down).map_err(|_| "cannot parse the packet")?,
             down,
-            up: packet(inner, SERVER, octets),
+            up: packet(inner, SERVER),
             origin: Origin { local: record.path.local, udp: true },
             peer: record.path.peer,
             sealed: Vec::new(),
@@ -214,20 +216,6 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
     };
     table.install(install, &mut OsRng).map_err(refused)?;
     Ok(table)
-}
-
-/// Builds a minimal IPv4 UDP packet that is `octets` long.
-fn packet(source: Ipv4Addr, destination: Ipv4Addr, octets: usize) -> Vec<u8> {
-    const HEADER: usize = 20;
-    let mut packet = vec![0x45, 0, (octets >> 8) as u8, octets as u8, 0, 0, 0x40, 0, 64, 17, 0, 0];
-    packet.extend(source.octets());
-    packet.extend(destination.octets());
-    let sum = checksum::of(&packet);
-    packet[10..12].copy_from_slice(&sum.to_be_bytes());
-    packet.extend([0x10, 0, 0x10, 0]);
-    packet.extend(((octets - HEADER) as u16).to_be_bytes());
-    packet.resize(octets, 0);
-    packet
 }
 
 #[cfg(test)]

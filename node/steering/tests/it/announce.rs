@@ -10,9 +10,9 @@ use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv};
 
 #[test]
 fn one_node_answers_and_the_address_follows_it() {
-    let Some(env) = TestEnv::build("follow") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
-    let capture = Capture::start(&env.client());
+    let capture = Capture::start(env.client.name());
     for ip in SERVICE {
         assert!(!env.reaches(ip), "{ip} while no node holds it");
     }
@@ -46,13 +46,13 @@ fn one_node_answers_and_the_address_follows_it() {
 //= test CL-19
 #[test]
 fn non_holder_sends_from_service_address_without_claiming_it() {
-    let Some(env) = TestEnv::build("straight") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
     nodes[0].hold();
     for ip in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
     }
-    let capture = Capture::start(&env.client());
+    let capture = Capture::start(env.client.name());
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         let listener = env.listen(client);
         for node in &nodes[1..] {
@@ -75,7 +75,7 @@ fn non_holder_sends_from_service_address_without_claiming_it() {
 /// A process that lost the address while paused does not answer the requests that queued meanwhile.
 #[test]
 fn deposed_holder_ignores_queued_requests() {
-    let Some(env) = TestEnv::build("deposed") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes: Vec<Node> = (0..2).map(|at| Node::start(&env, at, Mode::Announce)).collect();
     nodes[0].hold();
     nodes[1].hold();
@@ -84,7 +84,7 @@ fn deposed_holder_ignores_queued_requests() {
     }
     // As after a pause, node 0's tasks still run but it is no longer entitled to the address.
     nodes[0].entitled.store(false, Ordering::Relaxed);
-    let capture = Capture::start(&env.client());
+    let capture = Capture::start(env.client.name());
     for _ in 0..5 {
         env.flush_neighbours();
         for ip in SERVICE {

@@ -8,9 +8,9 @@ use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, run};
 
 #[test]
 fn every_node_accepts_routed_packets_and_none_claims_the_address() {
-    let Some(env) = TestEnv::build("external") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::External)).collect();
-    let capture = Capture::start(&env.client());
+    let capture = Capture::start(env.client.name());
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         assert!(!env.reaches(service), "{service} on the link");
         let local = SocketAddr::new(service.parse().unwrap(), 4500);
@@ -20,7 +20,7 @@ fn every_node_accepts_routed_packets_and_none_claims_the_address() {
             socket.set_read_timeout(sender.read_timeout().unwrap()).unwrap();
             run(&format!(
                 "ip -n {} route replace {service} via {}",
-                env.client(),
+                env.client.name(),
                 env.node_address(at, local.is_ipv6())
             ));
             sender.send_to(b"sprayed", local).unwrap();

@@ -27,7 +27,7 @@ const ESP: u8 = 50;
 const CLIENT_MAC: Mac = [2, 0, 0, 0, 0, 0x50];
 
 /// Three nodes that know each other. Node `n` owns the segments whose number modulo 3 is `n`.
-struct Bed {
+struct Fixture {
     forwarders: Vec<Forwarder>,
     /// Each node's sockets for UDP port 4500 and for protocol 50, on both service addresses.
     sockets: Vec<Vec<Socket>>,
@@ -35,9 +35,9 @@ struct Bed {
     env: TestEnv,
 }
 
-impl Bed {
-    fn build(name: &str, expiry: Duration) -> Option<Bed> {
-        let env = TestEnv::build(name)?;
+impl Fixture {
+    fn build(expiry: Duration) -> Option<Fixture> {
+        let env = TestEnv::build()?;
         let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
         let forwarders = nodes.iter().map(|node| {
             node.call(move |inner| {
@@ -50,7 +50,7 @@ impl Bed {
             })
         });
         let sockets = nodes.iter().map(|node| node.call(|_| service_sockets())).collect();
-        let mut fixture = Bed { forwarders: forwarders.collect(), sockets, nodes, env };
+        let mut fixture = Fixture { forwarders: forwarders.collect(), sockets, nodes, env };
         for at in 0..NODES {
             fixture.set_owners(at, |segment| usize::from(segment.0) % NODES);
             fixture.forwarders[at].refresh().unwrap();
@@ -100,7 +100,7 @@ impl Bed {
     }
 
     fn send(&self, frame: Vec<u8>) {
-        let shown = run(&format!("ip -n {} -o link show eth0", self.env.client()));
+        let shown = run(&format!("ip -n {} -o link show eth0", self.env.client.name()));
         let index = shown.split(':').next().unwrap().parse().unwrap();
         self.env.at_client(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
@@ -147,7 +147,7 @@ impl Bed {
     }
 
     fn nft(&self, command: &str) -> String {
-        run(&format!("ip netns exec {} nft {command}", self.env.node(0)))
+        run(&format!("ip netns exec {} nft {command}", self.env.nodes[0].name()))
     }
 }
 
@@ -176,7 +176,7 @@ fn esp(segment: u8) -> Vec<u8> {
 
 #[test]
 fn esp_follows_its_segment_and_all_else_stays() {
-    let Some(mut fixture) = Bed::build("fesp", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
     for ip in SERVICE {
         for segment in [0, 1, 2, 254, 255] {
             let owner = usize::from(segment) % NODES;
@@ -218,7 +218,7 @@ fn esp_follows_its_segment_and_all_else_stays() {
 
 #[test]
 fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
-    let Some(mut fixture) = Bed::build("finner", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
     fixture.set_sas(&[
         (1, &["10.99.0.0/16", "fd00:99::/48", "10.99.2.7/32"]),
         (2, &["10.99.0.0/24", "10.99.1.10-10.99.1.20", "fd00:99::7/128", "10.99.3.0/24", "172.16.0.0/16"]),
@@ -251,7 +251,7 @@ fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
     assert!(fixture.forwarders[0].is_intact());
 
     fixture.forwarders[0].take_count(Ingress::Inside).unwrap();
-    let ip = |line: &str| run(&format!("ip -n {} {line}", fixture.env.node(0)));
+    let ip = |line: &str| run(&format!("ip -n {} {line}", fixture.env.nodes[0].name()));
     ip("route add 10.99.20.0/24 dev out0");
     ip("route add blackhole 10.99.21.0/24");
     ip("address add 10.99.22.1/32 dev lo");
@@ -270,7 +270,7 @@ fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
 
 #[test]
 fn forwarding_expires_without_a_refresh() {
-    let Some(fixture) = Bed::build("fexpiry", Duration::from_millis(500)) else { return };
+    let Some(fixture) = Fixture::build(Duration::from_millis(500)) else { return };
     let arrival = || fixture.arrival(fixture.frame(SERVICE[0], ESP, &esp(1)));
     for _ in 0..2 {
         fixture.env.wait_until(TIMEOUT, || fixture.forwarders[0].refresh().is_ok() && arrival() == 1);
@@ -280,9 +280,9 @@ fn forwarding_expires_without_a_refresh() {
 
 #[test]
 fn only_a_node_that_knows_the_sender_returns_its_probe() {
-    let Some(mut fixture) = Bed::build("fprobe", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
     let probe =
-        |fixture: &Bed, to: usize, nonce| Probe { side: Ingress::Inside, mac: fixture.mac(to), nonce };
+        |fixture: &Fixture, to: usize, nonce| Probe { side: Ingress::Inside, mac: fixture.mac(to), nonce };
     let refused = [probe(&fixture, 1, 1), probe(&fixture, 2, 2)];
     fixture.forwarders[1].set_neighbours(Neighbours::default()).unwrap();
     let ports = fixture.forwarders[2].ports().clone();
@@ -305,11 +305,11 @@ fn only_a_node_that_knows_the_sender_returns_its_probe() {
 
 #[test]
 fn table_is_rebuilt_for_a_new_device_and_ends_with_its_socket() {
-    let Some(mut fixture) = Bed::build("fdevice", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
     fixture.nft("flush ruleset");
     assert!(fixture.forwarders[0].is_intact(), "other programs cannot change the table");
     let mut ports = fixture.forwarders[0].ports().clone();
-    let namespace = fixture.env.node(0);
+    let namespace = fixture.env.nodes[0].name();
     let shown = ["link del out0", "link add out0 type veth peer name end0", "-o link show out0"]
         .map(|line| run(&format!("ip -n {namespace} {line}")));
     for port in ports.0.iter_mut().flatten() {
@@ -323,7 +323,7 @@ fn table_is_rebuilt_for_a_new_device_and_ends_with_its_socket() {
 
 #[test]
 fn takeover_of_100_000_tunnels_is_one_transaction() {
-    let Some(mut fixture) = Bed::build("fmany", NO_EXPIRY) else { return };
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
     let address = |number: u32| IpAddr::from(Ipv4Addr::from(0x0a64_0000 + number));
     let sa = |number: u32| {
         let spi = Spi(u64::from(number % 256) << 56 | u64::from(number + 1));
@@ -336,7 +336,7 @@ fn takeover_of_100_000_tunnels_is_one_transaction() {
     assert_eq!(fixture.inner_arrival(&last), 99_998 % 256 % NODES);
 
     // The number of the ruleset's generation counts transactions.
-    let generation = |fixture: &Bed| fixture.nodes[0].call(|_| ruleset_generation());
+    let generation = |fixture: &Fixture| fixture.nodes[0].call(|_| ruleset_generation());
     let (before, takeover) = (generation(&fixture), thread_time());
     fixture.set_owners(0, |_| 1);
     println!("CPU time: {:?} to load, {:?} for the takeover", loaded - started, thread_time() - takeover);

@@ -8,18 +8,16 @@
 //!
 //! Without permission to create namespaces, `TestEnv::build` prints a skip message and returns `None`.
 
-use std::fs::File;
 use std::io::Read;
 use std::net::{IpAddr, UdpSocket};
-use std::process::{self, Child, Command, Stdio};
-use std::sync::Arc;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use nix::sched::{CloneFlags, setns};
 use node_io::{TunDevice, TunOptions};
 use node_steering::{Config, Entitled, Filter, Mode, Probe, RouteManager, ServiceAddress, Side, Steering};
+use testbed_support::netns::{Netns, add_veth};
 
 pub const TUN: &str = "pontoon0";
 pub const SERVICE: [&str; 2] = ["192.0.2.1", "2001:db8:1::1"];
@@ -51,12 +49,10 @@ impl Node {
     }
 
     pub fn try_start(env: &TestEnv, at: usize, mode: Mode) -> Result<Node, String> {
-        let namespace = env.node(at);
+        let namespace = env.nodes[at].name().to_owned();
         let (jobs, queue) = mpsc::channel::<Job>();
         let (ready, is_ready) = mpsc::channel();
-        let inside = namespace.clone();
-        std::thread::spawn(move || {
-            enter(&inside);
+        let serve = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let tun = TunDevice::open(&TunOptions { offload: false, ..TunOptions::new(TUN, 1_400) }).unwrap();
             let (mut steering, routes) = match runtime.block_on(Steering::up(config(mode))) {
@@ -81,7 +77,8 @@ impl Node {
                     }
                 }
             }
-        });
+        };
+        env.nodes[at].spawn(serve).unwrap();
         is_ready.recv().unwrap()?;
         let shown = run(&format!("ip -n {namespace} link show out0"));
         let mac = word_after(&shown, "link/ether").unwrap();
@@ -122,71 +119,41 @@ impl Node {
 
 /// A bridge with a client and nodes, removed on drop.
 pub struct TestEnv {
-    name: String,
+    pub client: Netns,
+    bridge: Netns,
+    pub nodes: [Netns; NODES],
 }
 
 impl TestEnv {
-    pub fn build(test: &str) -> Option<TestEnv> {
-        let env = TestEnv { name: format!("pc{}{test}", process::id()) };
-        if !succeeds(&format!("ip netns add {}", env.client())) {
-            println!("SKIPPED {test}: no permission to create network namespaces");
-            return None;
-        }
-        let bridge = env.bridge();
-        run(&format!("ip netns add {bridge}"));
-        run(&format!("ip -n {bridge} link add br0 type bridge"));
-        run(&format!("ip -n {bridge} link set br0 up"));
-        env.attach(&env.client(), "eth0", CLIENT.map(str::to_owned));
-        for at in 0..NODES {
-            let node = env.node(at);
-            run(&format!("ip netns add {node}"));
-            for setting in [
-                "net.ipv4.ip_forward=1",
-                "net.ipv6.conf.all.forwarding=1",
-                "net.ipv4.conf.all.arp_ignore=1",
-                "net.ipv4.conf.all.arp_announce=2",
-            ] {
-                run(&format!("ip netns exec {node} sysctl -qw {setting}"));
-            }
-            env.attach(&node, "out0", [false, true].map(|v6| env.node_address(at, v6)));
+    pub fn build() -> Option<TestEnv> {
+        let (client, bridge) = (first_namespace()?, Netns::create("bridge").unwrap());
+        let env = TestEnv { client, bridge, nodes: std::array::from_fn(|_| Netns::create("node").unwrap()) };
+        env.bridge.ip("link add br0 up type bridge").unwrap();
+        env.attach("client", &env.client, "eth0", CLIENT);
+        for (at, node) in env.nodes.iter().enumerate() {
+            node.configure_as_gateway().unwrap();
+            let [v4, v6] = [false, true].map(|v6| env.node_address(at, v6));
+            env.attach(&format!("node{at}"), node, "out0", [&v4, &v6]);
         }
         Some(env)
     }
 
-    fn attach(&self, namespace: &str, device: &str, addresses: [String; 2]) {
-        let bridge = self.bridge();
-        let port = &namespace[namespace.len() - 2..];
-        run(&format!("ip link add {device} netns {namespace} type veth peer name {port} netns {bridge}"));
-        run(&format!("ip -n {bridge} link set {port} master br0 up"));
-        run(&format!("ip -n {namespace} link set lo up"));
-        run(&format!("ip -n {namespace} link set {device} up"));
-        let [v4, v6] = addresses;
-        run(&format!("ip -n {namespace} address add {v4}/24 dev {device}"));
-        run(&format!("ip -n {namespace} address add {v6}/64 dev {device} nodad"));
-    }
-
-    pub fn client(&self) -> String {
-        format!("{}-c", self.name)
-    }
-
-    fn bridge(&self) -> String {
-        format!("{}-b", self.name)
-    }
-
-    pub fn node(&self, at: usize) -> String {
-        format!("{}-{at}", self.name)
+    fn attach(&self, port: &str, machine: &Netns, device: &str, addresses: [&str; 2]) {
+        add_veth(machine, device, &self.bridge, port).unwrap();
+        self.bridge.ip(&format!("link set {port} master br0")).unwrap();
+        add_addresses(machine, device, addresses);
     }
 
     pub fn reaches(&self, ip: &str) -> bool {
-        succeeds(&format!("ip netns exec {} ping -c 1 -W 1 {ip}", self.client()))
+        succeeds(&format!("ip netns exec {} ping -c 1 -W 1 {ip}", self.client.name()))
     }
 
     pub fn cache(&self, ip: &str) -> Option<String> {
-        word_after(&run(&format!("ip -n {} neigh show {ip} dev eth0", self.client())), "lladdr")
+        word_after(&run(&format!("ip -n {} neigh show {ip} dev eth0", self.client.name())), "lladdr")
     }
 
     pub fn flush_neighbours(&self) {
-        flush_neighbours(&self.client());
+        flush_neighbours(self.client.name());
     }
 
     pub fn wait_until(&self, time: Duration, mut holds: impl FnMut() -> bool) {
@@ -204,22 +171,19 @@ impl TestEnv {
 
     /// Changes the bridge's settings.
     pub fn configure_bridge(&self, settings: &str) {
-        run(&format!("ip -n {} link set br0 type bridge {settings}", self.bridge()));
+        run(&format!("ip -n {} link set br0 type bridge {settings}", self.bridge.name()));
     }
 
     /// Counts duplicate replies to a ping.
     pub fn duplicates(&self, ip: &str) -> usize {
-        run(&format!("ip netns exec {} ping -c 3 -i 0.1 -W 1 {ip}", self.client())).matches("DUP!").count()
+        run(&format!("ip netns exec {} ping -c 3 -i 0.1 -W 1 {ip}", self.client.name()))
+            .matches("DUP!")
+            .count()
     }
 
     /// Runs a job in the client's namespace.
     pub fn at_client<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let namespace = self.client();
-        let thread = std::thread::spawn(move || {
-            enter(&namespace);
-            job()
-        });
-        thread.join().unwrap()
+        self.client.within(job).unwrap()
     }
 
     /// Binds a UDP socket in the client's namespace.
@@ -228,15 +192,6 @@ impl TestEnv {
         let socket = self.at_client(move || UdpSocket::bind((ip, 0)).unwrap());
         socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         socket
-    }
-}
-
-impl Drop for TestEnv {
-    fn drop(&mut self) {
-        let nodes = (0..NODES).map(|at| self.node(at));
-        for namespace in nodes.chain([self.client(), self.bridge()]) {
-            succeeds(&format!("ip netns del {namespace}"));
-        }
     }
 }
 
@@ -309,12 +264,17 @@ fn config(mode: Mode) -> Config {
     }
 }
 
-/// Moves this thread into a network namespace permanently.
-pub fn enter(namespace: &str) {
-    setns(File::open(format!("/run/netns/{namespace}")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+/// Creates the client's namespace, or reports that the test is skipped.
+pub fn first_namespace() -> Option<Netns> {
+    Netns::create("client").inspect_err(|why| println!("SKIPPED: no network namespaces: {why}")).ok()
 }
 
-fn flush_neighbours(namespace: &str) {
+pub fn add_addresses(machine: &Netns, device: &str, [v4, v6]: [&str; 2]) {
+    machine.address(device, &format!("{v4}/24")).unwrap();
+    machine.address(device, &format!("{v6}/64")).unwrap();
+}
+
+pub fn flush_neighbours(namespace: &str) {
     for family in ["-4", "-6"] {
         run(&format!("ip -n {namespace} {family} neigh flush all"));
     }

@@ -36,9 +36,9 @@ fn set_owned(node: &Node, segments: BTreeSet<Segment>) {
 
 #[test]
 fn nodes_share_one_mac_and_only_one_answers_ping() {
-    let Some(env) = TestEnv::build("ping") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes = start_shared_nodes(&env);
-    let capture = Capture::start(&env.client());
+    let capture = Capture::start(env.client.name());
     for (ip, mac) in SERVICE.into_iter().zip(SHARED) {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
         assert_eq!(env.cache(ip).as_deref(), Some(mac), "{ip}");
@@ -63,7 +63,7 @@ fn nodes_share_one_mac_and_only_one_answers_ping() {
         );
     }
     // An administrator can list the filter, and it disappears with its owner.
-    let tables = |at: usize| run(&format!("ip netns exec {} nft list ruleset", env.node(at)));
+    let tables = |at: usize| run(&format!("ip netns exec {} nft list ruleset", env.nodes[at].name()));
     assert!(tables(2).contains("table inet pontoon") && tables(2).contains("meta pkttype set host"));
     nodes[2].call(|inner| inner.filter = None);
     assert!(!tables(2).contains("pontoon"));
@@ -72,7 +72,7 @@ fn nodes_share_one_mac_and_only_one_answers_ping() {
 /// Each datagram reaches one node: the owner of its segment.
 #[test]
 fn udp_sockets_receive_only_owned_segments() {
-    let Some(env) = TestEnv::build("sockets") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes = start_shared_nodes(&env);
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
@@ -116,7 +116,7 @@ fn udp_sockets_receive_only_owned_segments() {
 
 #[test]
 fn raw_esp_sockets_receive_only_owned_segments() {
-    let Some(env) = TestEnv::build("esp") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes = start_shared_nodes(&env);
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
@@ -150,7 +150,7 @@ fn raw_esp_sockets_receive_only_owned_segments() {
 /// Here the client acts as the protected network, routing packets for tunnels via the service address.
 #[test]
 fn inner_packet_enters_only_its_owners_tun() {
-    let Some(env) = TestEnv::build("inner") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let mut nodes = start_shared_nodes(&env);
     let networks = ["10.99.0.0/16", "10.98.0.0/16", "2001:db8:99::/64"];
     let host = |ip: &str| {
@@ -175,7 +175,7 @@ fn inner_packet_enters_only_its_owners_tun() {
         });
     }
     for (to, via) in [("10.96.0.0/14", SERVICE[0]), ("2001:db8:99::/64", SERVICE[1])] {
-        run(&format!("ip -n {} route add {to} via {via}", env.client()));
+        run(&format!("ip -n {} route add {to} via {via}", env.client.name()));
     }
     for ip in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
@@ -294,7 +294,7 @@ fn network(text: &str) -> Network {
 /// A snooping bridge with a querier passes ARP but drops the clients' packets. Every node detects this.
 #[test]
 fn bridge_dropping_multicast_frames_is_detected() {
-    let Some(env) = TestEnv::build("snoop") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let nodes = start_shared_nodes(&env);
     let failures = |node: &Node| node.call(|inner| inner.steering.reception_failures());
     std::thread::sleep(Duration::from_secs(6));
@@ -316,7 +316,7 @@ fn bridge_dropping_multicast_frames_is_detected() {
 /// Every node's kernel sees packets to closed ports, and none may reject them on behalf of the cluster.
 #[test]
 fn closed_ports_send_no_rejection() {
-    let Some(env) = TestEnv::build("silent") else { return };
+    let Some(env) = TestEnv::build() else { return };
     let _nodes = start_shared_nodes(&env);
     for service in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
@@ -336,8 +336,8 @@ fn closed_ports_send_no_rejection() {
 
 #[test]
 fn drop_unicast_in_l2_multicast_is_reported() {
-    let Some(env) = TestEnv::build("deaf") else { return };
-    let node = env.node(0);
+    let Some(env) = TestEnv::build() else { return };
+    let node = env.nodes[0].name();
     assert!(succeeds(&format!(
         "ip netns exec {node} sysctl -qw net.ipv4.conf.out0.drop_unicast_in_l2_multicast=1"
     )));

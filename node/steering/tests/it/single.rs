@@ -7,12 +7,11 @@
 //!                             2001:db8:1::1, 2001:db8:2::1    (service addresses; .11 and ::11 are the node's own)
 //! ```
 //!
-//! Each test re-executes itself in its gateway's namespace. Without permission to create namespaces, it prints a skip
+//! Each test runs on a thread in its gateway's namespace. Without permission to create namespaces, it prints a skip
 //! message and passes.
 
-use std::future::Future;
 use std::net::IpAddr;
-use std::process::{self, Command, Output};
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,21 +24,24 @@ use node_io::{InnerBatch, Inside, TunDevice, TunOptions};
 use node_steering::{
     Config, Entitled, Mode, Probe, RouteManager, RoutePlan, ServiceAddress, Side, Steering, SteeringError,
 };
+use testbed_support::eventually;
+use testbed_support::netns::{Netns, add_veth};
+use testbed_support::outcome::Context;
 
-const INSIDE: &str = "PONTOON_TEST_WORLD";
-const TUN: &str = "pontoon0";
-const SERVICE: [&str; 2] = ["192.0.2.1", "2001:db8:1::1"];
+use crate::nodes::{
+    CLIENT, SERVICE, TUN, add_addresses, first_namespace, flush_neighbours, run, succeeds, word_after,
+};
 
 #[test]
 fn service_addresses_are_answered_while_they_are_held() {
-    in_test_env("service_addresses_are_answered_while_they_are_held", async |env| {
+    in_test_env(async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         assert_eq!(steering.advice(), []);
         for ip in SERVICE {
             assert!(!env.client_reaches(ip).await, "{ip} before it is held");
         }
-        env.flush_neighbours();
+        flush_neighbours(env.client.name());
         steering.hold(Probe::Send, always()).await.unwrap();
         let ours = mac_of(None, "out0");
         for ip in SERVICE {
@@ -47,13 +49,13 @@ fn service_addresses_are_answered_while_they_are_held() {
             assert_eq!(env.client_cache(ip).as_ref(), Some(&ours), "{ip}");
         }
         // The client also learns the address from a reply, not only from the announcement.
-        env.flush_neighbours();
+        flush_neighbours(env.client.name());
         for ip in SERVICE {
             assert!(env.client_reaches(ip).await, "{ip} after address resolution");
         }
         assert!(steering.announce_stats().unwrap().answered >= 2);
         steering.release();
-        env.flush_neighbours();
+        flush_neighbours(env.client.name());
         for ip in SERVICE {
             assert!(!env.client_reaches(ip).await, "{ip} after release");
         }
@@ -64,7 +66,7 @@ fn service_addresses_are_answered_while_they_are_held() {
 
 #[test]
 fn takeover_announcement_updates_neighbour_caches() {
-    in_test_env("takeover_announcement_updates_neighbour_caches", async |env| {
+    in_test_env(async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         for ip in SERVICE {
@@ -85,10 +87,10 @@ fn takeover_announcement_updates_neighbour_caches() {
 
 #[test]
 fn address_in_use_by_another_host_is_not_claimed() {
-    in_test_env("address_in_use_by_another_host_is_not_claimed", async |env| {
+    in_test_env(async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
-        let other_mac = mac_of(Some(&env.namespace("c")), "eth0");
+        let other_mac = mac_of(Some(env.client.name()), "eth0");
         for (ip, prefix, nodad) in [(SERVICE[0], 24, ""), (SERVICE[1], 64, "nodad")] {
             env.client(&format!("ip address add {ip}/{prefix} dev eth0 {nodad}"));
             let error = steering.hold(Probe::Send, always()).await.unwrap_err();
@@ -105,7 +107,7 @@ fn address_in_use_by_another_host_is_not_claimed() {
 
 #[test]
 fn conflicting_claim_is_counted_and_address_is_defended() {
-    in_test_env("conflicting_claim_is_counted_and_address_is_defended", async |env| {
+    in_test_env(async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         steering.hold(Probe::Skip, always()).await.unwrap();
@@ -113,8 +115,8 @@ fn conflicting_claim_is_counted_and_address_is_defended() {
         let before = steering.announce_stats().unwrap();
         assert_eq!(before.conflicts, 0);
         // An ARP request with the address as its sender claims the address.
-        env.flush_neighbours();
-        in_background(format!("ip netns exec {} ping -c 1 -W 1 -I 192.0.2.1 192.0.2.11", env.namespace("c")))
+        flush_neighbours(env.client.name());
+        in_background(format!("ip netns exec {} ping -c 1 -W 1 -I 192.0.2.1 192.0.2.11", env.client.name()))
             .await;
         let after = steering.announce_stats().unwrap();
         assert!(after.conflicts >= 1 && after.announced > before.announced, "{after:?}");
@@ -123,7 +125,7 @@ fn conflicting_claim_is_counted_and_address_is_defended() {
 
 #[test]
 fn routes_use_tun_and_fail_closed_without_it() {
-    in_test_env("routes_use_tun_and_fail_closed_without_it", async |_| {
+    in_test_env(async |_| {
         let pools = [network("10.99.0.0/16"), network("2001:db8:99::/64")];
         let inner = ["10.99.1.1", "2001:db8:99::1"];
         // A default route, into which traffic would leak.
@@ -141,6 +143,11 @@ fn routes_use_tun_and_fail_closed_without_it() {
         steering.release();
         std::mem::forget((steering, routes));
         drop(tun);
+        // A process that another test is starting holds a copy of the descriptor for a moment.
+        eventually(Duration::from_secs(5), || {
+            (!succeeds("ip link show pontoon0")).then_some(()).context(TUN)
+        })
+        .unwrap();
         for ip in inner {
             assert_eq!(device_towards(ip), None, "{ip} must not take the default route");
         }
@@ -170,7 +177,7 @@ fn routes_use_tun_and_fail_closed_without_it() {
 
 #[test]
 fn dropping_steering_removes_service_addresses() {
-    in_test_env("dropping_steering_removes_service_addresses", async |_| {
+    in_test_env(async |_| {
         let _tun = open_tun();
         let (steering, _) = Steering::up(config()).await.unwrap();
         assert!(text("ip address show dev pontoon0").contains("192.0.2.1/32"));
@@ -187,12 +194,12 @@ fn dropping_steering_removes_service_addresses() {
 
 #[test]
 fn packets_for_clients_come_through_the_inside_service_address_into_the_tun() {
-    in_test_env("packets_for_clients_come_through_the_inside_service_address_into_the_tun", async |env| {
+    in_test_env(async |env| {
         let mut tun = open_tun();
         let (mut steering, mut routes) = Steering::up(config()).await.unwrap();
         routes.set(&[network("10.99.0.0/16")]).await.unwrap();
         steering.hold(Probe::Skip, always()).await.unwrap();
-        let server = env.namespace("s");
+        let server = env.server.name();
         run(&format!("ip -n {server} route add 10.99.0.0/16 via 10.10.0.1"));
         let ping = tokio::spawn(in_background(format!("ip netns exec {server} ping -c 2 -W 1 10.99.0.5")));
         let start = Instant::now();
@@ -214,7 +221,7 @@ fn packets_for_clients_come_through_the_inside_service_address_into_the_tun() {
 /// More IPv6 leases than one socket can join groups for.
 #[test]
 fn proxy_answers_only_for_owned_leases_while_entitled() {
-    in_test_env("proxy_answers_only_for_owned_leases_while_entitled", async |env| {
+    in_test_env(async |env| {
         let _tun = open_tun();
         // Older kernels have no such limit per namespace, and this value as their default.
         succeeds("sysctl -qw net.core.optmem_max=20480");
@@ -237,7 +244,7 @@ fn proxy_answers_only_for_owned_leases_while_entitled() {
         assert!(groups.contains("ff02::1:ff00:13ff") && !groups.contains("ff02::1:ff00:1000"));
         tokio::spawn(async move { proxy.serve().await });
 
-        let (server, ours) = (env.namespace("s"), mac_of(None, "in0"));
+        let (server, ours) = (env.server.name(), mac_of(None, "in0"));
         for (address, is_entitled, is_answered) in [
             ("10.10.0.200", true, true),
             ("2001:db8:2::13ff", true, true),
@@ -257,7 +264,7 @@ fn proxy_answers_only_for_owned_leases_while_entitled() {
 //= test CL-39
 #[test]
 fn tun_mtu_leaves_room_for_relay_headers() {
-    in_test_env("tun_mtu_leaves_room_for_relay_headers", async |_| {
+    in_test_env(async |_| {
         let _tun = open_tun();
         for (link, own, mtu) in [
             (1_500, "192.0.2.11", 1_400),
@@ -278,7 +285,7 @@ fn tun_mtu_leaves_room_for_relay_headers() {
 
 #[test]
 fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
-    in_test_env("unsuitable_host_is_reported_with_fix_and_left_unchanged", async |_| {
+    in_test_env(async |_| {
         let _tun = open_tun();
         let with = |change: fn(&mut Config)| {
             let mut config = config();
@@ -328,7 +335,7 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
 
 #[test]
 fn outer_and_cluster_packets_bypass_the_routes() {
-    in_test_env("outer_and_cluster_packets_bypass_the_routes", async |_| {
+    in_test_env(async |_| {
         let _tun = open_tun();
         run("ip route add default via 192.0.2.50");
         run("ip route add default via 2001:db8:1::50");
@@ -365,7 +372,7 @@ fn outer_and_cluster_packets_bypass_the_routes() {
 
 #[test]
 fn cluster_only_sysctl_problems_are_warnings() {
-    in_test_env("cluster_only_sysctl_problems_are_warnings", async |_| {
+    in_test_env(async |_| {
         let _tun = open_tun();
         run("sysctl -qw net.ipv4.conf.all.arp_announce=0");
         run("sysctl -qw net.ipv4.conf.in0.arp_announce=2");
@@ -377,101 +384,42 @@ fn cluster_only_sysctl_problems_are_warnings() {
     });
 }
 
-/// Three network namespaces, removed by the process that created them.
+/// The gateway's neighbours.
 struct TestEnv {
-    name: String,
-    is_owner: bool,
+    client: Netns,
+    server: Netns,
 }
 
 /// Runs `body` in a new gateway namespace.
-fn in_test_env<F: Future<Output = ()>>(test: &str, body: impl FnOnce(TestEnv) -> F) {
-    if let Ok(name) = std::env::var(INSIDE) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        return runtime.block_on(body(TestEnv { name, is_owner: false }));
+fn in_test_env(body: impl AsyncFnOnce(&TestEnv) + Send + 'static) {
+    let Some(client) = first_namespace() else { return };
+    let [gateway, server] = ["gateway", "server"].map(|label| Netns::create(label).unwrap());
+    for (device, own, peer, theirs) in [
+        ("out0", ["192.0.2.11", "2001:db8:1::11"], &client, CLIENT),
+        ("in0", ["10.10.0.11", "2001:db8:2::11"], &server, ["10.10.0.80", "2001:db8:2::80"]),
+    ] {
+        add_veth(&gateway, device, peer, "eth0").unwrap();
+        add_addresses(&gateway, device, own);
+        add_addresses(peer, "eth0", theirs);
     }
-    let short: String = test.chars().filter(char::is_ascii_alphabetic).take(12).collect();
-    let Some(env) = TestEnv::build(format!("pt{}{short}", process::id())) else {
-        println!("SKIPPED {test}: no permission to create network namespaces");
-        return;
-    };
-    let status = Command::new("ip")
-        .args(["netns", "exec", &env.namespace("g")])
-        .arg(std::env::current_exe().unwrap())
-        .args(["--exact", &format!("single::{test}"), "--nocapture"])
-        .env(INSIDE, &env.name)
-        .status()
-        .unwrap();
-    assert!(status.success(), "{test} failed in its namespace");
+    gateway.configure_as_gateway().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    gateway.within(move || runtime.block_on(body(&TestEnv { client, server }))).unwrap();
 }
 
 impl TestEnv {
-    fn build(name: String) -> Option<TestEnv> {
-        if !succeeds(&format!("ip netns add {name}g")) {
-            return None;
-        }
-        let env = TestEnv { name, is_owner: true };
-        let [gateway, client, server] = ["g", "c", "s"].map(|role| env.namespace(role));
-        run(&format!("ip netns add {client}"));
-        run(&format!("ip netns add {server}"));
-        let out = ["192.0.2.11/24", "2001:db8:1::11/64", "192.0.2.50/24", "2001:db8:1::50/64"];
-        let into = ["10.10.0.11/24", "2001:db8:2::11/64", "10.10.0.80/24", "2001:db8:2::80/64"];
-        for (peer, device, addresses) in [(&client, "out0", out), (&server, "in0", into)] {
-            run(&format!("ip link add {device} netns {gateway} type veth peer name eth0 netns {peer}"));
-            let (own, theirs) = addresses.split_at(2);
-            for (namespace, device, addresses) in [(&gateway, device, own), (peer, "eth0", theirs)] {
-                run(&format!("ip -n {namespace} link set lo up"));
-                run(&format!("ip -n {namespace} link set {device} up"));
-                for address in addresses {
-                    let nodad = if address.contains(':') { "nodad" } else { "" };
-                    run(&format!("ip -n {namespace} address add {address} dev {device} {nodad}"));
-                }
-            }
-        }
-        for setting in [
-            "net.ipv4.ip_forward=1",
-            "net.ipv6.conf.all.forwarding=1",
-            "net.ipv4.conf.all.arp_ignore=1",
-            "net.ipv4.conf.all.arp_announce=2",
-            "net.ipv4.conf.all.rp_filter=0",
-        ] {
-            run(&format!("ip netns exec {gateway} sysctl -qw {setting}"));
-        }
-        Some(env)
-    }
-
-    /// Returns the namespace name for `role`: `g`, `c` or `s`.
-    fn namespace(&self, role: &str) -> String {
-        format!("{}{role}", self.name)
-    }
-
     fn client(&self, command: &str) -> String {
-        let line = format!("ip netns exec {} {command}", self.namespace("c"));
+        let line = format!("ip netns exec {} {command}", self.client.name());
         run(&line)
     }
 
     async fn client_reaches(&self, ip: &str) -> bool {
-        in_background(format!("ip netns exec {} ping -c 1 -W 1 {ip}", self.namespace("c"))).await
+        in_background(format!("ip netns exec {} ping -c 1 -W 1 {ip}", self.client.name())).await
     }
 
     /// Returns the MAC address for `ip` in the client's neighbour cache.
     fn client_cache(&self, ip: &str) -> Option<String> {
         word_after(&self.client(&format!("ip neigh show {ip} dev eth0")), "lladdr")
-    }
-
-    fn flush_neighbours(&self) {
-        for family in ["-4", "-6"] {
-            self.client(&format!("ip {family} neigh flush all"));
-        }
-    }
-}
-
-impl Drop for TestEnv {
-    fn drop(&mut self) {
-        if self.is_owner {
-            for role in ["g", "c", "s"] {
-                succeeds(&format!("ip netns del {}", self.namespace(role)));
-            }
-        }
     }
 }
 
@@ -533,26 +481,9 @@ fn mac_of(namespace: Option<&str>, device: &str) -> String {
     word_after(&run(&format!("ip {within} link show {device}")), "link/ether").unwrap()
 }
 
-fn word_after(text: &str, word: &str) -> Option<String> {
-    let mut words = text.split_whitespace();
-    words.find(|it| *it == word)?;
-    words.next().map(str::to_owned)
-}
-
 /// Runs a command on the blocking pool, so that the responder tasks keep running, and returns whether it succeeded.
 async fn in_background(line: String) -> bool {
     tokio::task::spawn_blocking(move || succeeds(&line)).await.unwrap()
-}
-
-fn succeeds(line: &str) -> bool {
-    let mut words = line.split_whitespace();
-    Command::new(words.next().unwrap()).args(words).output().is_ok_and(|done| done.status.success())
-}
-
-fn run(line: &str) -> String {
-    let done = output(line);
-    assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
-    String::from_utf8(done.stdout).unwrap()
 }
 
 fn text(line: &str) -> String {

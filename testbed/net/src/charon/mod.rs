@@ -19,15 +19,15 @@ pub mod vici;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use conf::{Connection, Ppk, Settings, Signatures};
 use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
 use vici::{Section, Vici};
 
 use crate::world::eventually;
-use crate::world::netns::Netns;
+
+pub use conf::{Connection, Ppk, Settings, Signatures};
 
 /// A running charon. Killed on drop.
 #[derive(Debug)]

@@ -1,14 +1,13 @@
 //! Sends UDP echoes through the clients' tunnels: as a load, to find tunnels that no longer work, and to time outages.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
-use ipsec::types::ChildSpi;
-use node_io::clock::{Clock, SystemClock};
-use node_io::offload::Sum;
+use node_io::client_driver::{Inbound, udp_packet};
 use testbed_support::outcome::Result;
 
-use super::{Clients, TICK_MS};
+use super::Clients;
+use crate::client::TICK_MS;
 use crate::world::{SERVER, echo};
 
 /// Echoes per second of a census.
@@ -50,7 +49,7 @@ pub(super) struct Watch {
 impl Clients {
     /// Sends `rate` echoes per second for `seconds`, through all tunnels in turn. Returns the number of replies.
     pub fn load(&mut self, rate: u32, seconds: u32) -> Result<u64> {
-        let (before, count) = (self.replies, self.members.len());
+        let (before, count) = (self.replies, self.last_reply.len());
         let order: Vec<usize> = (0..rate as usize * seconds as usize).map(|n| n * STRIDE % count).collect();
         self.echo_series(&order, rate)?;
         Ok(self.replies - before)
@@ -60,25 +59,25 @@ impl Clients {
     /// `patience`. Overload therefore shows as `retried`, and lost state as `lost`.
     pub fn census(&mut self, patience: Duration) -> Result<Census> {
         self.watch = None;
-        self.members.iter_mut().for_each(|member| member.last_reply = None);
-        let mut missing: Vec<usize> = (0..self.members.len()).collect();
+        self.last_reply.fill(None);
+        let mut missing: Vec<usize> = (0..self.last_reply.len()).collect();
         let (mut retried, mut progress) = (None, Instant::now());
         while !missing.is_empty() && progress.elapsed() < patience {
             self.echo_series(&missing, CENSUS_RATE)?;
             let before = missing.len();
-            missing.retain(|&at| self.members[at].last_reply.is_none());
+            missing.retain(|&at| self.last_reply[at].is_none());
             retried.get_or_insert(missing.len());
             if missing.len() < before {
                 progress = Instant::now();
             }
         }
-        let answered_at = self.members.iter().filter_map(|member| member.last_reply).collect();
+        let answered_at = self.last_reply.iter().flatten().copied().collect();
         let lost_examples = missing.iter().take(LOST_EXAMPLES).map(|&at| self.describe(at)).collect();
         Ok(Census { retried: retried.unwrap_or(0), lost: missing.len(), lost_examples, answered_at })
     }
 
     fn describe(&self, at: usize) -> String {
-        let client = &self.members[at].client;
+        let client = &self.pool.driver.clients()[at];
         let spis: Vec<String> = client
             .children()
             .iter()
@@ -90,13 +89,13 @@ impl Clients {
     /// Starts continuous echoes through `WATCHED` tunnels, spread evenly from the first segment to the last. They run
     /// until the next census.
     pub fn watch(&mut self) {
-        let mut all: Vec<usize> = (0..self.members.len()).collect();
-        all.sort_by_key(|&at| self.members[at].tunnel.map(|(_, segment)| segment));
-        let pick = |n: usize| all.get(n * all.len().saturating_sub(1) / (WATCHED - 1)).copied();
+        let all = &mut self.pool.segments;
+        all.sort_unstable();
+        let pick = |n: usize| all.get(n * all.len().saturating_sub(1) / (WATCHED - 1)).map(|&(_, at)| at);
         let mut members: Vec<usize> = (0..WATCHED).filter_map(pick).collect();
         members.dedup();
         let now = Instant::now();
-        members.iter().for_each(|&at| self.members[at].last_reply = Some(now));
+        members.iter().for_each(|&at| self.last_reply[at] = Some(now));
         self.watch = Some(Watch { members, next_probes: now, longest_silence: Duration::ZERO });
     }
 
@@ -106,7 +105,7 @@ impl Clients {
         let called = Instant::now();
         loop {
             let watch = self.watch.as_mut().ok_or("no tunnel is watched")?;
-            let oldest = watch.members.iter().filter_map(|&at| self.members[at].last_reply).min();
+            let oldest = watch.members.iter().filter_map(|&at| self.last_reply[at]).min();
             let Some(oldest) = oldest.filter(|&oldest| oldest < called) else {
                 return Ok(std::mem::take(&mut watch.longest_silence));
             };
@@ -118,7 +117,7 @@ impl Clients {
     }
 
     /// Sends the echoes of the watched tunnels if they are due. Returns the milliseconds until the next ones.
-    pub(super) fn send_probes(&mut self) -> u32 {
+    fn send_probes(&mut self) -> u32 {
         let Some(watch) = &mut self.watch else { return u32::MAX };
         let now = Instant::now();
         if now < watch.next_probes {
@@ -129,19 +128,21 @@ impl Clients {
         0
     }
 
-    pub(super) fn handle_esp(&mut self, spi: ChildSpi, packet: &[u8]) {
-        let now = Instant::now();
-        for &(_, at) in self.by_child_spi.range((spi, 0)..=(spi, usize::MAX)) {
-            let member = &mut self.members[at];
-            // A failed attempt destroys the packet, so each client gets a copy.
-            if member.client.open(&mut packet.to_vec(), SystemClock.now()).is_some_and(is_udp) {
+    /// Waits up to `timeout_ms` for packets, and handles them and the timers that are due.
+    pub(super) fn poll(&mut self, timeout_ms: u32) -> Result {
+        let until_probes = self.send_probes();
+        self.pool.driver.poll(Some(timeout_ms.min(until_probes)), |inbound| {
+            if let Inbound::Inner(at, packet) = inbound
+                && packet.get(PROTOCOL_AT) == Some(&PROTOCOL_UDP)
+            {
+                let now = Instant::now();
                 self.replies += 1;
-                if let (Some(before), Some(watch)) = (member.last_reply.replace(now), &mut self.watch) {
+                if let (Some(before), Some(watch)) = (self.last_reply[at].replace(now), &mut self.watch) {
                     watch.longest_silence = watch.longest_silence.max(now - before);
                 }
-                return;
             }
-        }
+        })?;
+        Ok(())
     }
 
     /// Sends one echo for each entry of `order` at `rate` per second, and waits for the replies.
@@ -177,33 +178,13 @@ impl Clients {
     }
 
     fn send_echo(&mut self, at: usize) {
-        let (member, mut sealed) = (&mut self.members[at], Vec::new());
-        if member.tunnel.is_some_and(|(inner, _)| member.client.seal(&echo_request(inner), &mut sealed)) {
-            self.send(&sealed);
+        if let Some(&IpAddr::V4(inner)) = self.pool.driver.clients()[at].addresses().first() {
+            let request = udp_packet(inner, SocketAddrV4::new(SERVER, echo::PORT), REQUEST_LEN);
+            self.pool.driver.send_inner(at, &request);
         }
     }
 }
 
-const REQUEST_LEN: usize = 64;
-const IPV4_HEADER_LEN: usize = 20;
+const REQUEST_LEN: u16 = 64;
 const PROTOCOL_AT: usize = 9;
 const PROTOCOL_UDP: u8 = 17;
-const SOURCE_PORT: u16 = 40_000;
-
-fn is_udp(packet: &[u8]) -> bool {
-    packet.get(PROTOCOL_AT) == Some(&PROTOCOL_UDP)
-}
-
-/// Builds an IPv4 packet to the echo service, without a UDP checksum (RFC 768).
-fn echo_request(source: Ipv4Addr) -> Vec<u8> {
-    let mut packet = vec![0x45, 0, 0, REQUEST_LEN as u8, 0, 0, 0x40, 0, 64, PROTOCOL_UDP, 0, 0];
-    packet.extend(source.octets());
-    packet.extend(SERVER.octets());
-    let checksum = Sum::default().octets(&packet).checksum();
-    packet[10..12].copy_from_slice(&checksum);
-    for word in [SOURCE_PORT, echo::PORT, (REQUEST_LEN - IPV4_HEADER_LEN) as u16] {
-        packet.extend(word.to_be_bytes());
-    }
-    packet.resize(REQUEST_LEN, 0);
-    packet
-}

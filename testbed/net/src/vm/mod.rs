@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use testbed_support::ensure;
 use testbed_support::exec::Daemon;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
-use crate::world::netns::Netns;
 use crate::world::{CLIENT, SERVICE, eventually};
 
 /// The limit for the boot and for each script.

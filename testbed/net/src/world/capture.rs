@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Result, Stop};
 
 use super::eventually;
-use super::netns::Netns;
 
 /// The part of each packet to capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

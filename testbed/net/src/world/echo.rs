@@ -4,15 +4,11 @@
 //! every datagram has `ECHO_TIMEOUT` to return.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
-
-use super::netns::Netns;
 
 /// The echo service (RFC 862).
 pub const PORT: u16 = 7;
@@ -23,45 +19,20 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The server's receive buffer, capped by `net.core.rmem_max`. Packets held during a planned move arrive in one burst.
 const RECV_BUFFER_LEN: usize = 4 << 20;
 
-/// A UDP echo server that runs until dropped.
-#[derive(Debug)]
-pub struct Echo {
-    ending: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Result<()>>>,
-}
-
-impl Echo {
-    pub fn start(namespace: &Netns) -> Result<Echo> {
-        let socket = namespace.within(|| -> Result<UdpSocket> {
-            let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
-            socket.set_only_v6(false)?;
-            socket.set_recv_buffer_size(RECV_BUFFER_LEN)?;
-            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
-            socket.set_read_timeout(Some(Duration::from_millis(50)))?;
-            Ok(socket.into())
-        })??;
-        let ending = Arc::new(AtomicBool::new(false));
-        let seen = ending.clone();
-        let thread = namespace.spawn(move || {
-            let mut buffer = [0; 2048];
-            while !seen.load(Ordering::Relaxed) {
-                if let Ok((count, from)) = socket.recv_from(&mut buffer) {
-                    // A failed send shows up as a loss.
-                    let _ = socket.send_to(&buffer[..count], from);
-                }
-            }
-        })?;
-        Ok(Echo { ending, thread: Some(thread) })
-    }
-}
-
-impl Drop for Echo {
-    fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
+/// Runs a UDP echo server until the result is dropped.
+pub fn serve(namespace: &Netns) -> Result<Repeater> {
+    let socket = namespace.within(|| Socket::new(Domain::IPV6, Type::DGRAM, None))??;
+    socket.set_only_v6(false)?;
+    socket.set_recv_buffer_size(RECV_BUFFER_LEN)?;
+    socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
+    socket.set_read_timeout(Some(Duration::from_millis(50)))?;
+    let (socket, mut buffer) = (UdpSocket::from(socket), [0; 2048]);
+    Repeater::start(namespace, move || {
+        if let Ok((count, from)) = socket.recv_from(&mut buffer) {
+            // A failed send shows up as a loss.
+            let _ = socket.send_to(&buffer[..count], from);
         }
-    }
+    })
 }
 
 /// The result of a series of datagrams.
@@ -85,39 +56,10 @@ pub fn series(
     count: u32,
     interval: Duration,
 ) -> Result<EchoStats> {
-    let ending = AtomicBool::new(false);
-    namespace.within(move || exchange(to, from, count, interval, &ending))?
+    namespace.within(move || exchange(to, from, count, interval))?
 }
 
-/// A series that runs until it is stopped.
-#[derive(Debug)]
-pub struct Stream {
-    ending: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Result<EchoStats>>>,
-}
-
-impl Stream {
-    pub fn start(namespace: &Netns, to: IpAddr, interval: Duration) -> Result<Stream> {
-        let ending = Arc::new(AtomicBool::new(false));
-        let seen = ending.clone();
-        let thread = namespace.spawn(move || exchange(to, None, u32::MAX, interval, &seen))?;
-        Ok(Stream { ending, thread })
-    }
-
-    /// Stops sending and waits for the last echoes.
-    pub fn stop(self) -> Result<EchoStats> {
-        self.ending.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| "the stream panicked")??
-    }
-}
-
-fn exchange(
-    to: IpAddr,
-    from: Option<IpAddr>,
-    count: u32,
-    interval: Duration,
-    ending: &AtomicBool,
-) -> Result<EchoStats> {
+fn exchange(to: IpAddr, from: Option<IpAddr>, count: u32, interval: Duration) -> Result<EchoStats> {
     let any =
         if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((from.unwrap_or(any), 0)).context("bind")?;
@@ -128,7 +70,7 @@ fn exchange(
     let mut give_up = start + ECHO_TIMEOUT;
     loop {
         let now = Instant::now();
-        let sending = echoed.sent < count && !ending.load(Ordering::Relaxed);
+        let sending = echoed.sent < count;
         if !sending && (echoed.received == echoed.sent || now >= give_up) {
             return Ok(echoed);
         }

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use testbed_checkers::i1_no_repeats::Corrupted;
+use testbed_support::netns::{self, Netns};
 use testbed_support::outcome::{Context, Result, Stop};
 
 use super::capture::{Capture, SnapLen};
-use super::netns::{self, Netns};
 use super::switch::{FaultCounts, Impairment, Switch};
 
 /// The networks that the userspace switch replaces: those among the nodes and to the clients.
@@ -85,9 +85,7 @@ impl Fabric {
     pub fn new(seed: Option<u64>) -> Result<Fabric> {
         let switch = Netns::create("switch")?;
         for net in Net::ALL {
-            let bridge = net.bridge();
-            switch.ip(&format!("link add {bridge} type bridge forward_delay 0"))?;
-            switch.ip(&format!("link set {bridge} up"))?;
+            switch.ip(&format!("link add {} up type bridge forward_delay 0", net.bridge()))?;
         }
         switch.run(
             "nft",
@@ -162,10 +160,7 @@ impl Fabric {
 
     /// Returns the number of frames matched by rules with a `counter` since the last `heal`.
     pub fn matched_frames(&self) -> Result<u64> {
-        let chain = self.switch.run("nft", &["list chain bridge faults forward"])?;
-        let counts =
-            chain.lines().filter_map(|line| line.split_once("counter packets ")?.1.split(' ').next());
-        counts.map(|count| count.parse::<u64>().context(count)).sum()
+        self.switch.counted_packets("chain bridge faults forward")
     }
 
     /// Ends all packet loss. Unplugged links stay down.

@@ -11,17 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use testbed_support::ensure;
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
 use super::content::{self, Content, Hasher};
-use super::netns::Netns;
 
 pub const PORT: u16 = 80;
 
@@ -32,8 +31,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Server {
     files: Files,
-    ending: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Result<()>>>,
+    _acceptor: Repeater,
 }
 
 /// Published files by path: the contents, and the addresses that have fetched them.
@@ -68,32 +66,23 @@ pub struct Job {
 
 impl Server {
     pub fn start(namespace: &Netns, port: u16) -> Result<Server> {
-        let listener = namespace.within(move || -> Result<TcpListener> {
-            let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
-            socket.set_only_v6(false)?;
-            socket.set_reuse_address(true)?;
-            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
-            socket.listen(512)?;
-            socket.set_nonblocking(true)?;
-            Ok(socket.into())
-        })??;
-        let ending = Arc::new(AtomicBool::new(false));
-        let seen = ending.clone();
-        let files = Files::default();
+        let socket = namespace.within(|| Socket::new(Domain::IPV6, Type::STREAM, None))??;
+        socket.set_only_v6(false)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
+        socket.listen(512)?;
+        // Also limits `accept`.
+        socket.set_read_timeout(Some(Duration::from_millis(50)))?;
+        let (listener, files) = (TcpListener::from(socket), Files::default());
         let published = files.clone();
-        let thread = namespace.spawn(move || {
-            while !seen.load(Ordering::Relaxed) {
-                match listener.accept() {
-                    // The client detects a failed connection.
-                    Ok((stream, peer)) => {
-                        let files = published.clone();
-                        drop(std::thread::spawn(move || serve(stream, peer.ip().to_canonical(), &files)));
-                    }
-                    Err(_) => std::thread::sleep(Duration::from_millis(2)),
-                }
+        let _acceptor = Repeater::start(namespace, move || {
+            // The client detects a failed connection.
+            if let Ok((stream, peer)) = listener.accept() {
+                let files = published.clone();
+                std::thread::spawn(move || serve(stream, peer.ip().to_canonical(), &files));
             }
         })?;
-        Ok(Server { files, ending, thread: Some(thread) })
+        Ok(Server { files, _acceptor })
     }
 
     /// Publishes a file at `path`.
@@ -109,17 +98,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
-}
-
 fn serve(stream: TcpStream, peer: IpAddr, files: &Files) -> Result {
-    stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let mut reader = BufReader::with_capacity(256 * 1024, stream.try_clone()?);

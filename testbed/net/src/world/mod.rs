@@ -25,7 +25,6 @@ pub mod flood;
 pub mod http;
 pub mod monitor;
 pub mod nat;
-pub mod netns;
 pub mod networkd;
 pub mod ocsp;
 pub mod pontoon;
@@ -47,15 +46,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use capture::Capture;
-use echo::Echo;
 use http::Server;
-use netns::Netns;
 use pontoon::{Build, Machine};
 use site::Site;
-use testbed_support::ensure;
-pub use testbed_support::eventually;
+use testbed_support::netns::{self, Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
-use testbed_support::sandbox;
+use testbed_support::{ensure, sandbox};
+
+use crate::charon::{Charon, Settings};
+
+pub use testbed_support::eventually;
 
 /// The client's address, or the NAT's outer address if there is one.
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 10);
@@ -125,8 +125,7 @@ impl TestEnv {
 /// One topology with its server. Fields drop in order: the services first, then the namespaces.
 #[derive(Debug)]
 pub struct World {
-    web: Option<Server>,
-    echo: Option<Echo>,
+    _services: (Server, Repeater),
     pub client: Netns,
     /// The second client behind the NAT.
     pub client2: Option<Netns>,
@@ -157,7 +156,9 @@ impl World {
             true => (Some(Netns::create("client2")?), Some(Netns::create("nat")?)),
             false => (None, None),
         };
-        let mut world = World { web: None, echo: None, client, client2, nat, gateway, server, dir };
+        netns::add_veth(&server, "eth0", &gateway, INNER_DEVICE)?;
+        let _services = start_server(&server, Site::First)?;
+        let world = World { _services, client, client2, nat, gateway, server, dir };
         match world.nat {
             Some(_) => world.connect_nat()?,
             None => {
@@ -169,22 +170,15 @@ impl World {
         // The client stands in for the internet, so it is the default route.
         world.gateway.ip(&format!("route add default via {CLIENT}"))?;
 
-        netns::add_veth(&world.server, "eth0", &world.gateway, INNER_DEVICE)?;
         world.gateway.address(INNER_DEVICE, "10.10.0.2/24")?;
         world.gateway.address(INNER_DEVICE, "fd00:10::2/64")?;
-        world.server.address("eth0", &format!("{SERVER}/24"))?;
-        world.server.address("eth0", &format!("{SERVER6}/64"))?;
-        world.server.ip(&format!("route add default via {INSIDE}"))?;
-        world.server.ip(&format!("-6 route add default via {INSIDE6}"))?;
         for key in ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"] {
             world.gateway.sysctl(key, "1")?;
         }
-        world.web = Some(Server::start(&world.server, http::PORT)?);
-        world.echo = Some(Echo::start(&world.server)?);
         Ok(world)
     }
 
-    fn connect_nat(&mut self) -> Result {
+    fn connect_nat(&self) -> Result {
         let (Some(nat), Some(client2)) = (&self.nat, &self.client2) else {
             return Err("the world has no NAT".into());
         };
@@ -211,6 +205,17 @@ impl World {
         self.gateway.address(OUTER_DEVICE, &format!("{SERVICE}/24"))?;
         self.gateway.address(INNER_DEVICE, &format!("{INSIDE}/24"))?;
         self.gateway.address(INNER_DEVICE, &format!("{INSIDE6}/64"))
+    }
+
+    /// Starts strongSwan as the gateway, without a connection.
+    pub fn start_strongswan(&self, settings: &Settings) -> Result<Charon> {
+        self.assign_service_addresses()?;
+        Charon::start(&self.gateway, &self.path("gateway"), settings)
+    }
+
+    /// Starts strongSwan on the client machine, without a connection.
+    pub fn start_client(&self, settings: &Settings) -> Result<Charon> {
+        Charon::start(&self.client, &self.path("client"), settings)
     }
 
     /// Disables segmentation offloads on all devices, so that packets have wire size.
@@ -257,6 +262,15 @@ impl World {
         self.client.run("ping", &["-n", "-q", "-c", "1", "-W", "3", &to.to_string()])?;
         echo_from(&self.client, to, None, count)
     }
+}
+
+/// Configures the server's `eth0`, and starts its HTTP and echo services.
+fn start_server(server: &Netns, site: Site) -> Result<(Server, Repeater)> {
+    server.address("eth0", &format!("{}/24", site.at(SERVER)))?;
+    server.address("eth0", &format!("{}/64", site.at6(SERVER6)))?;
+    server.ip(&format!("route add default via {}", site.at(INSIDE)))?;
+    server.ip(&format!("-6 route add default via {}", site.at6(INSIDE6)))?;
+    Ok((Server::start(server, http::PORT)?, echo::serve(server)?))
 }
 
 /// Sends `count` datagrams from `namespace`, all of which must be echoed.

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use testbed_support::ensure;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::eventually;
-use super::netns::Netns;
 use super::pontoon::{METRICS, Pontoon};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,11 +5,11 @@
 //!   client 192.168.1.11 ── .1 nat .10 ── outside        4500 <-> the mapped port, 500 <-> the mapped port - 4000
 //! ```
 
+use testbed_support::netns::{self, Netns};
 use testbed_support::outcome::Result;
 
 use super::CLIENT;
 use super::fabric::{Fabric, Net, Port};
-use super::netns::{self, Netns};
 
 const INNER: &str = "192.168.1.11";
 const ROUTER: &str = "192.168.1.1";

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use testbed_support::ensure;
 use testbed_support::exec::Daemon;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Result, Stop};
 
 use super::eventually;
-use super::netns::Netns;
 
 const PROGRAM: &str = "/lib/systemd/systemd-networkd";
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, SerialNumber};
 use testbed_support::ensure;
 use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
-use super::netns::Netns;
 use super::{SERVER, eventually};
 use crate::ca::{Ca, Issued, Key};
 

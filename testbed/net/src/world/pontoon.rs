@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::released::Release;
 
 use super::account::LOG_FILTER;
-use super::netns::Netns;
 use super::site::Site;
 use super::{
     INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVICE, World, clock, eventually, http, unprivileged,
@@ -135,7 +134,7 @@ impl Pontoon {
         let program = if let Build::Released(release) = self.build { release.program()? } else { program()? };
         let mut command = match self.machine.witness {
             true => unprivileged::command(&self.machine.namespace, &program, &self.machine.dir)?,
-            false => self.inside(&program),
+            false => self.machine.namespace.command(&program),
         };
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
         let filter = if MEASURED.get().is_some() { "info" } else { LOG_FILTER };
@@ -354,16 +353,6 @@ impl Pontoon {
     pub fn data_dir(&self) -> PathBuf {
         self.machine.dir.join("data")
     }
-
-    fn inside(&self, program: &Path) -> Command {
-        inside(&self.machine.namespace, program)
-    }
-}
-
-fn inside(namespace: &Netns, program: &Path) -> Command {
-    let mut command = Command::new("ip");
-    command.args(["netns", "exec", namespace.name()]).arg(program);
-    command
 }
 
 /// Runs CLI commands against one node, on its machine.
@@ -376,7 +365,7 @@ pub struct CliHandle {
 
 impl CliHandle {
     fn command(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = inside(&self.namespace, &program()?);
+        let mut command = self.namespace.command(program()?);
         command.arg("--socket").arg(&self.socket).args(arguments);
         Ok(command)
     }

@@ -5,14 +5,13 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use testbed_support::ensure;
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 use testbed_support::parallel::parallel_map;
 
-use super::netns::Netns;
 use super::{SERVER, echo, eventually};
 
 /// Time after which a reply counts as lost.
@@ -24,8 +23,8 @@ pub struct EchoProbe {
     replies: Arc<Mutex<Replies>>,
     sent: Arc<AtomicU64>,
     pausing: Arc<AtomicBool>,
-    _sender: Loop,
-    _receiver: Loop,
+    _sender: Repeater,
+    _receiver: Repeater,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +71,7 @@ impl EchoProbe {
         let pausing = Arc::new(AtomicBool::new(false));
         let (sending, number, paused) = (socket.clone(), sent.clone(), pausing.clone());
         let mut next = Instant::now();
-        let _sender = Loop::start(client, move || {
+        let _sender = Repeater::start(client, move || {
             if !paused.load(Ordering::Relaxed) {
                 let number = number.fetch_add(1, Ordering::Relaxed);
                 payload[..8].copy_from_slice(&number.to_be_bytes());
@@ -84,7 +83,7 @@ impl EchoProbe {
         })?;
         let seen = replies.clone();
         let mut buffer = [0; 8];
-        let _receiver = Loop::start(client, move || {
+        let _receiver = Repeater::start(client, move || {
             if socket.recv_from(&mut buffer).is_ok() {
                 let mut replies = seen.lock().unwrap_or_else(PoisonError::into_inner);
                 replies.at.push(Instant::now());
@@ -154,35 +153,6 @@ impl EchoProbe {
 
     fn with<T>(&self, read: impl FnOnce(&Replies) -> T) -> T {
         read(&self.replies.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
-/// A thread that loops in a namespace until dropped.
-#[derive(Debug)]
-struct Loop {
-    ending: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Result<()>>>,
-}
-
-impl Loop {
-    fn start(namespace: &Netns, mut step: impl FnMut() + Send + 'static) -> Result<Loop> {
-        let ending = Arc::new(AtomicBool::new(false));
-        let seen = ending.clone();
-        let thread = namespace.spawn(move || {
-            while !seen.load(Ordering::Relaxed) {
-                step();
-            }
-        })?;
-        Ok(Loop { ending, thread: Some(thread) })
-    }
-}
-
-impl Drop for Loop {
-    fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
     }
 }
 

@@ -6,12 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::eventually;
-use super::netns::Netns;
 
 /// The name of the only scrape job.
 pub const JOB: &str = "pontoon";

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use testbed_support::ensure;
-use testbed_support::exec;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::eventually;
-use super::netns::Netns;
 use super::pontoon::PSK;
 use crate::ca::{Ca, Key};
 
@@ -73,7 +72,7 @@ impl FreeRadius {
             std::fs::write(dir.join(name), text).context(name)?;
         }
         let program = exec::find("freeradius").context("freeradius")?;
-        let mut command = namespace.command(&program.to_string_lossy());
+        let mut command = namespace.command(&program);
         command.args(["-fxx", "-l", "stdout", "-d"]).arg(dir);
         let mut server =
             FreeRadius { daemon: Daemon::start(&mut command, &dir.join("output"))?, dir: dir.to_owned() };

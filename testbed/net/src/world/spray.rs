@@ -8,9 +8,8 @@
 
 use std::net::Ipv4Addr;
 
+use testbed_support::netns::Netns;
 use testbed_support::outcome::Result;
-
-use super::netns::Netns;
 
 /// The preference of the routing rules: lower than the main table's, so that they match first.
 const PREFERENCE: u32 = 100;

@@ -24,11 +24,11 @@ use crypto::hash::sha256;
 use crypto::rng::{Rng as _, SeededRng};
 use testbed_checkers::i1_no_repeats::Corrupted;
 use testbed_checkers::pcap::Frame;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 use tun::{Configuration, Device, Layer};
 
 use super::fabric::{Net, Port};
-use super::netns::Netns;
 
 /// The faults of the path from one port to another. The default is a perfect link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

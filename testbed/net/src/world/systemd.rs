@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use testbed_support::ensure;
-use testbed_support::exec::Daemon;
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
-use testbed_support::{exec, root};
+use testbed_support::{ensure, root};
 
-use super::netns::Netns;
 use super::{eventually, pontoon};
 
 const PROGRAM: &str = "/lib/systemd/systemd";

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use testbed_support::exec;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
-
-use super::netns::Netns;
 
 /// The user and group `nobody`.
 pub const USER: u32 = 65_534;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use testbed_net::world::netns::Netns;
+use testbed_support::netns::Netns;
 use testbed_support::outcome::Result;
 
 pub struct Workers<T> {

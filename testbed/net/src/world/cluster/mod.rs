@@ -28,19 +28,16 @@ use std::time::Duration;
 use serde_json::Value;
 use testbed_checkers::s24_no_crash;
 use testbed_support::ensure;
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result, Stop};
 
 use super::capture::{Capture, SnapLen};
-use super::echo::Echo;
 use super::fabric::{Fabric, Net, Port};
-use super::http::{self, Server};
-use super::netns::Netns;
+use super::http::Server;
 use super::pontoon::{Build, Machine, Pontoon};
 use super::probe::ProbeCounts;
 use super::site::Site;
-use super::{
-    CLIENT, INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVER, SERVER6, TestEnv, eventually, sandbox,
-};
+use super::{CLIENT, INNER_DEVICE, OUTER_DEVICE, TestEnv, eventually, sandbox};
 use crate::charon::IkeSa;
 
 /// The client's TUN device, created by strongSwan's libipsec.
@@ -170,8 +167,7 @@ pub struct Placement {
 /// A cluster with its client and server. Fields drop in order: the processes first, then the namespaces.
 #[derive(Debug)]
 pub struct Cluster {
-    _web: Server,
-    _echo: Echo,
+    _services: (Server, Repeater),
     nodes: Vec<Pontoon>,
     absent: BTreeSet<Edge>,
     pub client: Netns,
@@ -207,16 +203,11 @@ impl Cluster {
             }
         };
         fabric.connect(&Port::new(Net::Inside, "server"), &server, "eth0")?;
-        server.address("eth0", &format!("{}/24", site.at(SERVER)))?;
-        server.address("eth0", &format!("{}/64", site.at6(SERVER6)))?;
-        server.ip(&format!("route add default via {}", site.at(INSIDE)))?;
-        server.ip(&format!("-6 route add default via {}", site.at6(INSIDE6)))?;
-        let _web = Server::start(&server, http::PORT)?;
-        let _echo = Echo::start(&server)?;
+        let _services = super::start_server(&server, site)?;
         let second_path = spec.second_path;
         let (nodes, machines, absent) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut cluster =
-            Cluster { _web, _echo, nodes, absent, client, nat, server, machines, fabric, second_path, dir };
+            Cluster { _services, nodes, absent, client, nat, server, machines, fabric, second_path, dir };
         for edge in (0..spec.nodes).map(Edge) {
             cluster.add(edge, spec)?;
         }
@@ -236,14 +227,7 @@ impl Cluster {
         machine.address(LINK_DEVICE, &format!("{}/24", edge.link()))?;
         // The client stands in for the internet, so it is the default route.
         machine.ip(&format!("route add default via {}", site.at(CLIENT)))?;
-        for (key, value) in [
-            ("net.ipv4.ip_forward", "1"),
-            ("net.ipv6.conf.all.forwarding", "1"),
-            ("net.ipv4.conf.all.arp_ignore", "1"),
-            ("net.ipv4.conf.all.arp_announce", "2"),
-        ] {
-            machine.sysctl(key, value)?;
-        }
+        machine.configure_as_gateway()?;
         let second_path = spec.second_path.then(|| self.add_second_path(edge, &machine)).transpose()?;
         self.nodes.push(Pontoon::on(Machine {
             namespace: machine.clone(),
@@ -474,16 +458,9 @@ impl Cluster {
         let ends = [&self.client, &self.server];
         let mut sum = 0;
         for machine in self.machines.iter().map(|machine| &**machine).chain(ends) {
-            let snmp = machine.run("cat", &["/proc/net/snmp"])?;
-            let mut udp = snmp.lines().filter(|line| line.starts_with("Udp:"));
-            let (names, values) = (udp.next().unwrap_or_default(), udp.next().unwrap_or_default());
-            let found = names.split(' ').zip(values.split(' ')).find(|(name, _)| *name == "RcvbufErrors");
-            sum += found.map_or(Ok(0), |(_, count)| count.parse::<u64>().context(count))?;
+            sum += machine.snmp_counter("Udp:", "RcvbufErrors")?;
             // Nodes have the first device, the client the second, and the server neither.
-            for tun in ["pontoon0", TUNNEL_DEVICE] {
-                let count = machine.run("cat", &[&format!("/sys/class/net/{tun}/statistics/tx_dropped")]);
-                sum += count.ok().and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0);
-            }
+            sum += machine.tx_dropped("pontoon0")? + machine.tx_dropped(TUNNEL_DEVICE)?;
         }
         Ok(sum)
     }

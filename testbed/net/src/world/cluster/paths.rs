@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use testbed_support::netns::Netns;
 use testbed_support::outcome::Result;
 
 use super::{Cluster, Edge};
 use crate::world::fabric::{Net, Port};
-use crate::world::netns::Netns;
 
 const SECOND_DEVICE: &str = "eth3";
 

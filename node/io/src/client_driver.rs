@@ -1,23 +1,25 @@
-//! Runs built-in clients (`ipsec::client`) on UDP sockets and a TUN device, for the demo and the testbed's benchmarks.
+//! Runs built-in clients (`ipsec::client`) on UDP sockets and a TUN device, for the demo and the testbed.
 //!
 //! ```text
-//!   sockets ─┬─ IKE ──> by initiator SPI ──> Client::handle ──> replies
-//!            └─ ESP ──> the first client's `open` ──> TUN        TUN ──> its `seal` ──> socket
+//!   sockets ─┬─ IKE ──> by IKE SPI ──> Client::handle ──> replies
+//!            └─ ESP ──> by ESP SPI ──> Client::open ──> TUN        TUN ──> the first client's `seal` ──> socket
 //! ```
 //!
-//! ESP is UDP-encapsulated. Only the first client receives traffic.
+//! ESP is UDP-encapsulated. No step for a packet or a timer visits all clients, so there may be hundreds of thousands.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Instant;
 
 use crypto::rng::OsRng;
 use ipsec::client::udp::{self, Incoming};
 use ipsec::client::{Client, ClientCommand, Event, Output};
-use ipsec::types::Spi;
-use node_io::clock::{Clock, SystemClock};
-use node_io::{
+use ipsec::types::{ChildSpi, Millis, Spi};
+
+use crate::clock::{Clock, SystemClock};
+use crate::offload::Sum;
+use crate::{
     Coalescer, InnerBatch, Inside, Outside, Poller, RecvBatch, Route, SendBatch, TunDevice, UdpSocket, Waker,
 };
 
@@ -32,8 +34,11 @@ pub struct Driver {
     pub retransmissions: u64,
     clients: Vec<Client>,
     by_spi: HashMap<Spi, usize>,
-    /// The clients with a running timer, so that idle ones cost nothing.
-    timers: BTreeSet<usize>,
+    /// Not a map, because each client draws its SPI alone: among 100,000, one collision is expected.
+    by_child_spi: BTreeSet<(ChildSpi, usize)>,
+    timers: BTreeSet<(Millis, usize)>,
+    /// Each client's entry in `timers`.
+    deadlines: Vec<Option<Millis>>,
     events: Vec<ClientEvent>,
     sockets: Vec<(SocketAddr, UdpSocket)>,
     device: Option<TunDevice>,
@@ -53,6 +58,15 @@ pub struct ClientEvent {
     pub event: Event,
 }
 
+/// A packet that `Driver::poll` shows to its caller.
+#[derive(Debug)]
+pub enum Inbound<'a> {
+    /// An ESP packet before it is opened, because the anti-replay check would hide a repeated number.
+    Esp(&'a [u8]),
+    /// An inner packet, with the index of the client that has opened it.
+    Inner(usize, &'a [u8]),
+}
+
 impl Driver {
     /// Takes a socket for each local address that the clients use.
     pub fn new(sockets: Vec<UdpSocket>) -> io::Result<Driver> {
@@ -66,7 +80,9 @@ impl Driver {
             retransmissions: 0,
             clients: Vec::new(),
             by_spi: HashMap::new(),
+            by_child_spi: BTreeSet::new(),
             timers: BTreeSet::new(),
+            deadlines: Vec::new(),
             events: Vec::new(),
             sockets: (0..).zip(sockets).map(register).collect::<io::Result<_>>()?,
             device: None,
@@ -82,19 +98,12 @@ impl Driver {
     /// Adds a new client and sends its first request.
     pub fn add(&mut self, client: Client, output: Output) {
         self.clients.push(client);
+        self.deadlines.push(None);
         self.apply(self.clients.len() - 1, output);
     }
 
     pub fn clients(&self) -> &[Client] {
         &self.clients
-    }
-
-    /// Removes all clients without notifying the gateway.
-    pub fn clear(&mut self) {
-        self.clients.clear();
-        self.by_spi.clear();
-        self.timers.clear();
-        self.events.clear();
     }
 
     /// Attaches the TUN device of the first client.
@@ -125,51 +134,63 @@ impl Driver {
         }
     }
 
-    /// Waits for a packet, a timer, the waker or `timeout_ms`, and processes whatever is ready. `on_esp` sees each ESP
-    /// packet before it is opened, because the anti-replay check would hide a repeated number.
+    /// Waits for a packet, a timer, the waker or `timeout_ms`, and processes whatever is ready.
     pub fn poll(
         &mut self,
         timeout_ms: Option<u32>,
-        mut on_esp: impl FnMut(&[u8]),
+        mut observe: impl FnMut(Inbound<'_>),
     ) -> io::Result<Vec<ClientEvent>> {
-        let due = self.timers.iter().filter_map(|&client| self.clients[client].next_timeout()).min();
+        let due = self.timers.first().map(|&(at, _)| at);
         let due = due.map(|at| u32::try_from(at.since(SystemClock.now())).unwrap_or(u32::MAX).max(1));
         let pending = (!self.events.is_empty()).then_some(0);
         for &token in self.poller.wait([due, timeout_ms, pending].into_iter().flatten().min())?.tokens() {
             match token {
                 DEVICE => self.process_outbound()?,
-                socket => self.process_inbound(socket as usize, &mut on_esp)?,
+                socket => self.process_inbound(socket as usize, &mut observe)?,
             }
         }
         let now = SystemClock.now();
-        for client in self.timers.clone() {
-            if self.clients[client].is_due(now) {
-                let output = self.clients[client].timeout(now, &mut OsRng);
-                self.retransmissions += output.datagrams.len() as u64;
-                self.apply(client, output);
-            }
+        let expired: Vec<usize> =
+            self.timers.range(..=(now, usize::MAX)).map(|&(_, client)| client).collect();
+        for client in expired {
+            // Inbound ESP may have postponed a liveness check.
+            let is_due = self.clients[client].is_due(now);
+            let output =
+                if is_due { self.clients[client].timeout(now, &mut OsRng) } else { Output::default() };
+            self.retransmissions += output.datagrams.len() as u64;
+            self.apply(client, output);
         }
         Ok(std::mem::take(&mut self.events))
     }
 
-    fn process_inbound(&mut self, socket: usize, mut on_esp: impl FnMut(&[u8])) -> io::Result<()> {
+    fn process_inbound(&mut self, socket: usize, mut observe: impl FnMut(Inbound<'_>)) -> io::Result<()> {
         let (local, socket) = &mut self.sockets[socket];
         socket.receive(&mut self.received)?;
-        let Some(first) = self.clients.first_mut() else { return Ok(()) };
         let now = SystemClock.now();
         let mut messages = Vec::new();
         let (datagrams, arena) = self.received.parts();
         let start = arena.as_ptr().addr();
         for datagram in datagrams {
-            let payload = &mut arena[datagram.range()];
-            match udp::decode(*local, datagram.peer, payload) {
+            match udp::decode(*local, datagram.peer, &arena[datagram.range()]) {
                 Some(Incoming::Ike(message)) => messages.push(message),
-                Some(Incoming::Esp) => {
-                    on_esp(payload);
-                    if let Some(inner) = first.open(payload, now).filter(|inner| !inner.is_empty()) {
-                        // The packet was opened in place, so its address gives its position in the arena.
-                        let (at, len) = (inner.as_ptr().addr() - start, inner.len());
-                        self.coalescer.push(arena, at..at + len);
+                Some(Incoming::Esp(spi)) => {
+                    observe(Inbound::Esp(&arena[datagram.range()]));
+                    let mut candidates = self.by_child_spi.range((spi, 0)..=(spi, usize::MAX)).peekable();
+                    while let Some(&(_, client)) = candidates.next() {
+                        let payload = &mut arena[datagram.range()];
+                        // A failed attempt destroys the packet.
+                        let copy = candidates.peek().map(|_| payload.to_vec());
+                        let Some(inner) = self.clients[client].open(payload, now) else {
+                            copy.iter().for_each(|copy| payload.copy_from_slice(copy));
+                            continue;
+                        };
+                        observe(Inbound::Inner(client, inner));
+                        if client == 0 && !inner.is_empty() {
+                            // The packet was opened in place, so its address gives its position in the arena.
+                            let (at, len) = (inner.as_ptr().addr() - start, inner.len());
+                            self.coalescer.push(arena, at..at + len);
+                        }
+                        break;
                     }
                 }
                 None => {}
@@ -181,9 +202,8 @@ impl Driver {
         }
         for message in messages {
             self.ike_messages += 1;
-            // The SPI is unknown after the gateway has rekeyed the IKE SA, which only the first client follows.
-            let client = udp::initiator_spi(&message).and_then(|spi| self.by_spi.get(&spi));
-            let client = client.copied().unwrap_or(0);
+            let client = udp::receiver_spi(&message).and_then(|spi| self.by_spi.get(&spi));
+            let Some(&client) = client else { continue };
             // A rejected message, such as a replay, changes no state.
             if let Ok(output) = self.clients[client].handle(&message, now, &mut OsRng) {
                 self.apply(client, output);
@@ -211,7 +231,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Sends a client's datagrams, and records its events and whether its timer runs.
+    /// Sends a client's datagrams, and records its events and its next timeout.
     fn apply(&mut self, client: usize, output: Output) {
         for datagram in output.datagrams {
             self.ike_messages += 1;
@@ -221,12 +241,34 @@ impl Driver {
             socket_at(&mut self.sockets, datagram.local).send(&mut self.sending);
         }
         let at = Instant::now();
-        self.events.extend(output.events.into_iter().map(|event| ClientEvent { client, at, event }));
-        match self.clients[client].next_timeout() {
-            Some(_) => self.timers.insert(client),
-            None => self.timers.remove(&client),
-        };
+        for event in output.events {
+            match event {
+                Event::IkeRekeyed { new, .. } => _ = self.by_spi.insert(new, client),
+                Event::ChildUp { spi_in, .. } => _ = self.by_child_spi.insert((spi_in, client)),
+                Event::ChildDown { spi_in } => _ = self.by_child_spi.remove(&(spi_in, client)),
+                _ => {}
+            }
+            self.events.push(ClientEvent { client, at, event });
+        }
+        let deadline = self.clients[client].next_timeout();
+        if let Some(old) = std::mem::replace(&mut self.deadlines[client], deadline) {
+            self.timers.remove(&(old, client));
+        }
+        self.timers.extend(deadline.map(|at| (at, client)));
     }
+}
+
+/// Builds an IPv4 packet (RFC 791) of `len` bytes with a UDP datagram that has no checksum (RFC 768).
+pub fn udp_packet(from: Ipv4Addr, to: SocketAddrV4, len: u16) -> Vec<u8> {
+    const HEADER_LEN: u16 = 20;
+    // Version and header length, total length, identification, Don't Fragment, time to live and protocol, checksum.
+    let mut packet = [0x4500, len, 0, 0x4000, 0x4011, 0].map(u16::to_be_bytes).concat();
+    packet.extend([from.octets(), to.ip().octets()].concat());
+    let checksum = Sum::default().octets(&packet).checksum();
+    packet[10..12].copy_from_slice(&checksum);
+    packet.extend([49_152, to.port(), len - HEADER_LEN, 0].map(u16::to_be_bytes).concat());
+    packet.resize(len.into(), 0);
+    packet
 }
 
 fn socket_at(sockets: &mut [(SocketAddr, UdpSocket)], local: SocketAddr) -> &mut UdpSocket {
