@@ -64,5 +64,5 @@ fn bytes_by_node(cluster: &Cluster) -> Result<Vec<f64>> {
 
 /// Returns the sum of all epochs, which rises by one with each move of a segment.
 fn epochs(cluster: &Cluster) -> Result<u64> {
-    Ok(cluster.placement()?.iter().map(|place| place.epoch).sum())
+    Ok(cluster.epochs()?.iter().sum())
 }

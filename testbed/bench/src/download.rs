@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::charon::{Connection, Settings};
 use testbed_net::client::{ESP, IKE};
 use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::fault::Fault;
-use testbed_net::world::http::Job;
-use testbed_net::world::{SERVER, TestEnv, http};
+use testbed_net::world::http::{self, Job};
+use testbed_net::world::{SERVER, TestEnv};
 use testbed_support::ensure;
 use testbed_support::host_stall::StallMonitor;
 use testbed_support::outcome::{Context, Result};
@@ -48,9 +48,8 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let bytes = 5_000_000 * u64::from(options.percent.unwrap_or(options.choose(10, 100)));
     let runs = options.rounds(1, 20);
     let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
-    let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE).suites(IKE, ESP))?;
-    client.initiate(ALICE)?;
+    let client = cluster.start_client(&Settings::default())?;
+    client.connect(&Connection::client(ALICE).suites(IKE, ESP))?;
     cluster.ping(SERVER.into(), 3)?;
     let mut table = Table::new(
         format!("{} MB over HTTP through strongSwan, three nodes, {runs} pairs each", bytes / 1_000_000),
@@ -72,7 +71,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         let mut disturbances = 0;
         for number in 0..runs {
             let watch = StallMonitor::start(&env.path("."))?;
-            let job = Job { server: SERVER.into(), from: None, bytes, seed: number.into(), in_flight: None };
+            let job = Job::new(SERVER.into(), bytes, number.into());
             let plain = http::download(&cluster.client, job)?;
             let edge = match victim {
                 Victim::Owner => cluster.owner_of(&client.only_sa(ALICE)?)?,

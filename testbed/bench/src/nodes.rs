@@ -22,18 +22,8 @@ pub fn total(cluster: &Cluster, metric: &str) -> Result<f64> {
 
 /// Returns the number of takeovers that the running processes have performed.
 pub fn takeovers(cluster: &Cluster) -> Result<f64> {
-    let mut sum = 0.0;
-    for edge in cluster.edges() {
-        // The series does not exist before the first takeover.
-        let metrics = cluster.node(edge).metrics()?;
-        for count in metrics.lines().filter_map(|line| line.strip_prefix(TAKEOVERS)) {
-            sum += count.parse::<f64>().context(count)?;
-        }
-    }
-    Ok(sum)
+    Ok(cluster.counter("pontoon_handovers_total", "cause=\"failure\"")? as f64)
 }
-
-const TAKEOVERS: &str = "pontoon_handovers_total{cause=\"failure\"} ";
 
 /// The wanted owner of a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

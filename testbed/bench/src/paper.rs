@@ -79,13 +79,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     for &cpus in &counts {
         let mut contenders = Contenders::start(env, cpus)?;
         for &(name, test) in &tests {
-            let job = Job {
-                server: SERVER.into(),
-                from: None,
-                bytes: test.bytes(options),
-                seed: 1,
-                in_flight: None,
-            };
+            let job = Job::new(SERVER.into(), test.bytes(options), 1);
             for _ in 0..rounds {
                 step += 1;
                 let mut shown = Vec::new();
@@ -128,8 +122,7 @@ impl Contenders {
         cluster.wait_no_moves()?;
         let connect = |namespace: &Netns, dir: &std::path::Path| -> Result<Charon> {
             let client = Charon::start(namespace, dir, &Settings::default())?;
-            client.load(&Connection::client(ALICE).suites(IKE, ESP))?;
-            client.initiate(ALICE)?;
+            client.connect(&Connection::client(ALICE).suites(IKE, ESP))?;
             wait_for_echo(namespace)?;
             Ok(client)
         };

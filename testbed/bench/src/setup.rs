@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use testbed_net::charon::{Charon, Connection, Settings};
+use testbed_net::charon::{Connection, Settings};
 use testbed_net::client::{ClientCredentials, ESP, IKE};
 use testbed_net::world::TestEnv;
 use testbed_support::outcome::Result;
@@ -64,13 +64,13 @@ fn charon_clients(sites: &[Site], options: &Options) -> Result<Table> {
     let count = options.choose(5, 30);
     let mut clients = Vec::new();
     for site in sites {
-        clients.push(Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?);
+        clients.push(site.world.start_client(&Settings::default())?);
     }
     let mut took_ms: Vec<Vec<f64>> = vec![Vec::new(); sites.len()];
     for number in 0..count {
         for (client, took_ms) in clients.iter().zip(&mut took_ms) {
             let name = format!("charon{number}");
-            let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(&name) };
+            let connection = Connection::ipv4_client(&name);
             client.load(&connection.suites(IKE, ESP))?;
             let started = Instant::now();
             client.initiate(&name)?;

@@ -44,9 +44,8 @@ fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
     if let Some(strongswan) = Site::strongswan_if_installed(env)? {
         for site in [Site::pontoon(env)?, strongswan] {
-            let charon = Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?;
-            charon.load(&Connection::client("alice").suites(IKE, ESP))?;
-            charon.initiate("alice")?;
+            let charon = site.world.start_client(&Settings::default())?;
+            charon.connect(&Connection::client("alice").suites(IKE, ESP))?;
             site.world.ping(SERVER.into(), 3).context(site.name)?;
             contenders.push(Contender { client: Client::Strongswan { _charon: charon }, site });
         }

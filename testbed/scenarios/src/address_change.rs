@@ -1,6 +1,6 @@
 //! A node gets a new `advertise` address, by the commands of "Changing a node's address" in docs/operate/operations.md.
 
-use super::spare_voters::{follower, health_text, member_row, wait_spare};
+use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -40,8 +40,7 @@ fn by_the_manual(env: &TestEnv) -> Result {
     wait_spare(&fixture.cluster, 1)?;
     fixture.ping()?;
     let leads_now = fixture.cluster.leader()?;
-    let other =
-        fixture.cluster.edges().find(|edge| ![leader, leads_now].contains(edge)).context("a follower")?;
+    let other = fixture.cluster.other_than(&[leader, leads_now])?;
     follow_manual(&mut fixture.cluster, other)?;
     wait_moved(&fixture.cluster, other)?;
     wait_spare(&fixture.cluster, 1)?;
@@ -55,7 +54,7 @@ fn needed_for_majority(env: &TestEnv) -> Result {
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     fixture.ping()?;
     let cluster = &mut fixture.cluster;
-    let (leader, down) = (cluster.leader()?, follower(cluster)?);
+    let (leader, down) = (cluster.leader()?, cluster.follower()?);
     cluster.kill(down)?;
     cluster.wait_served()?;
     cluster.kill(leader)?;
@@ -82,12 +81,12 @@ fn unreachable(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let cluster = &mut fixture.cluster;
     wait_spare(cluster, 1)?;
-    let edge = follower(cluster)?;
+    let edge = cluster.follower()?;
     for (protocol, symptom) in [("tcp", "cannot connect to this node"), ("udp", "heartbeats between")] {
         cluster.fabric.add_rule(&format!("ip daddr {} {protocol} dport 7400 drop", edge.link()))?;
         let node = cluster.node(edge);
         let text = eventually(TIMEOUT, || {
-            let text = health_text(node, "unreachable")?;
+            let text = node.health_text("unreachable")?;
             ensure!(text.matches(symptom).count() == 2, "{edge} reports: {text}");
             Ok(text)
         })?;
@@ -96,11 +95,7 @@ fn unreachable(env: &TestEnv) -> Result {
         let quorum = &node.json(&["status"])?["quorum"];
         ensure!(protocol == "udp" || quorum["spare"] == 0, "{edge} counts itself as a replica: {quorum}");
         cluster.heal()?;
-        eventually(TIMEOUT, || {
-            let health = cluster.node(edge).json(&["status"])?["health"].to_string();
-            ensure!(!health.contains("unreachable"), "{edge} still reports {health}");
-            Ok(())
-        })?;
+        cluster.node(edge).wait_health("unreachable", None, TIMEOUT)?;
         wait_spare(cluster, 1)?;
     }
     fixture.ping()

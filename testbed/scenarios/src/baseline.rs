@@ -6,7 +6,7 @@
 use testbed_checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
 use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::{keys, tshark};
+use testbed_net::keys;
 
 use crate::prelude::*;
 
@@ -36,10 +36,9 @@ struct Pair {
 
 fn connected(env: &TestEnv, settings: &Settings) -> Result<Pair> {
     let world = World::new(env)?;
-    world.assign_service_addresses()?;
-    let gateway = Charon::start(&world.gateway, &world.path("gateway"), &Settings::default())?;
+    let gateway = world.start_strongswan(&Settings::default())?;
     gateway.load(&Connection::gateway().suites(IKE, ESP))?;
-    let client = Charon::start(&world.client, &world.path("client"), settings)?;
+    let client = world.start_client(settings)?;
     client.load(&Connection::client(ALICE).suites(IKE, ESP))?;
     Ok(Pair { client, _gateway: gateway, world })
 }
@@ -70,15 +69,13 @@ fn pair(env: &TestEnv) -> Result {
 
 fn many(env: &TestEnv) -> Result {
     let world = World::behind_nat(env)?;
-    world.assign_service_addresses()?;
-    let gateway = Charon::start(&world.gateway, &world.path("gateway"), &Settings::default())?;
+    let gateway = world.start_strongswan(&Settings::default())?;
     gateway.load(&Connection::gateway())?;
     let second = world.client2.as_ref().context("the world has no second client")?;
     let bob = Charon::start(second, &world.path("bob"), &Settings::default())?;
-    bob.load(&Connection::client("bob"))?;
-    bob.initiate("bob")?;
+    bob.connect(&Connection::client("bob"))?;
     echo_from(second, server(false), None, 3)?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    let client = world.start_client(&Settings::default())?;
     let tunnels = Tunnels::connect(&client, 50)?;
     tunnels.check_all_carry_traffic(&world.client, &client)?;
     echo_from(second, server(false), None, 3)
@@ -106,26 +103,5 @@ fn oracles(env: &TestEnv) -> Result {
 
     let spis = [(first.spi_i, first.spi_r), (second.spi_i, second.spi_r)];
     let keys = keys::from_charon(&pair.client.log(), &spis, "aes256gcm16", ESP)?;
-    let verified = tshark::verify(&file, &keys)?;
-    verified.ike.must_hold("tshark on IKE")?;
-    verified.esp.must_hold("tshark on ESP")?;
-    env.note(format_args!(
-        "tshark verified {} IKE messages and {} ESP packets",
-        verified.ike.checked, verified.esp.checked
-    ));
-
-    let bad = pair.world.path("flipped.pcap");
-    std::fs::write(&bad, super::wire_checks::with_flipped_bits(&file)?).context("flipped.pcap")?;
-    let verified = tshark::verify(&bad, &keys)?;
-    ensure!(
-        verified.ike.violations.len() == 1,
-        "one IKE bit was flipped; tshark reports {:?}",
-        verified.ike.violations
-    );
-    ensure!(
-        verified.esp.violations.len() == 1,
-        "one ESP bit was flipped; tshark reports {:?}",
-        verified.esp.violations
-    );
-    Ok(())
+    super::wire_checks::verify_with_tshark(env, &file, &keys)
 }

@@ -75,8 +75,7 @@ fn follows_one_peer(env: &TestEnv, fixture: &mut ClusterFixture, edges: &[Edge])
     fixture.client.rekey_ike(ALICE)?;
     send(fixture, ALICE, &mut alice)?;
     let victim = if fixture.owner()? == edges[1] { edges[2] } else { edges[1] };
-    let segment =
-        fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")?;
+    let segment = fixture.segment()?;
     fixture.cluster.move_segment(segment, victim)?;
     eventually(TIMEOUT, || {
         send(fixture, ALICE, &mut alice)?;
@@ -241,10 +240,12 @@ impl Running {
         let path = file.to_string_lossy().into_owned();
         let arguments = [&["-o", "json", "capture", "--write", path.as_str()][..], options].concat();
         let process = fixture.cluster.node(edge).spawn_cli_to(&arguments, &file.with_extension("out"))?;
-        eventually(TIMEOUT, || {
-            ensure!(process.log().contains("capturing"), "the capture did not start: {}", process.log());
-            Ok(())
-        })?;
+        wait_until!(
+            TIMEOUT,
+            process.log().contains("capturing"),
+            "the capture did not start: {}",
+            process.log()
+        )?;
         Ok(Running { process, file })
     }
 

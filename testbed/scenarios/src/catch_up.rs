@@ -1,6 +1,6 @@
 //! Catching up over a link so slow that one transfer outlasts the transport's timeouts (10 s in profile `ci`).
 
-use super::spare_voters::{follower, health_text, member_row, padded_gateway, wait_spare};
+use super::spare_voters::{member_row, padded_gateway, wait_spare};
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -79,7 +79,7 @@ fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
         ensure!(received.as_u64() > Some(0) && received.as_u64() < total.as_u64(), "{queried} shows {row}");
         ensure!(row["vote"] == "learner" && row["replicating"] == false, "{queried} shows {row}");
     }
-    let text = health_text(cluster.node(joiner), "catching-up")?;
+    let text = cluster.node(joiner).health_text("catching-up")?;
     ensure!(text.contains(" of 3.0 MB"), "the health text is: {text}");
     ensure!(cluster.node(joiner).cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     Ok(())
@@ -89,7 +89,7 @@ fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
 /// probes and heartbeats take about 250 kbit/s of the link.
 fn slow_append(env: &TestEnv) -> Result {
     let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
-    let (leader, slow) = (cluster.leader()?, follower(&cluster)?);
+    let (leader, slow) = (cluster.leader()?, cluster.follower()?);
     cluster.throttle(slow, "600kbit", Duration::from_millis(200))?;
     let started = Instant::now();
     // The command may report that one node lags; the revision is committed in any case.
@@ -100,7 +100,7 @@ fn slow_append(env: &TestEnv) -> Result {
         Ok(())
     };
     has_revision(leader)?;
-    let reported = eventually(TIMEOUT / 3, || health_text(cluster.node(leader), "no-spare-node"));
+    let reported = eventually(TIMEOUT / 3, || cluster.node(leader).health_text("no-spare-node"));
     eventually(TIMEOUT, || has_revision(slow))?;
     env.note(format_args!("replicated after {:.1} s", started.elapsed().as_secs_f64()));
     reported?;

@@ -102,8 +102,7 @@ fn aes_modes(env: &TestEnv) -> Result {
     let settings = Settings { plugins: "ctr ccm xcbc cmac", ..Settings::default() };
     let connected = Connected::loaded(env, &gateway, &settings, |it| it)?;
     for (ike, esp) in suites {
-        connected.client.load(&Connection::client(ALICE).suites(ike, esp))?;
-        connected.client.initiate(ALICE).context(ike)?;
+        connected.client.connect(&Connection::client(ALICE).suites(ike, esp)).context(ike)?;
         connected.client.rekey_ike(ALICE).context(ike)?;
         connected.client.rekey_child(ALICE).context(esp)?;
         transfer_both_ways(&connected.world.client, SERVER.into(), 100_000).context(esp)?;
@@ -131,8 +130,7 @@ fn constraints(env: &TestEnv) -> Result {
     let try_all = |client: &Charon, configure: &dyn Fn(&str) -> Result| -> Result {
         for (key, constraint, is_admitted) in CONSTRAINTS {
             configure(constraint)?;
-            client.clear_credentials()?;
-            client.load(
+            client.load_exclusively(
                 &Connection::client(ALICE).with_certificate(&root.issue(ALICE, &[ALICE], key), &root),
             )?;
             let mark = client.log_length();
@@ -146,15 +144,14 @@ fn constraints(env: &TestEnv) -> Result {
     };
     {
         let world = World::new(env)?;
-        world.assign_service_addresses()?;
-        let gateway = Charon::start(&world.gateway, &world.path("gateway"), &Settings::default())?;
+        let gateway = world.start_strongswan(&Settings::default())?;
         let client = Charon::start(&world.client, &world.path("reference"), &Settings::default())?;
         let own = Connection::gateway().with_certificate(&root.issue("gateway", &["gw"], Key::P256), &root);
         let configure = |it: &str| gateway.load(&Connection { signatures: it.to_owned(), ..own.clone() });
         try_all(&client, &configure).context("strongSwan as the gateway")?;
     }
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let connected = Connected::without_tunnel(env, &gateway)?;
     let configure =
         |it: &str| connected.node.apply(&with_remote(&gateway, &format!("signatures = \"{it}\"")));
     try_all(&connected.client, &configure)
@@ -163,7 +160,7 @@ fn constraints(env: &TestEnv) -> Result {
 fn pinned(env: &TestEnv) -> Result {
     let (root, foreign) = (Ca::root("test"), Ca::root("foreign"));
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, .. } = &connected;
     let [listed, unlisted, without_ca] =
         [&root, &root, &foreign].map(|ca| ca.issue(ALICE, &[ALICE], Key::P256));
@@ -173,10 +170,8 @@ fn pinned(env: &TestEnv) -> Result {
         files.push(env.path(name));
     }
     let pins = format!("cert = {files:?}");
-    let present = |own: &Issued| {
-        client.clear_credentials()?;
-        client.load(&Connection::client(ALICE).with_certificate(own, &root))
-    };
+    let present =
+        |own: &Issued| client.load_exclusively(&Connection::client(ALICE).with_certificate(own, &root));
     node.apply(&with_remote(&gateway, &pins))?;
     present(&unlisted)?;
     expect_login_refused(client, node, REFUSED)?;
@@ -205,10 +200,11 @@ fn pinned(env: &TestEnv) -> Result {
         client.rekey_ike(ALICE)?;
         connected.ping().context(&kept)?;
         node.apply(&with_remote(&gateway, &closed))?;
-        eventually(TIMEOUT, || {
-            ensure!(node.sas()?.is_empty() && client.sas()?.is_empty(), "the tunnel remains with {closed}");
-            Ok(())
-        })?;
+        wait_until!(
+            TIMEOUT,
+            node.sas()?.is_empty() && client.sas()?.is_empty(),
+            "the tunnel remains with {closed}"
+        )?;
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ fn injected_violations(env: &TestEnv) -> Result {
     fixture.cluster.kill(owner)?;
     fixture.cluster.wait_settled()?;
     fixture.ping()?;
-    let rekeyed = rekey(&fixture.client, testbed_net::fixtures::single_node::ALICE)?;
+    let rekeyed = rekey(&fixture.client, ALICE)?;
     fixture.ping()?;
     fixture.cluster.restart(owner)?;
     fixture.cluster.wait_ready()?;

@@ -93,8 +93,8 @@ fn single_vm(env: &TestEnv) -> Result {
     let findings = cli("doctor --config", Some(&config))?;
     ensure!(!findings.contains("ipv6"), "doctor mentions IPv6 on a node without it: {findings}");
 
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) })?;
+    let client = world.start_client(&Settings::default())?;
+    client.load(&Connection::ipv4_client(ALICE))?;
     client.initiate(ALICE)?;
     ensure!(client.log().contains("remote host is behind NAT"), "the client detects no NAT");
     transfer_both_ways(&world.client, server(false), MIB / 4)?;
@@ -117,7 +117,7 @@ fn single_vm(env: &TestEnv) -> Result {
 
 fn cluster(env: &TestEnv) -> Result {
     let spec = ClusterSpec { steering: "external", profile: "wan", ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     for edge in fixture.cluster.edges() {
         fixture.cluster.machine(edge).address("lo", &format!("{SERVICE}/32"))?;
     }

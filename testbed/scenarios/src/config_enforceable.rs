@@ -43,8 +43,7 @@ fn with_site(remote_ts: &str) -> String {
 pub(super) fn run_on_file(node: &Pontoon, command: &[&str], toml: &str) -> Result<CliOutput> {
     let file = node.data_dir().with_file_name("candidate.toml");
     std::fs::write(&file, toml).context("candidate.toml")?;
-    std::fs::write(file.with_file_name("clients.psk"), testbed_net::world::pontoon::PSK)
-        .context("clients.psk")?;
+    std::fs::write(file.with_file_name("clients.psk"), PSK).context("clients.psk")?;
     node.cli(&[command, &[&*file.to_string_lossy()]].concat())
 }
 
@@ -57,13 +56,6 @@ fn expect_refused(output: &CliOutput, reasons: &[&str]) -> Result {
     );
     ensure!(reasons.iter().all(|reason| text.contains(reason)), "{reasons:?} is not the reason in: {text}");
     Ok(())
-}
-
-/// Returns the text of a health code, if the node has raised it.
-fn health(node: &Pontoon, code: &str) -> Result<Option<String>> {
-    let status = node.json(&["status"])?;
-    let raised = status["health"].as_array().context("no health list")?.iter().find(|it| it["code"] == code);
-    Ok(raised.map(|it| it["text"].to_string()))
 }
 
 fn refused(env: &TestEnv) -> Result {
@@ -102,7 +94,7 @@ fn last_enforceable(env: &TestEnv) -> Result {
     let reports = |fixture: &ClusterFixture, code: &str, text: &str| {
         eventually(TIMEOUT, || {
             let node = fixture.cluster.node(third);
-            let raised = health(node, code)?.context(format!("{code} is not raised"))?;
+            let raised = node.health_text(code)?;
             ensure!(raised.contains(text), "{code} reports {raised}");
             ensure!(node.cli(&["status", "--check"])?.code != Some(0), "status --check is clean");
             Ok(())
@@ -142,7 +134,7 @@ fn last_enforceable(env: &TestEnv) -> Result {
     reports(&fixture, "config-not-enforced", "serving revision 1")?;
     remove(IN_SITE)?;
     eventually(TIMEOUT, || {
-        let raised = health(fixture.cluster.node(third), "config-not-enforced")?;
+        let raised = fixture.cluster.node(third).health()?.remove("config-not-enforced");
         ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
         let route = fixture.cluster.machine(third).ip("route get 172.16.5.9")?;
         ensure!(route.contains("pontoon0"), "revision 2 is not routed: {route}");

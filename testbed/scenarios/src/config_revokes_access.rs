@@ -71,11 +71,7 @@ impl Tunnels {
     fn connect(env: &TestEnv, shape: ClusterSpec, toml: String, clients: &[Connection]) -> Result<Tunnels> {
         let cluster = Cluster::start(env, shape, &toml)?;
         let passwords = clients.iter().any(|client| client.user.is_some());
-        let charon = Charon::start(
-            &cluster.client,
-            &cluster.path("client"),
-            &Settings { passwords, ..Settings::default() },
-        )?;
+        let charon = cluster.start_client(&Settings { passwords, ..Settings::default() })?;
         cluster.client.address("lo", &format!("{SITE_HOST}/32"))?;
         // strongSwan removes its own route when the first tunnel closes.
         cluster.client.ip(&format!("route add {NET} dev ipsec0"))?;
@@ -119,10 +115,11 @@ impl Tunnels {
             ensure!(self.ping(&address).is_err(), "{name} still has access");
             Ok(sent)
         })?;
-        eventually(TIMEOUT, || {
-            ensure!(self.charon.sas()?.iter().all(|sa| sa.name != name), "{name} has not received a Delete");
-            Ok(())
-        })?;
+        wait_until!(
+            TIMEOUT,
+            self.charon.sas()?.iter().all(|sa| sa.name != name),
+            "{name} has not received a Delete"
+        )?;
         env.note(format_args!("{name}: the first lost ping was sent {stopped} ms after the apply"));
         expect_impact(&reported, 1, 0).context(name)?;
         self.wait_for_traffic(BYSTANDER)?;

@@ -36,8 +36,7 @@ fn large(env: &TestEnv, name: &str, text: &str) -> Result {
     let (check_s, _) = timed(&["check", &file])?;
 
     cluster.wait_no_moves()?;
-    let epochs = || -> Result<u64> { Ok(cluster.placement()?.iter().map(|place| place.epoch).sum()) };
-    let (before, overflowed) = (epochs()?, cluster.overflowed()?);
+    let (before, overflowed) = (cluster.epochs()?, cluster.overflowed()?);
     let probes = [EchoProbe::start(&cluster.client, fixture.inner()?, Duration::from_millis(5))?];
     probes[0].wait_for(Instant::now(), 20, TIMEOUT)?;
     let started = Instant::now();
@@ -47,7 +46,7 @@ fn large(env: &TestEnv, name: &str, text: &str) -> Result {
     drop(probes);
     env.note(format_args!("check {check_s:.1} s, apply {apply_s:.1} s, longest silence {silence_ms} ms"));
     ensure!(output.lines().count() < 200, "apply printed {} lines", output.lines().count());
-    ensure!(epochs()? == before, "segments changed their owner during the apply");
+    ensure!(cluster.epochs()? == before, "segments changed their owner during the apply");
     cluster.check_lossless(counted, cluster.overflowed()? - overflowed)?;
 
     // A restarted node reads the revision from its disk.

@@ -70,8 +70,7 @@ fn large_transfer(env: &TestEnv, ike: &str, esp: &str) -> Result {
 
 /// No packet may be lost between the IKE_AUTH response and the complete installation of the SA.
 fn at_once(env: &TestEnv) -> Result {
-    let connected =
-        Connected::loaded(env, &Gateway::default(), &Settings::default(), |connection| connection)?;
+    let connected = Connected::without_tunnel(env, &Gateway::default())?;
     for number in 0..20 {
         connected.client.initiate(ALICE)?;
         connected.ping().context(format!("connection {number}"))?;
@@ -94,12 +93,11 @@ fn suites(env: &TestEnv) -> Result {
         esp: ESPS.iter().map(|esp| (*esp).to_owned()).collect(),
         ..Gateway::default()
     };
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |connection| connection)?;
+    let connected = Connected::without_tunnel(env, &gateway)?;
     for (ike, esp, ipv6) in &names {
         let row = format!("{ike} / {esp} / {}", if *ipv6 { "IPv6" } else { "IPv4" });
         let one = || -> Result {
-            connected.client.load(&Connection::client(ALICE).suites(ike, esp))?;
-            connected.client.initiate(ALICE)?;
+            connected.client.connect(&Connection::client(ALICE).suites(ike, esp))?;
             connected.world.ping(server(*ipv6), 2)?;
             transfer_both_ways(&connected.world.client, server(*ipv6), 2 * MIB)?;
             connected.client.terminate(ALICE)

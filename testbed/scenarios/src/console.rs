@@ -37,7 +37,7 @@ fn console(env: &TestEnv) -> Result {
     }
     fixture.cluster.wait_no_moves()?;
     let owner = fixture.owner()?;
-    let other = fixture.cluster.edges().find(|edge| *edge != owner).context("no other node")?;
+    let other = fixture.cluster.other_than(&[owner])?;
     let mut browser = Browser::start(fixture.cluster.machine(other), &env.path("browser"))?;
 
     // On loopback, the status page leads to the console, which needs no token.

@@ -299,10 +299,7 @@ fn step(fixture: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> 
 }
 
 fn wait_finished<T>(running: &std::thread::ScopedJoinHandle<'_, T>) -> Result {
-    eventually(TIMEOUT, || {
-        ensure!(running.is_finished(), "the exchange did not finish");
-        Ok(())
-    })
+    wait_until!(TIMEOUT, running.is_finished(), "the exchange did not finish")
 }
 
 /// Returns the node that holds the connecting client's established or half-open SA. If the first message was dropped,
@@ -316,7 +313,7 @@ pub(super) fn node_of_new_client(cluster: &Cluster) -> Result<Edge> {
             return Ok(edge);
         }
     }
-    cluster.placement()?[0].owner.context("segment 0 has no owner")
+    cluster.holder()
 }
 
 /// Checks that exactly one working SA exists, or none after a delete.

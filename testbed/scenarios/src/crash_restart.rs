@@ -49,7 +49,7 @@ fn crash(env: &TestEnv, uptimes: &[Duration]) -> Result {
     let epochs_before = epochs(&connected)?;
     let mark = connected.client.log_length();
 
-    let job = Job { server: server(false), from: None, bytes: BYTES, seed: 5, in_flight: None };
+    let job = Job::new(server(false), BYTES, 5);
     let download = http::download_in_background(&connected.world.client, job)?;
     for uptime in uptimes {
         std::thread::sleep(*uptime);

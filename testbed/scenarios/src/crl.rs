@@ -1,8 +1,6 @@
 //! One node fetches a CRL for the whole cluster. A revoked client loses its tunnel and cannot reconnect, regardless of
 //! which node is killed.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use testbed_net::world::http::Server;
 
 use super::certificate_rules::with_remote;
@@ -43,7 +41,7 @@ struct CrlPublisher {
 
 impl CrlPublisher {
     fn publish(&mut self, serials: &[u64]) -> Result {
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).context("a clock")?.as_secs();
+        let now_s = testbed_support::now_us() / 1_000_000;
         // Each CRL must be newer than the previous one, even within the same second.
         self.this_update_s = (self.this_update_s + 1).max(now_s - 5);
         self.server.publish(PATH, self.root.revoke(serials, (self.this_update_s, now_s + CRL_LIFETIME_S)));
@@ -57,7 +55,7 @@ fn revoked(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
     let (alice, bob) = (root.issue_numbered(ALICE, &[ALICE], 7), root.issue_numbered(BOB, &[BOB], 8));
     for (name, own) in [(ALICE, &alice), (BOB, &bob)] {
-        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
+        let connection = Connection::ipv4_client(name);
         fixture.client.load(&connection.with_certificate(own, &root))?;
     }
     let mut publisher =
@@ -98,7 +96,7 @@ fn revoked(env: &TestEnv) -> Result {
 
     // With the distribution point down, the restarted node enforces its stored CRL.
     drop(publisher);
-    restart_and_rebalance(&mut fixture.cluster, owner)?;
+    fixture.cluster.restart_and_rebalance(owner)?;
     expect_rejected(&fixture)
 }
 
@@ -115,7 +113,7 @@ fn distribution_point(env: &TestEnv) -> Result {
             params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
         });
         own.certificate.push_str(&middle.certificate);
-        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
+        let connection = Connection::ipv4_client(name);
         fixture.client.load(&connection.with_certificate(&own, &root))?;
     }
     let mut publisher = CrlPublisher {
@@ -134,10 +132,7 @@ fn distribution_point(env: &TestEnv) -> Result {
     fixture.cluster.kill(owner)?;
     fixture.cluster.wait_settled()?;
     publisher.publish(&[7, 8])?;
-    eventually(TIMEOUT, || {
-        ensure!(fixture.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, fixture.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains")?;
 
     // Under this policy, only a stored CRL can reject alice.
     fixture.cluster.any()?.apply(&gateway.toml())?;
@@ -158,9 +153,9 @@ fn ldap(env: &TestEnv) -> Result {
     exec::require("slapd")?;
     let root = Ca::root("test");
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, world } = &connected;
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).context("a clock")?.as_secs();
+    let now_s = testbed_support::now_us() / 1_000_000;
     let dir = env.path("slapd");
     std::fs::create_dir_all(dir.join("data")).context("slapd")?;
     let (shown, serials) = (dir.display(), Vec::from_iter(100..2_000));
@@ -188,8 +183,7 @@ fn ldap(env: &TestEnv) -> Result {
         Ok(())
     })?;
     let present = |serial: u64| {
-        client.clear_credentials()?;
-        client.load(
+        client.load_exclusively(
             &Connection::client(ALICE).with_certificate(&root.issue_numbered(ALICE, &[ALICE], serial), &root),
         )
     };

@@ -63,7 +63,7 @@ fn dashboard(env: &TestEnv) -> Result {
     // A rate needs samples from before the traffic. With this many, it extrapolates by less than a third.
     expect(&prometheus, "count(count_over_time(pontoon_connection_setups_total[10m]) >= 8)", &[("", 9.0)])?;
 
-    let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
+    let client = cluster.start_client(&Settings::default())?;
     for (name, vip, network) in [("alice", "0.0.0.0", NET), ("bob", "::", NET6)] {
         client.load(&Connection {
             vips: vec![vip],
@@ -79,7 +79,7 @@ fn dashboard(env: &TestEnv) -> Result {
     // A planned move hands over the SA's own counters, which must not be counted again.
     let tunnel = client.only_sa("alice")?;
     let (first, segment) = (cluster.owner_of(&tunnel)?, cluster.sa(&tunnel)?["segment"].to_string());
-    let second = cluster.edges().find(|edge| *edge != first).context("no other node")?;
+    let second = cluster.other_than(&[first])?;
     cluster.any()?.cli_ok(&["segments", "move", &segment, &second.to_string()])?;
     client.rekey_ike("alice")?;
     echo_from(&cluster.client, server(false), None, 10)?;
@@ -106,11 +106,7 @@ fn dashboard(env: &TestEnv) -> Result {
 fn listen_inside(cluster: &mut Cluster) -> Result<Vec<SocketAddr>> {
     let port = METRICS.parse::<SocketAddr>().context(METRICS)?.port();
     for edge in cluster.edges() {
-        cluster.kill(edge)?;
-        let file = cluster.path(&format!("{edge}/node.toml"));
-        std::fs::write(&file, std::fs::read_to_string(&file)?.replace(METRICS, &format!("0.0.0.0:{port}")))?;
-        cluster.start_daemon(edge)?;
-        cluster.mark_present(edge);
+        cluster.restart_with_node_toml(edge, |text| text.replace(METRICS, &format!("0.0.0.0:{port}")))?;
     }
     Ok(cluster.edges().map(|edge| SocketAddr::from((edge.inside(), port))).collect())
 }

@@ -29,12 +29,7 @@ fn deleted(env: &TestEnv) -> Result {
         let addresses = fixture.client.only_sa(BOB)?.virtual_addresses;
         addresses.first().context("no inner address")?.parse().context("inner address")?
     };
-    testbed_net::world::echo_from(
-        &fixture.cluster.client,
-        testbed_net::fixtures::single_node::server(false),
-        Some(inner),
-        20,
-    )?;
+    echo_from(&fixture.cluster.client, server(false), Some(inner), 20)?;
     let gone = of_client(&fixture.client)?.into_iter().find(|sa| sa.peer == BOB).context("bob has no SA")?;
     fixture.client.terminate(BOB)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
@@ -48,7 +43,7 @@ fn deleted(env: &TestEnv) -> Result {
         fixture.cluster.kill(edge)?;
         fixture.cluster.wait_settled()?;
         replay_all(&fixture, packets.clone())?;
-        restart_and_rebalance(&mut fixture.cluster, edge)?;
+        fixture.cluster.restart_and_rebalance(edge)?;
     }
     std::thread::sleep(Duration::from_millis(300));
     fixture.ping()?;

@@ -26,9 +26,8 @@ fn diagnose(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
     let root = Ca::root("Corp CA");
     let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway(env, &root)?)?;
-    cluster.wait_settled()?;
     let settings = Settings { passwords: true, ..Settings::default() };
-    let charon = Charon::start(&cluster.client, &cluster.path("client"), &settings)?;
+    let charon = cluster.start_client(&settings)?;
     let (edges, address) = (cluster.present(), CLIENT.to_string());
 
     // First, because it is reported only when its half-open SA expires.
@@ -196,14 +195,12 @@ fn client(id: &str) -> Connection {
 }
 
 fn connect(charon: &Charon, client: &Connection) -> Result {
-    charon.clear_credentials()?;
-    charon.load(client)?;
+    charon.load_exclusively(client)?;
     charon.initiate(&client.name).context(&client.name)
 }
 
 fn fail(charon: &Charon, client: &Connection, limit: Duration) -> Result {
-    charon.clear_credentials()?;
-    charon.load(client)?;
+    charon.load_exclusively(client)?;
     ensure!(charon.initiate_within(&client.name, limit).is_err(), "{} has connected", client.name);
     charon.force_terminate(&client.name)
 }
@@ -220,10 +217,7 @@ fn find(cluster: &Cluster, edge: Edge, peer: &str, cause: &str) -> Result<Value>
 fn flood(cluster: &Cluster) -> Result {
     let flood = Flood { to: SERVICE, from: [203, 0], per_second: 1_000, duration: Duration::from_secs(2) };
     cluster.client.spawn(move || flood.run())?.join().map_err(|_| "the flood panicked")???;
-    let mut counted = 0.0;
-    for edge in cluster.present() {
-        counted += cluster.node(edge).metric(REFUSALS, "\"ike-proposal\"")?;
-    }
+    let counted = cluster.total(REFUSALS, "\"ike-proposal\"")? as f64;
     let logged: usize = cluster.logs().iter().map(|(_, log)| log.matches("cause=ike-proposal").count()).sum();
     ensure!(counted > 4.0 * logged as f64, "{logged} of {counted} refusals were logged");
     let list = cluster.any()?.json(&["diagnose"])?;

@@ -20,14 +20,11 @@ const CHANGES_MAX: u32 = 2_000;
 
 fn disk_full(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let data = world.path("node").join("data");
-    std::fs::create_dir_all(&data).context(data.display())?;
-    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", DISK, "none"]).arg(&data))?;
+    let data = world.mount_small_disk(DISK)?;
     let gateway = Gateway::default();
     let node = Pontoon::start(&world, &gateway.toml())?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
+    let client = world.start_client(&Settings::default())?;
+    client.connect(&Connection::client(ALICE))?;
     let mut connected = Connected { client, node, world };
     connected.ping()?;
     let before = connected.client.only_sa(ALICE)?;
@@ -55,8 +52,7 @@ fn disk_full(env: &TestEnv) -> Result {
     // The space is freed only when the file is closed.
     drop(file);
     std::fs::remove_file(&filler).context("filler")?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     connected.ping()?;
     let after = connected.client.only_sa(ALICE)?;
     ensure!(before.spi_i == after.spi_i && before.spi_r == after.spi_r, "the IKE SA changed");

@@ -107,8 +107,7 @@ fn same_address(env: &TestEnv) -> Result {
     let connected = Connected::new(env)?;
     let first = connected.client.only_sa(ALICE)?.virtual_addresses;
     connected.client.terminate(ALICE)?;
-    connected.client.load(&Connection::client("bob"))?;
-    connected.client.initiate("bob")?;
+    connected.client.connect(&Connection::client("bob"))?;
     let other = connected.client.only_sa("bob")?.virtual_addresses;
     ensure!(first.iter().all(|address| !other.contains(address)), "bob got alice's {first:?}");
     connected.client.initiate(ALICE)?;
@@ -124,13 +123,12 @@ fn behind_nat(env: &TestEnv) -> Result {
     let mut clients = Vec::new();
     for (namespace, name) in [(&world.client, "alice"), (second, "bob")] {
         let charon = Charon::start(namespace, &world.path(name), &Settings::default())?;
-        charon.load(&Connection::client(name))?;
-        charon.initiate(name)?;
+        charon.connect(&Connection::client(name))?;
         clients.push((namespace, charon, name));
     }
     for _ in 0..2 {
         for (namespace, ..) in &clients {
-            testbed_net::world::echo_from(namespace, SERVER.into(), None, 3)?;
+            echo_from(namespace, SERVER.into(), None, 3)?;
             transfer_both_ways(namespace, server(false), 1 << 20)?;
         }
     }
@@ -143,7 +141,7 @@ fn behind_nat(env: &TestEnv) -> Result {
         charon.rekey_ike(name)?;
     }
     for (namespace, ..) in &clients {
-        testbed_net::world::echo_from(namespace, SERVER.into(), None, 3)?;
+        echo_from(namespace, SERVER.into(), None, 3)?;
     }
     Ok(())
 }
@@ -186,7 +184,7 @@ fn empty_pool(env: &TestEnv) -> Result {
         vips: vec!["0.0.0.0"],
         ..connection
     })?;
-    connected.client.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client("bob") })?;
+    connected.client.load(&Connection::ipv4_client("bob"))?;
     connected.client.initiate("bob")?;
     expect_refusal(&connected, "INT_ADDR_FAIL")
 }

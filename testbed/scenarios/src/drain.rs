@@ -1,8 +1,5 @@
 //! Planned moves under load must neither lose nor duplicate packets. Every datagram is counted.
 
-use testbed_checkers::i7_once;
-use testbed_net::world::echo;
-
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -56,10 +53,10 @@ fn move_segment(env: &TestEnv) -> Result {
     let rounds = env.choose(6, 60);
     run_under_load(env, ClusterSpec::relaxed(), |fixture, probe| {
         for _ in 0..rounds {
-            let tunnel = fixture.client.only_sa(testbed_net::fixtures::single_node::ALICE)?;
-            let segment = fixture.cluster.sa(&tunnel)?["segment"].as_u64().context("segment")?;
+            let tunnel = fixture.client.only_sa(ALICE)?;
+            let segment = fixture.cluster.segment_of(&tunnel)?;
             let owner = fixture.owner()?;
-            let to = fixture.cluster.edges().find(|edge| *edge != owner).context("another node")?;
+            let to = fixture.cluster.other_than(&[owner])?;
             fixture.cluster.move_segment(segment, to)?;
             ensure!(fixture.owner()? == to, "the segment did not move to {to}");
             probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
@@ -77,27 +74,11 @@ fn run_under_load(
 ) -> Result {
     let mut fixture = ClusterFixture::connected(env, shape)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let inner = fixture.inner()?;
-    let probes: Vec<EchoProbe> = (0..STREAMS)
-        .map(|_| EchoProbe::start(&fixture.cluster.client, inner, PROBE_INTERVAL))
-        .collect::<Result<_>>()?;
+    let probes = EchoProbe::start_all(&fixture.cluster.client, &[fixture.inner()?; STREAMS], PROBE_INTERVAL)?;
     probes[0].wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let started = Instant::now();
-    let before = fixture.cluster.overflowed()?;
+    let losses = LossCheck::start(&fixture.cluster)?;
     moves(&mut fixture, &probes[0])?;
-    let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
-    let counted = ProbeCounts::all(&probes);
-    drop(probes);
-    let overflowed = fixture.cluster.overflowed()? - before;
-    let seen = check.finish(env, &fixture, Allowed::default())?;
-    let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
-    let ProbeCounts { sent, lost, duplicated } = counted;
-    env.note(format_args!(
-        "{lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} duplicated; \
-         longest outage {} ms",
-        outage.as_millis()
-    ));
-    once.finish(0).must_hold("I7")?;
-    fixture.cluster.check_lossless(counted, overflowed)
+    let lossless = losses.finish(env, &fixture.cluster, probes);
+    check.finish(env, &fixture, Allowed::default())?.deliveries(&fixture)?.finish(0).must_hold("I7")?;
+    lossless
 }

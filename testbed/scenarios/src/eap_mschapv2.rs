@@ -81,10 +81,7 @@ pub(super) fn kill_after(fixture: &mut ClusterFixture, answered: u32) -> Result 
     cluster.fabric.add_rule(&format!("{matching} >= {answered} counter drop"))?;
     let victim = std::thread::scope(|scope| -> Result<_> {
         let running = scope.spawn(|| client.initiate_within(ALICE, TIMEOUT));
-        eventually(TIMEOUT, || {
-            ensure!(cluster.fabric.matched_frames()? > 0, "the client sent too few messages");
-            Ok(())
-        })?;
+        wait_until!(TIMEOUT, cluster.fabric.matched_frames()? > 0, "the client sent too few messages")?;
         let victim = node_of_new_client(cluster)?;
         cluster.kill(victim)?;
         cluster.heal()?;
@@ -95,5 +92,5 @@ pub(super) fn kill_after(fixture: &mut ClusterFixture, answered: u32) -> Result 
     ensure!(initiations == 1, "the client initiated {initiations} times");
     fixture.ping()?;
     fixture.client.terminate(ALICE)?;
-    restart_and_rebalance(&mut fixture.cluster, victim)
+    fixture.cluster.restart_and_rebalance(victim)
 }

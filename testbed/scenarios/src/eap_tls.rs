@@ -75,8 +75,7 @@ fn check_invalid_certificates(fixture: &ClusterFixture, root: &Ca) -> Result {
     for ((what, own), cause) in unacceptable(root, &Ca::root("other")).into_iter().zip(causes) {
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         let impostor = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
-        fixture.client.clear_credentials()?;
-        fixture.client.load(&impostor)?;
+        fixture.client.load_exclusively(&impostor)?;
         expect_login_refused(&fixture.client, fixture.cluster.any()?, "").context(what)?;
         expect_diagnosis(fixture.cluster.any()?, cause).context(what)?;
     }

@@ -91,7 +91,7 @@ fn maintenance(env: &TestEnv) -> Result {
     routed.wait_next_hops(&all).context("after the daemon has resumed")?;
 
     // A stopping node relays for some seconds while packets arrive. It must not be ready during that time.
-    let probe = EchoProbe::start(&routed.fixture.cluster.client, routed.fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = routed.fixture.probe(PROBE_INTERVAL)?;
     let pinned = format!("{} via 172.17.{}.2", routed.fixture.inner()?, number(owner));
     routed.routers[1].ip(&format!("route add {pinned}"))?;
     probe.wait_for(Instant::now(), 10, TIMEOUT)?;
@@ -118,7 +118,7 @@ fn firewall(env: &TestEnv) -> Result {
     )?;
     // The control: a reply that enters another node than the owner is dropped.
     let owner = routed.fixture.owner()?;
-    let other = cluster.edges().find(|edge| *edge != owner).context("no other node")?;
+    let other = cluster.other_than(&[owner])?;
     let past_owner = format!("{} via 172.17.{}.2", routed.fixture.inner()?, number(other));
     routed.routers[1].ip(&format!("route add {past_owner}"))?;
     ensure!(cluster.ping(server(false), 1).is_err(), "the firewall accepts a reply without its request");
@@ -154,7 +154,7 @@ impl Routed {
             daemons.extend(announce(&cluster, edge)?);
         }
         cluster.form(spec.nodes, &Gateway::default().toml())?;
-        let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
+        let client = cluster.start_client(&Settings::default())?;
         client.load(&Connection::client(ALICE))?;
         let routed = Routed { _daemons: daemons, fixture: ClusterFixture { client, cluster }, routers };
         let all = routed.fixture.cluster.present();

@@ -103,10 +103,7 @@ fn change_levels(env: &TestEnv, fixture: &ClusterFixture, local: Edge) -> Result
 
     let mark = node.log().lines().count();
     node.cli_ok(&["log", "openraft=debug"])?;
-    eventually(TIMEOUT, || {
-        ensure!(node.log().lines().count() > mark + 100, "openraft=debug has no effect");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, node.log().lines().count() > mark + 100, "openraft=debug has no effect")?;
     node.cli_ok(&["log", "reset", "--all"])?;
     ensure!(levels()? == initial, "reset gave {:?}, not {initial:?}", levels()?);
     Ok(())

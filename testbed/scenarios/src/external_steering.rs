@@ -20,7 +20,7 @@ const ROUTER_DETECTION_TIME: Duration = Duration::from_millis(300);
 
 fn sprayed(env: &TestEnv) -> Result {
     let shape = ClusterSpec { steering: "external", ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, shape)?;
     let all: Vec<Edge> = fixture.cluster.edges().collect();
     set_next_hops(&fixture, &all)?;
     // As between subnets, the relay carries everything.
@@ -32,10 +32,10 @@ fn sprayed(env: &TestEnv) -> Result {
     fixture.ping()?;
 
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let owner = fixture.owner()?;
-    let job = Job { server: server(false), from: None, bytes: BYTES, seed: 9, in_flight: None };
+    let job = Job::new(server(false), BYTES, 9);
     let download = http::download_in_background(&fixture.cluster.client, job)?;
     fixture.cluster.kill(owner)?;
     std::thread::sleep(ROUTER_DETECTION_TIME);
@@ -44,39 +44,26 @@ fn sprayed(env: &TestEnv) -> Result {
     let transfer = http::finish(download)?;
     fixture.cluster.wait_settled()?;
     check.sample(&fixture.cluster);
-    fixture.cluster.restart(owner)?;
-    fixture.cluster.wait_ready()?;
-    fixture.cluster.wait_balanced()?;
+    fixture.cluster.restart_and_rebalance(owner)?;
     set_next_hops(&fixture, &all)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     drop(probe);
 
     // The router keeps sending packets to a drained node, which relays them.
-    let counted = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let counted = fixture.probe(PROBE_INTERVAL)?;
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let (owner, before) = (fixture.owner()?, fixture.cluster.overflowed()?);
+    let (owner, losses) = (fixture.owner()?, LossCheck::start(&fixture.cluster)?);
     fixture.cluster.drain(owner)?;
     ensure!(fixture.owner()? != owner, "{owner} is drained but still owns the tunnel");
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     fixture.cluster.undrain(owner)?;
     fixture.cluster.wait_balanced()?;
     counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let of_drain = counted.count();
-    let overflowed = fixture.cluster.overflowed()? - before;
-    drop(counted);
-    let mut relayed = 0.0;
-    for &edge in &all {
-        relayed += fixture.cluster.node(edge).metric("pontoon_esp_relayed_packets_total", "")?;
-    }
-    env.note(format_args!(
-        "{:.0} Mbit/s across the owner's crash; {relayed} packets relayed; {} of {} datagrams lost \
-         during a drain",
-        transfer.megabits_per_second(),
-        of_drain.lost,
-        of_drain.sent
-    ));
-    ensure!(relayed > 0.0, "no packet was relayed");
-    fixture.cluster.check_lossless(of_drain, overflowed)?;
+    losses.finish(env, &fixture.cluster, vec![counted])?;
+    let relayed = fixture.cluster.total("pontoon_esp_relayed_packets_total", "")?;
+    let rate = transfer.megabits_per_second();
+    env.note(format_args!("{rate:.0} Mbit/s across the owner's crash; {relayed} packets relayed"));
+    ensure!(relayed > 0, "no packet was relayed");
     check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 

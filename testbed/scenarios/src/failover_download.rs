@@ -76,7 +76,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PAPER_OUTAGE: Duration = Duration::from_millis(1_630);
 
 fn owner_killed(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |_, _| Ok(true))
+    fail_any_owner(env, ClusterSpec::default(), Fault::Killed)
 }
 
 fn leader_killed(env: &TestEnv) -> Result {
@@ -86,42 +86,36 @@ fn leader_killed(env: &TestEnv) -> Result {
 }
 
 fn cut_off(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::default(), Fault::CutOff, |_, _| Ok(true))
+    fail_any_owner(env, ClusterSpec::default(), Fault::CutOff)
 }
 
 fn interface_down(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::default(), Fault::OuterLinkDown, |_, _| Ok(true))
+    fail_any_owner(env, ClusterSpec::default(), Fault::OuterLinkDown)
 }
 
 fn stopped(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME), |_, _| Ok(true))
+    fail_any_owner(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME))
 }
 
 fn drained(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::relaxed(), Fault::Drained, |_, _| Ok(true))
+    fail_any_owner(env, ClusterSpec::relaxed(), Fault::Drained)
 }
 
 fn five_nodes(env: &TestEnv) -> Result {
-    fail_owner_during_download(
-        env,
-        ClusterSpec { nodes: 5, ..ClusterSpec::default() },
-        Fault::Killed,
-        |_, _| Ok(true),
-    )
+    fail_any_owner(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() }, Fault::Killed)
 }
 
 fn seven_nodes(env: &TestEnv) -> Result {
-    fail_owner_during_download(
-        env,
-        ClusterSpec { nodes: 7, ..ClusterSpec::default() },
-        Fault::Killed,
-        |_, _| Ok(true),
-    )
+    fail_any_owner(env, ClusterSpec { nodes: 7, ..ClusterSpec::default() }, Fault::Killed)
 }
 
 fn shared_mac(env: &TestEnv) -> Result {
     let shape = ClusterSpec { steering: "shared-mac", ..ClusterSpec::default() };
-    fail_owner_during_download(env, shape, Fault::Killed, |_, _| Ok(true))
+    fail_any_owner(env, shape, Fault::Killed)
+}
+
+fn fail_any_owner(env: &TestEnv, spec: ClusterSpec, fault: Fault) -> Result {
+    fail_owner_during_download(env, spec, fault, |_, _| Ok(true))
 }
 
 /// Injects `fault` during a download, into an owner that satisfies `wanted`.
@@ -156,7 +150,7 @@ fn download_with_fault(
     edge: Edge,
 ) -> Result<Duration> {
     let mut check = InvariantCheck::start(fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     // An unthrottled download overflows some queue even when no segment moves.
     let in_flight = (fault == Fault::Drained).then_some(IN_FLIGHT);
     let job = Job { server: server(false), from: None, bytes: BYTES, seed: 1, in_flight };

@@ -49,14 +49,10 @@ fn five_nodes(env: &TestEnv) -> Result {
 }
 
 fn run_random_kills(env: &TestEnv, shape: ClusterSpec, (tunnels, kills): (usize, usize)) -> Result {
-    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, shape)?;
     let tunnels = Tunnels::connect(&fixture.client, tunnels)?;
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probes: Vec<EchoProbe> = tunnels
-        .addresses()
-        .iter()
-        .map(|&from| EchoProbe::start(&fixture.cluster.client, from, PROBE_INTERVAL))
-        .collect::<Result<_>>()?;
+    let probes = EchoProbe::start_all(&fixture.cluster.client, tunnels.addresses(), PROBE_INTERVAL)?;
     wait_all_alive(&probes, Instant::now())?;
     let mut random = SeededRng::new(3);
     let started = Instant::now();
@@ -96,7 +92,7 @@ fn wait_all_alive(probes: &[EchoProbe], since: Instant) -> Result {
 fn same_node_again(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, Duration::from_millis(5))?;
+    let probe = fixture.probe(Duration::from_millis(5))?;
     for away_ms in [0, 100, 280] {
         let owner = fixture.owner()?;
         let before = epochs(&fixture.cluster, owner)?;

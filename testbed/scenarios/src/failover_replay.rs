@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use socket2::{Domain, Protocol, Socket, Type};
-use testbed_checkers::{i7_once, pcap};
-use testbed_net::world::echo;
+use testbed_checkers::pcap;
 
 use crate::prelude::*;
 
@@ -74,7 +73,7 @@ fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, boun
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
     let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
     let owner = fixture.owner()?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     std::thread::sleep(Duration::from_millis(1_500));
     fixture.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
     match how {
@@ -103,8 +102,7 @@ fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, boun
     ensure!(rekeys == usize::from(mode == "strict"), "{rekeys} Child SA rekeys");
     let allowed = Allowed { new_sas: mode == "strict", ..Allowed::default() };
     let seen = check.finish(env, &fixture, allowed)?;
-    let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
+    let once = seen.deliveries(&fixture)?;
     env.note(format_args!("{mode}: {} of {sent} replayed packets were accepted", once.duplicates()));
     ensure!(sent > 500, "only {sent} packets to replay");
     once.finish(bound).must_hold("I7")

@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
     let shape = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, shape)?;
     if steering == "external" {
         set_next_hops(&fixture, &fixture.cluster.present())?;
     }
@@ -48,7 +48,7 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
         install(&fixture, rules)?;
         let owner = steer_past_owner(&fixture, steering)?;
         check_new_flows(&fixture, steering, rules).context(format!("{rules} before the takeover"))?;
-        let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+        let probe = fixture.probe(PROBE_INTERVAL)?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         let mut connection = fixture.cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
 
@@ -58,9 +58,7 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("a UDP flow across the takeover")?;
         check_responds(&mut connection).context("a TCP connection across the takeover")?;
         check_new_flows(&fixture, steering, rules).context(format!("{rules} after the takeover"))?;
-        fixture.cluster.restart(owner)?;
-        fixture.cluster.wait_ready()?;
-        fixture.cluster.wait_balanced()?;
+        fixture.cluster.restart_and_rebalance(owner)?;
     }
     if steering != "shared-mac" {
         // The control: through the relay, the same firewall drops the replies.

@@ -4,9 +4,8 @@
 use std::net::{SocketAddr, UdpSocket};
 
 use socket2::{MsgHdr, SockRef};
-use testbed_checkers::i7_once;
 use testbed_checkers::pcap::{Packet, Payload};
-use testbed_net::world::{OUTER_DEVICE, echo};
+use testbed_net::world::OUTER_DEVICE;
 use testbed_support::exec::Daemon;
 use testbed_support::now_us;
 
@@ -75,9 +74,7 @@ fn forward(env: &TestEnv) -> Result {
         fixture.cluster.kill(killed)?;
         fixture.cluster.wait_served()?;
         check_not_relayed(&fixture).context(format!("after the takeover from {killed}"))?;
-        fixture.cluster.restart(killed)?;
-        fixture.cluster.wait_ready()?;
-        fixture.cluster.wait_balanced()?;
+        fixture.cluster.restart_and_rebalance(killed)?;
         separate_owner_from_holder(&fixture)?;
     }
     let seen = finish(env, &fixture, check, Allowed::default())?;
@@ -91,7 +88,7 @@ fn mixed(env: &TestEnv) -> Result {
     const PACKET_LEN: usize = 200;
     let fixture = connected(env)?;
     let (cluster, (owner, holder)) = (&fixture.cluster, separate_owner_from_holder(&fixture)?);
-    let third = cluster.edges().find(|edge| ![owner, holder].contains(edge)).context("three nodes")?;
+    let third = cluster.other_than(&[owner, holder])?;
     let placement = cluster.placement()?;
     // No SA has these SPIs, so each packet is counted by the node that serves its segment.
     let packet = |edge: Edge, len: usize| -> Result<Vec<u8>> {
@@ -129,7 +126,7 @@ fn paused(env: &TestEnv) -> Result {
         fixture.cluster.machine(holder).run("cat", &[&format!("/sys/class/net/{OUTER_DEVICE}/address")])?;
     let pin = format!("neigh replace {SERVICE} lladdr {mac} dev eth0 nud permanent");
     fixture.cluster.client.ip(&pin)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
 
     fixture.cluster.pause(holder)?;
@@ -173,7 +170,11 @@ fn fallback(env: &TestEnv) -> Result {
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     fixture.cluster.block_forwarding()?;
     let (owner, holder) = separate_owner_from_holder(&fixture)?;
-    wait_notice(&fixture.cluster, holder, Some(&format!("do not reach {owner} on {OUTER_DEVICE}")))?;
+    fixture.cluster.node(holder).wait_health(
+        "relaying",
+        Some(&format!("do not reach {owner} on {OUTER_DEVICE}")),
+        TIMEOUT,
+    )?;
     check_only_relayed(&fixture)?;
     check_lossless(env, &fixture, || fixture.cluster.drain(owner))?;
     check_lossless(env, &fixture, || {
@@ -181,7 +182,7 @@ fn fallback(env: &TestEnv) -> Result {
         fixture.cluster.wait_balanced()
     })?;
     fixture.cluster.heal()?;
-    wait_notice(&fixture.cluster, holder, None)?;
+    fixture.cluster.node(holder).wait_health("relaying", None, TIMEOUT)?;
     check_not_relayed(&fixture)?;
 
     // Another program owns the table's name, so the kernel refuses the table as it does without the modules.
@@ -193,17 +194,15 @@ fn fallback(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         fixture.cluster.machine(holder).run("nft", &["list table netdev pontoon_forward"])
     })?;
-    fixture.cluster.restart(holder)?;
-    fixture.cluster.wait_ready()?;
-    fixture.cluster.wait_balanced()?;
-    wait_notice(&fixture.cluster, holder, Some("cannot forward in the kernel"))?;
+    fixture.cluster.restart_and_rebalance(holder)?;
+    fixture.cluster.node(holder).wait_health("relaying", Some("cannot forward in the kernel"), TIMEOUT)?;
     // That node neither forwards nor receives forwarded frames.
     for (new_holder, new_owner) in [(holder, owner), (owner, holder)] {
         place(&fixture, new_holder, new_owner)?;
         check_only_relayed(&fixture)?;
     }
     drop(other_program);
-    wait_notice(&fixture.cluster, holder, None)?;
+    fixture.cluster.node(holder).wait_health("relaying", None, TIMEOUT)?;
     check_not_relayed(&fixture)?;
     finish(env, &fixture, check, Allowed::default()).map(drop)
 }
@@ -226,7 +225,7 @@ pub(super) fn separate_owner_from_holder(fixture: &ClusterFixture) -> Result<(Ed
         }
         let other =
             fixture.cluster.placement()?.iter().find_map(|place| place.owner.filter(|it| *it != holder));
-        fixture.cluster.move_segment(tunnel_segment(fixture)?, other.context("no other node serves")?)?;
+        fixture.cluster.move_segment(fixture.segment()?, other.context("no other node serves")?)?;
         Err("the holder owns the tunnel".into())
     })
 }
@@ -235,15 +234,11 @@ pub(super) fn separate_owner_from_holder(fixture: &ClusterFixture) -> Result<(Ed
 fn place(fixture: &ClusterFixture, holder: Edge, owner: Edge) -> Result {
     eventually(TIMEOUT, || {
         fixture.cluster.move_segment(0, holder)?;
-        fixture.cluster.move_segment(tunnel_segment(fixture)?, owner)?;
+        fixture.cluster.move_segment(fixture.segment()?, owner)?;
         fixture.cluster.wait_no_moves()?;
         ensure!((fixture.cluster.holder()?, fixture.owner()?) == (holder, owner), "the segments moved again");
         Ok(())
     })
-}
-
-fn tunnel_segment(fixture: &ClusterFixture) -> Result<u64> {
-    fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")
 }
 
 /// Checks that a tunnel whose owner is not the holder needs no relay. Returns the holder.
@@ -286,26 +281,12 @@ fn count_transfers(fixture: &ClusterFixture) -> Result<[u64; 3]> {
 
 /// Runs a planned operation under a counted stream, which must lose and duplicate nothing.
 fn check_lossless(env: &TestEnv, fixture: &ClusterFixture, operation: impl FnOnce() -> Result) -> Result {
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
-    let before = fixture.cluster.overflowed()?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
+    let losses = LossCheck::start(&fixture.cluster)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     operation()?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
-    let counted = probe.count();
-    env.note(format_args!("planned moves: {} of {} datagrams lost", counted.lost, counted.sent));
-    fixture.cluster.check_lossless(counted, fixture.cluster.overflowed()? - before)
-}
-
-/// Waits until a node reports the code `relaying` with this text, or with `None` until it does not report it.
-fn wait_notice(cluster: &Cluster, edge: Edge, text: Option<&str>) -> Result {
-    eventually(TIMEOUT, || {
-        let status = cluster.node(edge).json(&["status"])?;
-        let health = status["health"].as_array().context("no health codes")?;
-        let found = health.iter().find(|it| it["code"] == "relaying").and_then(|it| it["text"].as_str());
-        let matches = text.map_or(found.is_none(), |text| found.is_some_and(|found| found.contains(text)));
-        ensure!(matches, "{edge} reports {found:?}, not {text:?}");
-        Ok(())
-    })
+    losses.finish(env, &fixture.cluster, vec![probe])
 }
 
 /// Checks the invariants, including I7.
@@ -316,9 +297,7 @@ fn finish(
     allowed: Allowed,
 ) -> Result<CapturedTraffic> {
     let seen = check.finish(env, fixture, allowed)?;
-    let mut once = i7_once::Checker::default();
-    seen.for_each_inside(fixture, |frame| once.observe(frame, echo::PORT))?;
-    once.finish(0).must_hold("I7")?;
+    seen.deliveries(fixture)?.finish(0).must_hold("I7")?;
     Ok(seen)
 }
 

@@ -42,7 +42,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn full_tunnel(env: &TestEnv, steering: &'static str) -> Result {
     let spec = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     fixture.cluster.any()?.apply(&Gateway::default().toml().replace(NET, "0.0.0.0/0"))?;
     fixture.client.load(&Connection { remote_ts: vec!["0.0.0.0/0".into()], ..Connection::client(ALICE) })?;
     let (router, internet) = (Netns::create("router")?, Netns::create("internet")?);

@@ -143,9 +143,7 @@ fn half_open(env: &TestEnv) -> Result {
 
 fn readiness(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let data = world.path("node").join("data");
-    std::fs::create_dir_all(&data).context(data.display())?;
-    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "none"]).arg(&data))?;
+    let data = world.mount_small_disk("size=16m")?;
     let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
     let monitor = Monitor { node: &node, machine: &world.gateway };
     let readyz = |expected: u16| {

@@ -53,7 +53,7 @@ fn ranges(env: &TestEnv) -> Result {
 
     let hosts = ["10.20.0.15/32", "fd00:20::f/128"];
     hosts.iter().try_for_each(|host| world.client.address("lo", host))?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    let client = world.start_client(&Settings::default())?;
     let local_ts = hosts.map(str::to_owned).to_vec();
     client.load(&Connection { vips: Vec::new(), local_ts, ..Connection::client(ALICE) })?;
     client.initiate(ALICE)?;
@@ -125,8 +125,7 @@ fn networkd(env: &TestEnv) -> Result {
     networkd.remove_foreign_routes(gateway)?;
     wait_blackholes(gateway, 0)?;
     wire.expect_blocked(&IN_POOLS, "after a crash, with the blackholes removed by networkd")?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     wait_blackholes(gateway, 2)?;
     eventually(TIMEOUT, || connected.ping())
 }
@@ -262,13 +261,11 @@ impl Wire<'_> {
     /// Checks that packets to these addresses take the default route, which also shows that a leak would be detected.
     fn expect_forwarded(&self, addresses: &[&str]) -> Result {
         addresses.iter().try_for_each(|address| {
-            eventually(TIMEOUT, || {
-                ensure!(
-                    self.leaked(&self.world.server, address)? > 0,
-                    "packets to {address} are not forwarded"
-                );
-                Ok(())
-            })
+            wait_until!(
+                TIMEOUT,
+                self.leaked(&self.world.server, address)? > 0,
+                "packets to {address} are not forwarded"
+            )
         })
     }
 

@@ -1,9 +1,9 @@
 //! The host changes under a running node. The node repairs what it can; otherwise it hands over its segments and
 //! reports why.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
-use testbed_net::world::pontoon::Machine;
+use testbed_net::world::pontoon::{METRICS, Machine};
 use testbed_net::world::{INSIDE, INSIDE6, NODE};
 
 use crate::prelude::*;
@@ -70,14 +70,10 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
             &format!("route add {POOL6} via fd00:10::2"),
         ])?;
     }
-    let mut node = Pontoon::on(Machine { steering, ..world.machine() })?;
-    node.cli_ok(&["init", "--name", "test"])?;
-    node.apply(&Gateway::default().toml())?;
-    node.wait_ready()?;
+    let mut node = Pontoon::start_on(Machine { steering, ..world.machine() }, &Gateway::default().toml())?;
     gateway.sysctl("net.ipv4.conf.default.forwarding", "0")?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
+    let client = world.start_client(&Settings::default())?;
+    client.connect(&Connection::client(ALICE))?;
     wait_traffic(&world.client)?;
 
     let recovers = |what: &str| -> Result {
@@ -129,7 +125,7 @@ fn hand_over(env: &TestEnv) -> Result {
         }),
     ];
     for (code, text, switch) in faults {
-        let holder = eventually(TIMEOUT, || cluster.placement()?[0].owner.context("segment 0 has no owner"))?;
+        let holder = eventually(TIMEOUT, || cluster.holder())?;
         let (machine, node) = (cluster.machine(holder), cluster.node(holder));
         let start = Instant::now();
         switch(machine, holder, true)?;
@@ -150,10 +146,7 @@ fn hand_over(env: &TestEnv) -> Result {
             ensure!(!cached.contains(&mac(machine)?), "{holder} still holds the service address");
             Ok(())
         })?;
-        ensure!(
-            http::page(machine, http_address(), "/readyz").is_err(),
-            "{holder} cannot forward and is ready"
-        );
+        ensure!(http::get(machine, METRICS, "/readyz")?.0 != 200, "{holder} cannot forward and is ready");
         switch(machine, holder, false)?;
         wait_healthy(node)?;
         cluster.wait_balanced()?;
@@ -192,8 +185,8 @@ pub(super) fn wait_traffic(client: &Netns) -> Result<Duration> {
 /// Waits until the node raises no health code about its host.
 pub(super) fn wait_healthy(node: &Pontoon) -> Result {
     eventually(TIMEOUT, || {
-        let mut raised = health(node)?;
-        raised.retain(|(code, _)| CODES.contains(&code.as_str()));
+        let mut raised = node.health()?;
+        raised.retain(|code, _| CODES.contains(&code.as_str()));
         ensure!(raised.is_empty(), "{} reports {raised:?}", node.name());
         Ok(())
     })
@@ -201,32 +194,13 @@ pub(super) fn wait_healthy(node: &Pontoon) -> Result {
 
 /// Waits until the node raises `code` with a text that contains `text`.
 pub(super) fn wait_warning(node: &Pontoon, code: &str, text: &str) -> Result {
-    eventually(TIMEOUT, || {
-        let raised = health(node)?;
-        let found = raised.iter().any(|raised| raised.0 == code && raised.1.contains(text));
-        ensure!(found, "expected {code} with {text:?}, but {} reports {raised:?}", node.name());
-        Ok(())
-    })
+    node.wait_health(code, Some(text), TIMEOUT)
 }
 
 /// As `wait_warning`, and /healthz must fail.
 pub(super) fn wait_unhealthy(machine: &Netns, node: &Pontoon, code: &str, text: &str) -> Result {
     wait_warning(node, code, text)?;
-    let answer = http::page(machine, http_address(), "/healthz");
-    ensure!(
-        answer.as_ref().is_err_and(|stop| stop.to_string().contains("503")),
-        "/healthz answers {answer:?}"
-    );
+    let answer = http::get(machine, METRICS, "/healthz")?;
+    ensure!(answer.0 == 503, "/healthz answers {answer:?}");
     Ok(())
-}
-
-fn health(node: &Pontoon) -> Result<Vec<(String, String)>> {
-    let status = node.json(&["status"])?;
-    let field = |entry: &serde_json::Value, name: &str| entry[name].as_str().unwrap_or_default().to_owned();
-    let entries = status["health"].as_array().context("no health in the status")?;
-    Ok(entries.iter().map(|entry| (field(entry, "code"), field(entry, "text"))).collect())
-}
-
-fn http_address() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 9477))
 }

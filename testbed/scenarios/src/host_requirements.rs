@@ -41,8 +41,7 @@ fn sysctl_file(env: &TestEnv) -> Result {
     let file = env.path("60-pontoon.conf");
     std::fs::write(&file, lines.join("\n")).context(file.display())?;
 
-    let mut fixture =
-        ClusterFixture::loaded(env, ClusterSpec::relaxed(), &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, ClusterSpec::relaxed())?;
     let cluster = &mut fixture.cluster;
     let edges: Vec<Edge> = cluster.edges().collect();
     for &edge in &edges {
@@ -66,7 +65,7 @@ fn sysctl_file(env: &TestEnv) -> Result {
     cluster.wait_no_moves()?;
 
     // Only the holder may use the service address in ARP, although the owner of the tunnel sends from it.
-    let holder = cluster.placement()?[0].owner.context("segment 0 has no owner")?;
+    let holder = cluster.holder()?;
     fixture.client.initiate(ALICE)?;
     fixture.reconnect_until(|owner| Ok(owner != holder))?;
     let cluster = &mut fixture.cluster;

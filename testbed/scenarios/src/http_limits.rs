@@ -55,10 +55,7 @@ fn idle_connections(env: &TestEnv) -> Result {
     limit_descriptors(node, 8)?;
     let _waiting = (connect(1)?, node.spawn_cli(&["status"])?);
     let failures = || node.log().matches("cannot accept connections").count();
-    eventually(TIMEOUT, || {
-        ensure!(failures() >= 2, "the two listeners have not reported EMFILE");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, failures() >= 2, "the two listeners have not reported EMFILE")?;
     limit_descriptors(node, DESCRIPTORS)?;
     node.cli_ok(&["status"])?;
     monitor.get("/healthz")?;

@@ -14,7 +14,7 @@ pub(super) const LIST: &[Scenario] = &[Scenario {
 fn flood(env: &TestEnv) -> Result {
     let connected = Connected::new(env)?;
     connected.client.load(&Connection::client("bob"))?;
-    let job = |bytes| Job { server: server(false), from: None, bytes, seed: 7, in_flight: None };
+    let job = |bytes| Job::new(server(false), bytes, 7);
     let quiet = http::download(&connected.world.client, job(32 * MIB))?;
     // About three seconds at the baseline rate, so that the download ends well within the flood.
     let bytes = (quiet.megabits_per_second() * 3.0 / 8.0) as u64 * MIB;

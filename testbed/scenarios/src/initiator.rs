@@ -129,10 +129,7 @@ fn always(env: &TestEnv) -> Result {
     let spi = sa["spi_i"].as_str().context("an SPI")?;
     node.cli_ok(&["rekey", spi])?;
     node.cli_ok(&["rekey", sa["children"][0]["spi_in"].as_str().context("an SPI")?])?;
-    eventually(TIMEOUT, || {
-        ensure!(node.sas()?.iter().all(|sa| sa["spi_i"] != *spi), "the old IKE SA still exists");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, node.sas()?.iter().all(|sa| sa["spi_i"] != *spi), "the old IKE SA still exists")?;
     wait_established(&client, &node)?;
     echo(&world.client)?;
 
@@ -265,10 +262,7 @@ fn initiate_from_both_sides(
         wait_established(client, node)?;
         echo(namespace)?;
         client.terminate(BRANCH)?;
-        eventually(TIMEOUT, || {
-            ensure!(node.sas()?.is_empty() && client.sas()?.is_empty(), "an SA remains");
-            Ok(())
-        })?;
+        wait_until!(TIMEOUT, node.sas()?.is_empty() && client.sas()?.is_empty(), "an SA remains")?;
         let log = client.log_since(mark);
         crossed += usize::from(log.matches("established between").count() > 1);
     }
@@ -288,10 +282,7 @@ fn kill(env: &TestEnv) -> Result {
     let answers = "iifname out-client udp sport 4500 @th,64,32 0 counter drop";
     fixture.cluster.fabric.add_rule(answers)?;
     fixture.cluster.any()?.apply(&psk_config("always"))?;
-    eventually(TIMEOUT, || {
-        ensure!(fixture.cluster.fabric.matched_frames()? > 0, "no IKE_AUTH response");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, fixture.cluster.fabric.matched_frames()? > 0, "no IKE_AUTH response")?;
     fixture.cluster.kill(owner)?;
     fixture.cluster.heal()?;
     wait_established(&fixture.client, fixture.cluster.any()?)?;
@@ -299,7 +290,7 @@ fn kill(env: &TestEnv) -> Result {
     let first = fixture.client.only_sa(BRANCH)?;
     let log = fixture.client.log();
     ensure!(log.matches("established between").count() == 1, "the gateway established more than one IKE SA");
-    restart_and_rebalance(&mut fixture.cluster, owner)?;
+    fixture.cluster.restart_and_rebalance(owner)?;
 
     let owner = fixture.cluster.owner_of(&first)?;
     fixture.cluster.kill(owner)?;

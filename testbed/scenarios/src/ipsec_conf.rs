@@ -44,7 +44,7 @@ conn staff
 
 fn run(env: &TestEnv) -> Result {
     let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let path = |name: &str| env.path(name).display().to_string();
     let secrets = format!(": PSK \"the key of all other clients\"\n@{ALICE} : PSK \"{PSK}\"\n");
     fs::write(path("ipsec.conf"), conf()).context("ipsec.conf")?;

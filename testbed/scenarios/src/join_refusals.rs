@@ -63,13 +63,7 @@ fn join_refusals(env: &TestEnv) -> Result {
 
 /// Restarts `edge`, which has the name of `old`, with the name of `new`.
 fn rename(cluster: &mut Cluster, edge: Edge, old: Edge, new: Edge) -> Result {
-    let path = cluster.path(&format!("{edge}/node.toml"));
-    let text = std::fs::read_to_string(&path).context(path.display())?;
-    cluster.kill(edge)?;
-    std::fs::write(&path, text.replace(&format!("\"{old}\""), &format!("\"{new}\"")))
-        .context(path.display())?;
-    cluster.restart(edge)?;
-    eventually(TIMEOUT, || cluster.node(edge).cli_ok(&["status"]).map(drop))
+    cluster.restart_with_node_toml(edge, |text| text.replace(&format!("\"{old}\""), &format!("\"{new}\"")))
 }
 
 /// Checks that the join fails, with `why` in the command's output and in the node's log.

@@ -71,9 +71,8 @@ fn lan_pool(env: &TestEnv, steering: &'static str) -> Result {
 
     let bobs_owner = fixture.cluster.owner_of(&bob.only_sa(BOB)?)?;
     let taken = [bobs_owner, fixture.owner()?];
-    let third = fixture.cluster.edges().find(|edge| !taken.contains(edge)).context("no third node")?;
-    let segment =
-        fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")?;
+    let third = fixture.cluster.other_than(&taken)?;
+    let segment = fixture.segment()?;
     fixture.cluster.move_segment(segment, third)?;
     wait_reachable(&fixture.cluster, &all).context("after a move")?;
     fixture.client.rekey_ike(ALICE)?;

@@ -31,14 +31,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const HOLD: Duration = Duration::from_secs(15);
 
 fn balance(env: &TestEnv) -> Result {
-    let fixture =
-        ClusterFixture::loaded(env, ClusterSpec::relaxed(), &Gateway::default(), &Settings::default())?;
+    let fixture = ClusterFixture::without_tunnel(env, ClusterSpec::relaxed())?;
     let cluster = &fixture.cluster;
     Tunnels::connect(&fixture.client, TUNNELS)?;
     cluster.wait_no_moves()?;
     let flows = flows_of_one_node(cluster)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let (epochs_before, overflowed_before) = (epochs(cluster)?, cluster.overflowed()?);
+    let (epochs_before, losses) = (cluster.epochs()?, LossCheck::start(cluster)?);
 
     let started = Instant::now();
     let start = |&from: &IpAddr| EchoProbe::with_len(&cluster.client, from, PROBE_INTERVAL, PROBE_LEN);
@@ -57,24 +56,16 @@ fn balance(env: &TestEnv) -> Result {
         ensure!(cluster.edges().all(has_share), "the flows are not spread: {owners:?}");
         Ok(())
     })?;
-    let spread = epochs(cluster)?;
+    let spread = cluster.epochs()?;
     std::thread::sleep(HOLD);
-    ensure!(epochs(cluster)? == spread, "segments moved after the flows were spread");
+    ensure!(cluster.epochs()? == spread, "segments moved after the flows were spread");
     check_shown_traffic(cluster, &flows)?;
 
     let moves: u64 = spread.iter().zip(&epochs_before).map(|(after, before)| after - before).sum();
     let exchanges = cluster.events()?.iter().filter(|(_, event)| event["kind"] == "balance").count();
     ensure!((exchanges, moves) == (4, 8), "{exchanges} exchanges and {moves} moves, instead of 4 and 8");
 
-    let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
-    let counted = ProbeCounts::all(&probes);
-    drop(probes);
-    let overflowed = cluster.overflowed()? - overflowed_before;
-    env.note(format_args!(
-        "{counted:?}, kernel queue overflows: {overflowed}; longest outage {} ms",
-        outage.as_millis()
-    ));
-    cluster.check_lossless(counted, overflowed)?;
+    losses.finish(env, cluster, probes)?;
     check.finish(env, &fixture, Allowed::default()).map(drop)
 }
 
@@ -89,10 +80,6 @@ fn flows_of_one_node(cluster: &Cluster) -> Result<BTreeMap<usize, IpAddr>> {
     }
     let most = by_owner.into_values().find(|segments| segments.len() >= FLOWS);
     Ok(most.context("no node has enough tunnels")?.into_iter().take(FLOWS).collect())
-}
-
-fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
-    Ok(cluster.placement()?.iter().map(|place| place.epoch).collect())
 }
 
 /// Measures the busiest node against the mean. Uses the nodes' packet totals, which balancing does not read.

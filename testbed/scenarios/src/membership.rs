@@ -99,7 +99,7 @@ fn rolling_restart(env: &TestEnv) -> Result {
             stop_as_follower(cluster, edge)?;
             cluster.wait_settled()?;
             wait_all_alive(probes)?;
-            restart_and_rebalance(cluster, edge)?;
+            cluster.restart_and_rebalance(edge)?;
             wait_all_alive(probes)?;
         }
         Ok(())
@@ -157,7 +157,7 @@ pub(super) fn cluster_with_tunnels(
     tunnels: usize,
 ) -> Result<(ClusterFixture, Tunnels)> {
     let shape = ClusterSpec { nodes, members: Some(members), ..ClusterSpec::relaxed() };
-    let fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let fixture = ClusterFixture::without_tunnel(env, shape)?;
     let tunnels = Tunnels::connect(&fixture.client, tunnels)?;
     Ok((fixture, tunnels))
 }
@@ -170,29 +170,16 @@ pub(super) fn run_under_load(
     steps: impl FnOnce(&mut Cluster, &[EchoProbe]) -> Result,
 ) -> Result {
     let check = InvariantCheck::start(fixture, SnapLen::Headers)?;
-    let probes: Vec<EchoProbe> = tunnels
-        .addresses()
-        .iter()
-        .map(|&from| {
-            EchoProbe::start(&fixture.cluster.client, from, env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY))
-        })
-        .collect::<Result<_>>()?;
+    let probes = EchoProbe::start_all(
+        &fixture.cluster.client,
+        tunnels.addresses(),
+        env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY),
+    )?;
     wait_all_alive(&probes)?;
-    let (started, before) = (Instant::now(), fixture.cluster.overflowed()?);
+    let losses = LossCheck::start(&fixture.cluster)?;
     steps(&mut fixture.cluster, &probes)?;
-    let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
-    let counted = ProbeCounts::all(&probes);
-    let overflowed = fixture.cluster.overflowed()?.saturating_sub(before);
-    let ProbeCounts { sent, lost, duplicated } = counted;
-    env.note(format_args!(
-        "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} \
-         duplicated; longest outage {} ms",
-        probes.len(),
-        outage.as_millis()
-    ));
-    drop(probes);
-    check.finish(env, fixture, Allowed::default())?;
-    fixture.cluster.check_lossless(counted, overflowed)
+    let lossless = losses.finish(env, &fixture.cluster, probes);
+    check.finish(env, fixture, Allowed::default()).and(lossless)
 }
 
 pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
@@ -204,16 +191,7 @@ fn leave_again(env: &TestEnv) -> Result {
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     let cluster = &mut fixture.cluster;
     let [first, second, third] = edges(cluster)?;
-    let id_of = |cluster: &Cluster, edge: Edge| -> Result<u64> {
-        cluster.digest(edge)?;
-        let status = cluster.node(edge).json(&["status"])?;
-        let nodes = status["nodes"].as_array().context("no list of nodes")?;
-        let own = nodes
-            .iter()
-            .find(|node| node["name"] == *edge.to_string())
-            .context("the node does not list itself")?;
-        own["id"].as_u64().context("id")
-    };
+    let id_of = |cluster: &Cluster, edge: Edge| cluster.own_status(edge)?["id"].as_u64().context("id");
 
     // With only two nodes up, neither may leave.
     cluster.kill(third)?;
@@ -231,7 +209,7 @@ fn leave_again(env: &TestEnv) -> Result {
         command.kill()?;
         cluster.wait_settled()?;
         cluster.restart(third)?;
-        wait_status_contains(cluster, third, "edge-3")?;
+        cluster.node(third).wait_status("edge-3", TIMEOUT)?;
     }
     cluster.leave(third)?;
     let routes = cluster.machine(third).ip("route show")?;
@@ -249,7 +227,7 @@ fn leave_again(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || cluster.node(first).cli_ok(&["members", "remove", &third.to_string()]).map(drop))?;
     cluster.restart(third)?;
     // Its status reports the removal and the command to run.
-    wait_status_contains(cluster, third, "pontoon leave")?;
+    cluster.node(third).wait_status("pontoon leave", TIMEOUT)?;
     cluster.leave(third)?;
     cluster.join(third)?;
     cluster.wait_balanced()?;
@@ -261,13 +239,7 @@ fn repeated_commands(env: &TestEnv) -> Result {
     let shape = ClusterSpec { nodes: 4, members: Some(3), ..ClusterSpec::relaxed() };
     let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
     let [first, second, third, new_node] = edges(&cluster)?;
-    let voters = |cluster: &Cluster, wanted: u64| {
-        eventually(TIMEOUT, || {
-            let voters = &cluster.node(second).json(&["status"])?["quorum"]["voters"];
-            ensure!(*voters == wanted, "{voters} voters, not {wanted}");
-            Ok(())
-        })
-    };
+
     let interrupt_and_repeat = |cluster: &Cluster, at: Edge, args: &[&str]| -> Result {
         for ms in [10, 30, 90] {
             let mut command = cluster.node(at).spawn_cli(args)?;
@@ -280,7 +252,7 @@ fn repeated_commands(env: &TestEnv) -> Result {
     let token = cluster.node(third).cli_ok(&["token", "create"])?;
     interrupt_and_repeat(&cluster, new_node, &["join", &second.advertised(), "--token", token.trim()])?;
     cluster.join(new_node)?;
-    voters(&cluster, 4)?;
+    cluster.node(second).wait_voters(4, TIMEOUT)?;
 
     interrupt_and_repeat(&cluster, new_node, &["drain", "edge-1"])?;
     ensure!(cluster.placement()?.iter().all(|place| place.owner != Some(first)), "{first} is not drained");
@@ -294,13 +266,13 @@ fn repeated_commands(env: &TestEnv) -> Result {
     cluster.node(second).cli_ok(&remove)?;
     // Same result as for a mistyped name: no record of a removed node is kept.
     expect_exit(cluster.node(second), &remove, NOT_FOUND, "there is no node edge-4")?;
-    voters(&cluster, 3)?;
+    cluster.node(second).wait_voters(3, TIMEOUT)?;
 
     cluster.kill(third)?;
     cluster.wait_settled()?;
     let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
     expect_exit(cluster.node(second), &remove, DANGEROUS, "restart the other voters")?;
-    voters(&cluster, 3)
+    cluster.node(second).wait_voters(3, TIMEOUT)
 }
 
 /// Suspends another node at several points of `leave`: before, during and near the end of the drain.
@@ -337,24 +309,11 @@ fn leave_with_hung_node(env: &TestEnv) -> Result {
 fn undrain_with_hung_leader(env: &TestEnv) -> Result {
     let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     let leader = cluster.leader()?;
-    let follower = cluster.edges().find(|edge| *edge != leader).context("no follower")?;
+    let follower = cluster.other_than(&[leader])?;
     cluster.drain(follower)?;
     cluster.pause(leader)?;
     // The follower forwards the proposal before it suspects the leader, and never receives a response.
     cluster.node(follower).cli_ok(&["undrain"])?;
     cluster.resume(leader)?;
     cluster.wait_balanced()
-}
-
-fn wait_status_contains(cluster: &Cluster, edge: Edge, what: &str) -> Result {
-    eventually(TIMEOUT, || {
-        let output = cluster.node(edge).cli(&["status"])?;
-        ensure!(
-            output.stdout.contains(what),
-            "the status lacks {what:?}: {}{}",
-            output.stdout,
-            output.stderr
-        );
-        Ok(())
-    })
 }

@@ -76,7 +76,7 @@ fn roam(env: &TestEnv) -> Result {
     let inner = before.virtual_addresses.iter().find_map(|address| address.parse().ok());
     let client = &connected.world.client;
     let probe = EchoProbe::start(client, inner.context("no inner address")?, PROBE_INTERVAL)?;
-    let job = Job { server: server(false), from: None, bytes: 256 * MIB, seed: 9, in_flight: None };
+    let job = Job::new(server(false), 256 * MIB, 9);
     let download = http::download_in_background(client, job)?;
     for changes in 0..2 {
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
@@ -99,14 +99,13 @@ fn roam(env: &TestEnv) -> Result {
 }
 
 fn kill(env: &TestEnv) -> Result {
-    let mut fixture =
-        ClusterFixture::loaded(env, ClusterSpec::default(), &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, ClusterSpec::default())?;
     fixture.client.load(&mobile())?;
     fixture.client.initiate(ALICE)?;
     fixture.ping()?;
     let before = fixture.client.only_sa(ALICE)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     for (changes, dies_after_ms) in (0..).zip(KILL_DELAYS_MS) {
         let (owner, mark) = (fixture.owner()?, fixture.client.log_length());
         let new = address(changes + 1);
@@ -114,10 +113,7 @@ fn kill(env: &TestEnv) -> Result {
         let rule = format!("iifname out-client ip saddr {new} udp dport 4500 @th,64,32 0 counter");
         fixture.cluster.fabric.add_rule(&rule)?;
         change_address(&fixture.cluster.client, changes)?;
-        eventually(TIMEOUT, || {
-            ensure!(fixture.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}");
-            Ok(())
-        })?;
+        wait_until!(TIMEOUT, fixture.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}")?;
         std::thread::sleep(Duration::from_millis(dies_after_ms));
         let killed = Instant::now();
         fixture.cluster.kill(owner)?;
@@ -138,7 +134,7 @@ fn kill(env: &TestEnv) -> Result {
         // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
         fixture.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
         fixture.cluster.heal()?;
-        restart_and_rebalance(&mut fixture.cluster, owner)?;
+        fixture.cluster.restart_and_rebalance(owner)?;
     }
     drop(probe);
     expect_same_ike_sa(&fixture.client, &before)?;

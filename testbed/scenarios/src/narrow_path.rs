@@ -41,7 +41,7 @@ fn discovery(env: &TestEnv, steering: &'static str) -> Result {
     let spec = ClusterSpec { steering, ..ClusterSpec::relaxed() };
     let mut cluster = Cluster::start(env, spec, &Gateway::default().toml())?;
     cluster.wait_balanced()?;
-    let entry = cluster.placement()?[0].owner.context("segment 0 has no owner")?;
+    let entry = cluster.holder()?;
     if steering == "external" {
         cluster.client.ip(&format!("route add {SERVICE}/32 via {}", entry.outside()))?;
         cluster.server.ip(&format!("route add {POOL} via {}", entry.inside()))?;
@@ -116,13 +116,12 @@ fn connect(cluster: &Cluster) -> Result<(Netns, Charon)> {
         add_chain(machine, "prerouting priority -450", "ip frag-off & 0x3fff != 0 drop")?;
     }
     let client = Charon::start(&peer, &cluster.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
+    client.connect(&Connection::client(ALICE))?;
     Ok((peer, client))
 }
 
 fn segment(cluster: &Cluster, client: &Charon) -> Result<u64> {
-    cluster.sa(&client.only_sa(ALICE)?)?["segment"].as_u64().context("the tunnel's segment")
+    cluster.segment_of(&client.only_sa(ALICE)?)
 }
 
 fn move_tunnel(cluster: &Cluster, client: &Charon, to: Edge) -> Result {
@@ -149,5 +148,5 @@ fn wait_for_traffic(peer: &Netns) -> Result {
 }
 
 fn job(server: IpAddr) -> Job {
-    Job { server, from: None, bytes: 100_000, seed: 3, in_flight: None }
+    Job::new(server, 100_000, 3)
 }

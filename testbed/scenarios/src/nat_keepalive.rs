@@ -71,8 +71,5 @@ fn received(peer: &Netns) -> Result<u64> {
 }
 
 fn wait_for_more_than(peer: &Netns, count: u64) -> Result {
-    eventually(TIMEOUT, || {
-        ensure!(received(peer)? > count, "no keepalive has arrived");
-        Ok(())
-    })
+    wait_until!(TIMEOUT, received(peer)? > count, "no keepalive has arrived")
 }

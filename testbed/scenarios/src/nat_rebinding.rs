@@ -63,7 +63,7 @@ fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
         fixture.cluster.kill(owner)?;
         fixture.cluster.wait_settled()?;
         check_downlink(&sender, &receiver, 20).context(format!("the downlink to port {port}"))?;
-        restart_and_rebalance(&mut fixture.cluster, owner)?;
+        fixture.cluster.restart_and_rebalance(owner)?;
     }
     check.finish(env, &fixture, Allowed::default()).map(drop)
 }

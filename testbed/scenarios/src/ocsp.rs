@@ -41,10 +41,7 @@ fn cluster(env: &TestEnv) -> Result {
     let responder = Responder::start(place, &dir, (&root, &signer), (&[1, 2, 3], &[4]))?;
     let present = |fixture: &ClusterFixture, serial: u8| {
         let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| name_responder(params, serial, PORT));
-        fixture.client.clear_credentials()?;
-        fixture.client.load(
-            &Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) }.with_certificate(&own, &root),
-        )
+        fixture.client.load_exclusively(&Connection::ipv4_client(ALICE).with_certificate(&own, &root))
     };
     let wait_closed = |fixture: &ClusterFixture| {
         eventually(TIMEOUT, || {
@@ -104,7 +101,7 @@ fn cluster(env: &TestEnv) -> Result {
 fn certificate_urls(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let gateway = certified_gateway(env, &root, Key::P256)?;
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |it| it)?;
+    let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, world } = &connected;
     let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
     let _responder =
@@ -129,8 +126,7 @@ fn certificate_urls(env: &TestEnv) -> Result {
             let uris = vec![format!("{}/test.crl", url(CRL_PORT))];
             params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
         });
-        client.clear_credentials()?;
-        client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;
+        client.load_exclusively(&Connection::client(ALICE).with_certificate(&own, &root))?;
         let attempt = match is_admitted {
             true => client.initiate(ALICE).and_then(|()| client.terminate(ALICE)),
             false => expect_login_refused(client, node, REFUSED),

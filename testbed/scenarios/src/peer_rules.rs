@@ -75,7 +75,7 @@ fn run(env: &TestEnv) -> Result {
     let worlds = [World::new(env)?, World::new(env)?];
     let (mut clients, mut responders) = (Vec::new(), Vec::new());
     for world in &worlds {
-        clients.push(Charon::start(&world.client, &world.path("client"), &Settings::default())?);
+        clients.push(world.start_client(&Settings::default())?);
         for (port, signer) in PORTS.into_iter().zip(&signers) {
             let dir = world.path(&format!("responder-{port}"));
             responders.push(Responder::start(
@@ -87,10 +87,9 @@ fn run(env: &TestEnv) -> Result {
         }
     }
     let [reference, ours] = &worlds;
-    reference.assign_service_addresses()?;
     // The openssl plugin does not read certificate policies.
     let settings = Settings { plugins: "x509", crls: true, dos_protection: false, ..Settings::default() };
-    let charon = Charon::start(&reference.gateway, &reference.path("gateway"), &settings)?;
+    let charon = reference.start_strongswan(&settings)?;
     let node = Pontoon::start(ours, &Gateway::default().toml())?;
 
     let mut differences = Vec::new();
@@ -135,10 +134,7 @@ fn initiate(folders: &Folders, node: &Pontoon, peer: &Charon) -> Result {
     let text = std::fs::read_to_string(&gateway).context("swanctl.conf")?.replace("raw.pub", "spare.pub");
     std::fs::write(&gateway, text).context("swanctl.conf")?;
     node.cli_ok(&["config", "apply", &gateway])?;
-    eventually(TIMEOUT, || {
-        ensure!(peer.sas()?.is_empty(), "the tunnel of a removed key remains");
-        Ok(())
-    })
+    wait_until!(TIMEOUT, peer.sas()?.is_empty(), "the tunnel of a removed key remains")
 }
 
 fn load(charon: &Charon, file: &str) -> Result {

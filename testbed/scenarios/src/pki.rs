@@ -36,7 +36,7 @@ fn life_cycle(env: &TestEnv) -> Result {
     let (ca, bob, old) = (read(&dir, "ca.pem")?, files(&dir, "bob")?, files(&dir, ALICE)?);
     let key = format!("key = \"{dir}/ca.key\"");
     cluster.form(3, &gateway_toml(&dir, &key, "strict"))?;
-    let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
+    let client = cluster.start_client(&Settings::default())?;
     let present = |id: &str, own: &Issued| {
         client.clear_credentials()?;
         let (local_id, own, ca) = (id.to_owned(), Some(own.clone()), Some(ca.clone()));
@@ -48,10 +48,11 @@ fn life_cycle(env: &TestEnv) -> Result {
         eventually(TIMEOUT, || cluster.ping(server(false), 3))
     };
     let expect_closed = |node: &Pontoon| {
-        eventually(CLOSE_TIMEOUT, || {
-            ensure!(client.sas()?.is_empty() && node.sas()?.is_empty(), "the tunnel is still up");
-            Ok(())
-        })?;
+        wait_until!(
+            CLOSE_TIMEOUT,
+            client.sas()?.is_empty() && node.sas()?.is_empty(),
+            "the tunnel is still up"
+        )?;
         expect_login_refused(&client, node, REFUSED)
     };
     present("bob", &bob)?;

@@ -44,7 +44,7 @@ fn key(key: &str, required: bool) -> Option<Ppk> {
 }
 
 fn ppk(env: &TestEnv) -> Result {
-    let connected = Connected::loaded(env, &Gateway::default(), &Settings::default(), |client| client)?;
+    let connected = Connected::without_tunnel(env, &Gateway::default())?;
     let Connected { client, node, .. } = &connected;
     let toml = Gateway::default().toml() + SECRET;
     for (what, required, ppk, admitted) in [
@@ -131,7 +131,7 @@ fn mlkem(env: &TestEnv) -> Result {
                 before.spi_i == after.spi_i && before.child()?.spi_in == after.child()?.spi_in,
                 "the SAs changed"
             );
-            restart_and_rebalance(&mut fixture.cluster, owner)?;
+            fixture.cluster.restart_and_rebalance(owner)?;
         }
     }
     check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
@@ -145,17 +145,11 @@ fn rekey_by_gateway(fixture: &ClusterFixture) -> Result {
         let ours = if sa["initiator"] == "us" { "spi_i" } else { "spi_r" };
         let spi = if child { &sa["children"][0]["spi_in"] } else { &sa[ours] };
         fixture.cluster.any()?.cli_ok(&["rekey", spi.as_str().context("an SPI")?])?;
-        eventually(TIMEOUT, || {
-            let now = fixture.client.only_sa(ALICE)?;
-            let (old, new) = (before.child()?, now.child()?);
-            let changed = if child {
-                new.spi_in != old.spi_in
-            } else {
-                now.spi_r != before.spi_r && now.spi_i != before.spi_i
-            };
-            ensure!(changed && new.state == "INSTALLED", "still {now:?}");
-            Ok(())
-        })?;
+        match child {
+            true => fixture.client.wait_child_replaced(&before, TIMEOUT)?,
+            false => fixture.client.wait_ike_replaced(&before, TIMEOUT)?,
+        }
+        wait_until!(TIMEOUT, fixture.client.only_sa(ALICE)?.child()?.state == "INSTALLED", "no Child SA")?;
         fixture.ping()?;
     }
     Ok(())
@@ -177,10 +171,11 @@ fn mlkem_start(env: &TestEnv) -> Result {
     for spi in [&sa["children"][0]["spi_in"], &sa["spi_i"]] {
         let spi = spi.as_str().context("an SPI")?;
         node.cli_ok(&["rekey", spi])?;
-        eventually(TIMEOUT, || {
-            ensure!(!node.sas()?.iter().any(|sa| sa.to_string().contains(spi)), "{spi} still exists");
-            Ok(())
-        })?;
+        wait_until!(
+            TIMEOUT,
+            !node.sas()?.iter().any(|sa| sa.to_string().contains(spi)),
+            "{spi} still exists"
+        )?;
         wait_established(&client, &node)?;
         echo(&world.client)?;
     }

@@ -5,7 +5,9 @@ pub use std::time::{Duration, Instant};
 pub use serde_json::{Value, json};
 pub use testbed_net::ca::{Ca, Issued, Key};
 pub use testbed_net::charon::{Charon, Connection, Settings};
-pub use testbed_net::fixtures::cluster::{Allowed, CapturedTraffic, ClusterFixture, InvariantCheck};
+pub use testbed_net::fixtures::cluster::{
+    Allowed, CapturedTraffic, ClusterFixture, InvariantCheck, LossCheck,
+};
 pub use testbed_net::fixtures::single_node::{
     ALICE, CertificateAuth, Connected, Gateway, MIB, server, transfer_both_ways,
 };
@@ -20,7 +22,7 @@ pub use testbed_net::world::{
 };
 pub use testbed_support::netns::Netns;
 pub use testbed_support::outcome::{Context, Result};
-pub use testbed_support::{ensure, eventually, exec};
+pub use testbed_support::{ensure, eventually, exec, wait_until};
 
 pub use crate::Scenario;
 pub use crate::steps::*;

@@ -107,7 +107,7 @@ fn swanctl(env: &TestEnv) -> Result {
     exec::require("swanctl")?;
     let (world, node) = gateway(env)?;
     let settings = Settings { passwords: true, ..Settings::default() };
-    let client = Charon::start(&world.client, &world.path("client"), &settings)?;
+    let client = world.start_client(&settings)?;
     let [alice, awkward] = ["alice.pw", "awkward.pw"].map(|name| env.path(name).display().to_string());
     let cases = [
         ("alice", ["--password-file", &alice], "staff"),
@@ -158,12 +158,9 @@ fn swanctl(env: &TestEnv) -> Result {
 fn check_rekeys(node: &Pontoon, client: &Charon, name: &str) -> Result {
     client.rekey_child(name)?;
     client.rekey_ike(name)?;
-    let old = client.only_sa(name)?.child()?.spi_out.clone();
-    node.cli_ok(&["rekey", &old])?;
-    eventually(Duration::from_secs(20), || {
-        ensure!(client.only_sa(name)?.child()?.spi_out != old, "the gateway's rekey has not replaced {old}");
-        Ok(())
-    })
+    let old = client.only_sa(name)?;
+    node.cli_ok(&["rekey", &old.child()?.spi_out])?;
+    client.wait_child_replaced(&old, Duration::from_secs(20))
 }
 
 /// Prints a profile as JSON. Each embedded certificate or container goes to a file, whose name replaces it.

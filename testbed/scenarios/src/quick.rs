@@ -3,9 +3,7 @@
 //! These scenarios check only invariants and eventual convergence, so they pass on a slow host. The scenarios `failover`,
 //! `drain`, `membership` and `chaos` check how long an outage lasts and whether a planned move loses packets.
 
-use testbed_checkers::i7_once;
 use testbed_net::fixtures::cluster;
-use testbed_net::world::echo;
 
 use crate::chaos::{self, Load, Nemesis, Plan};
 use crate::prelude::*;
@@ -105,19 +103,12 @@ fn drain(env: &TestEnv) -> Result {
 
 fn join_leave(env: &TestEnv) -> Result {
     under_traffic(env, connected(env, 4, 3)?, |fixture, probe| {
-        let voters = |cluster: &Cluster, wanted: u64| {
-            eventually(TIMEOUT, || {
-                let voters = &cluster.any()?.json(&["status"])?["quorum"]["voters"];
-                ensure!(*voters == wanted, "{voters} voters, not {wanted}");
-                Ok(())
-            })
-        };
         fixture.cluster.join(fixture.cluster.edges().last().context("four nodes")?)?;
         wait_converged(&mut fixture.cluster, probe)?;
-        voters(&fixture.cluster, 4)?;
+        fixture.cluster.any()?.wait_voters(4, TIMEOUT)?;
         fixture.cluster.leave(owner(fixture)?)?;
         wait_converged(&mut fixture.cluster, probe)?;
-        voters(&fixture.cluster, 3)
+        fixture.cluster.any()?.wait_voters(3, TIMEOUT)
     })
 }
 
@@ -147,7 +138,7 @@ fn partition(env: &TestEnv) -> Result {
 /// pauses.
 fn connected(env: &TestEnv, nodes: usize, members: usize) -> Result<ClusterFixture> {
     let shape = ClusterSpec { nodes, members: Some(members), profile: "wan", ..ClusterSpec::default() };
-    let fixture = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    let fixture = ClusterFixture::without_tunnel(env, shape)?;
     fixture.client.initiate_within(ALICE, TIMEOUT)?;
     eventually(TIMEOUT, || fixture.ping())?;
     Ok(fixture)
@@ -160,16 +151,14 @@ fn under_traffic(
     script: impl FnOnce(&mut ClusterFixture, &EchoProbe) -> Result,
 ) -> Result {
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     let started = Instant::now();
     wait_converged(&mut fixture.cluster, &probe)?;
     script(&mut fixture, &probe)?;
     env.note(format_args!("longest outage {} ms", probe.longest_silence(started).as_millis()));
     drop(probe);
     let seen = check.finish(env, &fixture, Allowed { late_max: LATE_MAX, new_sas: false })?;
-    let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
-    once.finish(0).must_hold("I7")
+    seen.deliveries(&fixture)?.finish(0).must_hold("I7")
 }
 
 /// Returns the tunnel's owner, waiting while its segment moves.

@@ -29,7 +29,7 @@ const ALIVE_REPLIES: usize = 50;
 fn two_of_five(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() })?;
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let (owner, leader) = (fixture.owner()?, fixture.cluster.leader()?);
     // Kill the owner and the leader, or any second node if the owner is the leader.
@@ -61,7 +61,7 @@ fn two_of_five(env: &TestEnv) -> Result {
 fn majority_lost(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     // Only the owner stays up.
     let owner = fixture.owner()?;
@@ -102,7 +102,7 @@ fn majority_lost(env: &TestEnv) -> Result {
 fn partition(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let owner = fixture.owner()?;
     let injected_at = Instant::now();

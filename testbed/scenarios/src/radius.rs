@@ -141,10 +141,11 @@ fn groups(env: &TestEnv) -> Result {
     let sas = node.sas()?;
     ensure!(sas.len() == 1 && sas[0]["connection"] == "second", "expected one SA of second: {sas:?}");
     node.apply(&with_second("research"))?;
-    eventually(Duration::from_secs(30), || {
-        ensure!(client.sas()?.is_empty(), "the tunnel remains although its group was removed");
-        Ok(())
-    })
+    wait_until!(
+        Duration::from_secs(30),
+        client.sas()?.is_empty(),
+        "the tunnel remains although its group was removed"
+    )
 }
 
 fn second_factor(env: &TestEnv) -> Result {

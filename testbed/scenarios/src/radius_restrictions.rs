@@ -92,8 +92,7 @@ fn upgrade(env: &TestEnv) -> Result {
         Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     connected.node.stop()?;
     store_as_previous_release(&connected.node)?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     let Connected { client, node, world } = &connected;
     let monitor = Monitor { node, machine: &world.gateway };
     let _server =

@@ -4,7 +4,7 @@ use testbed_net::fixtures::cluster::rekey;
 use testbed_net::world::cluster::LINK_DEVICE;
 use testbed_net::world::cluster::paths::LinkPath;
 
-use super::spare_voters::{follower, health_text, member_row, wait_spare};
+use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -48,7 +48,7 @@ fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
     let holder = fixture.cluster.holder()?;
     fixture.reconnect_until(|owner| Ok(owner != holder))?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     let mut longest = Duration::ZERO;
     for path in [LinkPath::First, LinkPath::Second] {
         let cluster = &fixture.cluster;
@@ -104,7 +104,7 @@ fn restart(env: &TestEnv) -> Result {
     cluster.wait_served()?;
     let first_address = format!("{}/24", second.link());
     cluster.machine(second).ip(&format!("address del {first_address} dev {LINK_DEVICE}"))?;
-    restart_and_rebalance(cluster, second)?;
+    cluster.restart_and_rebalance(second)?;
     wait_spare(cluster, 1)?;
     eventually(TIMEOUT, || all_warn(cluster, LinkPath::First))?;
     fixture.ping()?;
@@ -127,7 +127,7 @@ fn refused(env: &TestEnv) -> Result {
     let cluster = &fixture.cluster;
     cluster.wait_balanced()?;
     cluster.wait_no_moves()?;
-    let (node, before) = (follower(cluster)?, Epochs::of(cluster)?);
+    let (node, before) = (cluster.follower()?, Epochs::of(cluster)?);
     let suspicions = || cluster.total("pontoon_false_suspicions_total", "");
     let (suspected, mark) = (suspicions()?, cluster.node(cluster.leader()?).log().len());
     // To the other nodes, the first path now looks as it would after a crash.
@@ -138,7 +138,7 @@ fn refused(env: &TestEnv) -> Result {
         node.link()
     );
     cluster.machine(node).run("nft", &[&rules])?;
-    eventually(TIMEOUT, || health_text(cluster.node(node), "path-down"))?;
+    eventually(TIMEOUT, || cluster.node(node).health_text("path-down"))?;
     wait_spare(cluster, 1)?;
     fixture.ping()?;
     let log = cluster.node(cluster.leader()?).log();
@@ -158,7 +158,7 @@ impl Epochs {
     fn of(cluster: &Cluster) -> Result<Epochs> {
         let leader = cluster.leader()?;
         let term = member_row(cluster.node(leader), leader)?["term"].as_u64().context("no term")?;
-        Ok(Epochs { segments: cluster.placement()?.iter().map(|place| place.epoch).collect(), term })
+        Ok(Epochs { segments: cluster.epochs()?, term })
     }
 
     fn check_unchanged(&self, cluster: &Cluster) -> Result {
@@ -173,7 +173,7 @@ impl Epochs {
 fn all_warn(cluster: &Cluster, path: LinkPath) -> Result {
     let address = |edge: Edge| format!("{}:7400", path.address(edge));
     for node in cluster.edges().map(|edge| cluster.node(edge)) {
-        let (text, table) = (health_text(node, "path-down")?, node.cli_ok(&["members"])?);
+        let (text, table) = (node.health_text("path-down")?, node.cli_ok(&["members"])?);
         for edge in cluster.edges() {
             ensure!(
                 text.contains(&format!("{edge} at {}", address(edge))),
@@ -193,11 +193,5 @@ fn all_warn(cluster: &Cluster, path: LinkPath) -> Result {
 }
 
 fn wait_all_paths_up(cluster: &Cluster) -> Result {
-    eventually(TIMEOUT, || {
-        cluster.edges().try_for_each(|edge| {
-            let health = cluster.node(edge).json(&["status"])?["health"].to_string();
-            ensure!(!health.contains("path-down"), "{edge} reports {health}");
-            Ok(())
-        })
-    })
+    cluster.edges().try_for_each(|edge| cluster.node(edge).wait_health("path-down", None, TIMEOUT))
 }

@@ -94,27 +94,16 @@ fn rekey_child_by_client(connected: &Connected) -> Result {
 }
 
 pub(super) fn rekey_child_by_gateway(connected: &Connected) -> Result {
-    let old = connected.client.only_sa(ALICE)?.child()?.spi_in.clone();
+    let old = connected.client.only_sa(ALICE)?;
     // The client's outbound SPI is our inbound one.
-    let ours = connected.client.only_sa(ALICE)?.child()?.spi_out.clone();
-    connected.node.cli_ok(&["rekey", &format!("{ours:0>8}")])?;
-    eventually(Duration::from_secs(10), || {
-        let sa = connected.client.only_sa(ALICE)?;
-        let child = sa.child()?;
-        ensure!(child.spi_in != old && child.state == "INSTALLED", "the client still has {child:?}");
-        Ok(())
-    })
+    connected.node.cli_ok(&["rekey", &format!("{:0>8}", old.child()?.spi_out)])?;
+    connected.client.wait_child_replaced(&old, Duration::from_secs(10))
 }
 
 fn rekey_ike_by_gateway(connected: &Connected) -> Result {
     let old = connected.client.only_sa(ALICE)?;
     connected.node.cli_ok(&["rekey", &old.spi_r])?;
-    eventually(Duration::from_secs(10), || {
-        let now = connected.client.only_sa(ALICE)?;
-        ensure!(now.spi_r != old.spi_r && now.spi_i != old.spi_i, "the client still has {}", now.spi_i);
-        ensure!(now.state == "ESTABLISHED", "the client's SA is {}", now.state);
-        Ok(())
-    })
+    connected.client.wait_ike_replaced(&old, Duration::from_secs(10))
 }
 
 /// Waits until both sides have the same single IKE SA with one Child SA.

@@ -33,7 +33,7 @@ const INNER: u8 = node_daemon::cluster::mesh::Kind::ALL.len() as u8;
 
 fn removed(env: &TestEnv) -> Result {
     let spec = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let [member, _, removed] = edges(&fixture.cluster)?;
     let token = fixture.cluster.node(member).cli_ok(&["token", "create"])?;
     let join = ["join", &member.advertised(), "--token", token.trim()];
@@ -96,7 +96,7 @@ fn record_datagrams(fixture: &ClusterFixture, from: Edge, to: Edge) -> Result<Ve
     cluster.wait_no_moves()?;
     cluster.block_forwarding()?;
     // Segment 0 carries the service addresses, so the tunnel must be in another.
-    let segment = || cluster.sa(&fixture.client.only_sa(ALICE)?)?["segment"].as_u64().context("segment");
+    let segment = || fixture.segment();
     while segment()? == 0 {
         fixture.client.terminate(ALICE)?;
         fixture.client.initiate(ALICE)?;
@@ -105,7 +105,6 @@ fn record_datagrams(fixture: &ClusterFixture, from: Edge, to: Edge) -> Result<Ve
     cluster.move_segment(segment()?, to)?;
     let capture = cluster.capture(SnapLen::Whole)?;
     (0..COPIES).try_for_each(|_| fixture.ping())?;
-    std::thread::sleep(Duration::from_millis(300));
 
     let (addresses, mut all) = ([from.link().octets(), to.link().octets()].concat(), Vec::new());
     pcap::for_each_frame(&capture.stop()?, |frame| {

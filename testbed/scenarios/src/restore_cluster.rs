@@ -9,7 +9,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-use testbed_checkers::{i1_no_repeats, i7_once, i8_closed, pcap};
+use testbed_checkers::{i1_no_repeats, i8_closed, pcap};
 use testbed_net::fixtures::inner_networks;
 use testbed_net::world::capture::Capture;
 use testbed_net::world::echo;
@@ -294,9 +294,13 @@ impl<'a> Run<'a> {
         let now = self.sa()?;
         ensure!(now["state"] == "stale", "the replay ended the stale state");
         ensure!(now["message_ids"]["theirs"] == sa["message_ids"]["theirs"], "a request was accepted: {now}");
-        let ike = self.dropped("ike_stale")? + self.counter_sum("pontoon_ike_exchanges_total", "refused")?;
+        let ike =
+            self.dropped("ike_stale")? + self.cluster().counter("pontoon_ike_exchanges_total", "refused")?;
         ensure!(ike > 0, "no recorded IKE message is counted as refused");
-        ensure!(self.counter_sum("pontoon_esp_packets_total", "")? == 0, "a stale Child SA carried ESP");
+        ensure!(
+            self.cluster().counter("pontoon_esp_packets_total", "")? == 0,
+            "a stale Child SA carried ESP"
+        );
         self.expect_unhealthy()?;
         self.cluster().fabric.heal()?;
         Ok(started)
@@ -382,26 +386,11 @@ impl<'a> Run<'a> {
     }
 
     fn wait_for_message_id(&self, side: &str, wanted: u64) -> Result {
-        eventually(TIMEOUT, || {
-            ensure!(self.message_id(side)? >= wanted, "message ID {wanted} ({side}) is not reached");
-            Ok(())
-        })
+        wait_until!(TIMEOUT, self.message_id(side)? >= wanted, "message ID {wanted} ({side}) is not reached")
     }
 
     fn dropped(&self, reason: &str) -> Result<u64> {
-        self.counter_sum(DROPS, &format!("\"{reason}\""))
-    }
-
-    /// Sums a counter over all nodes. A counter that was never incremented may be missing.
-    fn counter_sum(&self, name: &str, label: &str) -> Result<u64> {
-        let mut sum = 0;
-        for edge in self.cluster().present() {
-            let metrics = self.cluster().node(edge).metrics()?;
-            for line in metrics.lines().filter(|line| line.starts_with(name) && line.contains(label)) {
-                sum += line.rsplit(' ').next().and_then(|count| count.parse::<u64>().ok()).context(line)?;
-            }
-        }
-        Ok(sum)
+        self.cluster().counter(DROPS, &format!("\"{reason}\""))
     }
 
     /// Checks I1, I7 and I8 on the capture.
@@ -410,8 +399,6 @@ impl<'a> Run<'a> {
         let seen = CapturedTraffic::read(&self.fixture, self.capture.stop()?)?;
         i1_no_repeats::check(&seen.outside).must_hold("I1")?;
         i8_closed::check_outside(&seen.outside, &inner_networks()?).must_hold("I8")?;
-        let mut once = i7_once::Checker::default();
-        seen.for_each_inside(&self.fixture, |frame| once.observe(frame, echo::PORT))?;
-        once.finish(0).must_hold("I7")
+        seen.deliveries(&self.fixture)?.finish(0).must_hold("I7")
     }
 }

@@ -4,7 +4,6 @@
 use testbed_net::world::cluster::restore::Backup;
 use testbed_support::released::Release;
 
-use super::spare_voters::health_text;
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -70,7 +69,7 @@ fn no_vote(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         let log = fixture.cluster.node(lagging).log();
         ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
-        health_text(fixture.cluster.node(restored), "log-unverified")
+        fixture.cluster.node(restored).health_text("log-unverified")
     })?;
     for edge in [restored, lagging] {
         let output = fixture.cluster.node(edge).cli(&["status", "--check"])?;
@@ -165,7 +164,7 @@ fn restore_and_restart(cluster: &mut Cluster, backup: &Backup, reboots: bool) ->
 }
 
 fn start(cluster: &mut Cluster, edge: Edge) -> Result {
-    restart_and_rebalance(cluster, edge)?;
+    cluster.restart_and_rebalance(edge)?;
     cluster.wait_settled()
 }
 

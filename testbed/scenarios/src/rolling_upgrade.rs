@@ -58,10 +58,7 @@ fn upgrade(env: &TestEnv) -> Result {
         ensure!(version(cluster)? == CURRENT + 1, "the next version is not active");
         let again = cluster.node(third).cli_ok(&["upgrade"])?;
         ensure!(again.contains("nothing was done"), "a second upgrade printed {again}");
-        eventually(TIMEOUT, || {
-            ensure!(uses_new_feature(cluster), "the new command was not used");
-            Ok(())
-        })?;
+        wait_until!(TIMEOUT, uses_new_feature(cluster), "the new command was not used")?;
         wait_all_alive(probes)?;
 
         check_old_build_refused(cluster, third, new_node)?;
@@ -73,7 +70,7 @@ fn upgrade(env: &TestEnv) -> Result {
 fn from_first_release(env: &TestEnv) -> Result {
     Release::FIRST.program()?;
     let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let tunnels = Tunnels::connect(&fixture.client, 8)?;
     run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let [first, second, third] = edges(cluster)?;
@@ -101,7 +98,7 @@ fn from_last_release(env: &TestEnv) -> Result {
     let old = Build::Released(Release::LAST);
     Release::LAST.program()?;
     let spec = ClusterSpec { build: old, ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let tunnels = Tunnels::connect(&fixture.client, 8)?;
     run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         let [first, second, third] = edges(cluster)?;
@@ -127,7 +124,7 @@ fn from_last_release(env: &TestEnv) -> Result {
 fn replace_build(cluster: &mut Cluster, probes: &[EchoProbe], edge: Edge, build: Build) -> Result {
     cluster.stop(edge)?;
     cluster.install(edge, build);
-    restart_and_rebalance(cluster, edge).context(format!("{edge} with another build"))?;
+    cluster.restart_and_rebalance(edge).context(format!("{edge} with another build"))?;
     wait_all_alive(probes)
 }
 

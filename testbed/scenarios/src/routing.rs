@@ -178,7 +178,7 @@ impl Peer {
     }
 
     fn segment(&self, cluster: &Cluster) -> Result<u64> {
-        cluster.sa(&self.charon.only_sa(self.name)?)?["segment"].as_u64().context("the SA has no segment")
+        cluster.segment_of(&self.charon.only_sa(self.name)?)
     }
 }
 

@@ -5,7 +5,6 @@ mod cases;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use cases::{Case, Expected, in_hex};
 use testbed_net::world::http::Server;
@@ -69,12 +68,7 @@ fn compare(env: &TestEnv, cases: fn(&Ca) -> Vec<Case>) -> Result {
     }
     let sides = [Side::new(env, "charon", &root)?, Side::new(env, "pontoon", &root)?];
     let [reference, ours] = sides.each_ref().map(|side| &side.world);
-    reference.assign_service_addresses()?;
-    let _charon = Charon::start(
-        &reference.gateway,
-        &reference.path("gateway"),
-        &Settings { crls: true, ..settings() },
-    )?;
+    let _charon = reference.start_strongswan(&Settings { crls: true, ..settings() })?;
     let node = Pontoon::start(ours, &Gateway::default().toml())?;
 
     let (file, mut differences, mut attempts) = (dir.join("swanctl.conf"), Vec::new(), 0);
@@ -110,18 +104,17 @@ fn load_into_charon(world: &World, dir: &Path) -> Result {
 impl Side {
     fn new(env: &TestEnv, name: &'static str, root: &Ca) -> Result<Side> {
         let world = World::new(env)?;
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).context("a clock")?.as_secs();
+        let now_s = testbed_support::now_us() / 1_000_000;
         let crl = Server::start(&world.server, CRL_PORT)?;
         crl.publish(CRL_PATH, root.revoke(&[REVOKED_SERIAL], (now_s - 60, now_s + 3_600)));
-        let client = Charon::start(&world.client, &world.path("client"), &settings())?;
+        let client = world.start_client(&settings())?;
         Ok(Side { name, client, _crl: crl, world })
     }
 
     /// Connects a client and disconnects it. Describes the result, unless it is the expected one.
     fn difference(&self, connection: &Connection, expected: Expected) -> Result<Option<String>> {
         let (client, name) = (&self.client, connection.name.as_str());
-        client.clear_credentials()?;
-        client.load(connection)?;
+        client.load_exclusively(connection)?;
         let mark = client.log_length();
         if client.initiate(name).is_err() {
             client.force_terminate(name)?;
@@ -158,7 +151,7 @@ fn utf8(env: &TestEnv) -> Result {
                   remote = { id = \"*@corp.org\", auth = \"psk\" }\nchildren.net.local_ts = \"10.10.0.0/24\"\n";
     fixture.cluster.any()?.apply(&(gateway.toml().replace("[\"alice\"]", "[\"Jürgen\"]") + by_key))?;
 
-    let alice = || Connection { vips: vec!["0.0.0.0"], ..Connection::client(ALICE) };
+    let alice = || Connection::ipv4_client(ALICE);
     let by_password = alice().with_password(&in_hex("jürgen"), PASSWORD, &root);
     let by_key = Connection { local_id: in_hex("jörg@corp.org"), ..alice() };
     for (name, connection) in [("jörg@corp.org", by_key), ("jürgen", by_password)] {

@@ -26,7 +26,7 @@ fn sessions(env: &TestEnv) -> Result {
     let gateway = Gateway { pools: vec![format!("{ADDRESS}/32")], ..Gateway::default() };
     let mut fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
     for user in [ALICE, BOB] {
-        fixture.client.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client(user) })?;
+        fixture.client.load(&Connection::ipv4_client(user))?;
     }
     let alice = rekeyed_and_moved(&fixture)?;
     let (bob, killed) = taken_over(&mut fixture)?;
@@ -68,10 +68,7 @@ fn sessions(env: &TestEnv) -> Result {
     let history = fixture.cluster.node(left).data_dir().join("history");
     ensure!(history.exists(), "{left} has no history");
     fixture.cluster.leave(left)?;
-    eventually(TIMEOUT, || {
-        ensure!(!history.exists(), "{left} has kept its history");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, !history.exists(), "{left} has kept its history")?;
     fixture.cluster.kill(lost)?;
     let node = fixture.cluster.node(survivor);
     wait_for(node, &[], |found| found["sessions"] == json!([bob, alice]))?;
@@ -91,8 +88,8 @@ fn rekeyed_and_moved(fixture: &ClusterFixture) -> Result<Value> {
     transfer()?;
     client.rekey_ike(ALICE)?;
     let first = eventually(TIMEOUT, || fixture.owner())?;
-    let second = cluster.edges().find(|edge| *edge != first).context("no other node")?;
-    let segment = cluster.sa(&client.only_sa(ALICE)?)?["segment"].as_u64().context("no segment")?;
+    let second = cluster.other_than(&[first])?;
+    let segment = cluster.segment_of(&client.only_sa(ALICE)?)?;
     cluster.move_segment(segment, second)?;
     transfer()?;
     let open = only(cluster.node(first), ALICE, |session| has_bytes(session, 3 * TRANSFER))?;
@@ -120,15 +117,12 @@ fn taken_over(fixture: &mut ClusterFixture) -> Result<(Value, Edge)> {
     fixture.ping()?;
     transfer_both_ways(&fixture.cluster.client, server(false), TRANSFER)?;
     let owner = fixture.cluster.owner_of(&fixture.client.only_sa(BOB)?)?;
-    let other = fixture.cluster.edges().find(|edge| *edge != owner).context("no other node")?;
+    let other = fixture.cluster.other_than(&[owner])?;
     // Only the owner's next periodic report writes a count while the session is open.
     let imported = |edge| fixture.cluster.node(edge).metric("pontoon_history_received_total", "");
     let before = imported(other)?;
     transfer_both_ways(&fixture.cluster.client, server(false), TRANSFER)?;
-    eventually(TIMEOUT, || {
-        ensure!(imported(other)? > before, "the owner has not reported the bytes");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, imported(other)? > before, "the owner has not reported the bytes")?;
     fixture.cluster.kill(owner)?;
     fixture.cluster.wait_settled()?;
     fixture.ping()?;
@@ -145,11 +139,9 @@ fn taken_over(fixture: &mut ClusterFixture) -> Result<(Value, Edge)> {
 
 fn store(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let data = world.path("node").join("data");
-    std::fs::create_dir_all(&data).context(data.display())?;
-    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "none"]).arg(&data))?;
+    let data = world.mount_small_disk("size=64m")?;
     let node = Pontoon::start(&world, &Gateway::default().toml())?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    let client = world.start_client(&Settings::default())?;
     client.load(&Connection { mobike: true, ..Connection::client(ALICE) })?;
     client.initiate(ALICE)?;
     let mut connected = Connected { client, node, world };
@@ -165,10 +157,7 @@ fn store(env: &TestEnv) -> Result {
         ..Connection::client(ALICE)
     })?;
     connected.client.initiate("again")?;
-    eventually(TIMEOUT, || {
-        ensure!(connected.node.sas()?.len() == 1, "the superseded SA remains");
-        Ok(())
-    })?;
+    wait_until!(TIMEOUT, connected.node.sas()?.len() == 1, "the superseded SA remains")?;
     let down = ike_events(&connected.node, "down")?;
     ensure!(down.len() == 1 && down[0]["why"] == "the peer has connected again", "{down:?}");
     ensure!(has_bytes(&down[0], 1) && down[0]["inner_addresses"][0].is_string(), "{down:?}");
@@ -179,8 +168,7 @@ fn store(env: &TestEnv) -> Result {
     let before = wait_for(&connected.node, &[], |found| found["sessions"][1]["bytes_exact"] == true)?;
 
     connected.node.stop()?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     let after = wait_for(&connected.node, &[], |found| count(found) == 2 && found["copying"] == json!([]))?;
     ensure!(
         after["sessions"][1] == before["sessions"][1] && after["gaps"] == json!([]),
@@ -189,10 +177,9 @@ fn store(env: &TestEnv) -> Result {
 
     connected.node.kill()?;
     std::fs::write(data.join("history/db"), vec![0x5a; 600_000]).context("history/db")?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     eventually(TIMEOUT, || connected.ping())?;
-    wait_for_health(&connected.node, "history-damaged", true)?;
+    connected.node.wait_health("history-damaged", Some(""), TIMEOUT)?;
     wait_for(&connected.node, &[], |found| count(found) == 2)?;
 
     // This leaves room for the Raft log, but less than the history's reserve.
@@ -202,7 +189,7 @@ fn store(env: &TestEnv) -> Result {
     connected.client.terminate("again")?;
     connected.client.initiate(ALICE)?;
     connected.ping()?;
-    wait_for_health(&connected.node, "history-stopped", true)?;
+    connected.node.wait_health("history-stopped", Some(""), TIMEOUT)?;
     wait_for(&connected.node, &[], |found| found["gaps"][0].is_object())?;
     std::fs::remove_file(data.join("filler")).context("filler")?;
     wait_for(&connected.node, &[], |found| {
@@ -212,7 +199,7 @@ fn store(env: &TestEnv) -> Result {
             && old["end"].is_string()
             && old["end_exact"] == false
     })?;
-    wait_for_health(&connected.node, "history-stopped", false)?;
+    connected.node.wait_health("history-stopped", None, TIMEOUT)?;
     let table = connected.node.cli(&["sessions"])?;
     env.note(format_args!("{}{}", table.stdout, table.stderr));
     ensure!(table.stderr.contains("may be missing"), "{table:?}");
@@ -233,14 +220,6 @@ fn wait_for(node: &Pontoon, arguments: &[&str], holds: impl Fn(&Value) -> bool) 
 fn only(node: &Pontoon, peer: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
     let found = wait_for(node, &["--peer", peer], |found| count(found) == 1 && holds(&found["sessions"][0]))?;
     Ok(found["sessions"][0].clone())
-}
-
-fn wait_for_health(node: &Pontoon, code: &str, is_raised: bool) -> Result {
-    eventually(TIMEOUT, || {
-        let health = node.json(&["status"])?["health"].to_string();
-        ensure!(health.contains(code) == is_raised, "{code}: {health}");
-        Ok(())
-    })
 }
 
 fn count(found: &Value) -> usize {

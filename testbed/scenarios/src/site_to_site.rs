@@ -74,7 +74,7 @@ fn sites(env: &TestEnv) -> Result {
         clusters[site].kill(owner)?;
         eventually(TIMEOUT, || check_traffic(&clusters))?;
         ensure!(one_tunnel(&clusters)? == tunnel, "the tunnel was replaced when {owner} was killed");
-        restart_and_rebalance(&mut clusters[site], owner)?;
+        clusters[site].restart_and_rebalance(owner)?;
         check_traffic(&clusters)?;
     }
     ensure!(one_tunnel(&clusters)? == tunnel, "the tunnel was replaced by the end of the run");

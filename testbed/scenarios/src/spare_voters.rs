@@ -3,6 +3,7 @@
 
 use crypto::rng::{OsRng, Rng};
 use testbed_net::world::disk::DiskFault;
+use testbed_net::world::pontoon::health_codes;
 
 use crate::prelude::*;
 
@@ -26,7 +27,7 @@ const LOAD_FOR: Duration = Duration::from_secs(6);
 fn stalled_disk(env: &TestEnv) -> Result {
     let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     wait_spare(&cluster, 1)?;
-    let (leader, stalled) = (cluster.leader()?, follower(&cluster)?);
+    let (leader, stalled) = (cluster.leader()?, cluster.follower()?);
     let commit = || cluster.node(leader).cli_ok(&["undrain"]).map(drop);
 
     let (warnings, started) = (lag_warnings(&cluster)?, Instant::now());
@@ -37,7 +38,7 @@ fn stalled_disk(env: &TestEnv) -> Result {
 
     let disk_fault = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
     eventually(TIMEOUT, || commit().and_then(|()| all_report(&cluster, stalled)))?;
-    let other = cluster.edges().find(|edge| ![leader, stalled].contains(edge)).context("three nodes")?;
+    let other = cluster.other_than(&[leader, stalled])?;
     expect_exit(cluster.node(other), &["leave"], 6, "").context(format!("`leave` relies on {stalled}"))?;
     let drained = cluster.node(leader).json(&["drain", &other.to_string()])?;
     ensure!(drained["safe_to_stop"] == false, "`drain` relies on {stalled}: {drained}");
@@ -48,8 +49,8 @@ fn stalled_disk(env: &TestEnv) -> Result {
 fn mtu_black_hole(env: &TestEnv) -> Result {
     let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     wait_spare(&cluster, 1)?;
-    let (leader, first) = (cluster.leader()?, follower(&cluster)?);
-    let second = cluster.edges().find(|edge| ![leader, first].contains(edge)).context("three nodes")?;
+    let (leader, first) = (cluster.leader()?, cluster.follower()?);
+    let second = cluster.other_than(&[leader, first])?;
     let drop_large =
         |edge: Edge| cluster.fabric.add_rule(&format!("ip daddr {} ip length > 1400 drop", edge.link()));
 
@@ -61,7 +62,7 @@ fn mtu_black_hole(env: &TestEnv) -> Result {
     drop_large(second)?;
     ensure!(cluster.node(leader).apply(&padded_gateway(8_000)).is_err(), "a commit without a majority");
     for edge in cluster.edges() {
-        let text = eventually(TIMEOUT, || health_text(cluster.node(edge), "no-quorum"))?;
+        let text = eventually(TIMEOUT, || cluster.node(edge).health_text("no-quorum"))?;
         env.note(format_args!("{edge}: {text}"));
     }
     cluster.fabric.heal()?;
@@ -76,11 +77,11 @@ fn all_report(cluster: &Cluster, lagging: Edge) -> Result {
         ensure!(quorum["up"] == 3 && quorum["spare"] == 0, "{edge} shows {quorum}");
         ensure!(node.metric("pontoon_quorum_spare_nodes", "")? == 0.0, "{edge} exports a spare node");
         ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes on {edge}");
-        let text = health_text(node, "voter-lagging")?;
+        let text = node.health_text("voter-lagging")?;
         ensure!(text.starts_with(&format!("{lagging} is ")) && !text.contains(';'), "{edge} reports: {text}");
         ensure!(member_row(node, lagging)?["replicating"] == false, "{edge} shows {lagging} as replicating");
     }
-    health_text(cluster.node(lagging), "catching-up").map(drop)
+    cluster.node(lagging).health_text("catching-up").map(drop)
 }
 
 fn lag_warnings(cluster: &Cluster) -> Result<usize> {
@@ -94,22 +95,11 @@ pub(super) fn wait_spare(cluster: &Cluster, spare: u64) -> Result {
             let status = cluster.node(edge).json(&["status"])?;
             ensure!(status["quorum"]["spare"] == spare, "{edge} shows {}", status["quorum"]);
             for code in ["no-quorum", "no-spare-node", "voter-lagging", "catching-up", "starting"] {
-                ensure!(raised(&status, code).is_none(), "{edge} still reports {code}");
+                ensure!(!health_codes(&status)?.contains_key(code), "{edge} still reports {code}");
             }
         }
         Ok(())
     })
-}
-
-/// Returns the text of a health code, or an error if it is not raised.
-pub(super) fn health_text(node: &Pontoon, code: &str) -> Result<String> {
-    let status = node.json(&["status"])?;
-    let text = raised(&status, code).map(str::to_owned);
-    text.context(format!("{} does not report {code}: {}", node.name(), status["health"]))
-}
-
-fn raised<'a>(status: &'a Value, code: &str) -> Option<&'a str> {
-    status["health"].as_array()?.iter().find(|health| health["code"] == code)?["text"].as_str()
 }
 
 /// Returns the row of `edge` in `pontoon members` on `node`.
@@ -117,11 +107,6 @@ pub(super) fn member_row(node: &Pontoon, edge: Edge) -> Result<Value> {
     let members = node.json(&["members"])?;
     let mut rows = members["members"].as_array().into_iter().flatten();
     rows.find(|row| row["name"] == *edge.to_string()).cloned().context(format!("no {edge} in {members}"))
-}
-
-pub(super) fn follower(cluster: &Cluster) -> Result<Edge> {
-    let leader = cluster.leader()?;
-    cluster.edges().find(|edge| *edge != leader).context("a follower")
 }
 
 /// Returns the default configuration, followed by about `bytes` of comments that differ with every call.

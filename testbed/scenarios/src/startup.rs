@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use super::spare_voters::{health_text, member_row, wait_spare};
+use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
 pub(super) const LIST: &[Scenario] = &[
@@ -30,7 +30,7 @@ fn cold_start(env: &TestEnv) -> Result {
     [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
 
     cluster.restart(alone)?;
-    eventually(TIMEOUT, || health_text(cluster.node(alone), "no-quorum"))?;
+    eventually(TIMEOUT, || cluster.node(alone).health_text("no-quorum"))?;
     cluster.stop(alone).context("a stop while it waits")?;
 
     let path = cluster.path("notify");
@@ -65,8 +65,8 @@ fn cold_start(env: &TestEnv) -> Result {
 }
 
 fn reports_waiting(node: &Pontoon) -> Result {
-    health_text(node, "no-quorum")?;
-    let starting = health_text(node, "starting")?;
+    node.health_text("no-quorum")?;
+    let starting = node.health_text("starting")?;
     ensure!(starting.contains("waiting for a majority"), "the health text is: {starting}");
     ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     expect_exit(node, &["wait", "--for", "ready", "--timeout", "1s"], 7, "")?;

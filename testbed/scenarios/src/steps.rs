@@ -14,13 +14,6 @@ pub fn edges<const N: usize>(cluster: &Cluster) -> Result<[Edge; N]> {
     cluster.edges().collect::<Vec<_>>().try_into().ok().context(format!("expected {N} machines"))
 }
 
-/// Restarts a node and waits until it owns its share of the segments.
-pub fn restart_and_rebalance(cluster: &mut Cluster, edge: Edge) -> Result {
-    cluster.restart(edge)?;
-    cluster.wait_ready()?;
-    cluster.wait_balanced()
-}
-
 /// Checks that a command exits with `code` (docs/reference/commands.md) and that its error output contains `reason`.
 pub fn expect_exit(node: &Pontoon, arguments: &[&str], code: i32, reason: &str) -> Result {
     let output = node.cli(arguments)?;

@@ -114,9 +114,8 @@ pub(super) fn configure_and_connect(world: &World, systemd: &Systemd) -> Result<
     systemd.run(&["pontoon", "init", "--name", "test"])?;
     systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
     systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
+    let client = world.start_client(&Settings::default())?;
+    client.connect(&Connection::client(ALICE))?;
     world.ping(SERVER.into(), 3)?;
     Ok(client)
 }

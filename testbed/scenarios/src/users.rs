@@ -65,7 +65,7 @@ impl Office {
             ..Gateway::default()
         };
         let cluster = Cluster::start(env, ClusterSpec::relaxed(), &without_secrets(&gateway))?;
-        let client = Charon::start(&cluster.client, &cluster.path("client"), &eap_mschapv2::settings())?;
+        let client = cluster.start_client(&eap_mschapv2::settings())?;
         let password_file = cluster.path("password").display().to_string();
         let text = format!("\u{feff}{PASSWORD}\r\n");
         std::fs::write(&password_file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())?;
@@ -77,11 +77,10 @@ impl Office {
     }
 
     fn load(&self, device: &str, user: &str, password: &str) -> Result {
-        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(device) };
+        let connection = Connection::ipv4_client(device);
         // charon's control interface takes other names than ASCII only in hexadecimal.
         let user = if user.is_ascii() { user.to_owned() } else { format!("fqdn:#{}", hex::encode(user)) };
-        self.fixture.client.clear_credentials()?;
-        self.fixture.client.load(&connection.with_password(&user, password, &self.root))
+        self.fixture.client.load_exclusively(&connection.with_password(&user, password, &self.root))
     }
 
     /// Connects one device of the client, and returns its inner address.
@@ -99,13 +98,11 @@ impl Office {
 
     /// Waits until the device has lost its IKE SA. It sends no liveness checks, so it must have received a Delete.
     fn expect_closed(&self, device: &str) -> Result {
-        eventually(TIMEOUT, || {
-            ensure!(
-                self.fixture.client.sas()?.iter().all(|sa| sa.name != device),
-                "{device} is still connected"
-            );
-            Ok(())
-        })
+        wait_until!(
+            TIMEOUT,
+            self.fixture.client.sas()?.iter().all(|sa| sa.name != device),
+            "{device} is still connected"
+        )
     }
 }
 
@@ -340,8 +337,7 @@ fn many_users(env: &TestEnv) -> Result {
         names.len() == total + 2 * SAMPLES as usize && names.is_sorted_by(|one, next| one < next);
     ensure!(is_complete, "the list has {} names, or they are out of order", names.len());
     node.kill()?;
-    node.restart()?;
-    node.wait_ready_again()?;
+    node.restart_and_wait()?;
     ensure!(node.cli_ok(&["-o", "tsv", "user", "list"])? == list, "the restart has changed the users");
     Ok(())
 }

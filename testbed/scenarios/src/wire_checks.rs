@@ -87,24 +87,29 @@ fn check_suite_with(env: &TestEnv, gateway: &Gateway, ike: &str, ike_suite: &str
 
     let spis = [(first.spi_i, first.spi_r), (second.spi_i, second.spi_r)];
     let keys = keys::from_charon(&connected.client.log(), &spis, ike_suite, esp)?;
-    let findings = tshark::verify(&outside, &keys)?;
+    verify_with_tshark(env, &outside, &keys)?;
+    check_injected_faults(&connected, &outside)
+}
+
+/// Checks that tshark accepts every ICV in a capture, and that it detects a flipped bit in IKE and in ESP.
+pub fn verify_with_tshark(env: &TestEnv, outside: &Path, keys: &keys::Keys) -> Result {
+    let findings = tshark::verify(outside, keys)?;
     findings.ike.must_hold("tshark on IKE")?;
     findings.esp.must_hold("tshark on ESP")?;
     env.note(format_args!(
         "tshark verified {} IKE messages and {} ESP packets",
         findings.ike.checked, findings.esp.checked
     ));
-    check_injected_faults(&connected, &outside, &keys)
-}
-
-/// Checks that tshark and each checker detect a fault injected into the capture that they passed.
-fn check_injected_faults(connected: &Connected, outside: &Path, keys: &keys::Keys) -> Result {
-    let bad = connected.world.path("flipped.pcap");
+    let bad = env.path("flipped.pcap");
     std::fs::write(&bad, with_flipped_bits(outside)?).context("flipped.pcap")?;
     let findings = tshark::verify(&bad, keys)?;
     ensure!(findings.ike.violations.len() == 1, "tshark missed a flipped IKE bit: {:?}", findings.ike);
     ensure!(findings.esp.violations.len() == 1, "tshark missed a flipped ESP bit: {:?}", findings.esp);
+    Ok(())
+}
 
+/// Checks that each checker detects a fault injected into the capture that it passed.
+fn check_injected_faults(connected: &Connected, outside: &Path) -> Result {
     let gateway_ip = IpAddr::V4(SERVICE);
     let mut packets = pcap::read(outside)?;
     let grants = grants(connected)?;
@@ -180,8 +185,7 @@ fn grants(connected: &Connected) -> Result<Vec<Grant>> {
 /// Drops the IKE_AUTH response, then kills and restarts the gateway. The client's retransmitted request must get a
 /// byte-identical response, which can only come from the Raft log.
 fn identical_response(env: &TestEnv) -> Result {
-    let mut connected =
-        Connected::loaded(env, &Gateway::default(), &Settings::default(), |connection| connection)?;
+    let mut connected = Connected::without_tunnel(env, &Gateway::default())?;
     let world = &connected.world;
     let nft = |rule: &str| world.client.run("nft", &[rule]).map(drop);
     nft("add table inet loss; add chain inet loss in { type filter hook input priority 0; }; \
@@ -196,8 +200,7 @@ fn identical_response(env: &TestEnv) -> Result {
             Ok(())
         })?;
         connected.node.kill()?;
-        connected.node.restart()?;
-        connected.node.wait_ready_again()?;
+        connected.node.restart_and_wait()?;
         world.client.run("nft", &["delete table inet loss"])?;
         connecting.join().map_err(|_| "the client panicked")?
     })?;
@@ -238,8 +241,7 @@ fn fails_closed(env: &TestEnv) -> Result {
     connected.client.initiate(ALICE)?;
     connected.node.kill()?;
     probe(&connected)?;
-    connected.node.restart()?;
-    connected.node.wait_ready_again()?;
+    connected.node.restart_and_wait()?;
     connected.ping()?;
     connected.node.stop()?;
     probe(&connected)?;
@@ -273,7 +275,7 @@ pub(super) fn send_probes(address: IpAddr) -> Result {
 }
 
 /// Returns the capture with one bit flipped in the last octet of one encrypted IKE message and of one ESP packet.
-pub fn with_flipped_bits(file: &Path) -> Result<Vec<u8>> {
+fn with_flipped_bits(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = std::fs::read(file).context(file.display())?;
     let (mut at, mut ike_done, mut esp_done) = (24, false, false);
     while at + 16 <= bytes.len() && !(ike_done && esp_done) {

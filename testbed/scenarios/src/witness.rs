@@ -39,7 +39,7 @@ fn failover(env: &TestEnv) -> Result {
         fixture.cluster.kill(failed)?;
         fixture.cluster.wait_served()?;
         fixture.ping()?;
-        restart_and_rebalance(&mut fixture.cluster, failed)?;
+        fixture.cluster.restart_and_rebalance(failed)?;
         let segments = fixture.cluster.node(witness).cli_ok(&["-o", "tsv", "segments"])?;
         ensure!(
             !segments.contains(&witness.to_string()),
@@ -72,7 +72,7 @@ fn elected(env: &TestEnv) -> Result {
 
     let cluster = &mut fixture.cluster;
     cluster.kill(first)?;
-    wait_status(cluster.node(witness), "no gateway responds")?;
+    cluster.node(witness).wait_status("no gateway responds", TIMEOUT)?;
     cluster.restart(second)?;
     eventually(TIMEOUT, || {
         let transferred = cluster.node(witness).log().contains("leadership transferred to a gateway");
@@ -98,11 +98,11 @@ fn commands(env: &TestEnv) -> Result {
     expect_exit(cluster.node(witness), &["init"], 1, "a witness cannot create a cluster")?;
 
     cluster.form(2, &Gateway::default().toml())?;
-    wait_status(cluster.node(first), "there are 2 voters, so the cluster tolerates no failure")?;
-    wait_status(cluster.node(first), "pontoon members promote")?;
+    cluster.node(first).wait_status("there are 2 voters, so the cluster tolerates no failure", TIMEOUT)?;
+    cluster.node(first).wait_status("pontoon members promote", TIMEOUT)?;
     let token = cluster.node(first).cli_ok(&["token", "create", "--role", "learner"])?;
     cluster.node(witness).cli_ok(&["join", &first.advertised(), "--token", token.trim()])?;
-    wait_status(cluster.node(first), "2 of 2 nodes up: none may fail")?;
+    cluster.node(first).wait_status("2 of 2 nodes up: none may fail", TIMEOUT)?;
     for expected in ["the cluster tolerates one failure", "nothing was done"] {
         let said = cluster.node(second).cli_ok(&["members", "promote", "edge-3"])?;
         ensure!(said.contains(expected), "the promotion printed {said}");
@@ -110,7 +110,7 @@ fn commands(env: &TestEnv) -> Result {
 
     let node = cluster.node(witness);
     node.wait_ready()?;
-    wait_status(node, "3 of 3 nodes up: one more may fail      witness")?;
+    node.wait_status("3 of 3 nodes up: one more may fail      witness", TIMEOUT)?;
     eventually(TIMEOUT, || {
         let status = node.json(&["status"])?;
         // The disk of a test machine may be slow.
@@ -155,12 +155,4 @@ fn check_role_is_fixed(cluster: &mut Cluster, gateway: Edge, witness_toml: &str)
         exec::tail(&log, 5)
     );
     Ok(())
-}
-
-fn wait_status(node: &Pontoon, wanted: &str) -> Result {
-    eventually(TIMEOUT, || {
-        let status = node.cli_ok(&["status"])?;
-        ensure!(status.contains(wanted), "the status of {} lacks {wanted:?}:\n{status}", node.name());
-        Ok(())
-    })
 }

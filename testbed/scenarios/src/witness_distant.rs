@@ -34,7 +34,7 @@ fn distant(env: &TestEnv) -> Result {
     ensure!(far < near + ROUND_TRIP / 2, "a set-up waits for the witness");
 
     let before = fixture.client.only_sa(ALICE)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, PROBE_INTERVAL)?;
+    let probe = fixture.probe(PROBE_INTERVAL)?;
     let mut late = Vec::new();
     for (fault, leads, usual_ms) in TAKEOVERS {
         let outage = take_over(&mut fixture, &probe, fault, leads)?;
@@ -68,8 +68,7 @@ fn take_over(fixture: &mut ClusterFixture, probe: &EchoProbe, fault: Fault, lead
     let leader = cluster.leader()?;
     let victim = cluster.gateways().find(|edge| (*edge == leader) == leads).context("the witness leads")?;
     let survivor = cluster.gateways().find(|edge| *edge != victim).context("no second gateway")?;
-    cluster
-        .move_segment(cluster.sa(&client.only_sa(ALICE)?)?["segment"].as_u64().context("segment")?, victim)?;
+    cluster.move_segment(cluster.segment_of(&client.only_sa(ALICE)?)?, victim)?;
     cluster.wait_no_moves()?;
 
     let (mark, started) = (cluster.node(survivor).log().len(), Instant::now());

@@ -27,15 +27,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ALIVE_REPLIES: usize = 100;
 
 fn job() -> Job {
-    Job { server: server(false), from: None, bytes: JOB_BYTES, seed: 3, in_flight: None }
+    Job::new(server(false), JOB_BYTES, 3)
 }
 
 fn moves(env: &TestEnv, steering: &'static str) -> Result {
     let spec = ClusterSpec { steering, workers: WORKERS, ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::connected(env, spec)?;
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
-    let probe = EchoProbe::start(&fixture.cluster.client, fixture.inner()?, Duration::from_millis(2))?;
-    let overflowed = fixture.cluster.overflowed()?;
+    let probe = fixture.probe(Duration::from_millis(2))?;
+    let losses = LossCheck::start(&fixture.cluster)?;
     for edge in fixture.cluster.edges() {
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         fixture.cluster.drain(edge)?;
@@ -43,9 +43,7 @@ fn moves(env: &TestEnv, steering: &'static str) -> Result {
         fixture.cluster.undrain(edge)?;
         fixture.cluster.wait_balanced()?;
     }
-    let counts = probe.count();
-    drop(probe);
-    fixture.cluster.check_lossless(counts, fixture.cluster.overflowed()? - overflowed)?;
+    losses.finish(env, &fixture.cluster, vec![probe])?;
     for (edge, workers) in fixture.cluster.edges().zip(WORKERS) {
         let metrics = fixture.cluster.node(edge).metrics()?;
         let running = metrics.lines().filter(|line| line.starts_with("pontoon_worker_bytes_total{")).count();
@@ -63,7 +61,7 @@ fn moves(env: &TestEnv, steering: &'static str) -> Result {
 
 fn relay(env: &TestEnv) -> Result {
     let spec = ClusterSpec { steering: "external", workers: WORKERS, ..ClusterSpec::relaxed() };
-    let fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let fixture = ClusterFixture::without_tunnel(env, spec)?;
     fixture.cluster.block_forwarding()?;
     set_next_hops(&fixture, &fixture.cluster.present())?;
     fixture.client.initiate(ALICE)?;

@@ -26,16 +26,30 @@ pub fn now_us() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
 }
 
-/// Retries `attempt` until it succeeds or `limit` elapses. Returns the last error on timeout.
+/// Retries `attempt` until it succeeds or `limit` elapses. Returns the last error on timeout. The pauses grow with the
+/// time waited, because most attempts start a process.
 pub fn eventually<T>(limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    const PAUSE_MIN: Duration = Duration::from_millis(20);
+    const PAUSE_MAX: Duration = Duration::from_millis(250);
     let start = Instant::now();
     loop {
         match attempt() {
             Ok(value) => return Ok(value),
             Err(stop) if stop.is_skip() || start.elapsed() >= limit => return Err(stop),
-            Err(_) => std::thread::sleep(Duration::from_millis(20)),
+            Err(_) => std::thread::sleep((start.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX)),
         }
     }
+}
+
+/// Waits until a condition holds. Returns an error with the formatted message once the limit has elapsed.
+#[macro_export]
+macro_rules! wait_until {
+    ($limit:expr, $condition:expr, $($sentence:tt)+) => {
+        $crate::eventually($limit, || {
+            $crate::ensure!($condition, $($sentence)+);
+            Ok(())
+        })
+    };
 }
 
 /// Appends all files with `extension` below `dir` to `found`, sorted. A missing directory has none.

@@ -220,6 +220,11 @@ impl Connection {
         }
     }
 
+    /// Like `client`, but requests only an IPv4 address.
+    pub fn ipv4_client(name: &str) -> Connection {
+        Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) }
+    }
+
     /// Returns a gateway for such clients.
     pub fn gateway() -> Connection {
         Connection {

@@ -143,6 +143,16 @@ impl Charon {
         self.vici()?.call_ok("clear-creds", &Section::new())
     }
 
+    /// Like `load`, after `clear_credentials`.
+    pub fn load_exclusively(&self, connection: &Connection) -> Result {
+        self.clear_credentials().and_then(|()| self.load(connection))
+    }
+
+    /// Loads a connection and initiates it.
+    pub fn connect(&self, connection: &Connection) -> Result {
+        self.load(connection).and_then(|()| self.initiate(&connection.name))
+    }
+
     /// Initiates a connection. On failure, returns charon's error.
     pub fn initiate(&self, connection: &str) -> Result {
         self.initiate_within(connection, Duration::from_secs(20))
@@ -158,13 +168,18 @@ impl Charon {
 
     /// Rekeys the Child SA of a connection and waits until the old one is gone.
     pub fn rekey_child(&self, connection: &str) -> Result {
-        let before = self.only_sa(connection)?;
-        let old = before.child()?.spi_in.clone();
+        let old = self.only_sa(connection)?;
         self.vici()?.call_ok("rekey", &Section::new().with("child", conf::CHILD).with("ike", connection))?;
-        eventually(Duration::from_secs(15), || {
-            let now = self.only_sa(connection)?;
+        self.wait_child_replaced(&old, Duration::from_secs(15))
+    }
+
+    /// Waits until the connection of `old` has one Child SA, and it is a new one.
+    pub fn wait_child_replaced(&self, old: &IkeSa, limit: Duration) -> Result {
+        let spi = &old.child()?.spi_in;
+        eventually(limit, || {
+            let now = self.only_sa(&old.name)?;
             let child = now.child()?;
-            ensure!(child.spi_in != old && child.state == "INSTALLED", "the Child SA is still {child:?}");
+            ensure!(child.spi_in != *spi && child.state == "INSTALLED", "the Child SA is still {child:?}");
             Ok(())
         })
     }
@@ -173,13 +188,15 @@ impl Charon {
     pub fn rekey_ike(&self, connection: &str) -> Result {
         let old = self.only_sa(connection)?;
         self.vici()?.call_ok("rekey", &Section::new().with("ike", connection))?;
-        eventually(Duration::from_secs(15), || {
-            let now = self.only_sa(connection)?;
-            ensure!(
-                now.spi_i != old.spi_i && now.state == "ESTABLISHED",
-                "the IKE SA is still {}",
-                now.state
-            );
+        self.wait_ike_replaced(&old, Duration::from_secs(15))
+    }
+
+    /// Waits until the connection of `old` has one IKE SA, and it is a new one.
+    pub fn wait_ike_replaced(&self, old: &IkeSa, limit: Duration) -> Result {
+        eventually(limit, || {
+            let now = self.only_sa(&old.name)?;
+            let is_new = now.spi_i != old.spi_i && now.spi_r != old.spi_r;
+            ensure!(is_new && now.state == "ESTABLISHED", "the IKE SA is still {now:?}");
             Ok(())
         })
     }

@@ -27,6 +27,8 @@ pub const PORT: u16 = 80;
 /// Timeout for a single read or write. A tunnel that is down for longer has failed.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// An HTTP server that runs until dropped.
 #[derive(Debug)]
 pub struct Server {
@@ -62,6 +64,12 @@ pub struct Job {
     pub seed: u64,
     /// Maximum bytes in flight, set through a download's receive window. `None` uses the kernel's default.
     pub in_flight: Option<usize>,
+}
+
+impl Job {
+    pub fn new(server: IpAddr, bytes: u64, seed: u64) -> Job {
+        Job { server, from: None, bytes, seed, in_flight: None }
+    }
 }
 
 impl Server {
@@ -160,20 +168,16 @@ pub fn finish(transfer: JoinHandle<Result<Result<Transfer>>>) -> Result<Transfer
     transfer.join().map_err(|_| "the transfer panicked")??
 }
 
-/// Fetches the body of a small page.
-pub fn page(namespace: &Netns, server: SocketAddr, path: &str) -> Result<String> {
-    let path = path.to_owned();
-    namespace.within(move || -> Result<String> {
-        let stream = TcpStream::connect_timeout(&server, Duration::from_secs(3)).context("connect")?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        write!(&stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
-        let mut text = Vec::new();
-        BufReader::new(&stream).read_to_end(&mut text)?;
-        let text = String::from_utf8_lossy(&text).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
-        ensure!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
-        Ok(body.to_owned())
-    })?
+/// Fetches a small page from `server`, an address with a port. Returns the status code and the body.
+pub fn get(namespace: &Netns, server: &str, path: &str) -> Result<(u16, String)> {
+    let address = server.parse().context(server)?;
+    let mut stream =
+        namespace.within(move || TcpStream::connect_timeout(&address, PAGE_TIMEOUT))?.context(server)?;
+    stream.set_read_timeout(Some(PAGE_TIMEOUT))?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
+    let text = std::io::read_to_string(stream).context(path)?;
+    let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
+    Ok((head.split(' ').nth(1).context(head)?.parse().context(head)?, body.to_owned()))
 }
 
 fn fetch(job: Job) -> Result<Transfer> {

@@ -42,6 +42,7 @@ pub mod unprivileged;
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ use pontoon::{Build, Machine};
 use site::Site;
 use testbed_support::netns::{self, Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
-use testbed_support::{ensure, sandbox};
+use testbed_support::{ensure, exec, sandbox};
 
 use crate::charon::{Charon, Settings};
 
@@ -250,6 +251,13 @@ impl World {
             witness: false,
             dir: self.path("node"),
         }
+    }
+
+    /// Mounts a tmpfs with these options as the node's data directory, and returns its path.
+    pub fn mount_small_disk(&self, options: &str) -> Result<PathBuf> {
+        let data = self.path("node/data");
+        std::fs::create_dir_all(&data).context(data.display())?;
+        exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", options, "none"]).arg(&data)).map(|_| data)
     }
 
     /// Returns a path in this network's directory.

@@ -1,7 +1,5 @@
 //! Reads a node's health through every interface that a monitoring system can use, and checks that they agree.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use testbed_support::ensure;
@@ -26,15 +24,7 @@ pub struct Monitor<'a> {
 impl Monitor<'_> {
     /// Sends a GET request. Returns the status code and the body.
     pub fn get(&self, path: &'static str) -> Result<(u16, String)> {
-        self.machine.within(move || -> Result<(u16, String)> {
-            let mut stream = TcpStream::connect(METRICS).context("connect")?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text).context(path)?;
-            let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
-            Ok((head.split(' ').nth(1).context(head)?.parse().context(head)?, body.to_owned()))
-        })?
+        super::http::get(self.machine, METRICS, path)
     }
 
     /// Waits until `status`, `status --check`, `/healthz` and `/metrics` all report `code`. Returns its text.

@@ -3,7 +3,8 @@
 //! It uses only the documented CLI and its output. `Pontoon::start` creates a single-node cluster; see `cluster` for
 //! several nodes.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
@@ -101,7 +102,13 @@ pub struct CliOutput {
 impl Pontoon {
     /// Starts a node, makes it a cluster of one, applies the gateway configuration, waits until it is ready.
     pub fn start(world: &World, gateway_toml: &str) -> Result<Pontoon> {
-        let mut node = Pontoon::start_empty(world)?;
+        Pontoon::start_on(world.machine(), gateway_toml)
+    }
+
+    /// Like `start`, with other node settings.
+    pub fn start_on(machine: Machine, gateway_toml: &str) -> Result<Pontoon> {
+        let mut node = Pontoon::spawn(machine)?;
+        node.wait_reachable()?;
         node.cli_ok(&["init", "--name", "test"])?;
         node.apply(gateway_toml)?;
         node.wait_ready()?;
@@ -109,20 +116,14 @@ impl Pontoon {
         Ok(node)
     }
 
-    /// Starts a node that is not a member of any cluster.
-    pub fn start_empty(world: &World) -> Result<Pontoon> {
-        Pontoon::on(world.machine())
-    }
-
-    /// Starts a node on a machine, reusing any state in the machine's directory.
-    pub fn on(machine: Machine) -> Result<Pontoon> {
+    /// Starts a node on a machine, reusing any state in the machine's directory. Does not wait for it.
+    pub(super) fn spawn(machine: Machine) -> Result<Pontoon> {
         let dir = &machine.dir;
         std::fs::create_dir_all(dir).context(dir.display())?;
         std::fs::write(dir.join("node.toml"), node_toml(&machine)).context("node.toml")?;
         let (log, build) = (dir.join("log"), machine.build);
         let mut node = Pontoon { daemon: None, machine, log, environment: Vec::new(), build };
         node.run()?;
-        node.wait_reachable()?;
         Ok(node)
     }
 
@@ -209,6 +210,11 @@ impl Pontoon {
     pub fn restart(&mut self) -> Result {
         ensure!(self.daemon.is_none(), "the node is still running");
         self.run()
+    }
+
+    /// Like `restart`, and waits until the node is ready.
+    pub fn restart_and_wait(&mut self) -> Result {
+        self.restart().and_then(|()| self.wait_ready_again())
     }
 
     /// Selects the build for the next start.
@@ -303,6 +309,45 @@ impl Pontoon {
         document["sas"].as_array().cloned().context("no list of SAs")
     }
 
+    /// Returns the raised health codes with their texts.
+    pub fn health(&self) -> Result<BTreeMap<String, String>> {
+        health_codes(&self.json(&["status"])?)
+    }
+
+    /// Returns the text of a health code, or an error if it is not raised.
+    pub fn health_text(&self, code: &str) -> Result<String> {
+        let mut health = self.health()?;
+        health.remove(code).context(format!("{} does not report {code}: {health:?}", self.name()))
+    }
+
+    /// Waits until a health code is raised and its text contains `text`, or with `None` until it is not raised.
+    pub fn wait_health(&self, code: &str, text: Option<&str>, limit: Duration) -> Result {
+        eventually(limit, || {
+            let health = self.health()?;
+            let found = health.get(code);
+            let matches = text.map_or(found.is_none(), |text| found.is_some_and(|it| it.contains(text)));
+            ensure!(matches, "expected {text:?} for {code}, but {} reports {health:?}", self.name());
+            Ok(())
+        })
+    }
+
+    /// Waits until the output of `pontoon status` contains `wanted`.
+    pub fn wait_status(&self, wanted: &str, limit: Duration) -> Result {
+        eventually(limit, || {
+            let status = self.cli_ok(&["status"])?;
+            ensure!(status.contains(wanted), "the status of {} lacks {wanted:?}:\n{status}", self.name());
+            Ok(())
+        })
+    }
+
+    pub fn wait_voters(&self, wanted: u64, limit: Duration) -> Result {
+        eventually(limit, || {
+            let voters = &self.json(&["status"])?["quorum"]["voters"];
+            ensure!(*voters == wanted, "{voters} voters, not {wanted}");
+            Ok(())
+        })
+    }
+
     /// Returns the events so far, one document each.
     pub fn events(&self) -> Result<Vec<Value>> {
         let text = self.cli_ok(&["-o", "json", "events"])?;
@@ -311,14 +356,18 @@ impl Pontoon {
 
     /// Returns the sum of a metric's samples whose line contains `label`.
     pub fn metric(&self, name: &str, label: &str) -> Result<f64> {
+        let sum = self.samples(name, label)?.into_iter().reduce(|sum, sample| sum + sample);
+        sum.context(format!("no metric {name} with {label:?}"))
+    }
+
+    pub(super) fn samples(&self, name: &str, label: &str) -> Result<Vec<f64>> {
         let text = self.metrics()?;
-        let mut found = text.lines().filter_map(|line| {
+        let found = text.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
             let own = rest.starts_with(['{', ' ']) && rest.contains(label);
             own.then(|| rest.rsplit(' ').next()?.parse::<f64>().ok()).flatten()
         });
-        let first = found.next().context(format!("no metric {name} with {label:?}"))?;
-        Ok(first + found.sum::<f64>())
+        Ok(found.collect())
     }
 
     /// Returns the metric lines of the non-zero drop counters.
@@ -330,8 +379,9 @@ impl Pontoon {
 
     /// Fetches `/metrics`.
     pub fn metrics(&self) -> Result<String> {
-        let address: SocketAddr = METRICS.parse().context("address")?;
-        http::page(&self.machine.namespace, address, "/metrics")
+        let (code, body) = http::get(&self.machine.namespace, METRICS, "/metrics")?;
+        ensure!(code == 200, "/metrics returned {code}: {body}");
+        Ok(body)
     }
 
     pub fn resident_kib(&self) -> Result<u64> {
@@ -353,6 +403,16 @@ impl Pontoon {
     pub fn data_dir(&self) -> PathBuf {
         self.machine.dir.join("data")
     }
+}
+
+/// Returns the health codes in a status document. The texts of a repeated code are concatenated.
+pub fn health_codes(status: &Value) -> Result<BTreeMap<String, String>> {
+    let mut codes = BTreeMap::<String, String>::new();
+    for entry in status["health"].as_array().context("no health in the status")? {
+        let (code, text) = entry["code"].as_str().zip(entry["text"].as_str()).context(entry)?;
+        codes.entry(code.to_owned()).or_default().push_str(text);
+    }
+    Ok(codes)
 }
 
 /// Runs CLI commands against one node, on its machine.

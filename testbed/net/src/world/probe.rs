@@ -63,6 +63,11 @@ impl EchoProbe {
         EchoProbe::with_len(client, from, interval, size_of::<u64>())
     }
 
+    /// Starts one probe for each of `addresses`.
+    pub fn start_all(client: &Netns, addresses: &[IpAddr], interval: Duration) -> Result<Vec<EchoProbe>> {
+        addresses.iter().map(|&from| EchoProbe::start(client, from, interval)).collect()
+    }
+
     /// Like `start`, but pads each datagram's 8-byte number to a payload of `len` bytes.
     pub fn with_len(client: &Netns, from: IpAddr, interval: Duration, len: usize) -> Result<EchoProbe> {
         let mut payload = vec![0; len];

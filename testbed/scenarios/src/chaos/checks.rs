@@ -4,9 +4,8 @@ use testbed_checkers::history::Absence;
 use testbed_checkers::i11_unauthenticated::{self, Burst};
 use testbed_checkers::s23_rekeys::{self, Rekey};
 use testbed_checkers::view::{Sa, View};
-use testbed_checkers::{i4_survives, i5_stays_deleted, i7_once, revisions, s5_skips};
+use testbed_checkers::{i4_survives, i5_stays_deleted, revisions, s5_skips};
 use testbed_net::fixtures::cluster::{grants, views};
-use testbed_net::world::echo;
 use testbed_support::now_us;
 
 use super::load::History;
@@ -85,8 +84,7 @@ fn check_at_most_once(
     seen: &CapturedTraffic,
     rounds: &[Round],
 ) -> Result {
-    let mut checker = i7_once::Checker::default();
-    seen.for_each_inside(fixture, |frame| checker.observe(frame, echo::PORT))?;
+    let checker = seen.deliveries(fixture)?;
     env.note(format_args!("{} datagrams were delivered twice", checker.duplicates()));
     checker.finish(DUPLICATES_MAX * rounds.len() as u64).must_hold("I7")
 }

@@ -152,7 +152,7 @@ fn client<'scope>(
     stop: &'scope AtomicBool,
 ) -> ScopedJoinHandle<'scope, Result> {
     scope.spawn(move || {
-        charon.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client(&name) })?;
+        charon.load(&Connection::ipv4_client(&name))?;
         while !stop.load(Ordering::Relaxed) {
             let up = history.exchange("IKE_AUTH", || charon.initiate_within(&name, CONNECT_WITHIN))
                 && history.exchange("child rekey", || charon.rekey_child(&name))

@@ -10,10 +10,9 @@
 use std::net::IpAddr;
 
 use crypto::rng::{Rng, SeededRng};
-use testbed_checkers::{i1_no_repeats, i7_once, i8_closed};
+use testbed_checkers::{i1_no_repeats, i8_closed};
 use testbed_net::fixtures::inner_networks;
 use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_net::world::echo;
 use testbed_net::world::switch::Impairment;
 
 use super::checks::DUPLICATES_MAX;
@@ -30,7 +29,7 @@ const OVERLAP: Duration = Duration::from_secs(2);
 pub fn run(env: &TestEnv, nodes: usize, seed: u64) -> Result {
     let mut rng = SeededRng::new(seed);
     let spec = ClusterSpec { nodes, impairment_seed: Some(seed), ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     fixture.cluster.turn_offloads_off()?;
     let capture = fixture.cluster.capture(SnapLen::Headers)?;
     let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
@@ -82,18 +81,18 @@ pub fn run(env: &TestEnv, nodes: usize, seed: u64) -> Result {
     let seen = CapturedTraffic::read(&fixture, capture.stop()?)?;
     i1_no_repeats::check(&seen.outside).must_hold("I1")?;
     i8_closed::check_outside(&seen.outside, &inner_networks()?).must_hold("I8")?;
-    let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&fixture, |frame| once.observe(frame, echo::PORT))?;
+    let once = seen.deliveries(&fixture)?;
     once.finish(DUPLICATES_MAX).must_hold("I7")
 }
 
 /// Runs `recover`, kills the daemon `delay` after its point of no return, and waits until the next one is ready.
 fn recover_with_crash(cluster: &mut Cluster, survivor: Edge, delay: Duration) -> Result {
     let _command = cluster.node(survivor).spawn_cli(&["recover", "--accept-risk", "lose-quorum"])?;
-    eventually(TIMEOUT, || {
-        ensure!(cluster.node(survivor).log().contains("cluster recovered"), "{survivor} has not recovered");
-        Ok(())
-    })?;
+    wait_until!(
+        TIMEOUT,
+        cluster.node(survivor).log().contains("cluster recovered"),
+        "{survivor} has not recovered"
+    )?;
     std::thread::sleep(delay);
     cluster.kill(survivor)?;
     cluster.start_daemon(survivor)?;

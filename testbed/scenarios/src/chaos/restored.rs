@@ -33,10 +33,7 @@ impl Restore {
         let mut backups: Vec<Backup> = shuffled.iter().map(snapshot).collect::<Result<_>>()?;
         for &edge in shuffled {
             let target = applied(cluster, edge)? + ENTRIES_LOST_MIN;
-            eventually(TIMEOUT, || {
-                ensure!(applied(cluster, edge)? >= target, "{edge} has not applied entry {target}");
-                Ok(())
-            })?;
+            wait_until!(TIMEOUT, applied(cluster, edge)? >= target, "{edge} has not applied entry {target}")?;
         }
         if nemesis == Nemesis::RestoredMajority {
             let leader = cluster.leader()?;

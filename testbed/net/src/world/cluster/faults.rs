@@ -34,6 +34,22 @@ impl Cluster {
         Ok(())
     }
 
+    /// Restarts a killed node and waits until it owns segments again.
+    pub fn restart_and_rebalance(&mut self, edge: Edge) -> Result {
+        self.restart(edge)?;
+        self.wait_ready()?;
+        self.wait_balanced()
+    }
+
+    /// Kills a node, rewrites its `node.toml`, and waits until it answers again.
+    pub fn restart_with_node_toml(&mut self, edge: Edge, edit: impl FnOnce(&str) -> String) -> Result {
+        self.kill(edge)?;
+        let path = self.path(&format!("{edge}/node.toml"));
+        std::fs::write(&path, edit(&std::fs::read_to_string(&path)?))?;
+        self.restart(edge)?;
+        self.nodes[edge.0].wait_reachable()
+    }
+
     /// Starts a node's daemon and waits until it answers. Unlike after `restart`, the node stays absent.
     pub fn start_daemon(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].restart()?;

@@ -13,15 +13,19 @@ impl Cluster {
         self.placement()?.first().and_then(|place| place.owner).context("segment 0 has no owner")
     }
 
-    /// Drops all frames between nodes on the outside and inside networks until `heal`, as a private VLAN does. Returns
-    /// once the nodes use only the relay.
-    pub fn block_forwarding(&self) -> Result {
+    /// Drops all frames between nodes on the outside and inside networks until `heal`, as a private VLAN does.
+    pub fn isolate_nodes(&self) -> Result {
         let mut paths = Vec::new();
         for (net, from) in self.edges().flat_map(|from| [(Net::Outside, from), (Net::Inside, from)]) {
             let port = |edge: Edge| Port::new(net, &edge.to_string());
             paths.extend(self.edges().filter(|to| *to != from).map(|to| (port(from), port(to))));
         }
-        self.fabric.cut_paths(&paths)?;
+        self.fabric.cut_paths(&paths)
+    }
+
+    /// Like `isolate_nodes`, and returns once the nodes use only the relay.
+    pub fn block_forwarding(&self) -> Result {
+        self.isolate_nodes()?;
         self.wait_forwarding_peers("", 0)
     }
 
@@ -38,6 +42,12 @@ impl Cluster {
                 Ok(())
             })
         })
+    }
+
+    /// Like `total`, for a counter that does not exist before its first increment.
+    pub fn counter(&self, metric: &str, label: &str) -> Result<u64> {
+        let of_node = |edge| Ok(self.node(edge).samples(metric, label)?.iter().sum::<f64>() as u64);
+        self.present().into_iter().map(of_node).sum()
     }
 
     /// Returns the sum of a counter over the present nodes.

@@ -38,7 +38,7 @@ use super::pontoon::{Build, Machine, Pontoon};
 use super::probe::ProbeCounts;
 use super::site::Site;
 use super::{CLIENT, INNER_DEVICE, OUTER_DEVICE, TestEnv, eventually, sandbox};
-use crate::charon::IkeSa;
+use crate::charon::{Charon, IkeSa, Settings};
 
 /// The client's TUN device, created by strongSwan's libipsec.
 const TUNNEL_DEVICE: &str = "ipsec0";
@@ -211,6 +211,7 @@ impl Cluster {
         for edge in (0..spec.nodes).map(Edge) {
             cluster.add(edge, spec)?;
         }
+        cluster.nodes.iter_mut().try_for_each(Pontoon::wait_reachable)?;
         Ok(cluster)
     }
 
@@ -229,7 +230,7 @@ impl Cluster {
         machine.ip(&format!("route add default via {}", site.at(CLIENT)))?;
         machine.configure_as_gateway()?;
         let second_path = spec.second_path.then(|| self.add_second_path(edge, &machine)).transpose()?;
-        self.nodes.push(Pontoon::on(Machine {
+        self.nodes.push(Pontoon::spawn(Machine {
             namespace: machine.clone(),
             dir: self.dir.join(&name),
             name,
@@ -255,8 +256,13 @@ impl Cluster {
             self.join(edge)?;
         }
         self.node(Edge(0)).apply(gateway_toml)?;
-        self.wait_ready()?;
+        self.present().into_iter().try_for_each(|edge| self.node(edge).wait_ready().context(edge))?;
         self.wait_settled()
+    }
+
+    /// Starts strongSwan on the client machine, without a connection.
+    pub fn start_client(&self, settings: &Settings) -> Result<Charon> {
+        Charon::start(&self.client, &self.path("client"), settings)
     }
 
     // --------------------------------------------------------------------------------------- grow and shrink
@@ -317,6 +323,15 @@ impl Cluster {
         })
     }
 
+    pub fn follower(&self) -> Result<Edge> {
+        self.other_than(&[self.leader()?])
+    }
+
+    /// Returns the first node, present or not, that is not in `excluded`.
+    pub fn other_than(&self, excluded: &[Edge]) -> Result<Edge> {
+        self.edges().find(|edge| !excluded.contains(edge)).context("no other node")
+    }
+
     /// Returns the gateway's entry for a client's IKE SA. The queried node may learn of it slightly after the client.
     pub fn sa(&self, tunnel: &IkeSa) -> Result<Value> {
         eventually(APPLY_TIMEOUT, || {
@@ -329,6 +344,15 @@ impl Cluster {
     /// Returns the node that owns a client's tunnel.
     pub fn owner_of(&self, tunnel: &IkeSa) -> Result<Edge> {
         Edge::named(self.sa(tunnel)?["owner"].as_str().context("the tunnel has no owner")?)
+    }
+
+    pub fn segment_of(&self, tunnel: &IkeSa) -> Result<u64> {
+        self.sa(tunnel)?["segment"].as_u64().context("the tunnel has no segment")
+    }
+
+    /// Returns the epoch of each segment, which rises with every change of its owner.
+    pub fn epochs(&self) -> Result<Vec<u64>> {
+        Ok(self.placement()?.iter().map(|place| place.epoch).collect())
     }
 
     /// Returns all 256 segments, as one node sees them.
@@ -385,11 +409,9 @@ impl Cluster {
     /// Waits until no segment has moved for `QUIET_PERIOD`, so that rebalancing is complete.
     pub fn wait_no_moves(&self) -> Result {
         eventually(SETTLE_TIMEOUT, || {
-            let epochs =
-                || -> Result<Vec<u64>> { Ok(self.placement()?.iter().map(|place| place.epoch).collect()) };
-            let before = epochs()?;
+            let before = self.epochs()?;
             std::thread::sleep(QUIET_PERIOD);
-            ensure!(epochs()? == before, "segments are still moving");
+            ensure!(self.epochs()? == before, "segments are still moving");
             Ok(())
         })
     }
@@ -405,14 +427,16 @@ impl Cluster {
         })
     }
 
+    /// Returns a node's own row in its status.
+    pub fn own_status(&self, edge: Edge) -> Result<Value> {
+        let status = self.node(edge).json(&["status"])?;
+        let own = status["nodes"].as_array().into_iter().flatten().find(|it| it["name"] == *edge.to_string());
+        own.cloned().context("the node is missing from its own status")
+    }
+
     /// Returns the applied index and state digest that a node reports for itself.
     pub fn digest(&self, edge: Edge) -> Result<(Edge, u64, String)> {
-        let status = self.node(edge).json(&["status"])?;
-        let nodes = status["nodes"].as_array().context("no list of nodes")?;
-        let own = nodes
-            .iter()
-            .find(|node| node["name"] == *edge.to_string())
-            .context("the node is missing from its own status")?;
+        let own = self.own_status(edge)?;
         let applied = own["applied"].as_u64().context("no applied index")?;
         Ok((edge, applied, own["digest"].as_str().context("no digest")?.to_owned()))
     }
@@ -434,23 +458,10 @@ impl Cluster {
     /// Returns the number of inbound ESP packets that present nodes accepted, or dropped as replayed, unclaimed or for
     /// an unknown SPI.
     pub fn esp_processed(&self) -> Result<u64> {
-        let counts = [
-            "pontoon_esp_packets_total{direction=\"in\"} ",
-            "pontoon_esp_dropped_packets_total{reason=\"replay\"} ",
-            "pontoon_esp_dropped_packets_total{reason=\"unknown_spi\"} ",
-            // With `replay = "strict"`: not a replay, but beyond the sequence numbers that the owner has claimed.
-            "pontoon_esp_dropped_packets_total{reason=\"claim\"} ",
-        ];
-        let mut processed = 0;
-        for edge in self.present() {
-            let metrics = self.node(edge).metrics()?;
-            let found =
-                metrics.lines().filter_map(|line| counts.iter().find_map(|name| line.strip_prefix(name)));
-            for count in found {
-                processed += count.parse::<u64>().context(count)?;
-            }
-        }
-        Ok(processed)
+        let dropped = |reason| self.counter("pontoon_esp_dropped_packets_total", &format!("\"{reason}\""));
+        let accepted = self.counter("pontoon_esp_packets_total", "direction=\"in\"")?;
+        // `claim`, with `replay = "strict"`: not a replay, but beyond the sequence numbers that the owner has claimed.
+        Ok(accepted + dropped("replay")? + dropped("unknown_spi")? + dropped("claim")?)
     }
 
     /// Returns the datagrams that all machines' kernels dropped at full socket or TUN queues.
