@@ -1,24 +1,28 @@
-//! The AES modes that only some peers need, built on the block function: the MACs XCBC (RFC 3566) and CMAC (RFC 4493),
-//! CTR (RFC 3686) and CCM (RFC 3610, RFC 4309).
+//! The AES modes that only some peers need: the MACs XCBC (RFC 3566) and CMAC (RFC 4493), CTR (RFC 3686) and CCM
+//! (RFC 3610, RFC 4309).
 //!
-//! Both backends use this implementation: aws-lc-rs has neither XCBC nor CCM. Nothing here allocates per message.
+//! Both backends use the RustCrypto crates for these. XCBC has no crate, and is built on the block function. Nothing
+//! here allocates per message.
 
-use aes::cipher::{BlockCipherEncrypt, KeyInit};
+use aes::cipher::consts::{U8, U11, U12, U16};
+use aes::cipher::{
+    BlockCipherEncClosure, BlockCipherEncrypt, BlockSizeUser, InnerIvInit, KeyInit, StreamCipher,
+};
 use aes::{Aes128Enc, Aes192Enc, Aes256Enc};
+use ccm::AeadInOut;
+use cmac::digest::common::InnerInit;
+use cmac::{Cmac, Mac};
+use ctr::{Ctr32BE, CtrCore};
 use zeroize::Zeroizing;
 
 use super::{AEAD_IV_LEN, AES_BLOCK_LEN, CCM_SALT_LEN, SALT_LEN};
-use crate::hash::ct_eq;
 
 type Block = [u8; AES_BLOCK_LEN];
 type Iv = [u8; AEAD_IV_LEN];
 
 const KEY_CHECKED: &str = "the length of the key was checked";
-/// The blocks of key stream that are computed at once, so that the processor can overlap them.
-const BATCH_BLOCKS: usize = 8;
-/// In IPsec, CCM encodes the length of a message in four octets (RFC 4309, 2). The flags hold that number less one.
-const CCM_LENGTH_FLAGS: u8 = 3;
 
+/// An expanded key of any of the three lengths.
 enum Aes {
     Aes128(Aes128Enc),
     Aes192(Aes192Enc),
@@ -34,72 +38,31 @@ impl Aes {
         }
     }
 
-    /// Encrypts each block of `whole_blocks` separately.
-    fn encrypt(&self, whole_blocks: &mut [u8]) {
-        let blocks = aes::Block::slice_as_chunks_mut(whole_blocks).0;
-        match self {
-            Aes::Aes128(aes) => aes.encrypt_blocks(blocks),
-            Aes::Aes192(aes) => aes.encrypt_blocks(blocks),
-            Aes::Aes256(aes) => aes.encrypt_blocks(blocks),
-        }
-    }
-
     fn encrypted(&self, mut block: Block) -> Block {
-        self.encrypt(&mut block);
+        self.encrypt_block((&mut block).into());
         block
     }
+}
 
-    /// Applies the key stream of the counter blocks that follow `base`, whose last four octets are zero.
-    fn apply_stream(&self, base: Block, text: &mut [u8]) {
-        let mut counter = u128::from_be_bytes(base);
-        for part in text.chunks_mut(BATCH_BLOCKS * AES_BLOCK_LEN) {
-            let mut stream = [0; BATCH_BLOCKS * AES_BLOCK_LEN];
-            for block in stream.as_chunks_mut::<AES_BLOCK_LEN>().0 {
-                counter += 1;
-                *block = counter.to_be_bytes();
-            }
-            self.encrypt(&mut stream);
-            xor(part, &stream);
+impl BlockSizeUser for Aes {
+    type BlockSize = U16;
+}
+
+impl BlockCipherEncrypt for Aes {
+    fn encrypt_with_backend(&self, work: impl BlockCipherEncClosure<BlockSize = U16>) {
+        match self {
+            Aes::Aes128(aes) => aes.encrypt_with_backend(work),
+            Aes::Aes192(aes) => aes.encrypt_with_backend(work),
+            Aes::Aes256(aes) => aes.encrypt_with_backend(work),
         }
     }
 }
 
-/// A CBC-MAC in progress. The newest block is encrypted only when more input follows, because the modes end differently.
-struct Chain<'a> {
-    aes: &'a Aes,
-    state: Block,
-    /// The octets of the newest block.
-    filled: usize,
-}
-
-impl<'a> Chain<'a> {
-    fn new(aes: &'a Aes) -> Chain<'a> {
-        Chain { aes, state: [0; AES_BLOCK_LEN], filled: 0 }
-    }
-
-    fn update(&mut self, mut data: &[u8]) {
-        while !data.is_empty() {
-            if self.filled == AES_BLOCK_LEN {
-                self.aes.encrypt(&mut self.state);
-                self.filled = 0;
-            }
-            let (part, rest) = data.split_at(data.len().min(AES_BLOCK_LEN - self.filled));
-            xor(&mut self.state[self.filled..], part);
-            (self.filled, data) = (self.filled + part.len(), rest);
-        }
-    }
-
-    /// Completes the newest block with zeros.
-    fn pad(&mut self) {
-        self.filled = AES_BLOCK_LEN;
-    }
-}
-
-/// AES-XCBC-MAC or AES-CMAC, which differ only in how they derive their three keys.
+/// AES-XCBC-MAC or AES-CMAC.
 pub(crate) struct BlockMac {
     aes: Aes,
-    /// Masks for a last block that is complete, and for one that is padded.
-    masks: Zeroizing<[Block; 2]>,
+    /// XCBC's masks for a last block that is complete, and for one that is padded. `None` selects CMAC.
+    xcbc_masks: Option<Zeroizing<[Block; 2]>>,
 }
 
 impl BlockMac {
@@ -112,7 +75,7 @@ impl BlockMac {
         }
         let outer = Aes::new(&fitted[..]);
         let keys = Zeroizing::new([1, 2, 3].map(|constant| outer.encrypted([constant; AES_BLOCK_LEN])));
-        BlockMac { aes: Aes::new(&keys[0]), masks: Zeroizing::new([keys[1], keys[2]]) }
+        BlockMac { aes: Aes::new(&keys[0]), xcbc_masks: Some(Zeroizing::new([keys[1], keys[2]])) }
     }
 
     /// Takes a key of any length, as the PRF does (RFC 4615, 3).
@@ -120,25 +83,31 @@ impl BlockMac {
         if key.len() != AES_BLOCK_LEN {
             return BlockMac::cmac(&Zeroizing::new(BlockMac::cmac(&[0; AES_BLOCK_LEN]).sign(&[key]))[..]);
         }
-        let double = |block: Block| {
-            let number = u128::from_be_bytes(block);
-            ((number << 1) ^ ((number >> 127).wrapping_neg() & 0x87)).to_be_bytes()
-        };
-        let aes = Aes::new(key);
-        let first = double(aes.encrypted([0; AES_BLOCK_LEN]));
-        BlockMac { aes, masks: Zeroizing::new([first, double(first)]) }
+        BlockMac { aes: Aes::new(key), xcbc_masks: None }
     }
 
     /// Computes the MAC of the concatenated pieces.
     pub(crate) fn sign(&self, pieces: &[&[u8]]) -> Block {
-        let mut chain = Chain::new(&self.aes);
-        pieces.iter().for_each(|piece| chain.update(piece));
-        let is_padded = chain.filled < AES_BLOCK_LEN;
-        if is_padded {
-            chain.update(&[0x80]);
+        let Some(masks) = &self.xcbc_masks else {
+            let mac = pieces.iter().fold(Cmac::inner_init(&self.aes), Mac::chain_update);
+            return mac.finalize().into_bytes().into();
+        };
+        let (mut state, mut filled) = ([0; AES_BLOCK_LEN], 0);
+        for mut data in pieces.iter().copied() {
+            while !data.is_empty() {
+                // A block is encrypted only when more input follows, because the last one is masked first.
+                if filled == AES_BLOCK_LEN {
+                    (state, filled) = (self.aes.encrypted(state), 0);
+                }
+                let (part, rest) = data.split_at(data.len().min(AES_BLOCK_LEN - filled));
+                xor(&mut state[filled..], part);
+                (filled, data) = (filled + part.len(), rest);
+            }
         }
-        xor(&mut chain.state, &self.masks[usize::from(is_padded)]);
-        self.aes.encrypted(chain.state)
+        // The padding, unless the block is complete.
+        xor(&mut state[filled..], &[0x80]);
+        xor(&mut state, &masks[usize::from(filled < AES_BLOCK_LEN)]);
+        self.aes.encrypted(state)
     }
 }
 
@@ -155,10 +124,8 @@ impl Ctr {
 
     /// Encrypts or decrypts.
     pub(super) fn apply(&self, iv: Iv, text: &mut [u8]) {
-        let mut base = [0; AES_BLOCK_LEN];
-        base[..SALT_LEN].copy_from_slice(&self.salt);
-        base[SALT_LEN..][..AEAD_IV_LEN].copy_from_slice(&iv);
-        self.aes.apply_stream(base, text);
+        let first = self.salt.into_iter().chain(iv).chain(1_u32.to_be_bytes()).collect();
+        Ctr32BE::from_core(CtrCore::inner_iv_init(&self.aes, &first)).apply_keystream(text);
     }
 }
 
@@ -168,6 +135,21 @@ pub(super) struct Ccm {
     salt: [u8; CCM_SALT_LEN],
 }
 
+/// Evaluates `$call` with `$mode` bound to the CCM type for an ICV of `$len` octets.
+macro_rules! with_icv_len {
+    ($len:expr, $aes:expr, |$mode:ident| $call:expr) => {
+        match $len {
+            8 => with_icv_len!(@U8, $aes, $mode, $call),
+            12 => with_icv_len!(@U12, $aes, $mode, $call),
+            _ => with_icv_len!(@U16, $aes, $mode, $call),
+        }
+    };
+    (@$size:ty, $aes:expr, $mode:ident, $call:expr) => {{
+        let $mode = ccm::Ccm::<&Aes, $size, U11>::from($aes);
+        $call
+    }};
+}
+
 impl Ccm {
     /// Uses the first `CCM_SALT_LEN` octets of `salt`.
     pub(super) fn new(key: &[u8], [salt @ .., _]: [u8; SALT_LEN]) -> Ccm {
@@ -175,49 +157,20 @@ impl Ccm {
     }
 
     pub(super) fn seal(&self, iv: Iv, aad: &[u8], text: &mut [u8], icv: &mut [u8]) {
-        let tag = self.tag(iv, aad, text, icv.len());
-        icv.copy_from_slice(&tag[..icv.len()]);
-        self.aes.apply_stream(self.counter_zero(iv), text);
+        let nonce = self.salt.into_iter().chain(iv).collect();
+        with_icv_len!(icv.len(), &self.aes, |mode| {
+            let tag = mode.encrypt_inout_detached(&nonce, aad, text.into());
+            icv.copy_from_slice(&tag.expect("a datagram is far shorter than 2^32 octets"));
+        });
     }
 
     /// Returns false if the ICV is wrong. `text` is then zeroed.
     #[must_use]
     pub(super) fn open(&self, iv: Iv, aad: &[u8], text: &mut [u8], icv: &[u8]) -> bool {
-        self.aes.apply_stream(self.counter_zero(iv), text);
-        let is_authentic = ct_eq(&self.tag(iv, aad, text, icv.len())[..icv.len()], icv);
-        if !is_authentic {
-            text.fill(0);
-        }
-        is_authentic
-    }
-
-    fn counter_zero(&self, iv: Iv) -> Block {
-        let mut block = [0; AES_BLOCK_LEN];
-        block[0] = CCM_LENGTH_FLAGS;
-        block[1..][..CCM_SALT_LEN].copy_from_slice(&self.salt);
-        block[1 + CCM_SALT_LEN..][..AEAD_IV_LEN].copy_from_slice(&iv);
-        block
-    }
-
-    /// Computes the encrypted tag (RFC 3610, 2.2 and 2.3). A datagram is far shorter than the 2^32 octets that fit.
-    fn tag(&self, iv: Iv, aad: &[u8], plaintext: &[u8], icv_len: usize) -> Block {
-        let mut first = self.counter_zero(iv);
-        first[0] |= (u8::from(!aad.is_empty()) << 6) | ((icv_len as u8 / 2 - 1) << 3);
-        first[AES_BLOCK_LEN - 4..].copy_from_slice(&(plaintext.len() as u32).to_be_bytes());
-        let mut chain = Chain::new(&self.aes);
-        chain.update(&first);
-        let [a, b, c, d] = (aad.len() as u32).to_be_bytes();
-        match aad.len() {
-            0 => {}
-            1..0xff00 => chain.update(&[c, d]),
-            _ => chain.update(&[0xff, 0xfe, a, b, c, d]),
-        }
-        chain.update(aad);
-        chain.pad();
-        chain.update(plaintext);
-        let mut tag = self.aes.encrypted(chain.state);
-        xor(&mut tag, &self.aes.encrypted(self.counter_zero(iv)));
-        tag
+        let nonce = self.salt.into_iter().chain(iv).collect();
+        with_icv_len!(icv.len(), &self.aes, |mode| {
+            icv.try_into().is_ok_and(|tag| mode.decrypt_inout_detached(&nonce, aad, text.into(), tag).is_ok())
+        })
     }
 }
 
@@ -283,6 +236,8 @@ mod tests {
             assert_eq!([&data[..], &icv[..]].concat(), sealed, "{}", text(case, "id"));
             assert!(ccm.open(iv, &aad, &mut data, &icv));
             assert_eq!(data, plain);
+            icv[0] ^= 1;
+            assert!(!ccm.open(iv, &aad, &mut data, &icv) && data.iter().all(|byte| *byte == 0));
         }
     }
 }

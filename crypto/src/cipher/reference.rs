@@ -78,62 +78,46 @@ impl Aead {
     }
 }
 
-pub(super) enum CbcEncrypt {
+pub(super) enum Cbc {
     Aes128(Aes128),
     Aes192(Aes192),
     Aes256(Aes256),
 }
 
-impl CbcEncrypt {
-    pub(super) fn new(key: &[u8]) -> CbcEncrypt {
+impl Cbc {
+    pub(super) fn new(key: &[u8]) -> Cbc {
         match key.len() {
-            16 => CbcEncrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
-            24 => CbcEncrypt::Aes192(Aes192::new_from_slice(key).expect(KEY_CHECKED)),
-            _ => CbcEncrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
+            16 => Cbc::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
+            24 => Cbc::Aes192(Aes192::new_from_slice(key).expect(KEY_CHECKED)),
+            _ => Cbc::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
 
     pub(super) fn encrypt(&self, iv: CbcIv, in_out: &mut [u8]) {
         let iv = &iv.into();
         match self {
-            CbcEncrypt::Aes128(aes) => {
+            Cbc::Aes128(aes) => {
                 cbc::Encryptor::inner_iv_init(aes.clone(), iv).encrypt_blocks(blocks(in_out));
             }
-            CbcEncrypt::Aes192(aes) => {
+            Cbc::Aes192(aes) => {
                 cbc::Encryptor::inner_iv_init(aes.clone(), iv).encrypt_blocks(blocks(in_out));
             }
-            CbcEncrypt::Aes256(aes) => {
+            Cbc::Aes256(aes) => {
                 cbc::Encryptor::inner_iv_init(aes.clone(), iv).encrypt_blocks(blocks(in_out));
             }
-        }
-    }
-}
-
-pub(super) enum CbcDecrypt {
-    Aes128(Aes128),
-    Aes192(Aes192),
-    Aes256(Aes256),
-}
-
-impl CbcDecrypt {
-    pub(super) fn new(key: &[u8]) -> CbcDecrypt {
-        match key.len() {
-            16 => CbcDecrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
-            24 => CbcDecrypt::Aes192(Aes192::new_from_slice(key).expect(KEY_CHECKED)),
-            _ => CbcDecrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
 
     pub(super) fn decrypt(&self, iv: CbcIv, in_out: &mut [u8]) {
         let iv = &iv.into();
         match self {
-            CbcDecrypt::Aes128(aes) => {
+            Cbc::Aes128(aes) => {
                 cbc::Decryptor::inner_iv_init(aes.clone(), iv).decrypt_blocks(blocks(in_out));
             }
-            CbcDecrypt::Aes192(aes) => {
+            Cbc::Aes192(aes) => {
                 cbc::Decryptor::inner_iv_init(aes.clone(), iv).decrypt_blocks(blocks(in_out));
             }
-            CbcDecrypt::Aes256(aes) => {
+            Cbc::Aes256(aes) => {
                 cbc::Decryptor::inner_iv_init(aes.clone(), iv).decrypt_blocks(blocks(in_out));
             }
         }

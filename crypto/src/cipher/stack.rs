@@ -31,12 +31,12 @@ pub(super) enum Aead {
 
 pub(super) enum CbcEncrypt {
     Fast(Box<fast::CbcEncrypt>),
-    Reference(Box<reference::CbcEncrypt>),
+    Reference(Box<reference::Cbc>),
 }
 
 pub(super) enum CbcDecrypt {
     Fast(Box<fast::CbcDecrypt>),
-    Reference(Box<reference::CbcDecrypt>),
+    Reference(Box<reference::Cbc>),
 }
 
 /// An HMAC, or one of the MACs that take its place.
@@ -103,7 +103,7 @@ impl CbcEncrypt {
     pub(super) fn new(stack: Stack, key: &[u8]) -> CbcEncrypt {
         match stack {
             Stack::Fast => CbcEncrypt::Fast(Box::new(fast::CbcEncrypt::new(key))),
-            Stack::Reference => CbcEncrypt::Reference(Box::new(reference::CbcEncrypt::new(key))),
+            Stack::Reference => CbcEncrypt::Reference(Box::new(reference::Cbc::new(key))),
         }
     }
 
@@ -120,7 +120,7 @@ impl CbcDecrypt {
     pub(super) fn new(stack: Stack, key: &[u8]) -> CbcDecrypt {
         match stack {
             Stack::Fast => CbcDecrypt::Fast(Box::new(fast::CbcDecrypt::new(key))),
-            Stack::Reference => CbcDecrypt::Reference(Box::new(reference::CbcDecrypt::new(key))),
+            Stack::Reference => CbcDecrypt::Reference(Box::new(reference::Cbc::new(key))),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Password-based decryption: PBES2 and PBES1 (RFC 8018, 6), the schemes of PKCS #12 (RFC 7292, appendices B and C),
 //! and OpenSSL's traditional PEM encryption.
+//!
+//! The `pkcs5` crate would read fewer files: it decrypts only PBES2, requires DER, and limits a salt to 32 bytes.
 
 use std::num::NonZeroU32;
 
