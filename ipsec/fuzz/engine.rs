@@ -14,9 +14,9 @@ use ipsec::record::Guard;
 use ipsec::types::{Epoch, Incarnation, MessageId, Segment};
 use ipsec::wire::{ExchangeType, Header, Message, PayloadType, Payloads};
 
-use super::gateway::policy;
-use super::lab::Lab;
-use super::world::{World, config};
+use crate::common::gateway::policy;
+use crate::common::lab::Lab;
+use crate::common::world::{World, config};
 
 /// The maximum steps per input. More steps take longer and find nothing new.
 const STEPS_MAX: usize = 12;
@@ -131,7 +131,7 @@ pub fn inbound(data: &[u8]) {
             assert!(sources(packet.clone(), tos).is_empty());
         }
     }
-    assert!(world.client.seal(&super::world::inner_packet(), &mut packet));
+    assert!(world.client.seal(&crate::common::world::inner_packet(), &mut packet));
     assert_eq!(sources(packet, 0).len(), 1);
 }
 

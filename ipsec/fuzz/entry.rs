@@ -6,15 +6,6 @@
 
 #[path = "engine.rs"]
 mod engine;
-#[allow(dead_code, reason = "tests use more of it")]
-#[path = "../tests/common/gateway.rs"]
-mod gateway;
-#[allow(dead_code, clippy::unwrap_used, reason = "tests use more of it")]
-#[path = "../tests/engine/lab.rs"]
-mod lab;
-#[allow(dead_code, reason = "tests use more of it")]
-#[path = "../tests/common/world.rs"]
-mod world;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};

@@ -1,11 +1,11 @@
-//! The seeds of the wire format targets, made from the messages that our own encoder builds in `tests/common/cases.rs`.
+//! The seeds of the wire format targets, made from the messages that our own encoder builds in `tests/it/common/cases.rs`.
 
 use ipsec::spec::{IKE_HEADER_LEN, NON_ESP_MARKER};
 use ipsec::types::ChildSpi;
 use ipsec::wire::{Header, PayloadType, esp};
 
-use crate::cases::{self, BODY_AT};
-use crate::entry::SMALL_PAYLOADS;
+use super::entry::SMALL_PAYLOADS;
+use crate::common::cases::{self, BODY_AT};
 
 /// The target, the name of the file, and the input.
 type Seed = (&'static str, &'static str, Vec<u8>);

@@ -3,6 +3,13 @@
 #![no_main]
 #![allow(clippy::unwrap_used, reason = "fuzz targets report failures by panicking")]
 
+#[allow(dead_code, clippy::unwrap_used, reason = "tests use more of it")]
+#[path = "../../ipsec/tests/it/common"]
+mod common {
+    pub mod gateway;
+    pub mod lab;
+    pub mod world;
+}
 #[path = "../../ipsec/fuzz/entry.rs"]
 mod entry;
 

@@ -142,11 +142,11 @@ pub(super) fn authenticate_peer<'a>(
         let chosen = ppk::choose(connection, (half_open.suite.prf, &half_open.keys), payloads, ctx);
         let verified = chosen.and_then(|(auth, mixed)| {
             let input = half_open.peer_auth_input(mixed.as_deref());
-            let proof = verify(input, connection, (id_i, &peer_id, &local_id), (payloads, &auth), ctx);
-            Ok((proof.map_err(|reason| explain::with_ppk(reason, mixed.is_some()))?, mixed))
+            let credential = verify(input, connection, (id_i, &peer_id, &local_id), (payloads, &auth), ctx);
+            Ok((credential.map_err(|reason| explain::with_ppk(reason, mixed.is_some()))?, mixed))
         });
         match verified {
-            Ok((Proof { certified, psk }, mixed)) => {
+            Ok((PeerCredential { certified, psk }, mixed)) => {
                 let (peer_id, ppk_id) =
                     (peer_id.clone(), ppk::peer_ppk_id(payloads).filter(|_| mixed.is_some()));
                 let peer = PeerAuthenticated {
@@ -169,7 +169,7 @@ pub(super) fn authenticate_peer<'a>(
 }
 
 /// The credential with which a peer authenticated.
-pub(super) struct Proof {
+pub(super) struct PeerCredential {
     pub certified: Option<CertificationPath>,
     pub psk: Option<UsedSecret>,
 }
@@ -183,7 +183,7 @@ pub(super) fn verify(
     (id, peer_id, local_id): (&Id, &Identity, &Identity),
     (payloads, auth): (&Payloads, &wire::Auth),
     ctx: &Context<'_>,
-) -> Result<Proof, Reason> {
+) -> Result<PeerCredential, Reason> {
     match (&connection.remote_auth, auth.method) {
         (Auth::Psk, AuthMethod::SHARED_KEY) => {
             let mut keys =
@@ -197,14 +197,15 @@ pub(super) fn verify(
             };
             let (found, _) =
                 keys.iter().find(|(_, key)| input.verify_shared_key(key, id, auth)).ok_or(failure)?;
-            Ok(Proof { certified: None, psk: Some(UsedSecret::new(SecretKind::Psk, &[], found)) })
+            Ok(PeerCredential { certified: None, psk: Some(UsedSecret::new(SecretKind::Psk, &[], found)) })
         }
         (Auth::Certificate(authorities), method) if method != AuthMethod::SHARED_KEY => {
             let path = match verify_raw_key(input, (connection, authorities), (id, peer_id), auth)? {
                 Some(path) => path,
                 None => verify_signature(input, authorities, (id, peer_id), payloads, auth, ctx)?,
             };
-            check_identity_type(connection, peer_id).map(|()| Proof { certified: Some(path), psk: None })
+            check_identity_type(connection, peer_id)
+                .map(|()| PeerCredential { certified: Some(path), psk: None })
         }
         (Auth::Eap | Auth::Radius(_) | Auth::Tls(_), _) => {
             Err(Cause::AuthMethod.because("the connection requires EAP"))

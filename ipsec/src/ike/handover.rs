@@ -384,8 +384,9 @@ mod tests {
         let server = Some(Server { seed: Secret::from([3; 32]), flights, signature: Some(vec![4; 64]) });
         let (name, received, unsent) = (b"anna".to_vec(), vec![5; 100], vec![6; 40]);
         let tls = TlsSession { name: name.clone(), server, received, unsent, user: None };
-        let proven = User { certified: Some(samples::certified()), ..user() };
-        let failed = TlsSession { name, unsent: vec![7; 50], user: Some(proven), ..TlsSession::default() };
+        let authenticated = User { certified: Some(samples::certified()), ..user() };
+        let failed =
+            TlsSession { name, unsent: vec![7; 50], user: Some(authenticated), ..TlsSession::default() };
         let by_tls = [Stage::Tls(tls), Stage::Tls(failed)];
         let all = [
             ("half-open-eap.v1.bin", stages.to_vec()),

@@ -22,7 +22,7 @@
 //! | negotiation | `negotiate`, `ke_retry`, `nat` |
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
-//! | locally triggered actions | `timeout`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
+//! | locally triggered actions | `timeout`, `dpd`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
 pub mod keys;
@@ -32,6 +32,7 @@ mod certificate_checks;
 mod create_child;
 mod crl_wait;
 mod diagnosis;
+mod dpd;
 mod eap;
 mod event;
 mod exchange;

@@ -1,4 +1,4 @@
-//! Timer-driven actions of an IKE SA: retransmission, timeout, liveness checks, rekeys and deletion.
+//! Timer-driven actions of an IKE SA: retransmission, timeout, rekeys and deletion. Liveness checks are in `dpd`.
 //!
 //! Each IKE SA does one thing at a time, closing first. Our request window is one, so an outstanding request blocks all
 //! other requests (IK-16).
@@ -11,7 +11,7 @@ use crate::types::{ChildSpi, Spi};
 use crate::wire::ExchangeType;
 
 use super::exchange::{OutgoingRequest, down_event};
-use super::informational::{delete_children, delete_ike, liveness_request};
+use super::informational::{delete_children, delete_ike};
 use super::rekey_ike::awaits_collision_result;
 use super::sa::Sa;
 use super::terminate::closing_steps;
@@ -166,36 +166,6 @@ impl Endpoint {
         self.check_liveness(record, ctx)
     }
 
-    /// Starts a liveness check if one is due. Inbound traffic on any Child SA counts as liveness (RFC 7296, 2.4).
-    /// Postpones the check if the segment has exceeded its rate of checks, or needs its commits for stale SAs.
-    //= IK-87
-    fn check_liveness(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
-        let dpd_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.dpd_ms);
-        let sa = self.sas.get_mut(&record.spi)?;
-        let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in)).max();
-        sa.timers.last_activity = sa.timers.last_activity.max(packets.unwrap_or_default());
-        if dpd_ms == 0 || sa.timers.last_activity.after(dpd_ms) > ctx.now {
-            sa.timers.liveness_deferrals = 0;
-            return None;
-        }
-        if sa.timers.liveness_not_before > ctx.now {
-            return None;
-        }
-        let burst_ms = limits::LIVENESS_BURST * limits::LIVENESS_SPACING_MS;
-        let booked_ms = self.liveness_booked_until.since(ctx.now);
-        let is_limited =
-            booked_ms >= burst_ms && sa.timers.liveness_deferrals < limits::LIVENESS_DEFERRALS_MAX;
-        if is_limited || self.recovery.has_queue() {
-            // The random part spreads the checks that a takeover has made due together.
-            sa.timers.liveness_not_before = ctx.now.after(dpd_ms - ctx.rng.u64() % dpd_ms.div_ceil(2));
-            sa.timers.liveness_deferrals += u8::from(is_limited);
-            return None;
-        }
-        self.liveness_booked_until = ctx.now.after(booked_ms.min(burst_ms) + limits::LIVENESS_SPACING_MS);
-        (sa.timers.last_activity, sa.timers.liveness_deferrals) = (ctx.now, 0);
-        self.request_with(record, Vec::new(), liveness_request(), ctx)
-    }
-
     fn execute(
         &mut self,
         record: &Arc<IkeRecord>,
@@ -278,7 +248,7 @@ impl Endpoint {
     }
 
     /// Commits the request together with `steps`. The request is sent after the commit.
-    fn request_with(
+    pub(super) fn request_with(
         &mut self,
         record: &Arc<IkeRecord>,
         mut steps: Vec<Step>,

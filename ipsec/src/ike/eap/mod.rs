@@ -99,9 +99,9 @@ impl Endpoint {
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         match initial_state(half_open, datagram, payloads, ctx) {
             // Windows sends its address in IDi, so always request the EAP identity.
-            Ok((eap, proof)) => {
+            Ok((eap, own_auth)) => {
                 let identity = request(header, EapType::IDENTITY, &[]);
-                self.eap_step(header, datagram, proof.with(identity), eap, ExchangeResult::Done)
+                self.eap_step(header, datagram, own_auth.with(identity), eap, ExchangeResult::Done)
             }
             Err(refused) => self.fail(header, datagram, unauthenticated(), refused),
         }
@@ -210,8 +210,8 @@ impl Endpoint {
                     ctx,
                 );
                 match ended {
-                    Ok((peer, proof)) => {
-                        let message = (connection.name.clone(), proof);
+                    Ok((peer, own_auth)) => {
+                        let message = (connection.name.clone(), own_auth);
                         self.establish(
                             VerifiedAuth::new(header, datagram, eap.first_request, message, peer),
                             ctx,
@@ -354,12 +354,15 @@ fn initial_state<'a>(
     }
     let credential =
         authentication::requested_credential(connection, payloads, ctx.gateway).unwrap_or(credential);
-    let proof = match eap_only {
+    let own_auth = match eap_only {
         true => Payloads::default().with(Payload::IdR(Id::new(&connection.local_id))),
         false => authentication::by_certificate(half_open, connection, credential)
             .map_err(|reason| refused(reason).on(connection))?,
     };
-    Ok((Eap { first_request, connection: connection.name.clone(), eap_only, stage: Stage::Identity }, proof))
+    Ok((
+        Eap { first_request, connection: connection.name.clone(), eap_only, stage: Stage::Identity },
+        own_auth,
+    ))
 }
 
 /// Returns true if a connection for the EAP identity `name` uses passwords.

@@ -222,10 +222,10 @@ fn admit<'a>(
     datagram: &Datagram,
     presented: &Connection,
     (eap, name): (&Eap, &[u8]),
-    proven: Established,
+    established: Established,
     ctx: &Context<'a>,
 ) -> Result<(&'a Connection, User), Failure> {
-    let Established { mut chain, key } = proven;
+    let Established { mut chain, key } = established;
     chain.truncate(CERTIFICATES_MAX);
     let own = chain.first().ok_or(Cause::CertMissing.because("no certificate"))?;
     let names = candidate_identities(own, name, eap.first_request.id_i().and_then(|id| id.identity()));

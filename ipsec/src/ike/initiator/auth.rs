@@ -307,8 +307,8 @@ fn verify_responder(
     let (sk_p, int_auth) = (&mixed.as_ref().unwrap_or(&record.keys).pr, &IntAuth(ours.int_auth.clone()));
     let input = AuthInput { prf, message, nonce, sk_p, int_auth };
     let identities = (id, &claimed_id, &record.local_id);
-    let proof = authentication::verify(input, connection, identities, (payloads, auth), ctx);
-    let certified = proof.map_err(|reason| with_ppk(reason, mixed.is_some()))?.certified;
+    let credential = authentication::verify(input, connection, identities, (payloads, auth), ctx);
+    let certified = credential.map_err(|reason| with_ppk(reason, mixed.is_some()))?.certified;
     Ok(VerifiedResponder { identity: claimed_id, certified, mixed })
 }
 

@@ -139,23 +139,26 @@ impl Endpoint {
     ) -> Result<Action, DropReason> {
         let spi = header.spi_r;
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
-        let proven = authentication::authenticate_peer(half_open, datagram, payloads, ctx).and_then(
+        let authenticated = authentication::authenticate_peer(half_open, datagram, payloads, ctx).and_then(
             |(connection, peer)| match authentication::responder_auth(
                 half_open, connection, &peer, payloads, ctx,
             ) {
-                Ok(proof) => Ok((connection.name.clone(), peer, proof)),
+                Ok(own_auth) => Ok((connection.name.clone(), peer, own_auth)),
                 Err(reason) => Err(explain::of_request(reason, payloads).on(connection)),
             },
         );
-        let (connection, peer, proof) = match proven {
-            Ok(proven) => proven,
+        let (connection, peer, own_auth) = match authenticated {
+            Ok(authenticated) => authenticated,
             //= IK-51
             Err(refused) => {
                 let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
                 return self.fail(header, datagram, answer, refused);
             }
         };
-        self.establish(VerifiedAuth::new(header, datagram, payloads.clone(), (connection, proof), peer), ctx)
+        self.establish(
+            VerifiedAuth::new(header, datagram, payloads.clone(), (connection, own_auth), peer),
+            ctx,
+        )
     }
 
     /// Establishes the IKE SA of an authenticated peer, with its first Child SA if one can be negotiated.

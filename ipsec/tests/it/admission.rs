@@ -1,0 +1,220 @@
+//! Configuration changes with established tunnels: which SAs are deleted, and at what rate.
+
+use crypto::Secret;
+use crypto::mschapv2::PasswordHash;
+use ipsec::admission::{self, Deletion, Denial};
+use ipsec::client::{self, Client, ClientCommand, EndReason};
+use ipsec::limits::{DELETE_INTERVAL_MS, SELECTORS_PER_SIDE};
+use ipsec::policy::{Auth, Child, Gateway, IdPattern, Selector, SharedSecret, Start};
+use ipsec::record::{IkeRecord, Phase};
+use ipsec::types::Millis;
+
+use crate::ca::Key;
+use crate::certificates::Corp;
+use crate::common::lab::{Lab, client_config, net, policy};
+use crate::eap;
+use crate::start::Sites;
+
+const NOW: Millis = Millis(1_700_000_001_000);
+const PSK: &str = "a long shared secret";
+
+type Edit = fn(&mut Gateway);
+
+fn secret(id: &str, value: &str) -> SharedSecret {
+    SharedSecret {
+        name: id.into(),
+        ids: vec![IdPattern(id.into())],
+        psk: Secret::from_slice(value.as_bytes()),
+    }
+}
+
+fn selectors(networks: &[&str]) -> Vec<Selector> {
+    networks.iter().map(|text| Selector::network(net(text))).collect()
+}
+
+fn child(gateway: &mut Gateway) -> &mut Child {
+    &mut gateway.connections[0].children[0]
+}
+
+/// Connects Anna, who has her own key besides a wildcard key and uses one of two optional PPKs.
+fn connected() -> (Lab, Client) {
+    let secrets = vec![secret("*", "another key"), secret("anna@example.org", PSK)];
+    let ppks = vec![secret("first", "first PPK"), secret("second", "second PPK")];
+    let mut lab = Lab::with(Gateway { secrets, ppks, ..policy() });
+    let ppk = Some(client::Ppk { id: "first".into(), key: Secret::from_slice(b"first PPK"), required: true });
+    let client = lab.connect(client::Config { ppk, ..client_config("anna") });
+    (lab, client)
+}
+
+fn exchange(lab: &mut Lab, client: &mut Client) {
+    let sent = lab.sleep(0);
+    lab.continue_with(client, &sent);
+}
+
+#[test]
+fn config_change_deletes_only_unadmitted_sas() {
+    let cases: [(Edit, Option<Denial>, bool); 19] = [
+        (|it| it.connections.clear(), Some(Denial::Connection), false),
+        (
+            |it| it.connections[0].remote_id = IdPattern("b*@example.org".into()),
+            Some(Denial::Identity),
+            false,
+        ),
+        (|it| it.connections[0].remote_id = IdPattern("Anna@*".into()), None, false),
+        (|it| it.connections[0].remote_auth = Auth::Eap, Some(Denial::Secret), false),
+        (|it| it.secrets.clear(), Some(Denial::Secret), false),
+        (|it| it.secrets.truncate(1), Some(Denial::Secret), false),
+        (|it| it.secrets = vec![secret("*", PSK)], None, false),
+        (|it| it.secrets[1] = secret("anna@example.org", "a new key"), None, true),
+        (|it| it.secrets[0] = secret("*", "a new key"), None, false),
+        (|it| it.ppks.retain(|ppk| ppk.name != "first"), Some(Denial::Secret), false),
+        (|it| it.ppks.truncate(1), None, false),
+        (|it| it.ppks[0] = secret("first", "a new PPK"), None, true),
+        (|it| it.pools[0].addresses = vec![net("10.99.0.128/25")], Some(Denial::Lease), false),
+        (|it| child(it).name = "other".into(), Some(Denial::Children), false),
+        (|it| child(it).local_ts = selectors(&["10.10.0.0/25"]), Some(Denial::Children), false),
+        (|it| child(it).local_ts[0].protocol = 6, Some(Denial::Children), false),
+        (|it| child(it).local_ts = selectors(&["10.10.0.128/25", "10.10.0.0/25"]), None, false),
+        (|it| child(it).remote_ts = selectors(&["10.20.0.0/16"]), Some(Denial::Children), false),
+        (|it| it.connections[0].ike.reverse(), None, false),
+    ];
+    for (number, (edit, denial, replaced)) in cases.into_iter().enumerate() {
+        for takeover in [false, true] {
+            let (mut lab, mut client) = connected();
+            lab.run(&mut client, ClientCommand::RekeyIke);
+            let (old, record) = (lab.gateway.clone(), lab.only());
+            edit(&mut lab.gateway);
+            assert_eq!(
+                admission::deletion(&lab.gateway, &record, NOW),
+                denial.map(Deletion::Ike),
+                "case {number}"
+            );
+            if denial.is_none() {
+                assert_eq!(
+                    admission::uses_replaced_secret(&old, &lab.gateway, &record),
+                    replaced,
+                    "case {number}"
+                );
+            }
+            if takeover {
+                lab.take_over();
+            } else {
+                lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+            }
+            exchange(&mut lab, &mut client);
+            assert_eq!(client.ended(), denial.map(|_| EndReason::GatewayDeleted), "case {number}");
+        }
+    }
+}
+
+#[test]
+fn records_of_an_older_release_are_checked_without_their_secrets() {
+    let (lab, _client) = connected();
+    let record = IkeRecord { secrets: Vec::new(), ..(*lab.only()).clone() };
+    let edited = |edit: Edit| {
+        let mut gateway = lab.gateway.clone();
+        edit(&mut gateway);
+        (
+            admission::admit(&gateway, &record, NOW).err(),
+            admission::uses_replaced_secret(&lab.gateway, &gateway, &record),
+        )
+    };
+    assert_eq!(edited(|it| it.secrets.clear()), (Some(Denial::Secret), false));
+    assert_eq!(edited(|it| it.secrets[1] = secret("anna@example.org", "a new key")), (None, true));
+    let without_ppk: Edit = |it| (it.ppks, it.connections[0].ppk.required) = (Vec::new(), true);
+    assert_eq!(edited(without_ppk), (Some(Denial::Secret), false));
+}
+
+#[test]
+fn a_password_removed_during_eap_admits_no_tunnel() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = Lab::with(eap::policy(&corp));
+    let (mut client, mut request) = eap::log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
+    for _ in 0..5 {
+        let reply = eap::send(&mut lab, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    let users = std::mem::take(&mut lab.gateway.users);
+    lab.settle(&mut client, request);
+    assert!(lab.records.is_empty() && !client.is_up());
+
+    lab.gateway.users = users;
+    let (mut client, request) = eap::log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
+    lab.settle(&mut client, request);
+    let mut new = lab.gateway.clone();
+    new.users[0].password = PasswordHash::of("a new password");
+    assert_eq!(admission::deletion(&new, &lab.only(), NOW), None);
+    assert!(admission::uses_replaced_secret(&lab.gateway, &new, &lab.only()));
+}
+
+#[test]
+fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
+    let mut lab = Lab::new();
+    let mut clients = ["a", "b", "c"].map(|name| lab.connect(client_config(name)));
+    let established = |lab: &Lab| lab.records.values().filter(|it| it.phase == Phase::Established).count();
+    child(&mut lab.gateway).local_ts = selectors(&["10.10.0.0/25"]);
+    lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+    assert_eq!((lab.sleep(0).len(), established(&lab)), (1, 2));
+
+    // The two queued peers rekey their Child SA and their IKE SA.
+    for record in lab.records.clone().values().filter(|it| it.phase == Phase::Established) {
+        let client =
+            clients.iter_mut().find(|it| it.children()[0].spi_out == record.children[0].spi_in).unwrap();
+        for command in [ClientCommand::RekeyChild(client.children()[0].spi_in), ClientCommand::RekeyIke] {
+            lab.run(client, command);
+        }
+    }
+    for record in lab.records.values().filter(|it| it.phase == Phase::Established) {
+        let left = admission::restricted(&lab.gateway.connections[0], record, &record.children[0]);
+        assert_eq!(left.unwrap().0, selectors(&["10.10.0.0/25"]));
+    }
+    lab.sleep(DELETE_INTERVAL_MS - 1);
+    assert_eq!(established(&lab), 2);
+    lab.sleep(1);
+    assert_eq!(established(&lab), 1);
+    lab.gateway = policy();
+    lab.sleep(DELETE_INTERVAL_MS);
+    assert_eq!(established(&lab), 1);
+}
+
+#[test]
+fn removing_a_child_deletes_only_its_sa() {
+    let add = |gateway: &mut Gateway, local: &str, remote: &str| {
+        let (local_ts, remote_ts) = (selectors(&[local]), selectors(&[remote]));
+        let second = Child { name: "second".into(), local_ts, remote_ts, ..child(gateway).clone() };
+        gateway.connections[0].children.push(second);
+    };
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        add(lyon, "172.16.1.0/24", "172.16.2.0/24");
+        add(paris, "172.16.2.0/24", "172.16.1.0/24");
+    });
+    sites.pass_in_steps(3_000);
+    let before = sites.lyon.only();
+    assert_eq!(before.children.len(), 2);
+    sites.lyon.gateway.connections[0].children.truncate(1);
+    sites.lyon.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+    sites.pass_in_steps(1_000);
+    let after = sites.lyon.only();
+    assert_eq!((after.spi, &after.children[..]), (before.spi, &before.children[..1]));
+    assert_eq!(sites.paris.only().children.len(), 1);
+}
+
+#[test]
+fn a_full_ts_payload_is_carried_in_both_roles_and_through_a_rekey() {
+    let many = |side: u8| -> Vec<Selector> {
+        (0..SELECTORS_PER_SIDE).map(|n| Selector::network(net(&format!("fd00:{side}:{n:x}::/64")))).collect()
+    };
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        (child(lyon).local_ts, child(lyon).remote_ts) = (many(1), many(2));
+        (child(paris).local_ts, child(paris).remote_ts) = (many(2), many(1));
+    });
+    sites.pass(0);
+    let first = sites.lyon.only();
+    let rekey = ipsec::ike::SaCommand::RekeyChild(first.spi, first.children[0].spi_in);
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(rekey, ctx)));
+    sites.pass(0);
+    let (lyon, paris) = (sites.lyon.only(), sites.paris.only());
+    assert_ne!(lyon.children[0].spi_in, first.children[0].spi_in);
+    assert_eq!((&lyon.children[0].local_ts, &lyon.children[0].remote_ts), (&many(1), &many(2)));
+    assert_eq!((&paris.children[0].local_ts, &paris.children[0].remote_ts), (&many(2), &many(1)));
+}

@@ -1,0 +1,108 @@
+//! Which Child SAs the initiator requests: `start` per child, and the networks that a peer has narrowed away.
+
+use ipsec::ike::{Event, SaCommand, StartTrigger};
+use ipsec::policy::{Child, Gateway, Selector, Start};
+use ipsec::record::ChildRecord;
+use ipsec::wire::NotifyType;
+
+use crate::common::lab::net;
+use crate::start::Sites;
+
+/// Returns sites with the children `lab`, `office` and `voice`, which Lyon starts as given.
+pub fn three_children(connection: Start, starts: [Option<Start>; 3]) -> Sites {
+    Sites::with(connection, Start::None, |lyon, paris| {
+        let theirs = ["10.21.0.0/24", "10.22.0.0/24", "10.23.0.0/24"];
+        let all = ["lab", "office", "voice"].into_iter().zip(theirs).zip(starts);
+        lyon.connections[0].children = all
+            .map(|((name, theirs), start)| Child { start, ..child(lyon, name, &["10.10.0.0/24"], &[theirs]) })
+            .collect();
+        paris.connections[0].children = vec![child(paris, "all", &["10.20.0.0/14"], &["10.10.0.0/24"])];
+    })
+}
+
+pub fn names(sites: &Sites) -> Vec<String> {
+    sites.lyon.only().children.iter().map(|child| child.name.clone()).collect()
+}
+
+fn child(gateway: &Gateway, name: &str, ours: &[&str], theirs: &[&str]) -> Child {
+    let selectors = |texts: &[&str]| texts.iter().map(|text| Selector::network(net(text))).collect();
+    let model = gateway.connections[0].children[0].clone();
+    Child { name: name.into(), local_ts: selectors(ours), remote_ts: selectors(theirs), ..model }
+}
+
+#[test]
+fn start_of_child_overrides_connection() {
+    for (connection, starts) in [
+        (Start::None, [None, Some(Start::Always), Some(Start::Trap)]),
+        (Start::Always, [Some(Start::None), None, Some(Start::Trap)]),
+    ] {
+        let mut sites = three_children(connection, starts);
+        sites.pass_in_steps(3_000);
+        assert_eq!(names(&sites), ["office"]);
+        sites.start(StartTrigger::Packet);
+        sites.pass_in_steps(3_000);
+        assert_eq!(names(&sites), ["office", "voice"]);
+        sites.start(StartTrigger::Administrator);
+        sites.pass_in_steps(10_000);
+        assert_eq!(names(&sites), ["office", "voice", "lab"]);
+        sites
+            .paris
+            .engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(ctx.view.records()[0].spi), ctx));
+        sites.pass_in_steps(3_000);
+        assert_eq!(names(&sites), ["office"], "only this child is kept up");
+    }
+}
+
+/// Lyon has one child with two networks on each side, and one of another family. Paris has one child for each pair.
+fn narrowing(pairs: &[(&str, &str)]) -> Sites {
+    Sites::with(Start::Always, Start::None, |lyon, paris| {
+        let ours = ["10.10.0.0/24", "10.11.0.0/24", "2001:db8:10::/48"];
+        lyon.connections[0].children = vec![child(lyon, "net", &ours, &["10.20.0.0/16", "10.21.0.0/16"])];
+        let single = |&(lyon, own): &(&str, &str)| child(paris, &format!("{lyon} {own}"), &[own], &[lyon]);
+        paris.connections[0].children = pairs.iter().map(single).collect();
+    })
+}
+
+fn assert_pairs(sites: &Sites, expected: &[(&str, &str)]) {
+    sites.assert_one();
+    let pair = |sa: &ChildRecord| format!("{} {}", sa.local_ts[0], sa.remote_ts[0]);
+    let mut found: Vec<String> = sites.lyon.only().children.iter().map(pair).collect();
+    found.sort();
+    assert_eq!(found, expected.iter().map(|(ours, theirs)| format!("{ours} {theirs}")).collect::<Vec<_>>());
+}
+
+const PAIRS: [(&str, &str); 4] = [
+    ("10.10.0.0/24", "10.20.0.0/16"),
+    ("10.10.0.0/24", "10.21.0.0/16"),
+    ("10.11.0.0/24", "10.20.0.0/16"),
+    ("10.11.0.0/24", "10.21.0.5/32"),
+];
+
+#[test]
+fn narrowed_child_is_completed_pair_by_pair() {
+    let mut sites = narrowing(&PAIRS);
+    sites.pass_in_steps(5_000);
+    assert_pairs(&sites, &PAIRS);
+    sites.lyon.take_over();
+    let record = sites.paris.only();
+    let command = SaCommand::TerminateChild(record.spi, record.children[2].spi_in);
+    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    sites.pass_in_steps(5_000);
+    assert_pairs(&sites, &PAIRS);
+    assert!(!sites.lyon.events.iter().any(|event| matches!(event, Event::NetworksRefused { .. })));
+}
+
+#[test]
+fn refused_pair_is_reported_once_and_blocks_no_other() {
+    let accepted = [PAIRS[0], PAIRS[2], PAIRS[3]];
+    let mut sites = narrowing(&accepted);
+    sites.pass_in_steps(120_000);
+    assert_pairs(&sites, &accepted);
+    let refusal = |event: &Event| match event {
+        Event::NetworksRefused { local, remote, notify, .. } => Some((format!("{local} {remote}"), *notify)),
+        _ => None,
+    };
+    let refusals: Vec<_> = sites.lyon.events.iter().filter_map(refusal).collect();
+    assert_eq!(refusals, [("10.10.0.0/24 10.21.0.0/16".to_owned(), Some(NotifyType::TS_UNACCEPTABLE))]);
+    assert_eq!(sites.failures(), []);
+}

@@ -1,0 +1,165 @@
+//! Deletes by either side and by both at once, dead peers, NAT rebinding, and removal of a connection.
+
+use ipsec::client::{self, EndReason};
+use ipsec::ike::{Action, Event, SaCommand};
+use ipsec::record::{CloseReason, Path, Phase};
+use ipsec::types::Millis;
+
+use crate::common::lab::connected;
+
+//= test IK-84
+//= test IK-86
+#[test]
+fn peer_deletes_child_and_ike_sa() {
+    let (mut lab, mut client) = connected();
+    let child = client.children()[0].spi_in;
+    lab.run(&mut client, client::ClientCommand::DeleteChild(child));
+    assert!(lab.only().children.is_empty() && client.children().is_empty());
+
+    let sent = lab.client_command(&mut client, client::ClientCommand::Delete);
+    let reply = lab.deliver(&sent[0]);
+    assert!(lab.records.is_empty());
+    assert_eq!(lab.deliver(&sent[0]), reply, "the reply is retransmitted even after the SA is deleted");
+    lab.client_handle(&mut client, &reply);
+    assert_eq!(client.ended(), Some(EndReason::WeDeleted));
+}
+
+//= test IK-84
+//= test IK-86
+#[test]
+fn gateway_deletes_child_and_ike_sa() {
+    let (mut lab, mut client) = connected();
+    let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
+    let sent = lab.command(SaCommand::TerminateChild(ike, child));
+    lab.continue_with(&mut client, &sent);
+    assert!(lab.only().children.is_empty() && client.children().is_empty());
+
+    let sent = lab.command(SaCommand::Terminate(ike));
+    lab.continue_with(&mut client, &sent);
+    assert!(lab.records.is_empty());
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
+    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::Terminated, .. })));
+}
+
+//= test IK-76
+#[test]
+fn simultaneous_deletes_complete() {
+    let (mut lab, mut client) = connected();
+    let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
+    let ours = lab.command(SaCommand::TerminateChild(ike, child));
+    let theirs_spi = client.children()[0].spi_in;
+    let theirs = lab.client_command(&mut client, client::ClientCommand::DeleteChild(theirs_spi));
+    let mut answers = lab.client_handle(&mut client, &ours);
+    answers.extend(theirs);
+    lab.settle(&mut client, answers);
+    assert!(lab.only().children.is_empty() && client.children().is_empty());
+    assert!(lab.only().outstanding.is_none());
+}
+
+//= test IK-14
+//= test IK-18
+//= test IK-87
+#[test]
+fn unanswered_liveness_check_removes_sa() {
+    let (mut lab, client) = connected();
+    assert!(lab.sleep(29_000).is_empty());
+    let sent = lab.sleep(2_000);
+    assert_eq!(sent.len(), 1);
+    assert!(lab.only().outstanding.is_some(), "committed before it is sent");
+    let mut copies = Vec::new();
+    for _ in 0..200 {
+        copies.extend(lab.sleep(1_000));
+    }
+    assert!(copies.iter().all(|copy| copy.octets == sent[0].octets), "the same octets each time");
+    assert_eq!(copies.len(), ipsec::limits::RETRANSMIT_TRIES as usize);
+    assert!(lab.records.is_empty());
+    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::PeerSilent, .. })));
+    drop(client);
+}
+
+//= test IK-87
+#[test]
+fn inbound_traffic_suppresses_liveness_checks() {
+    let (mut lab, _client) = connected();
+    let child = lab.only().children[0].spi_in;
+    for _ in 0..10 {
+        lab.last_inbound.insert(child, Millis(lab.now));
+        assert!(lab.sleep(29_000).is_empty());
+    }
+    assert!(!lab.sleep(31_000).is_empty());
+}
+
+#[test]
+fn removed_connection_closes_its_sas() {
+    let (mut lab, mut client) = connected();
+    lab.gateway.connections.clear();
+    lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+    let sent = lab.sleep(0);
+    lab.continue_with(&mut client, &sent);
+    assert!(lab.records.is_empty());
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
+}
+
+//= test IK-99
+#[test]
+fn a_new_nat_mapping_is_followed_and_replicated() {
+    let (mut lab, mut client) = connected();
+    let mut sent = lab.client_command(&mut client, client::ClientCommand::Liveness);
+    sent[0].local.set_port(61_000);
+    let reply = lab.deliver(&sent[0]);
+    assert_eq!(reply[0].local.port(), 61_000, "the reply goes to the new port");
+    assert_eq!(lab.only().path.peer.port(), 61_000);
+}
+
+/// The datapath reports a new mapping only once, possibly while a change is being committed.
+//= test CL-35
+#[test]
+fn nat_rebinding_during_commit_is_replicated_afterwards() {
+    let (mut lab, mut client) = connected();
+    let (spi, path) = (lab.only().spi, lab.only().path);
+    let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
+    lab.hold = true;
+    lab.deliver(&request[0]);
+    let moved = Path { peer: std::net::SocketAddr::new(path.peer.ip(), 61_000), ..path };
+    assert!(lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, moved, ctx)).is_none());
+    let decision = lab.held.pop().unwrap();
+    lab.hold = false;
+    lab.commit(decision).unwrap();
+    lab.sleep(0);
+    assert_eq!(lab.only().path, moved);
+}
+
+/// An outstanding request blocks the Delete, but the tunnel is closed anyway.
+#[test]
+fn terminate_closes_sa_with_request_outstanding() {
+    let (mut lab, mut client) = connected();
+    let old = lab.only();
+    let sent = lab.command(SaCommand::RekeyIke(old.spi));
+    assert!(lab.command(SaCommand::Terminate(old.spi)).is_empty(), "the window of our requests is one");
+    let closing = lab.records[&old.spi].clone();
+    assert_eq!((closing.phase, closing.children.len()), (Phase::Closing { why: CloseReason::Terminated }, 0));
+    // The peer finally responds, and gets the Delete.
+    lab.continue_with(&mut client, &sent);
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
+    for _ in 0..120 {
+        lab.sleep(1_000);
+    }
+    assert!(lab.records.is_empty(), "{:?}", lab.records);
+}
+
+/// If a command's change is rejected, for example without a leader, the command is retried later.
+#[test]
+fn command_is_retried_after_rejected_commit() {
+    let (mut lab, mut client) = connected();
+    for command in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
+        let record = lab.only();
+        let child = record.children[0].spi_in;
+        assert!(lab.engine(|endpoint, ctx| endpoint.command(command(record.spi, child), ctx)));
+        let decided = lab.engine(|endpoint, ctx| endpoint.timeout(ctx));
+        assert!(matches!(decided, Some(Action::Commit(_))), "{decided:?}");
+        lab.engine(|endpoint, ctx| endpoint.refused(record.spi, ctx));
+        let sent = lab.sleep(10_000);
+        lab.continue_with(&mut client, &sent);
+        assert!(lab.only().child(child).is_none(), "{:?} was lost", command(record.spi, child));
+    }
+}

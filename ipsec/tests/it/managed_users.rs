@@ -1,0 +1,116 @@
+//! Managed users: precedence over `[secrets]`, changes during a login, admission, and fixed addresses.
+
+use std::net::IpAddr;
+
+use crypto::mschapv2::PasswordHash;
+use ipsec::admission::{self, Deletion, Denial};
+use ipsec::client::{Client, ClientCommand, EndReason};
+use ipsec::policy::{Auth, Identity, ManagedUser, Unique, UserName};
+use ipsec::record::{CloseReason, Phase};
+use ipsec::types::Millis;
+use ipsec::wire::NotifyType;
+
+use crate::ca::Key;
+use crate::certificates::Corp;
+use crate::common::lab::Lab;
+use crate::eap::{ANNA, PASSWORD, log_in, policy, send};
+
+const OWN_PASSWORD: &str = "grüner Tee";
+const REFUSED: Option<EndReason> = Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED));
+
+/// Returns a gateway at which Anna is a managed user, and also has another password in `[secrets]`.
+fn lab_with(corp: &Corp, addresses: &[&str]) -> Lab {
+    let mut lab = Lab::with(policy(corp));
+    lab.users.push(ManagedUser {
+        name: UserName::parse(ANNA).unwrap(),
+        password: PasswordHash::of(OWN_PASSWORD),
+        addresses: addresses.iter().map(|text| ip(text)).collect(),
+        added_at: Millis(1),
+        password_set_at: Millis(1),
+    });
+    lab
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn connect(lab: &mut Lab, corp: &Corp, name: &str, password: &str) -> Client {
+    let (mut client, first) = log_in(lab, corp, name, password);
+    lab.settle(&mut client, first);
+    client
+}
+
+#[test]
+fn managed_user_takes_precedence_over_secrets() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = lab_with(&corp, &[]);
+    assert_eq!(connect(&mut lab, &corp, ANNA, PASSWORD).ended(), REFUSED);
+    assert!(connect(&mut lab, &corp, "CORP\\ANNA@example.org", OWN_PASSWORD).is_up());
+    assert_eq!(lab.only().peer_id, Identity::parse(ANNA));
+    assert_eq!(lab.only().managed_user(), UserName::parse(ANNA).ok());
+}
+
+/// The password is checked in the fourth request. The owner changes too, so the user must be part of the handover.
+#[test]
+fn removal_or_new_password_ends_a_login_in_progress() {
+    let corp = Corp::new(Key::P256);
+    let changes: [fn(&mut Vec<ManagedUser>); 3] =
+        [|_| {}, Vec::clear, |users| users[0].password = PasswordHash::of("another")];
+    for (case, change) in changes.into_iter().enumerate() {
+        for answered in 3..=5 {
+            let mut lab = lab_with(&corp, &[]);
+            let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
+            for _ in 0..answered {
+                let reply = send(&mut lab, &request);
+                request = lab.client_handle(&mut client, &reply);
+            }
+            change(&mut lab.users);
+            lab.take_over_with(|endpoint, ctx| Some(endpoint.export(ctx)));
+            lab.settle(&mut client, request);
+            let expected = if case == 0 { (1, None) } else { (0, REFUSED) };
+            assert_eq!((lab.records.len(), client.ended()), expected, "case {case} after {answered}");
+        }
+    }
+}
+
+#[test]
+fn admission_does_not_depend_on_secrets_even_after_a_rekey() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = lab_with(&corp, &[]);
+    let mut client = connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+    lab.run(&mut client, ClientCommand::RekeyIke);
+    let (mut gateway, record) = (lab.gateway.clone(), lab.only());
+    gateway.users.clear();
+    assert_eq!(admission::deletion(&gateway, &record, Millis(0)), None);
+    assert!(!admission::uses_replaced_secret(&lab.gateway, &gateway, &record));
+    gateway.connections[0].remote_auth = Auth::Psk;
+    assert_eq!(admission::deletion(&gateway, &record, Millis(0)), Some(Deletion::Ike(Denial::Method)));
+}
+
+#[test]
+fn newest_login_takes_the_fixed_address() {
+    let corp = Corp::new(Key::P256);
+    for unique in [Unique::Never, Unique::Keep, Unique::Replace] {
+        let mut lab = lab_with(&corp, &["10.99.0.200"]);
+        lab.gateway.connections[0].unique = unique;
+        connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+        let first = lab.only();
+        assert_eq!(first.inner_addresses[0], ip("10.99.0.200"));
+        let second = connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+        assert_eq!(second.addresses()[0], ip("10.99.0.200"));
+        assert_ne!(lab.only().spi, first.spi);
+        let superseded = Phase::Closing { why: CloseReason::Superseded };
+        let old = lab.records.get(&first.spi);
+        assert!(old.is_none_or(|old| old.phase == superseded && old.inner_addresses.is_empty()));
+    }
+}
+
+#[test]
+fn fixed_address_outside_the_pools_is_replaced_by_an_ordinary_lease() {
+    let corp = Corp::new(Key::P256);
+    for unusable in ["10.98.0.7", "10.99.0.255"] {
+        let mut lab = lab_with(&corp, &[unusable]);
+        assert_eq!(connect(&mut lab, &corp, ANNA, OWN_PASSWORD).addresses()[0], ip("10.99.0.1"));
+    }
+}

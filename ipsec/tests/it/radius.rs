@@ -1,0 +1,564 @@
+//! RADIUS authentication: admission and granted attributes, missing, forged or malformed responses, and owner failure
+//! at every step.
+
+use std::sync::Arc;
+
+use crypto::Secret;
+use ipsec::client::{Client, ClientCommand, EndReason};
+use ipsec::datagram::Datagram;
+use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
+use ipsec::limits::{HALF_OPEN_MS, HALF_OPEN_MS_MAX, RADIUS_TIMEOUT_MS_MAX};
+use ipsec::policy::{Auth, Gateway, Identity, Radius};
+use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
+use ipsec::record::{CloseReason, Phase};
+use ipsec::types::Millis;
+use ipsec::wire::{Eap, EapCode, EapType, NotifyType};
+
+use crate::ca::Key;
+use crate::certificates::Corp;
+use crate::common::lab::{CLIENT, GATEWAY, Lab};
+use crate::eap::{ANNA, PASSWORD, log_in, send, take_over};
+use crate::radius_server::{self, Server, value};
+
+/// IKE_SA_INIT and five IKE_AUTH requests: IDi, EAP identity, challenge response, success, AUTH.
+const REQUESTS: usize = 6;
+
+fn radius() -> Arc<Radius> {
+    Arc::new(Radius {
+        name: "corp".into(),
+        servers: vec![Server::address()],
+        secret: Secret::from_slice(b"between us"),
+        timeout_ms: 3_000,
+        accounting: true,
+        requests: true,
+        keyless_eap: false,
+        restrictions: RestrictionPolicy::default(),
+    })
+}
+
+fn policy(corp: &Corp) -> Gateway {
+    let mut gateway = corp.policy(|connection| connection.remote_auth = Auth::Radius(radius()));
+    gateway.radius = vec![radius()];
+    gateway
+}
+
+fn world() -> (Lab, Corp, Server) {
+    let corp = Corp::new(Key::P256);
+    (Lab::with(policy(&corp)), corp, Server::new(&radius().secret, PASSWORD))
+}
+
+/// Sends a request to the gateway and lets the server answer the resulting queries.
+fn deliver(lab: &mut Lab, server: &mut Server, request: &[Datagram]) -> Vec<Datagram> {
+    let mut reply = send(lab, request);
+    while let Some(query) = lab.radius_queries.pop() {
+        reply.extend(lab.radius_response(query.ticket, server.answer(&query)));
+    }
+    reply
+}
+
+fn settle(lab: &mut Lab, server: &mut Server, client: &mut Client, mut request: Vec<Datagram>) {
+    while !request.is_empty() {
+        let reply = deliver(lab, server, &request);
+        request = lab.client_handle(client, &reply);
+    }
+}
+
+fn reasons(lab: &Lab) -> Vec<&'static str> {
+    let refused = lab.events.iter().filter_map(|event| match event {
+        Event::Refused { reason, .. } => Some(*reason),
+        _ => None,
+    });
+    refused.collect()
+}
+
+//= test RA-1
+//= test RA-4
+//= test RA-5
+//= test RA-8
+#[test]
+fn access_accept_admits_user_with_granted_attributes() {
+    let (mut lab, corp, mut server) = world();
+    server.grants = vec![(8, vec![10, 99, 0, 5]), (25, vec![1, 2]), (25, vec![3]), (85, vec![0, 0, 0, 60])];
+    let (mut client, mut request) = log_in(&mut lab, &corp, "CORP\\Anna@example.org", PASSWORD);
+    for step in 1..=REQUESTS {
+        assert!(lab.records.is_empty() && !client.is_up(), "before request {step}");
+        let reply = deliver(&mut lab, &mut server, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
+    lab.assert_in_sync(&client);
+
+    let record = lab.only();
+    assert_eq!(record.peer_id, Identity::parse("corp\\anna@example.org"));
+    assert_eq!(record.inner_addresses, ["10.99.0.5".parse::<std::net::IpAddr>().unwrap()]);
+    let session = record.session.clone().unwrap();
+    assert_eq!((session.id, session.epoch, &*session.radius), (record.spi, lab.guard.epoch, "corp"));
+    assert_eq!((session.class.clone(), session.interim_ms), (vec![vec![1, 2], vec![3]], Some(60_000)));
+
+    assert_eq!(server.requests.len(), 3);
+    for packet in &server.requests {
+        assert_eq!(packet[20], server::SIGNATURE, "Message-Authenticator precedes all peer-controlled data");
+        for (kind, expected) in [
+            (server::USER_NAME, "CORP\\Anna@example.org".as_bytes()),
+            (4, &[192, 0, 2, 1]),
+            (30, GATEWAY.as_bytes()),
+            (31, CLIENT.as_bytes()),
+            (32, b"gw.example.org"),
+            (44, record.spi.to_string().as_bytes()),
+        ] {
+            assert_eq!(value(packet, kind), expected, "attribute {kind}");
+        }
+    }
+
+    lab.run(&mut client, ClientCommand::RekeyIke);
+    assert_eq!(lab.only().session, Some(session), "the new IKE SA inherits the session");
+    assert!(lab.only().spi != record.spi);
+}
+
+/// A User-Name in the Access-Accept overrides the EAP identity and selects the connection.
+//= test RA-8
+#[test]
+fn access_accept_user_name_overrides_identity() {
+    for (grants, reason, connected) in [
+        (vec![(server::USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
+        (vec![(server::USER_NAME, b"eva@elsewhere.org".to_vec())], Some("no connection for this user"), ""),
+        // An address outside the pool is ignored.
+        (vec![(8, vec![10, 99, 9, 9])], None, ANNA),
+    ] {
+        let (mut lab, corp, mut server) = world();
+        server.grants = grants;
+        let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        settle(&mut lab, &mut server, &mut client, first);
+        assert_eq!(reasons(&lab), reason.into_iter().collect::<Vec<_>>());
+        assert_eq!(client.is_up(), reason.is_none());
+        if client.is_up() {
+            assert_eq!(lab.only().peer_id, Identity::parse(connected));
+            assert_eq!(lab.only().inner_addresses.len(), 1);
+        }
+    }
+}
+
+/// Logs in with `grants` in the Access-Accept. Returns whether the client is up, and the attributes that were reported.
+fn log_in_restricted(grants: server::Attributes, restrictions: RestrictionPolicy) -> (bool, String) {
+    let (mut lab, corp, mut server) = world();
+    lab.gateway.radius = vec![Arc::new(Radius { restrictions, ..(*radius()).clone() })];
+    server.grants = grants;
+    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    settle(&mut lab, &mut server, &mut client, first);
+    let mut reported = Vec::new();
+    for event in &lab.events {
+        if let Event::Unenforced { attributes, admitted, .. } = event {
+            assert_eq!(*admitted, client.is_up());
+            reported.extend(attributes.iter().copied());
+        }
+    }
+    if !client.is_up() {
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+        assert_eq!(reasons(&lab), [reported[0].rejection()]);
+        assert!(lab.records.is_empty());
+    }
+    (client.is_up(), reported.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+}
+
+//= test RA-17
+#[test]
+fn unenforced_restrictions_reject_the_user() {
+    let number = |kind: u8, value: u32| (kind, value.to_be_bytes().to_vec());
+    let text = |kind: u8, value: &str| (kind, value.as_bytes().to_vec());
+    let vendor = |vendor: u32, content: &[u8]| (26, [&vendor.to_be_bytes(), content].concat());
+    let pool = world().0.gateway.connections[0].pools[0].clone();
+    for (grants, expected) in [
+        (
+            vec![
+                number(6, 2),
+                number(7, 1),
+                number(28, 0),
+                number(12, 1_400),
+                text(18, "hi"),
+                text(88, &pool),
+            ],
+            "",
+        ),
+        (vec![vendor(311, &[45, 6, 0, 0, 0, 0]), vendor(99_999, &[1, 3, 0]), (26, vec![1])], ""),
+        (
+            vec![text(92, "deny in ip from any to any"), text(11, "a"), text(11, "b")],
+            "Filter-Id NAS-Filter-Rule",
+        ),
+        (vec![number(6, 2), number(6, 8)], "Service-Type"),
+        (vec![(6, vec![2])], "Service-Type"),
+        (vec![number(7, 2)], "Framed-Protocol"),
+        (vec![number(28, 600), number(62, 1)], "Idle-Timeout Port-Limit"),
+        (vec![(27, vec![60])], "Session-Timeout"),
+        (vec![text(81, "42")], "Tunnel-Private-Group-Id"),
+        (vec![text(88, "guests")], "Framed-Pool"),
+        (vec![text(200, "?")], "200"),
+        (vec![vendor(311, &[7, 3, 0, 22, 3, 0])], "MS-Filter"),
+        (vec![vendor(311, &[45, 6, 0, 0, 0, 1])], "MS-Quarantine-State"),
+        (vec![vendor(9, &[1, 200, 0]), vendor(9, &[1, 0]), vendor(9, &[1])], "Cisco-AVPair"),
+    ] {
+        let outcome = log_in_restricted(grants, RestrictionPolicy::default());
+        assert_eq!(outcome, (expected.is_empty(), expected.to_owned()));
+    }
+}
+
+#[test]
+fn restrictions_can_be_ignored_by_name_or_only_warned_about() {
+    let (filter, rule) = ((11, b"guests".to_vec()), (92, b"deny in ip from any to any".to_vec()));
+    let ignoring =
+        RestrictionPolicy { warn_only: false, ignored: vec![Attribute::parse("filter-id").unwrap()] };
+    assert_eq!(log_in_restricted(vec![filter.clone()], ignoring.clone()), (true, String::new()));
+    assert_eq!(log_in_restricted(vec![filter.clone(), rule], ignoring), (false, "NAS-Filter-Rule".into()));
+    let warning = RestrictionPolicy { warn_only: true, ignored: Vec::new() };
+    assert_eq!(log_in_restricted(vec![filter], warning), (true, "Filter-Id".into()));
+}
+
+//= test RA-9
+#[test]
+fn session_timeout_closes_sa() {
+    let (mut lab, corp, mut server) = world();
+    server.grants = vec![(27, vec![0, 0, 0, 100])];
+    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    settle(&mut lab, &mut server, &mut client, first);
+    assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(Millis(1_700_000_101_000)));
+    lab.gateway.connections[0].dpd_ms = 0;
+    assert!(lab.sleep(99_000).is_empty());
+    lab.run(&mut client, ClientCommand::RekeyIke);
+    lab.take_over();
+    let spi = lab.only().spi;
+    assert!(!lab.sleep(1_001).is_empty(), "the timeout survives a rekey and a takeover");
+    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
+}
+
+/// The server first extends the session, then ends it immediately.
+//= test RA-13
+#[test]
+fn server_can_change_session_timeout() {
+    let (mut lab, corp, mut server) = world();
+    server.grants = vec![(27, vec![0, 0, 0, 100])];
+    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    settle(&mut lab, &mut server, &mut client, first);
+    lab.gateway.connections[0].dpd_ms = 0;
+    let (spi, until) = (lab.only().spi, Millis(1_700_000_301_000));
+    assert!(
+        lab.command(ike::SaCommand::SetSessionEnd(spi, until)).is_empty(),
+        "nothing is sent to the client"
+    );
+    assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(until));
+    assert!(lab.sleep(200_000).is_empty() && lab.only().phase == Phase::Established);
+    lab.take_over();
+    assert!(!lab.command(ike::SaCommand::SetSessionEnd(spi, Millis(1_700_000_000_000))).is_empty());
+    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
+}
+
+/// Builds a Disconnect-Request as a server would.
+fn disconnect(attributes: &[(u8, Vec<u8>)]) -> Vec<u8> {
+    let blank = [&[0, 9][..], &[0; 18]].concat();
+    server::reply(&blank, 40, attributes, &radius().secret)
+}
+
+//= test RA-12
+//= test RA-14
+#[test]
+fn disconnect_request_must_be_authentic() {
+    const PROXY_STATE: u8 = 33;
+    let secret = &radius().secret;
+    let attributes =
+        [(44, b"0700000012345678".to_vec()), (55, vec![0x65, 0x53, 0xf1, 0x00]), (PROXY_STATE, vec![7; 9])];
+    let good = disconnect(&attributes);
+    let demand = DynamicRequest::open(&good, secret).unwrap();
+    assert!(demand.command.is_ok() && demand.at == Some(Millis(1_700_000_000_000)));
+    let padded = [&good[..], &[0; 9]].concat();
+    assert_eq!(DynamicRequest::open(&padded, secret).unwrap().authenticator(), demand.authenticator());
+    let blank = [&[0, 9][..], &[0; 18]].concat();
+    let unsigned = server::bare(&blank, 40, &attributes, secret);
+    assert!(DynamicRequest::open(&unsigned, secret).is_ok(), "the Request Authenticator is sufficient");
+
+    let state = (PROXY_STATE, vec![7; 9]);
+    let cause = (101, 503u32.to_be_bytes().to_vec());
+    assert_eq!(
+        demand.respond(Ok(())).unwrap(),
+        server::reply(&good, 41, std::slice::from_ref(&state), secret)
+    );
+    let refused = demand.respond(Err(Cause::SessionNotFound)).unwrap();
+    assert_eq!(refused, server::reply(&good, 42, &[state, cause], secret));
+
+    let bad_signature = [(server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
+    for (what, datagram, stray) in [
+        ("invalid signature", server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
+        ("an answer", server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
+        ("an odd time", disconnect(&[(55, vec![1])]), DiscardReason::Malformed),
+        ("nothing", Vec::new(), DiscardReason::Malformed),
+        ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
+    ] {
+        assert_eq!(DynamicRequest::open(&datagram, secret).map(drop), Err(stray), "{what}");
+    }
+    assert_eq!(
+        DynamicRequest::open(&good, &Secret::from_slice(b"guessed")).map(drop),
+        Err(DiscardReason::Forged)
+    );
+    for at in 0..good.len() {
+        let mut changed = good.clone();
+        changed[at] ^= 0x40;
+        assert!(DynamicRequest::open(&changed, secret).is_err(), "octet {at}");
+    }
+}
+
+/// Every failure looks the same to the client. The administrator gets the reason.
+//= test RA-6
+#[test]
+fn radius_failures_refuse_user_and_report_reason() {
+    let request = |content: &[u8]| AccessResponse::Challenge { eap: content.to_vec(), state: None };
+    let response = |answer: AccessResponse| Ok((Server::address(), answer));
+    for (reason, result) in [
+        ("rejected by the RADIUS server", response(AccessResponse::Reject)),
+        ("no response from any RADIUS server", Err(RadiusQueryError::Timeout)),
+        ("the EAP message is too long for RADIUS", Err(RadiusQueryError::TooLong)),
+        // An EAP-Success is not an Access-Accept (RFC 3579, 2.6.3).
+        ("the RADIUS challenge contains no EAP request", response(request(&[3, 101, 0, 4]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[1, 101, 0, 5]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[1, 101, 0xff, 0xff, 26]))),
+    ] {
+        let (mut lab, corp, _) = world();
+        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        let query = loop {
+            let reply = send(&mut lab, &request);
+            if let Some(query) = lab.radius_queries.pop() {
+                break query;
+            }
+            request = lab.client_handle(&mut client, &reply);
+        };
+        assert!(
+            send(&mut lab, &request).is_empty() && lab.radius_queries.is_empty(),
+            "a retransmission causes no second query"
+        );
+        assert_eq!(lab.drops, [DropReason::Busy]);
+        let reply = lab.radius_response(query.ticket, result);
+        lab.client_handle(&mut client, &reply);
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{reason}");
+        assert_eq!(reasons(&lab), [reason]);
+        assert!(
+            lab.radius_response(query.ticket, response(AccessResponse::Reject)).is_empty(),
+            "a second response is ignored"
+        );
+        assert!(lab.records.is_empty());
+    }
+    let (mut lab, corp, mut server) = world();
+    let (mut client, first) = log_in(&mut lab, &corp, ANNA, "battery staple");
+    settle(&mut lab, &mut server, &mut client, first);
+    assert_eq!(reasons(&lab), ["rejected by the RADIUS server"]);
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+}
+
+/// Authentication fails if the server supplies no key, or one that the client does not share.
+//= test RA-4
+#[test]
+fn missing_or_wrong_session_key_is_refused() {
+    for (key, reason) in [
+        (None, "the EAP method derived no key"),
+        (Some(Secret::from([1; 64])), "AUTH does not match the EAP session key"),
+    ] {
+        let (mut lab, corp, mut server) = world();
+        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        while !request.is_empty() {
+            let mut reply = send(&mut lab, &request);
+            while let Some(query) = lab.radius_queries.pop() {
+                let mut result = server.answer(&query);
+                if let Ok((_, AccessResponse::Accept(accept))) = &mut result {
+                    accept.key = key.clone();
+                }
+                reply.extend(lab.radius_response(query.ticket, result));
+            }
+            request = lab.client_handle(&mut client, &reply);
+        }
+        assert_eq!(reasons(&lab), [reason]);
+        assert!(lab.records.is_empty() && !client.is_up());
+    }
+}
+
+/// On overload the gateway sends nothing, and the client retransmits.
+#[test]
+fn query_overload_costs_one_retransmission() {
+    let (mut lab, corp, mut server) = world();
+    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    for _ in 0..2 {
+        let reply = send(&mut lab, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    assert!(send(&mut lab, &request).is_empty());
+    let query = lab.radius_queries.pop().unwrap();
+    assert!(lab.radius_response(query.ticket, Err(RadiusQueryError::Overload)).is_empty());
+    settle(&mut lab, &mut server, &mut client, request);
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+/// Starts a login with the longest timeout. Returns the request that carries the user's password.
+fn until_password() -> (Lab, Server, Client, Vec<Datagram>) {
+    let (mut lab, corp, mut server) = world();
+    lab.gateway.radius = vec![Arc::new(Radius { timeout_ms: RADIUS_TIMEOUT_MS_MAX, ..(*radius()).clone() })];
+    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    for _ in 0..3 {
+        let reply = deliver(&mut lab, &mut server, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    (lab, server, client, request)
+}
+
+fn half_open(lab: &mut Lab) -> usize {
+    lab.engine(|engine, _| engine.half_open())
+}
+
+#[test]
+fn login_waits_for_second_factor() {
+    let (mut lab, mut server, mut client, request) = until_password();
+    for _ in 0..11 {
+        assert!(send(&mut lab, &request).is_empty() && lab.sleep(10_000).is_empty());
+    }
+    assert_eq!(lab.radius_queries.len(), 1, "retransmissions cause no further query");
+    let query = lab.radius_queries.remove(0);
+    let reply = lab.radius_response(query.ticket, server.answer(&query));
+    let request = lab.client_handle(&mut client, &reply);
+    lab.sleep(HALF_OPEN_MS - 1);
+    settle(&mut lab, &mut server, &mut client, request);
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+#[test]
+fn standby_keeps_login_that_waits_for_second_factor() {
+    let (mut lab, mut server, mut client, request) = until_password();
+    let mut mirrored: Vec<Secret> =
+        lab.engine(|engine, ctx| engine.export_changed(ctx)).into_iter().collect();
+    send(&mut lab, &request);
+    mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+    lab.radius_queries.clear();
+    lab.sleep(70_000);
+    lab.take_over();
+    for state in &mirrored {
+        lab.engine(|engine, ctx| engine.import(state, 70_000, ctx)).unwrap();
+    }
+    lab.sleep(1_000);
+    settle(&mut lab, &mut server, &mut client, request);
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+#[test]
+fn only_a_slow_server_extends_a_half_open_sa() {
+    let (mut lab, ..) = until_password();
+    lab.sleep(HALF_OPEN_MS);
+    assert_eq!(half_open(&mut lab), 0, "prompt responses leave no extra time");
+
+    let (mut lab, mut server, mut client, request) = until_password();
+    send(&mut lab, &request);
+    lab.sleep(RADIUS_TIMEOUT_MS_MAX);
+    let query = lab.radius_queries.remove(0);
+    let reply = lab.radius_response(query.ticket, server.answer(&query));
+    let request = lab.client_handle(&mut client, &reply);
+    send(&mut lab, &request);
+    lab.sleep(HALF_OPEN_MS_MAX - RADIUS_TIMEOUT_MS_MAX - 1);
+    assert_eq!(half_open(&mut lab), 1);
+    lab.sleep(1);
+    assert_eq!(half_open(&mut lab), 0, "all queries together are limited");
+}
+
+/// The standby has the server's State attribute. An unanswered query is repeated.
+#[test]
+fn login_survives_takeover_at_every_step() {
+    for (last, query_pending) in (1..REQUESTS).flat_map(|last| [(last, false), (last, true)]) {
+        let (mut lab, corp, mut server) = world();
+        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        let mut mirrored = Vec::new();
+        for _ in 1..=last {
+            let reply = deliver(&mut lab, &mut server, &request);
+            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+            request = lab.client_handle(&mut client, &reply);
+        }
+        let sent = lab.sent.len();
+        if query_pending && last + 1 < REQUESTS {
+            send(&mut lab, &request);
+            lab.radius_queries.clear();
+            // Replies before the end of IKE_AUTH may differ between owners (I3).
+            lab.sent.truncate(sent);
+        }
+        take_over(&mut lab, &mirrored);
+        settle(&mut lab, &mut server, &mut client, request);
+        assert!(client.is_up(), "after {last}: {:?} {:?} {:?}", client.ended(), lab.drops, reasons(&lab));
+        lab.assert_in_sync(&client);
+    }
+}
+
+/// With one connection for local users and one for RADIUS users, the user name selects the connection.
+#[test]
+fn local_and_radius_users_coexist() {
+    let (mut lab, corp, mut server) = world();
+    let ours = crate::eap::policy(&corp);
+    lab.gateway.users = ours.users;
+    lab.gateway.connections.insert(0, ours.connections[0].clone());
+    lab.gateway.connections[0].remote_id = ipsec::policy::IdPattern(ANNA.into());
+    lab.gateway.connections[1].name = "company".into();
+    for (name, sent) in [(ANNA, 0), ("eva@example.org", 3)] {
+        let (mut client, first) = log_in(&mut lab, &corp, name, PASSWORD);
+        settle(&mut lab, &mut server, &mut client, first);
+        assert!(client.is_up(), "{name}: {:?} {:?}", client.ended(), reasons(&lab));
+        assert_eq!(server.requests.len(), sent, "{name}");
+    }
+}
+
+/// Only an authentic response to this exact request is accepted.
+//= test RA-2
+//= test RA-3
+#[test]
+fn forged_or_unrelated_responses_are_dropped() {
+    let (mut lab, corp, _) = world();
+    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    while lab.radius_queries.is_empty() {
+        let reply = send(&mut lab, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    let mut query = lab.radius_queries.pop().unwrap();
+    let secret = radius().secret.clone();
+    // A long EAP message is split across attributes and reassembled.
+    let long = Eap::new(EapCode::REQUEST, 5, EapType::IDENTITY, &[7; 600]);
+    query.access.eap.clear();
+    long.emit(&mut query.access.eap);
+    let sent = query.access.request(9, [3; 16], &secret).unwrap();
+    assert_eq!(value(sent.octets(), server::EAP_MESSAGE), query.access.eap);
+    let attributes = [(server::STATE, vec![1; 16]), (server::EAP_MESSAGE, query.access.eap.clone())];
+    let good = server::reply(sent.octets(), server::CHALLENGE, &attributes, &secret);
+    let challenge = AccessResponse::Challenge { eap: query.access.eap.clone(), state: Some(vec![1; 16]) };
+    assert_eq!(AccessResponse::from(&sent.open(&good).unwrap()), challenge);
+    let padded = [&good[..], &[0; 9]].concat();
+    assert_eq!(
+        AccessResponse::from(&sent.open(&padded).unwrap()),
+        challenge,
+        "octets beyond the Length field are ignored"
+    );
+
+    let other = query.access.request(9, [4; 16], &secret).unwrap();
+    let answer = |code, secret: &Secret| server::reply(sent.octets(), code, &attributes, secret);
+    for (what, datagram, stray) in [
+        ("another secret", answer(server::ACCEPT, &Secret::from_slice(b"guessed")), DiscardReason::Forged),
+        (
+            "no signature",
+            server::bare(sent.octets(), server::ACCEPT, &attributes, &secret),
+            DiscardReason::Unsigned,
+        ),
+        ("an accounting response", answer(5, &secret), DiscardReason::Unsolicited),
+        ("our own request", sent.octets().to_vec(), DiscardReason::Unsolicited),
+        (
+            "to an earlier request",
+            server::reply(other.octets(), server::ACCEPT, &[], &secret),
+            DiscardReason::Forged,
+        ),
+        ("nothing", Vec::new(), DiscardReason::Malformed),
+        ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
+    ] {
+        assert_eq!(sent.open(&datagram).map(|_| ()), Err(stray), "{what}");
+    }
+    for at in 0..good.len() {
+        let mut changed = good.clone();
+        changed[at] ^= 0x40;
+        assert!(sent.open(&changed).is_err(), "octet {at}");
+    }
+    query.access.eap = vec![0; 4_000];
+    assert!(query.access.request(9, [3; 16], &secret).is_err(), "the request is too long for a packet");
+}

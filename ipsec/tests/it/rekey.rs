@@ -1,0 +1,229 @@
+//! IKE SA and Child SA rekeys by both sides: on command, by lifetime, in collision and in conflict.
+
+use crypto::kex::Group;
+use ipsec::client::{self, Client};
+use ipsec::datagram::Datagram;
+use ipsec::ike::SaCommand;
+
+use crate::common::lab::{Lab, client_config, connected, policy};
+
+//= test IK-69
+//= test IK-71
+//= test IK-73
+//= test IK-80
+#[test]
+fn either_side_rekeys_ike_and_child_sas() {
+    let (mut lab, mut client) = connected();
+    for round in 0..20 {
+        let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
+        let theirs = client.children()[0].spi_in;
+        let started = match round % 4 {
+            0 => lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs)),
+            1 => lab.client_command(&mut client, client::ClientCommand::RekeyIke),
+            2 => {
+                let request = lab.command(SaCommand::RekeyChild(ike, child));
+                lab.client_handle(&mut client, &request)
+            }
+            _ => {
+                let request = lab.command(SaCommand::RekeyIke(ike));
+                lab.client_handle(&mut client, &request)
+            }
+        };
+        lab.settle(&mut client, started);
+        lab.assert_in_sync(&client);
+        let record = lab.only();
+        assert_eq!(record.children.len(), 1, "round {round}");
+        assert_eq!(record.inner_addresses, client.addresses(), "IK-63: the lease is inherited");
+        match round % 2 {
+            0 => assert!(record.spi == ike && record.children[0].spi_in != child, "round {round}"),
+            _ => assert!(record.spi != ike && record.children[0].spi_in == child, "round {round}"),
+        }
+    }
+}
+
+//= test IK-70
+#[test]
+fn child_rekey_uses_configured_pfs_group() {
+    let mut gateway = policy();
+    gateway.connections[0].children[0].esp[0].group = Some(Group::Curve25519);
+    let mut lab = Lab::with(gateway.clone());
+    let mut config = client_config("anna");
+    config.esp = gateway.connections[0].children[0].esp.clone();
+    let mut client = lab.connect(config);
+    assert_eq!(lab.only().children[0].suite.group, None, "IKE_AUTH carries no key exchange");
+    let record = lab.only();
+    let request = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    lab.continue_with(&mut client, &request);
+    assert_eq!(lab.only().children[0].suite.group, Some(Group::Curve25519));
+    lab.assert_in_sync(&client);
+}
+
+/// Runs two simultaneous requests to completion. `ours_first` delivers the gateway's request first.
+pub fn collide(
+    lab: &mut Lab,
+    client: &mut Client,
+    ours: Vec<Datagram>,
+    theirs: Vec<Datagram>,
+    ours_first: bool,
+) {
+    let mut to_gateway = Vec::new();
+    let mut to_client = Vec::new();
+    if ours_first {
+        to_gateway.extend(theirs);
+        to_gateway.extend(lab.client_handle(client, &ours));
+    } else {
+        for datagram in &theirs {
+            to_client.extend(lab.deliver(datagram));
+        }
+        to_client.extend(ours);
+        to_gateway.extend(lab.client_handle(client, &to_client));
+    }
+    lab.settle(client, to_gateway);
+    // Retransmit the messages that a busy side dropped.
+    for _ in 0..3 {
+        lab.now += 2_000;
+        let again = client.timeout(ipsec::types::Millis(lab.now), &mut lab.rng).datagrams;
+        let ours = lab.sleep(0);
+        let answers = lab.client_handle(client, &ours);
+        lab.settle(client, again);
+        lab.settle(client, answers);
+    }
+}
+
+//= test IK-74
+#[test]
+fn child_rekey_collision_leaves_one_child() {
+    for seed in 0..8 {
+        let (mut lab, mut client) = connected();
+        lab.rng = crypto::rng::SeededRng::new(seed);
+        let record = lab.only();
+        let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+        let theirs_spi = client.children()[0].spi_in;
+        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs_spi));
+        collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
+        assert_eq!(lab.only().children.len(), 1, "seed {seed}");
+        lab.assert_in_sync(&client);
+    }
+}
+
+//= test IK-75
+#[test]
+fn ike_rekey_collision_leaves_one_ike_sa() {
+    for seed in 0..8 {
+        let (mut lab, mut client) = connected();
+        lab.rng = crypto::rng::SeededRng::new(seed);
+        let ours = lab.command(SaCommand::RekeyIke(lab.only().spi));
+        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+        collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
+        lab.assert_in_sync(&client);
+        assert_eq!(lab.only().children.len(), 1, "seed {seed}");
+    }
+}
+
+//= test IK-76
+//= test IK-77
+#[test]
+fn conflicting_rekey_is_refused_temporarily() {
+    let (mut lab, mut client) = connected();
+    let record = lab.only();
+    // We rekey the Child SA while the peer rekeys the IKE SA. The peer gets TEMPORARY_FAILURE.
+    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+    let refused = lab.deliver(&theirs[0]);
+    assert_eq!(lab.only().spi, record.spi);
+    let mut answers = lab.client_handle(&mut client, &refused);
+    answers.extend(lab.client_handle(&mut client, &ours));
+    lab.settle(&mut client, answers);
+    lab.assert_in_sync(&client);
+    assert_ne!(lab.only().children[0].spi_in, record.children[0].spi_in);
+}
+
+//= test IK-72
+//= test IK-81
+#[test]
+fn lifetimes_trigger_rekeys() {
+    let mut gateway = policy();
+    gateway.connections[0].rekey_ms = 3_600_000;
+    gateway.connections[0].children[0].rekey_after_ms = 600_000;
+    gateway.connections[0].dpd_ms = 0;
+    let mut lab = Lab::with(gateway);
+    let mut client = lab.connect(client_config("anna"));
+    let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
+    let mut children = vec![child];
+    for _ in 0..80 {
+        let request = lab.sleep(60_000);
+        lab.continue_with(&mut client, &request);
+        children.push(lab.only().children[0].spi_in);
+    }
+    children.dedup();
+    assert!((8..=10).contains(&children.len()), "80 minutes, a child lives 10 to 10.5: {}", children.len());
+    assert_ne!(lab.only().spi, ike);
+    assert_eq!(lab.only().suite.group, Group::Curve25519, "the rekey keeps the negotiated group");
+    lab.assert_in_sync(&client);
+}
+
+/// The peer answers our rekey and then deletes the old Child SA. Its Delete overtakes its response.
+#[test]
+fn rekey_of_deleted_child_leaves_no_child() {
+    let (mut lab, mut client) = connected();
+    let record = lab.only();
+    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let late_answer = lab.client_handle(&mut client, &ours);
+    let old = client.children()[0].spi_in;
+    lab.run(&mut client, client::ClientCommand::DeleteChild(old));
+    assert!(lab.only().children.is_empty());
+    lab.settle(&mut client, late_answer);
+    assert!(
+        lab.only().children.is_empty() && client.children().is_empty(),
+        "the new Child SA is deleted too"
+    );
+    assert_eq!(lab.only().spi, record.spi, "the IKE SA stays");
+}
+
+/// A terminate or Child SA rekey command arrives while our IKE SA rekey is outstanding.
+#[test]
+fn command_during_rekey_applies_to_new_ike_sa() {
+    for peer_rekeys in [false, true] {
+        let (mut lab, mut client) = connected();
+        let old = lab.only();
+        let request = lab.command(SaCommand::RekeyIke(old.spi));
+        assert!(
+            lab.command(SaCommand::RekeyChild(old.spi, old.children[0].spi_in)).is_empty(),
+            "one at a time"
+        );
+        let crossing = if peer_rekeys {
+            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
+        } else {
+            Vec::new()
+        };
+        collide(&mut lab, &mut client, request, crossing, true);
+        assert_ne!(lab.only().spi, old.spi);
+        assert_ne!(lab.only().children[0].spi_in, old.children[0].spi_in, "crossed: {peer_rekeys}");
+
+        let request = lab.command(SaCommand::RekeyIke(lab.only().spi));
+        assert!(lab.command(SaCommand::Terminate(lab.only().spi)).is_empty());
+        let crossing = if peer_rekeys {
+            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
+        } else {
+            Vec::new()
+        };
+        collide(&mut lab, &mut client, request, crossing, true);
+        assert!(lab.records.is_empty(), "crossed: {peer_rekeys}; {:?}", lab.records);
+    }
+}
+
+/// A command that names a replaced IKE SA applies to its successor.
+#[test]
+fn command_for_replaced_sa_reaches_successor() {
+    let (mut lab, mut client) = connected();
+    let old = lab.only();
+    let rekey = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+    let answers = lab.deliver(&rekey[0]);
+    let delete = lab.client_handle(&mut client, &answers);
+    assert_ne!(lab.only().spi, old.spi);
+    let ours = lab.command(SaCommand::Terminate(old.spi));
+    let answers = lab.client_handle(&mut client, &ours);
+    lab.settle(&mut client, delete);
+    lab.settle(&mut client, answers);
+    assert!(lab.records.is_empty(), "{:?}", lab.records);
+}

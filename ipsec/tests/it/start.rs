@@ -1,0 +1,582 @@
+//! The initiator role. Both sides are engines: one gateway initiates, or both do at once.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crypto::Secret;
+use crypto::cipher::{Cipher, SealKey};
+use crypto::kex::Group;
+use crypto::prf::Prf;
+use ipsec::datagram::Datagram;
+use ipsec::ike::{Event, SaCommand, StartTrigger};
+use ipsec::limits;
+use ipsec::policy::*;
+use ipsec::record::{Phase, Side};
+use ipsec::types::*;
+use ipsec::wire::{Header, Message, Notify, NotifyType, Payloads};
+
+use crate::ca::{Ca, Key};
+use crate::certificates::{credential, trusting};
+use crate::common::lab::{Lab, aead, client_config, net, policy};
+
+const NAME: &str = "branch";
+const LYON: &str = "192.0.2.1";
+const PARIS: &str = "198.51.100.40";
+/// The address to which the NAT, if enabled, translates Lyon's address.
+const OUTSIDE: &str = "203.0.113.9";
+
+/// Two clusters, each with a protected network, and the link between them.
+pub struct Sites {
+    pub lyon: Lab,
+    pub paris: Lab,
+    nat: bool,
+    /// Drops all datagrams.
+    cut: bool,
+}
+
+fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gateway {
+    let mut gateway = policy();
+    let connection = &mut gateway.connections[0];
+    connection.name = NAME.into();
+    connection.local_id = Identity::parse(us.1);
+    connection.remote_address = them.0.parse::<IpAddr>().unwrap().into();
+    connection.remote_id = IdPattern(them.1.into());
+    connection.pools.clear();
+    connection.start = start;
+    connection.children[0].local_ts = vec![Selector::network(net(us.2))];
+    connection.children[0].remote_ts = vec![Selector::network(net(them.2))];
+    gateway.addresses = vec![us.0.parse().unwrap()];
+    gateway
+}
+
+impl Sites {
+    pub fn new(lyon: Start, paris: Start) -> Sites {
+        Sites::with(lyon, paris, |_, _| {})
+    }
+
+    /// `shape` changes the configurations of Lyon and Paris.
+    pub fn with(lyon: Start, paris: Start, shape: impl FnOnce(&mut Gateway, &mut Gateway)) -> Sites {
+        let ends = [(LYON, "lyon", "10.10.0.0/24"), (PARIS, "paris", "10.20.0.0/16")];
+        let (mut here, mut there) = (site(ends[0], ends[1], lyon), site(ends[1], ends[0], paris));
+        shape(&mut here, &mut there);
+        let segment = Segment::of_connection(NAME);
+        let (lyon, paris) = (Lab::of(here, segment, 1), Lab::of(there, segment, 2));
+        Sites { lyon, paris, nat: false, cut: false }
+    }
+
+    /// Advances the time, and exchanges messages until both sides are idle.
+    pub fn pass(&mut self, millis: u64) {
+        let mut to_paris = self.lyon.sleep(millis);
+        let mut to_lyon = self.paris.sleep(millis);
+        for _ in 0..64 {
+            if self.cut || to_paris.is_empty() && to_lyon.is_empty() {
+                return;
+            }
+            let (for_paris, for_lyon) = (std::mem::take(&mut to_paris), std::mem::take(&mut to_lyon));
+            for datagram in for_paris {
+                to_lyon.extend(self.paris.deliver(&self.translated(datagram).reversed()));
+            }
+            for datagram in for_lyon {
+                to_paris.extend(self.lyon.deliver(&self.translated(datagram).reversed()));
+            }
+            to_paris.extend(self.lyon.sleep(0));
+            to_lyon.extend(self.paris.sleep(0));
+        }
+        panic!("the exchange does not terminate");
+    }
+
+    /// Makes Lyon initiate.
+    pub fn start(&mut self, trigger: StartTrigger) {
+        assert!(self.lyon.engine(|endpoint, ctx| endpoint.start(NAME, trigger, ctx)));
+        self.pass(0);
+    }
+
+    /// Advances the time in small steps, so that each timer fires on time.
+    pub fn pass_in_steps(&mut self, millis: u64) {
+        (0..millis / 500).for_each(|_| self.pass(500));
+    }
+
+    fn translated(&self, datagram: Datagram) -> Datagram {
+        let (inside, outside): (IpAddr, IpAddr) = (LYON.parse().unwrap(), OUTSIDE.parse().unwrap());
+        let change = |end: SocketAddr| match end.ip() {
+            ip if self.nat && ip == inside => SocketAddr::new(outside, end.port()),
+            ip if self.nat && ip == outside => SocketAddr::new(inside, end.port()),
+            _ => end,
+        };
+        Datagram::new(change(datagram.local), change(datagram.peer), datagram.octets)
+    }
+
+    /// Asserts that both sides have exactly one IKE SA, with the same Child SAs and keys.
+    pub fn assert_one(&self) {
+        assert_eq!((self.lyon.records.len(), self.paris.records.len()), (1, 1), "no leftover records");
+        let (ours, theirs) = (self.lyon.only(), self.paris.only());
+        assert_eq!((ours.spis(), &ours.keys), (theirs.spis(), &theirs.keys));
+        assert_eq!(ours.initiator, theirs.initiator.other());
+        assert!(!ours.children.is_empty() && ours.children.len() == theirs.children.len());
+        for (ours, theirs) in ours.children.iter().zip(&theirs.children) {
+            assert_eq!((ours.spi_in, ours.spi_out), (theirs.spi_out, theirs.spi_in));
+            assert_eq!(
+                (&ours.keys.encr_in, &ours.keys.encr_out),
+                (&theirs.keys.encr_out, &theirs.keys.encr_in)
+            );
+            assert_eq!((&ours.local_ts, &ours.remote_ts), (&theirs.remote_ts, &theirs.local_ts));
+        }
+    }
+
+    pub fn failures(&self) -> Vec<(&'static str, Option<NotifyType>)> {
+        let failure = |event: &Event| match event {
+            Event::StartFailed { reason, notify, .. } => Some((*reason, *notify)),
+            _ => None,
+        };
+        self.lyon.events.iter().filter_map(failure).collect()
+    }
+}
+
+#[test]
+fn name_is_resolved_for_each_attempt_and_addresses_take_turns() {
+    let name = PeerName::new("paris.example");
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+        let spare = PeerAddress::Host(PARIS.parse().unwrap());
+        lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone()), spare]);
+    });
+    sites.cut = true;
+    for (attempt, (resolved, expected)) in
+        [("203.0.113.1", "203.0.113.1"), ("203.0.113.2", PARIS), ("203.0.113.3", "203.0.113.3")]
+            .iter()
+            .enumerate()
+    {
+        for _ in 0..1_000 {
+            sites.pass(500);
+            if name.is_pending() {
+                break;
+            }
+        }
+        assert_eq!(sites.failures().len(), attempt);
+        assert!(sites.lyon.sleep(500).is_empty(), "the attempt waits for the lookup");
+        name.finish_lookup(
+            name.begin_lookup(),
+            vec!["2001:db8::1".parse().unwrap(), resolved.parse().unwrap()],
+        );
+        assert_eq!(sites.lyon.sleep(500)[0].local.ip().to_string(), *expected);
+    }
+}
+
+#[test]
+fn attempt_fails_if_lookup_never_ends() {
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+        lyon.connections[0].remote_address =
+            RemoteAddress(vec![PeerAddress::Name(PeerName::new("paris.example"))]);
+    });
+    sites.pass_in_steps(limits::LOOKUP_WAIT_MS + 1_000);
+    assert_eq!(sites.failures(), [("remote.address cannot be resolved", None)]);
+}
+
+//= test ES-29
+#[test]
+fn only_side_behind_nat_sends_keepalives_while_sa_exists() {
+    let mut sites = Sites::new(Start::None, Start::None);
+    sites.nat = true;
+    sites.paris.gateway.connections[0].remote_address = RemoteAddress::default();
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, StartTrigger::Administrator, ctx)));
+    sites.pass_in_steps(2 * limits::KEEPALIVE_INTERVAL_MS + 2_000);
+    assert_eq!(sites.lyon.keepalives, [SocketAddr::new(PARIS.parse().unwrap(), 4500); 3]);
+    sites.lyon.take_over();
+    sites.pass(1_000);
+    assert_eq!(sites.lyon.keepalives.len(), 4, "a new owner does not wait for the interval");
+    let spi = sites.lyon.only().spi;
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(spi), ctx)));
+    sites.pass_in_steps(2 * limits::KEEPALIVE_INTERVAL_MS);
+    assert_eq!((sites.lyon.keepalives.len(), sites.paris.keepalives.len()), (4, 0));
+}
+
+//= test IK-42
+//= test CL-45
+#[test]
+fn start_always_connects_and_rekeys() {
+    let mut sites = Sites::new(Start::Always, Start::None);
+    sites.pass(0);
+    sites.assert_one();
+    let record = sites.lyon.only();
+    assert_eq!((record.initiator, record.segment()), (Side::Us, Segment::of_connection(NAME)));
+    assert_eq!(record.children[0].spi_in.segment(), record.segment());
+    assert!(sites.lyon.events.iter().any(|event| matches!(event, Event::Up { initiator: Side::Us, .. })));
+    for command in
+        [SaCommand::RekeyIke(record.spi), SaCommand::RekeyChild(record.spi, record.children[0].spi_in)]
+    {
+        let spi = sites.lyon.only().spi;
+        let command = if let SaCommand::RekeyChild(_, child) = command {
+            SaCommand::RekeyChild(spi, child)
+        } else {
+            command
+        };
+        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+        sites.pass(0);
+        sites.assert_one();
+    }
+    let theirs = sites.paris.only().spi;
+    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::RekeyIke(theirs), ctx)));
+    sites.pass(0);
+    sites.assert_one();
+    // An idle tunnel causes only liveness checks.
+    sites.pass_in_steps(60_000);
+    sites.assert_one();
+}
+
+/// Certificates on both sides make IKE_AUTH several packets.
+//= test IK-53
+//= test IK-106
+#[test]
+fn initiator_authenticates_with_fragmented_certificates() {
+    let root = Ca::root("Corp");
+    let middle = root.intermediate("Sites", |_| {});
+    let with_certificates = |lyon: &mut Gateway, paris: &mut Gateway| {
+        for (gateway, name) in [(lyon, "lyon"), (paris, "paris")] {
+            let mut own = middle.issue(name, &[name], Key::Rsa);
+            own.certificate.push_str(&middle.certificate);
+            gateway.connections[0].local_auth = Auth::Certificate(credential(&own));
+            gateway.connections[0].remote_auth = Auth::Certificate(trusting(&root));
+        }
+    };
+    let mut sites = Sites::with(Start::Always, Start::None, with_certificates);
+    sites.pass(0);
+    sites.assert_one();
+    assert!(sites.lyon.sent.len() > 2, "IKE_AUTH is longer than a packet");
+
+    // Paris authenticates with a pre-shared key, but Lyon requires a certificate.
+    let by_key = |lyon: &mut Gateway, paris: &mut Gateway| {
+        with_certificates(lyon, paris);
+        paris.connections[0].local_auth = Auth::Psk;
+    };
+    let mut sites = Sites::with(Start::Always, Start::None, by_key);
+    sites.pass(0);
+    assert_eq!(sites.failures(), [("the authentication method does not match the configuration", None)]);
+    assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty(), "both sides removed the SA");
+}
+
+/// With certificates, any responder that matches `remote.id` is accepted, even if both sides initiate. Others are
+/// refused.
+//= test IK-42
+//= test CL-46
+#[test]
+fn wildcard_remote_id_accepts_matching_responder() {
+    let root = Ca::root("Corp");
+    let with_pattern = |pattern: &'static str| {
+        let root = &root;
+        move |lyon: &mut Gateway, paris: &mut Gateway| {
+            for (gateway, name) in [(lyon, "lyon.example.org"), (paris, "paris.example.org")] {
+                let connection = &mut gateway.connections[0];
+                connection.local_id = Identity::parse(name);
+                connection.remote_id = IdPattern(pattern.into());
+                connection.local_auth = Auth::Certificate(credential(&root.issue(name, &[name], Key::P256)));
+                connection.remote_auth = Auth::Certificate(trusting(root));
+            }
+        }
+    };
+    for paris in [Start::None, Start::Always] {
+        let mut sites = Sites::with(Start::Always, paris, with_pattern("*.example.org"));
+        sites.pass_in_steps(5_000);
+        sites.assert_one();
+        assert_eq!(sites.lyon.only().peer_id, Identity::parse("paris.example.org"));
+        assert_eq!(sites.paris.only().peer_id, Identity::parse("lyon.example.org"));
+        let survivor = sites.lyon.only().spi;
+        sites.pass_in_steps(30_000);
+        assert_eq!(sites.lyon.only().spi, survivor);
+    }
+    let mut sites = Sites::with(Start::Always, Start::None, with_pattern("l*.example.org"));
+    sites.pass(0);
+    assert_eq!(sites.failures(), [("the responder's identity does not match remote.id", None)]);
+
+    let mut by_key = Sites::new(Start::Always, Start::None).lyon.gateway.clone();
+    by_key.connections[0].remote_id = IdPattern("*".into());
+    assert!(by_key.connections[0].initiation_target().is_err(), "a wildcard selects no pre-shared key");
+}
+
+//= test IK-21
+//= test IK-23
+#[test]
+fn initiator_retries_with_cookie_and_group() {
+    let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Ecp384);
+    let mut sites =
+        Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike.insert(0, other));
+    for number in 0..limits::HALF_OPEN_BEFORE_COOKIE {
+        let (_, first) = sites.paris.client(ipsec::client::Config {
+            local: SocketAddr::new(LYON.parse().unwrap(), 1_000),
+            ..client_config(&format!("flood{number}"))
+        });
+        sites.paris.deliver(&first[0]);
+    }
+    sites.pass(0);
+    sites.assert_one();
+    assert_eq!(sites.lyon.only().suite.group, Group::Curve25519);
+}
+
+//= test IK-28
+#[test]
+fn initiator_behind_nat_switches_to_port_4500() {
+    let mut sites = Sites::with(Start::Always, Start::None, |_, paris| {
+        paris.connections[0].remote_address = OUTSIDE.parse::<IpAddr>().unwrap().into();
+    });
+    sites.nat = true;
+    sites.pass(0);
+    sites.assert_one();
+    let (ours, theirs) = (sites.lyon.only().path, sites.paris.only().path);
+    assert!(ours.we_behind_nat && !ours.peer_behind_nat && ours.encapsulates(), "{ours:?}");
+    assert!(theirs.peer_behind_nat && !theirs.we_behind_nat && theirs.encapsulates(), "{theirs:?}");
+    let mut direct = Sites::new(Start::Always, Start::None);
+    direct.pass(0);
+    assert!(!direct.lyon.only().path.encapsulates() && direct.lyon.only().path.local.port() == 500);
+}
+
+/// The delays grow, and failed attempts leave no records.
+#[test]
+fn refused_initiator_backs_off() {
+    let wrong = Secret::from(b"not the shared secret".to_vec());
+    let mut sites = Sites::with(Start::Always, Start::None, |_, paris| paris.secrets[0].psk = wrong);
+    let mut attempts = Vec::new();
+    for _ in 0..400 {
+        sites.pass(250);
+        if sites.failures().len() > attempts.len() {
+            attempts.push(sites.lyon.now);
+        }
+    }
+    let refused = ("the peer refused IKE_AUTH", Some(NotifyType::AUTHENTICATION_FAILED));
+    assert!(sites.failures().iter().all(|failure| *failure == refused), "{:?}", sites.failures());
+    let waits: Vec<u64> = attempts.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    assert!((5..9).contains(&waits.len()) && waits[..5].is_sorted(), "{waits:?}");
+    assert!(waits.iter().all(|wait| *wait <= limits::START_WAIT_MS_MAX + 250));
+    assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty());
+
+    // A configuration change resets the backoff.
+    sites.paris.gateway.secrets = policy().secrets;
+    sites.lyon.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+    sites.pass(0);
+    sites.assert_one();
+}
+
+#[test]
+fn no_proposal_and_timeout_are_reported() {
+    let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha512, Group::Ecp384);
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike = vec![other]);
+    sites.pass(0);
+    let refused = ("the peer refused IKE_SA_INIT", Some(NotifyType::NO_PROPOSAL_CHOSEN));
+    assert_eq!(sites.failures(), [refused]);
+
+    let mut sites = Sites::new(Start::Always, Start::None);
+    sites.cut = true;
+    sites.pass_in_steps(30_000);
+    assert_eq!(sites.failures(), [("the peer does not answer", None)]);
+    sites.cut = false;
+    sites.pass_in_steps(limits::START_WAIT_MS_MAX);
+    sites.assert_one();
+}
+
+/// The owner fails after sending IKE_SA_INIT, before committing IKE_AUTH, after committing it, and after the peer has
+/// answered it. A committed request is retransmitted unchanged.
+//= test CL-47
+#[test]
+fn takeover_during_initiation_yields_one_sa() {
+    for moment in 0..4 {
+        let mut sites = Sites::new(Start::Always, Start::None);
+        let first = sites.lyon.sleep(0);
+        let answer = sites.paris.deliver(&first[0].reversed());
+        let mut request = Vec::new();
+        match moment {
+            0 => {}
+            1 => {
+                // Decided, and lost before it was committed.
+                sites.lyon.hold = true;
+                assert!(sites.lyon.deliver(&answer[0].reversed()).is_empty());
+                sites.lyon.hold = false;
+            }
+            _ => {
+                request = sites.lyon.deliver(&answer[0].reversed());
+                assert_eq!(sites.lyon.records.values().next().unwrap().phase, Phase::Connecting);
+                if moment == 3 {
+                    sites.paris.deliver(&request[0].reversed());
+                    assert_eq!(sites.paris.records.len(), 1);
+                }
+            }
+        }
+        sites.lyon.take_over();
+        if moment > 1 {
+            let again = sites.lyon.sleep(limits::RETRANSMIT_FIRST_MS);
+            assert_eq!(again, request, "the same octets");
+            let auth_response = sites.paris.deliver(&again[0].reversed());
+            sites.lyon.deliver(&auth_response[0].reversed());
+        }
+        sites.pass_in_steps(5_000);
+        sites.assert_one();
+    }
+}
+
+/// Checks both rules: neither side treats the other's IKE SA as a reconnection, and both delete the same one.
+//= test CL-46
+#[test]
+fn simultaneous_initiation_leaves_one_sa() {
+    for late in [false, true] {
+        let mut sites = Sites::new(Start::Always, Start::Always);
+        if late {
+            // Lyon's IKE SA is established before the IKE_AUTH that Paris built earlier arrives.
+            let theirs = sites.paris.sleep(0);
+            let answer = sites.lyon.deliver(&theirs[0].reversed());
+            let request = sites.paris.deliver(&answer[0].reversed());
+            let ours = sites.lyon.sleep(0);
+            let answer = sites.paris.deliver(&ours[0].reversed());
+            let auth = sites.lyon.deliver(&answer[0].reversed());
+            let auth_response = sites.paris.deliver(&auth[0].reversed());
+            sites.lyon.deliver(&auth_response[0].reversed());
+            let auth_response = sites.lyon.deliver(&request[0].reversed());
+            sites.paris.deliver(&auth_response[0].reversed());
+            assert_eq!((sites.lyon.records.len(), sites.paris.records.len()), (2, 2), "both IKE SAs exist");
+        }
+        sites.pass_in_steps(5_000);
+        sites.assert_one();
+        let survivor = sites.lyon.only().spi;
+        sites.pass_in_steps(30_000);
+        sites.assert_one();
+        assert_eq!(sites.lyon.only().spi, survivor, "the surviving SA is stable");
+    }
+}
+
+#[test]
+fn closed_connection_restarts_by_start_policy() {
+    for start in [Start::Always, Start::Trap, Start::None] {
+        let mut sites = Sites::new(start, Start::None);
+        let initiate = |sites: &mut Sites| {
+            sites.start(if start == Start::None {
+                StartTrigger::Administrator
+            } else {
+                StartTrigger::Packet
+            });
+        };
+        sites.pass_in_steps(3_000);
+        assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
+        initiate(&mut sites);
+        sites.assert_one();
+        sites.pass_in_steps(limits::START_STABLE_MS);
+        let ended = sites.paris.only().spi;
+        assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(ended), ctx)));
+        sites.pass(0);
+        assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
+        if start != Start::Always {
+            sites.pass_in_steps(3_000);
+            assert!(sites.lyon.records.is_empty(), "{start:?}: not initiated without a trigger");
+            initiate(&mut sites);
+        }
+        sites.assert_one();
+        assert_ne!(sites.paris.only().spi, ended);
+    }
+}
+
+/// A packet does not bypass the backoff after a failure; an administrator's request does.
+#[test]
+fn trapped_packets_respect_backoff_after_failure() {
+    let wrong = Secret::from(b"not the shared secret".to_vec());
+    let mut sites = Sites::with(Start::Trap, Start::None, |_, paris| paris.secrets[0].psk = wrong);
+    let mut initiate = |after_ms, trigger, failures| {
+        sites.pass_in_steps(after_ms);
+        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, trigger, ctx)));
+        sites.pass(0);
+        assert_eq!(sites.failures().len(), failures, "{trigger:?}");
+    };
+    initiate(0, StartTrigger::Packet, 1);
+    initiate(0, StartTrigger::Packet, 1);
+    initiate(0, StartTrigger::Administrator, 2);
+    initiate(500, StartTrigger::Packet, 2);
+    initiate(10_000, StartTrigger::Packet, 3);
+    assert!(!sites.lyon.engine(|endpoint, ctx| endpoint.start("lille", StartTrigger::Administrator, ctx)));
+}
+
+/// IKE_AUTH creates the first Child SA and the others follow. One that the peer deletes is created again.
+#[test]
+fn every_child_of_the_connection_comes_up() {
+    let two = |gateway: &mut Gateway, ours: &str, theirs: &str| {
+        let first = gateway.connections[0].children[0].clone();
+        gateway.connections[0].children.push(Child {
+            name: "voice".into(),
+            local_ts: vec![Selector::network(net(ours))],
+            remote_ts: vec![Selector::network(net(theirs))],
+            ..first
+        });
+    };
+    let both = |lyon: &mut Gateway, paris: &mut Gateway| {
+        two(lyon, "10.11.0.0/24", "10.21.0.0/16");
+        two(paris, "10.21.0.0/16", "10.11.0.0/24");
+    };
+    let mut sites = Sites::with(Start::Always, Start::None, both);
+    sites.pass_in_steps(1_000);
+    sites.assert_one();
+    let names = |sites: &Sites| -> Vec<String> {
+        sites.lyon.only().children.iter().map(|child| child.name.clone()).collect()
+    };
+    assert_eq!(names(&sites), ["net", "voice"]);
+    let record = sites.paris.only();
+    let command = SaCommand::TerminateChild(record.spi, record.children[0].spi_in);
+    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    sites.pass_in_steps(1_500);
+    assert_eq!(names(&sites), ["voice", "net"]);
+    assert_eq!(sites.lyon.only().spis(), record.spis(), "on the same IKE SA");
+
+    // The peer refuses the second child. It is retried periodically, and the first one works.
+    let mut sites =
+        Sites::with(Start::Always, Start::None, |lyon, _| two(lyon, "10.11.0.0/24", "10.21.0.0/16"));
+    sites.pass_in_steps(60_000);
+    sites.assert_one();
+    let refused = ("the peer refused an additional child SA", Some(NotifyType::TS_UNACCEPTABLE));
+    assert!(sites.failures().iter().all(|failure| *failure == refused));
+    assert!((3..10).contains(&sites.failures().len()), "{}", sites.failures().len());
+}
+
+/// Some peers create Child SAs only in IKE_AUTH. The test forges NO_ADDITIONAL_SAS with the keys of Paris.
+//= test IK-79
+#[test]
+fn no_additional_sas_restarts_connection() {
+    let mut sites = Sites::new(Start::Always, Start::None);
+    sites.pass(0);
+    sites.pass_in_steps(limits::START_STABLE_MS);
+    let record = sites.paris.only();
+    let end = sites.paris.command(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
+    let ended = sites.lyon.deliver(&end[0].reversed());
+    sites.paris.deliver(&ended[0].reversed());
+    let request = sites.lyon.sleep(0);
+    assert_eq!(request.len(), 1, "a new child");
+    sites.paris.deliver(&request[0].reversed());
+
+    let (encr, integ) = record.keys.sent_by_responder();
+    let (protection, rng) = (record.suite.protection, &mut sites.paris.rng);
+    let mut key = SealKey::reference(protection, encr.as_bytes(), integ.as_bytes(), 99, rng).unwrap();
+    let header = Header::parse(&request[0].octets).unwrap().0.reply();
+    let no = Payloads::default().with(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
+    let octets = Message { header, payloads: no, encrypted: None }.seal(&mut key).unwrap();
+    let over = sites.lyon.deliver(&Datagram::new(request[0].local, request[0].peer, octets));
+    let bye = sites.paris.deliver(&over[0].reversed());
+    sites.lyon.deliver(&bye[0].reversed());
+    sites.pass(0);
+    sites.assert_one();
+    assert_ne!(sites.paris.only().spi, record.spi);
+}
+
+/// Revoking the responder's certificate closes the tunnel, and later attempts report the reason.
+//= test RV-5
+#[test]
+fn revoked_responder_is_disconnected() {
+    use crypto::certificate::{Certificate, RevocationList, TrustStore};
+    let root = Ca::root("Corp");
+    let own = root.issue_numbered("paris", &["paris"], 7);
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        let mut authorities = TrustStore::with_revocations(lyon.revocations.clone());
+        authorities.add(root.certificate.as_bytes()).unwrap();
+        lyon.connections[0].remote_auth = Auth::Certificate(authorities.into());
+        paris.connections[0].local_auth = Auth::Certificate(credential(&own));
+    });
+    sites.pass(0);
+    sites.assert_one();
+    let corp = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
+    let list = RevocationList::parse_all(&root.revoke(&[7], (1_700_000_000, 1_800_000_000)), &corp)
+        .unwrap()
+        .remove(0);
+    assert!(sites.lyon.gateway.revocations.put(list.into()));
+    sites.lyon.engine(|endpoint, ctx| endpoint.check_certificates(ctx));
+    sites.pass_in_steps(5_000);
+    assert!(sites.lyon.records.values().all(|record| record.phase != Phase::Established));
+    assert!(sites.failures().contains(&("a revoked certificate", None)), "{:?}", sites.failures());
+}
