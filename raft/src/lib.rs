@@ -47,7 +47,7 @@ pub mod store;
 pub mod transport;
 mod types;
 
-pub use adapter::{Applied, Journal, JournalEntry};
+pub use adapter::{Applied, Journal, JournalEntry, Receipt};
 pub use cluster::bootstrap::Admission;
 pub use cluster::successor::Successor;
 pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};

@@ -18,6 +18,7 @@ use openraft::{OptionalSend, RaftTypeConfig};
 use tokio::sync::{broadcast, oneshot, watch};
 
 use super::journal::{JournalEntry, JournalWriter};
+use super::receipts::Receipts;
 use super::{
     Answer, OrLogId, OrSnapshotMeta, OrStoredMembership, Proposal, TypeConfig, log_id, members, meta,
     or_entry, or_log_id, or_membership, or_meta,
@@ -81,6 +82,7 @@ pub struct Published {
     /// Set when a discontinuity follows the start of this process, or is due and needs a new process.
     pub(crate) superseded: watch::Sender<bool>,
     pub(crate) journal: JournalWriter,
+    pub(crate) receipts: Receipts,
 }
 
 /// Callers that wait for the state directly after a given entry, to compare it with another node's.
@@ -117,6 +119,7 @@ impl Published {
             process,
             superseded,
             journal: JournalWriter::default(),
+            receipts: Receipts::default(),
         })
     }
 
@@ -304,6 +307,9 @@ impl StateMachine {
                     io::Error::other(format!("entry {id} violated an invariant of the state"))
                 })?;
                 self.note_transitions(&before, &command, &outcome);
+                if let Command::Sa(change) = &command {
+                    self.published.receipts.complete(change, outcome.result.is_ok().then_some(id.index));
+                }
                 match self.state.cluster() {
                     Some(cluster) if cluster.version > supported_version() => {
                         Err(self.fail_too_old(unsupported_version_message(cluster.version)))

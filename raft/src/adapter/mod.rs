@@ -15,6 +15,7 @@ mod log;
 mod machine;
 mod network;
 mod node;
+mod receipts;
 mod voter_logs;
 
 #[cfg(test)]
@@ -28,6 +29,7 @@ pub use journal::{Journal, JournalEntry};
 pub(crate) use log::Log;
 pub use machine::{Applied, Published, StateMachine};
 pub use node::{MembershipWatch, RaftNode};
+pub use receipts::Receipt;
 
 use network::Network;
 

@@ -238,6 +238,11 @@ impl Cluster {
         Ok((committed.index, replies.open()))
     }
 
+    /// Returns a receipt for `change`, which does not depend on the outcome of `commit`. Call it before proposing.
+    pub fn receipt(&self, change: &Change) -> crate::Receipt {
+        self.inner.published.receipts.subscribe(change)
+    }
+
     /// Waits until everything committed before the call is applied locally. The state then shows the result of a
     /// proposal whose outcome was unknown, unless that proposal is still in transit to a leader. In that case it may
     /// yet take effect, and a later change to the same revision is refused.
