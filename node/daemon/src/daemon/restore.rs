@@ -15,7 +15,8 @@ pub fn mark_dir(config: &NodeConfig) -> PathBuf {
 }
 
 fn dir_outside(data_dir: &Path, socket: &Path) -> PathBuf {
-    let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    // `components` removes the final `.`, with which `create_dir_all` cannot create a missing directory.
+    let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.components().collect());
     let dir_of = |socket: &Path| resolved(&socket.with_file_name("."));
     let dir = dir_of(socket);
     if dir.starts_with(resolved(data_dir)) { dir_of(Path::new(CONTROL_SOCKET)) } else { dir }
@@ -51,6 +52,7 @@ mod tests {
         std::fs::create_dir(&data).unwrap();
         std::os::unix::fs::symlink(&data, &link).unwrap();
         assert_eq!(dir_outside(&data, &root.join("control.sock")), root);
+        std::fs::create_dir_all(dir_outside(&data, &root.join("missing/control.sock"))).unwrap();
         for socket in [data.join("control.sock"), data.join("run/control.sock"), link.join("control.sock")] {
             assert!(dir_outside(&data, &socket).ends_with("run/pontoon"), "{socket:?}");
         }
