@@ -8,30 +8,26 @@ mod standalone;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node_config::Timing;
 use node_config::active::CurrentGateway;
+use node_config::{NodeConfig, Timing};
 use node_datapath::{self as datapath, Worker};
 use node_io::Offload;
 use node_io::clock::{Clock, SystemClock};
 use node_io::fake::FakeInside;
 use node_observe::Observe;
 use node_steering::filter_handle::FilterHandle;
-use raft::state::{Command, Configure, NewMember};
+use raft::state::{Command, Configure};
 use raft::transport::TlsLinks;
 use raft::{Cluster, Opened};
 use tokio::sync::watch;
 
 use crate::cluster::mesh;
 use crate::cluster::rpc::{NoTransport, Rpc};
-use crate::cluster::time::ClusterClock;
-use crate::daemon::failover::FailoverConfig;
-use crate::daemon::member;
-use crate::failover::monitor::PeerMonitor;
-use crate::failover::replay_checkpoint::ReplayCheckpoints;
+use crate::daemon::node::Node;
 use crate::segment::NodeContext;
-use crate::segment::migration::MigrationStore;
 use crate::segment::supervisor::Mailboxes;
-use crate::segment::view::AddressReservations;
+
+const NODE_TOML: &str = include_str!("../../dist/node.toml");
 
 pub(crate) async fn member(dir: &std::path::Path) -> (NodeContext, Mailboxes, watch::Sender<bool>) {
     member_with(dir, Rpc::new(Arc::new(NoTransport))).await
@@ -42,53 +38,30 @@ pub(crate) async fn member_with(
     dir: &std::path::Path,
     rpc: Rpc,
 ) -> (NodeContext, Mailboxes, watch::Sender<bool>) {
-    let options = standalone::options(dir, raft::timing::CI);
-    let me = NewMember {
-        name: "edge-1".into(),
-        address: "192.0.2.1:7400".into(),
-        software: "0.1.0".into(),
-        max_version: raft::state::supported_version(),
-    };
-    let cluster: Cluster = match Cluster::open(options).await.unwrap() {
-        Opened::Uninitialized(uninitialized) => {
-            uninitialized.init("lab", me.clone(), SystemClock.utc()).await.unwrap()
-        }
-        Opened::Member(cluster) => cluster,
+    let config = NodeConfig {
+        data_dir: dir.join("data"),
+        control_socket: dir.join("control.sock"),
+        timing: Timing::CI,
+        ..NodeConfig::parse("node.toml", NODE_TOML, dir).0.unwrap()
     };
     let (inside, _hand) = FakeInside::new(Offload::default());
     let worker = Worker { ports: Vec::new(), inside: Box::new(inside), shared_mac: Default::default() };
     let (worker, reports, _threads) = datapath::start(vec![worker]).unwrap();
-    tokio::spawn(async move {
-        let mut reports = reports;
-        while reports.recv().await.is_some() {}
-    });
-    let context = NodeContext {
-        cluster,
-        gateway: CurrentGateway::default(),
-        worker,
-        observe: Observe::new(),
-        reservations: AddressReservations::default(),
-        checkpoints: ReplayCheckpoints::open(dir),
-        migration_store: MigrationStore::default(),
-        rpc,
-        monitor: PeerMonitor::new(Timing::CI.suspect_ms, Timing::CI.probe_ms),
-        cluster_clock: ClusterClock::default(),
-        radius: crate::radius::RadiusClient::new(Observe::new()),
-        history: Default::default(),
-    };
-    let mailboxes = Mailboxes::default();
-    let stop = watch::Sender::new(false);
-    let wires = FailoverConfig {
-        port: mesh::MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap(),
-        links: Arc::new(TlsLinks::bind("127.0.0.1:0".parse().unwrap(), &raft::timing::CI).await.unwrap()),
-        timing: Timing::CI,
-        balance_by_load: true,
-        witness: false,
-    };
-    member::start(context.clone(), me, mailboxes.clone(), FilterHandle::new().0, wires, stop.subscribe())
-        .await
-        .unwrap();
-    (context, mailboxes, stop)
+    let loopback = "127.0.0.1:0".parse().unwrap();
+    let links = Arc::new(TlsLinks::bind(loopback, &raft::timing::CI).await.unwrap());
+    let (gateway, filter) = (CurrentGateway::default(), FilterHandle::new().0);
+    let node = Node::new(config, gateway, Observe::new(), worker, filter, links, rpc);
+    node.dispatch(reports);
+    let cluster =
+        match Cluster::open(standalone::options(&node.config.data_dir, raft::timing::CI)).await.unwrap() {
+            Opened::Uninitialized(empty) => {
+                empty.init("lab", node.member_info(), node.clock.utc()).await.unwrap()
+            }
+            Opened::Member(cluster) => cluster,
+        };
+    let context = node.member_context(cluster);
+    node.start_member(context.clone(), Ok(mesh::MeshPort::open(loopback, 1).unwrap())).await.unwrap();
+    (context, node.mailboxes.clone(), node.stop.clone())
 }
 
 /// Shuts down like a daemon, so that no actor treats the exit of another as a failure and exits the process.

@@ -6,8 +6,8 @@
 //!   disk    ─> completed flushes ───────────────────────────┘         then run all tasks until they are idle
 //! ```
 //!
-//! The process has the same parts as `node_daemon::daemon` (see `life`), except those that need a kernel (netlink, the control
-//! socket). It has its own single-threaded tokio runtime; dropping the runtime kills the process.
+//! The process runs the daemon's `Node`, without the parts that need a kernel (netlink, the control socket). It has its
+//! own single-threaded tokio runtime; dropping the runtime kills the process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,27 +15,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ipsec::types::Millis;
+use node_config::NodeConfig;
+use node_config::active::CurrentGateway;
 use node_daemon::cluster::mesh;
 use node_daemon::cluster::mesh::MeshLoop;
 use node_daemon::cluster::rpc::Rpc;
-use node_daemon::daemon::commands::leave::LeaveContext;
-use node_daemon::daemon::failover::FailoverConfig;
+use node_daemon::daemon::node::{ExitReason, Node, raft_options};
 use node_datapath::{self as datapath, Port, PortKind, UnspawnedWorker, Worker};
 use node_io::clock::{Clock, SystemClock};
 use node_io::fake::{FakeInside, FakeOutside, InsideHandle, OutsideHandle};
 use node_io::{Offload, Outside, Route};
-use raft::Options;
-use raft::state::{NewMember, NodeId, supported_version};
+use node_observe::Observe;
+use node_steering::filter_handle::FilterHandle;
+use raft::Cluster;
+use raft::state::NodeId;
 use raft::transport::Links;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
 
 use super::disk::Disk;
+use super::joins::Joins;
 use super::libc;
-use super::life::{ExitReason, Member, ProcessConfig, Progress, run_process};
 use super::links::SimLinks;
-use super::lobby::Lobby;
 use super::network::{self, Delivery, HostState};
+use super::process::{Member, Progress};
 use super::restore::Backup;
 
 /// The service address, followed by its ports.
@@ -48,6 +50,9 @@ const RESTART_DELAY_MS: u64 = 100;
 
 /// UTC at the start of a run: 2025-01-01.
 const UTC_START_MS: u64 = 1_735_689_600_000;
+
+const NODE_TOML: &str = include_str!("../../../node/dist/node.toml");
+const WITNESS_TOML: &str = include_str!("../../../node/dist/witness.toml");
 
 pub struct Host {
     pub index: network::Host,
@@ -65,7 +70,7 @@ pub struct Host {
     /// It has rebooted or was restored, and has not been a working member since.
     pub in_doubt: bool,
     network: network::SharedNetwork,
-    lobby: Lobby,
+    joins: Joins,
     process: Option<Process>,
     processes: u64,
     /// When to restart a process that exited on its own.
@@ -93,9 +98,8 @@ struct Parts {
     worker_due: u64,
     outside: [(u16, OutsideHandle); 2],
     inside: InsideHandle,
-    rpc: Rpc,
-    progress: Progress,
-    stop: watch::Sender<bool>,
+    node: Arc<Node>,
+    progress: Arc<Progress>,
 }
 
 /// Filled by the task that starts the mesh.
@@ -114,7 +118,7 @@ impl Host {
         dir: PathBuf,
         age_ms: u64,
         network: network::SharedNetwork,
-        lobby: Lobby,
+        joins: Joins,
     ) -> Host {
         let address = network.lock().addresses[index];
         let witness = network.lock().witness == Some(index);
@@ -130,7 +134,7 @@ impl Host {
             in_doubt: false,
             dir,
             network,
-            lobby,
+            joins,
             process: None,
             processes: 0,
             restart_at: None,
@@ -148,27 +152,33 @@ impl Host {
 
     /// Returns the node on this machine, once it has started.
     pub fn member(&self) -> Option<Member> {
-        self.process.as_ref().and_then(|process| process.parts.progress.member())
+        self.process.as_ref().and_then(|process| process.parts.progress.member.get().cloned())
     }
 
-    /// Returns the handles for an administrator's command, even if the node has not finished starting.
-    pub fn context(&self) -> Option<LeaveContext> {
-        self.process.as_ref().and_then(|process| process.parts.progress.context())
+    /// Returns the running node, even if it has not finished starting.
+    pub fn node(&self) -> Option<Arc<Node>> {
+        Some(self.process.as_ref()?.parts.node.clone())
     }
 
-    pub fn member_info(&self) -> NewMember {
-        NewMember {
+    /// Returns the packaged `node.toml`, with this machine's name, addresses and directories.
+    fn config(&self) -> NodeConfig {
+        let text = if self.witness { WITNESS_TOML } else { NODE_TOML };
+        let rest: Vec<&str> = text.lines().filter(|line| !line.starts_with("advertise")).collect();
+        let advertised = self.network.lock().advertised(self.index).replace(',', "', '");
+        let text = format!("advertise = ['{advertised}']\n{}", rest.join("\n"));
+        NodeConfig {
             name: self.name(),
-            address: self.network.lock().advertised(self.index),
-            software: env!("CARGO_PKG_VERSION").into(),
-            max_version: supported_version(),
+            data_dir: self.dir.clone(),
+            control_socket: self.mark_dir.join("control.sock"),
+            timing: super::profile::timing(),
+            ..NodeConfig::parse("node.toml", &text, &self.dir).0.expect("the settings are valid")
         }
     }
 
     /// Makes the node leave its cluster. Call it repeatedly until the node has left, because the process may crash.
     pub fn leave(&self, now: u64) {
         let Some(Process { parts, .. }) = &self.process else { return };
-        if let Some(leave) = parts.progress.leave(parts.stop.clone()) {
+        if let Some(leave) = parts.progress.leave(parts.node.clone()) {
             self.spawn(now, leave);
         }
     }
@@ -219,8 +229,8 @@ impl Host {
         self.restart_at = None;
         if let Some(Process { parts, runtime }) = self.process.take() {
             // Stop first, so that no actor treats another's exit as a failure. RPC handlers would keep the log open.
-            parts.stop.send_replace(true);
-            parts.rpc.leave();
+            parts.node.stop.send_replace(true);
+            parts.node.rpc.leave();
             parts.links.detach();
             drop(parts);
             drop(runtime);
@@ -247,16 +257,16 @@ impl Host {
             parts.poll(index, network, now, sent);
             tokio::time::sleep(Duration::from_millis(1)).await;
         });
-        let end = parts.progress.end();
+        let end = parts.progress.exit.get().cloned();
         if self.disk.has_failed() {
             // Exit as the daemon does, because other nodes would otherwise consider this one alive.
             self.kill(now);
         } else if let Some(end) = end {
             self.kill(now);
             self.restart_at = match end {
-                ExitReason::Left | ExitReason::Restart => Some(now + 1),
-                ExitReason::Failed => Some(now + RESTART_DELAY_MS),
-                ExitReason::Replaced => None,
+                ExitReason::LeftCluster | ExitReason::Restarting => Some(now + 1),
+                ExitReason::StartFailed(_) | ExitReason::LogStopped(_) => Some(now + RESTART_DELAY_MS),
+                ExitReason::Replaced(_) | ExitReason::Stopped => None,
             };
         }
     }
@@ -288,34 +298,21 @@ impl Host {
         let port =
             mesh::MeshPort::from_parts(self.address, Box::new(socket), Arc::new(post.clone()), spawner);
 
-        let (stop, progress) = (watch::Sender::new(false), Progress::default());
-        let timing = super::profile::timing();
-        let config = ProcessConfig {
-            bootstrap,
-            options: Options {
-                data_dir: self.dir.clone(),
-                storage_key_file: None,
-                mark_dir: Some(self.mark_dir.clone()),
-                engine: Default::default(),
-                timing: timing.raft,
-                links: Arc::new(links.clone()),
-            },
-            me: self.member_info(),
-            disk: self.disk.clone(),
-            lobby: self.lobby.clone(),
-            rpc: rpc.clone(),
-            worker: handle,
-            wires: FailoverConfig {
-                port,
-                links: Arc::new(links.clone()),
-                timing,
-                balance_by_load: true,
-                witness: self.witness,
-            },
-            stop: stop.subscribe(),
-            progress: progress.clone(),
-        };
-        tokio::spawn(run_process(config, reports));
+        let (config, shared_links) = (self.config(), Arc::new(links.clone()));
+        let open = Cluster::open_on(raft_options(&config, shared_links.clone()), Arc::new(self.disk.clone()));
+        // The default does not inspect the real host.
+        let (gateway, filter) = (CurrentGateway::default(), FilterHandle::new().0);
+        let node = Node::new(config, gateway, Observe::new(), handle, filter, shared_links, rpc);
+        node.accept_configurations();
+        if !self.witness {
+            node.dispatch(reports);
+        }
+        let progress = Arc::<Progress>::default();
+        let (process, own_node, joins) = (progress.clone(), node.clone(), self.joins.clone());
+        tokio::spawn(async move {
+            let opened = open.await.expect("the data directory is intact");
+            process.run(own_node, opened, port, joins, bootstrap).await;
+        });
         Ok(Parts {
             links,
             disk: self.disk.clone(),
@@ -327,9 +324,8 @@ impl Host {
             worker_due: now,
             outside: outside.try_into().map_err(|_| std::io::ErrorKind::Other)?,
             inside,
-            rpc,
+            node,
             progress,
-            stop,
         })
     }
 }

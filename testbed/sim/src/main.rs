@@ -5,7 +5,7 @@
 //!   libc       simulated time and seeded randomness
 //!   network    packets in flight                disk       a log that loses unflushed writes
 //!   links      Raft and RPC on the network      host       a machine with a node, stepped
-//!   lobby      joins                            life       a process from start to exit
+//!   joins      tokens and join requests         process    a process from start to exit
 //!   client     a simulated client               profile    the time scale
 //!   world      one run                          faults     fault injection
 //!   series     many runs, and their totals      checker    the invariants, checked at every step
@@ -22,12 +22,12 @@ mod client;
 mod disk;
 mod faults;
 mod host;
+mod joins;
 mod libc;
-mod life;
 mod links;
-mod lobby;
 mod network;
 mod paths;
+mod process;
 mod profile;
 mod recover;
 mod restore;

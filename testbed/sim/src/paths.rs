@@ -68,7 +68,7 @@ impl World {
     /// Returns the highest term, the number of takeovers and the number of false suspicions.
     fn disturbances(&self) -> (Option<u64>, u64, u64) {
         let term = self.members().map(|(_, member)| member.cluster.status().term).max();
-        let suspicions = self.members().map(|(_, member)| member.monitor.false_suspicions()).sum();
+        let suspicions = self.members().map(|(_, member)| member.node.peer_monitor.false_suspicions()).sum();
         (term, self.checker.lock().takeovers, suspicions)
     }
 }

@@ -78,8 +78,8 @@ impl World {
             others.iter().all(|it| !world.hosts[*it].is_running())
         })?;
         let member = self.hosts[survivor].member().ok_or("the survivor has stopped")?;
-        let lobby = self.lobby.clone();
-        self.hosts[survivor].spawn(self.now, async move { lobby.open(&member.cluster).await });
+        let joins = self.joins.clone();
+        self.hosts[survivor].spawn(self.now, async move { joins.create_token(&member.cluster).await });
         others.iter().for_each(|host| self.hosts[*host].lose_disk(self.now));
         Ok(())
     }
@@ -92,9 +92,12 @@ impl World {
 
     /// Runs the command on `host`, and returns its result.
     fn run_recover(&mut self, host: Host) -> Result<Result<(), UserError>, String> {
-        self.wait_for("the start of the survivor", |world| world.hosts[host].context().is_some())?;
-        let context = self.hosts[host].context().ok_or("the survivor has stopped")?;
-        let (me, disk) = (self.hosts[host].member_info(), self.hosts[host].disk.clone());
+        self.wait_for("the start of the survivor", |world| {
+            world.hosts[host].node().is_some_and(|node| node.cluster().is_some())
+        })?;
+        let node = self.hosts[host].node().ok_or("the survivor has stopped")?;
+        let context = node.leave_context(&node.cluster().ok_or("the survivor is not a member")?);
+        let (me, disk) = (node.member_info(), self.hosts[host].disk.clone());
         let (checker, result) = (self.checker.clone(), Arc::new(OnceLock::new()));
         let slot = result.clone();
         self.hosts[host].spawn(self.now, async move {

@@ -8,8 +8,8 @@ use raft::Role;
 use tokio::sync::oneshot;
 
 use super::libc;
-use super::life::Member;
 use super::network::Host;
+use super::process::Member;
 use super::profile::scaled;
 use super::world::World;
 
@@ -86,7 +86,8 @@ fn measure(seed: u64, case: Case, witness: bool) -> Result<Times, String> {
     let commit_ms = commit(&mut world, follower, 1)?;
 
     let (victim, survivor) = if case.leads { (leader, follower) } else { (follower, leader) };
-    let lease = world.hosts[survivor].member().ok_or("the survivor is not a member")?.lease;
+    let lease =
+        world.hosts[survivor].member().ok_or("the survivor is not a member")?.node.worker.lease().clone();
     let started = world.now;
     if case.power_cut {
         world.cut_power(victim)

@@ -23,9 +23,9 @@ use super::client::{GATEWAY_TOML, SimClient};
 use super::disk::Disk;
 use super::faults::Fault;
 use super::host::{Host, IKE, NAT_T, Sent};
-use super::life::Member;
-use super::lobby::Lobby;
+use super::joins::Joins;
 use super::network::{Delivery, HostState, PathQuality, SharedNetwork};
+use super::process::Member;
 use super::profile::{scaled, steps};
 use super::restore::Hosts;
 use super::rng::SimRng;
@@ -59,7 +59,7 @@ pub struct World {
     pub clients: Vec<SimClient>,
     /// Contains the data directories of all nodes.
     pub dir: PathBuf,
-    pub lobby: Lobby,
+    pub joins: Joins,
     to_clients: BTreeMap<(u64, u64), ClientDatagram>,
     sent_to_clients: u64,
     /// The machine that neighbours resolve the service addresses to.
@@ -92,11 +92,11 @@ impl World {
         let (machines, witness) = fixed.unwrap_or(drawn);
         let network = SharedNetwork::new(seed, machines, 1 + SimRng::derive(seed, "paths").index(2));
         network.lock().witness = witness.then_some(machines - 1);
-        let (checker, lobby) = (checker::SharedChecker::default(), Lobby::default());
+        let (checker, joins) = (checker::SharedChecker::default(), Joins::default());
         let hosts = (0..machines).map(|index| {
             let disk = Disk::new(SimRng::derive(seed, &format!("disk {index}")), checker.clone());
             let age = rng.between(1_000, 1_000_000);
-            Host::new(index, disk, dir.join(format!("{index}")), age, network.clone(), lobby.clone())
+            Host::new(index, disk, dir.join(format!("{index}")), age, network.clone(), joins.clone())
         });
         let hosts = hosts.collect();
         let clients = rng.between(2, 6);
@@ -120,7 +120,7 @@ impl World {
             client_path: PathQuality::GOOD,
             clients,
             dir: dir.to_owned(),
-            lobby,
+            joins,
             to_clients: BTreeMap::new(),
             sent_to_clients: 0,
             holder: 0,
@@ -434,7 +434,7 @@ impl World {
         self.checker
             .lock()
             .check_isolated_terms(isolated.map(|(_, it)| (it.cluster.node(), it.cluster.status().term)));
-        let holds = |(_, member): &&(usize, Member)| member.mailboxes.get(Segment(0)).is_some();
+        let holds = |(_, member): &&(usize, Member)| member.node.mailboxes.get(Segment(0)).is_some();
         let holders: Vec<usize> = members.iter().filter(holds).map(|(host, _)| *host).collect();
         if let Some(&next) = holders.iter().find(|host| **host != self.holder)
             && (!holders.contains(&self.holder)
@@ -444,7 +444,7 @@ impl World {
             self.holder = next;
         }
         for (host, member) in &members {
-            member.mailboxes.set_holds_addresses(*host == self.holder);
+            member.node.mailboxes.set_holds_addresses(*host == self.holder);
         }
         if self.verbose {
             members.iter().for_each(|(host, member)| self.print_events(*host, member));
@@ -453,7 +453,7 @@ impl World {
             self.checker.lock().check_survives(&client.required_spis());
         }
         if !members.is_empty()
-            && let Some((stream, from)) = self.lobby.next_pending()
+            && let Some((stream, from)) = self.joins.next_pending()
         {
             let (host, member) = &members[self.rng.index(members.len())];
             self.hosts[*host].spawn(self.now, member.join_server.clone().serve(stream, from));
@@ -488,7 +488,7 @@ impl World {
 
     /// Prints a node's new events.
     fn print_events(&mut self, host: usize, member: &Member) {
-        let events = member.observe.events().past();
+        let events = member.node.observe.events().past();
         // A restarted process has a shorter event list.
         let printed = self.printed[host].min(events.len());
         for stamped in &events[printed..] {

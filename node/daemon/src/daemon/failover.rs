@@ -8,13 +8,12 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use ipsec::types::Incarnation;
-use node_config::Timing;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::Observe;
 use raft::state::{NodeId, addresses};
@@ -23,6 +22,7 @@ use raft::{Cluster, WeakCluster, transport};
 use tokio::sync::watch;
 
 use crate::cluster::mesh::{Detour, KeySource, Mesh, MeshPort, Session};
+use crate::daemon::node::Node;
 use crate::failover::fencing::FenceTable;
 use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
 use crate::failover::liveness::PeerState;
@@ -30,7 +30,6 @@ use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::failover::takeover::Takeovers;
 use crate::failover::{election, takeover, witness};
-use crate::runtime::actor;
 use crate::segment::NodeContext;
 
 /// Interval between metric updates.
@@ -39,23 +38,6 @@ const METRICS_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between updates of the detour through the leader, while it is in use and otherwise.
 const DETOUR_INTERVAL: Duration = Duration::from_millis(20);
 const DETOUR_IDLE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The inputs of the failover components, in addition to the node context.
-pub struct FailoverConfig {
-    pub port: MeshPort,
-    pub links: Arc<dyn PeerLinks>,
-    pub timing: Timing,
-    /// `balance.by_load` in `node.toml`.
-    pub balance_by_load: bool,
-    /// `role = "witness"` in `node.toml`.
-    pub witness: bool,
-}
-
-impl fmt::Debug for FailoverConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FailoverConfig({:?})", self.port)
-    }
-}
 
 /// The connections to the other nodes: their states and session keys.
 pub trait PeerLinks: Send + Sync {
@@ -92,12 +74,12 @@ impl PeerLinks for TlsLinks {
 /// Starts all failover components. The node then acknowledges heartbeats, and may write while others acknowledge its
 /// own.
 pub async fn start(
+    node: &Node,
     ctx: &NodeContext,
     incarnation: Incarnation,
-    config: FailoverConfig,
-    stop: &watch::Receiver<bool>,
+    port: MeshPort,
 ) -> io::Result<()> {
-    let FailoverConfig { port, links, timing, witness: is_witness, .. } = config;
+    let (links, timing, is_witness) = (node.peer_links.clone(), node.config.timing, node.config.is_witness());
     let peer_monitor = ctx.monitor.clone();
     let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
     let me = cluster.node();
@@ -121,7 +103,7 @@ pub async fn start(
     let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
     let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
     if is_witness {
-        witness::start(cluster.clone(), rpc.clone(), peer_monitor.clone(), stop);
+        witness::start(cluster.clone(), rpc.clone(), peer_monitor.clone(), &node.stop.subscribe());
     } else {
         mesh.connect_workers(&worker).await?;
     }
@@ -134,19 +116,11 @@ pub async fn start(
         cluster_clock: ctx.cluster_clock.clone(),
         lease_ms: timing.lease_ms,
     };
-    actor::spawn_critical("takeover", stop.clone(), takeovers.run());
-    actor::spawn_critical(
-        "election",
-        stop.clone(),
-        election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()),
-    );
-    actor::spawn_critical("links-watch", stop.clone(), peer_monitor.clone().follow_links(links.peers()));
-    actor::spawn_critical(
-        "detour",
-        stop.clone(),
-        maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()),
-    );
-    actor::spawn_critical("sessions", stop.clone(), refresh_sessions(mesh.clone(), links));
+    node.spawn("takeover", takeovers.run());
+    node.spawn("election", election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()));
+    node.spawn("links-watch", peer_monitor.clone().follow_links(links.peers()));
+    node.spawn("detour", maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()));
+    node.spawn("sessions", refresh_sessions(mesh.clone(), links));
     if !is_witness {
         let checkpoints = mirrored::send(
             ctx.checkpoints.clone(),
@@ -155,13 +129,9 @@ pub async fn start(
             mesh.clone(),
             ctx.monitor.clone(),
         );
-        actor::spawn_critical("checkpoint-sync", stop.clone(), checkpoints);
+        node.spawn("checkpoint-sync", checkpoints);
     }
-    actor::spawn_critical(
-        "failover-metrics",
-        stop.clone(),
-        export_metrics(ctx.observe.clone(), mesh, peer_monitor),
-    );
+    node.spawn("failover-metrics", export_metrics(ctx.observe.clone(), mesh, peer_monitor));
     Ok(())
 }
 

@@ -14,23 +14,22 @@ use crypto::rng::{OsRng, Rng};
 use ipsec::types::{Incarnation, Millis};
 use node_api::error::UserError;
 use node_observe::Event;
-use node_steering::filter_handle::FilterHandle;
 use raft::state::{Command, NewMember, ProcessStart, Refusal, RotateCookieSecret, Touched};
 use raft::{Applied, Cluster, ProposeError, Role};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::broadcast;
 
+use crate::cluster::mesh::MeshPort;
 use crate::cluster::time::ClusterClock;
-use crate::daemon::failover::FailoverConfig;
+use crate::daemon::node::Node;
 use crate::daemon::tasks::owner_sync;
 use crate::daemon::tasks::{balance, time_sync};
 use crate::daemon::{failover, witness};
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
 use crate::failover::placement::LeaderView;
-use crate::runtime::actor;
 use crate::runtime::actor::Mailbox;
 use crate::segment::migration::{CountLock, Migrator, MoveScheduler};
-use crate::segment::supervisor::{Mailboxes, Supervisor};
+use crate::segment::supervisor::Supervisor;
 use crate::segment::{NodeContext, accounting, half_open_sync, supervisor};
 
 /// Delay before a proposal is retried when there is no leader.
@@ -47,14 +46,8 @@ const COOKIE_ROTATION_MS: u64 = 10 * 60 * 1000;
 
 /// Starts all actors of a member. Returns once the incarnation is committed and they run, and waits for a majority
 /// without a time limit. After an error the caller must stop Raft.
-pub async fn start(
-    ctx: NodeContext,
-    me: NewMember,
-    mailboxes: Mailboxes,
-    filter: FilterHandle,
-    failover_config: FailoverConfig,
-    stop: watch::Receiver<bool>,
-) -> Result<Incarnation, UserError> {
+pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), UserError> {
+    let (me, mailboxes, stop) = (node.member_info(), node.mailboxes.clone(), node.stop.subscribe());
     let (cluster, clock) = (ctx.cluster.clone(), ctx.cluster_clock.clone());
     time_sync::register_handler(&ctx.rpc, clock.clone());
     cluster.recovered(None).await.map_err(|error| {
@@ -69,7 +62,7 @@ pub async fn start(
     })
     .await
     .map_err(|error| UserError::failed("cannot create the cluster").why(error))?;
-    let is_witness = failover_config.witness;
+    let is_witness = node.config.is_witness();
     witness::check_role(&cluster, is_witness)?;
     ctx.gateway.inspect_host().await;
     ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
@@ -77,7 +70,7 @@ pub async fn start(
         // The incarnation attracts segments, whose inner packets the workers would drop without the directory.
         let (filled, is_filled) = tokio::sync::oneshot::channel();
         let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone(), filled);
-        actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
+        node.spawn("owner-sync", owner_sync);
         // If the actor has failed, the process is stopping.
         let _ = is_filled.await;
     }
@@ -92,9 +85,9 @@ pub async fn start(
     let peer_monitor = ctx.monitor.clone();
     let counts = CountLock::default();
     if !is_witness {
-        balance::start(&ctx, mailboxes.clone(), counts.clone(), failover_config.balance_by_load, &stop);
+        balance::start(&ctx, mailboxes.clone(), counts.clone(), node.config.balance_by_load, &stop);
     }
-    failover::start(&ctx, incarnation, failover_config, &stop)
+    failover::start(node, &ctx, incarnation, port)
         .await
         .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
     let (requests, request_rx) = Mailbox::new("supervisor", supervisor::REQUEST_QUEUE_LEN);
@@ -104,31 +97,23 @@ pub async fn start(
         ctx.worker.clone(),
         requests,
         ctx.migration_store.clone(),
-        filter,
+        node.filter.clone(),
         clock.clone(),
     );
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
-    actor::spawn_critical("supervisor", stop.clone(), supervisor.run(applied, request_rx));
-    actor::spawn_critical(
-        "placement",
-        stop.clone(),
-        run_placement(cluster.clone(), moves, counts, peer_monitor, clock),
-    );
+    node.spawn("supervisor", supervisor.run(applied, request_rx));
+    node.spawn("placement", run_placement(cluster.clone(), moves, counts, peer_monitor, clock));
     let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
     let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
-    actor::spawn_critical("time-sync", stop.clone(), time_sync);
+    node.spawn("time-sync", time_sync);
     if !is_witness {
-        actor::spawn_critical(
-            "checkpoint-writer",
-            stop.clone(),
-            ctx.checkpoints.clone().run_writer(ctx.worker.clone()),
-        );
+        node.spawn("checkpoint-writer", ctx.checkpoints.clone().run_writer(ctx.worker.clone()));
     }
     // Last: this marks the node as started.
-    actor::spawn_critical("membership", stop.clone(), cluster.follow_members());
-    Ok(incarnation)
+    node.spawn("membership", cluster.follow_members());
+    Ok(())
 }
 
 /// Commits a new incarnation, as soon as there is a leader.

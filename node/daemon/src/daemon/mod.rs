@@ -12,7 +12,8 @@
 pub mod commands;
 pub mod failover;
 pub mod fault_injection;
-pub mod member;
+mod member;
+pub mod node;
 pub mod restore;
 mod startup;
 pub mod tasks;
@@ -34,59 +35,36 @@ use node_control as control;
 use node_control::Http;
 use node_datapath::{DatapathHandle, Reports};
 use node_io::LinkWatch;
-use node_observe::{Event, HealthCode, Observe, systemd};
+use node_observe::{Event, Observe, systemd};
 use node_steering::filter_handle::{FilterHandle, FilterRequest};
 use node_steering::forward::Forwarder;
 use node_steering::{RouteManager, Steering};
-use raft::state::{Draining, NewMember};
+use raft::state::Draining;
 use raft::transport::TlsLinks;
 use raft::{Cluster, Opened, Uninitialized};
 pub(crate) use startup::open_error;
 pub use startup::steering_config;
-use startup::{fatal_error, listen, open_port, options, start_datapath, steering_error};
-use tokio::sync::{Mutex, mpsc, watch};
+use startup::{fatal_error, listen, open_port, start_datapath, steering_error};
+use tokio::sync::{Mutex, mpsc};
 
-use self::commands::membership;
-use self::failover::FailoverConfig;
+use self::node::{ExitReason, Node, raft_options};
 use self::tasks::{carrier, filter_sync, forwarding, health, host, pmtu, watchdog};
-use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
-use crate::cluster::time::ClusterClock;
 use crate::cluster::{drain, mesh};
 use crate::crl;
 use crate::daemon::tasks::health::HealthContext;
 use crate::daemon::tasks::steering::SteeringContext;
-use crate::failover::monitor::PeerMonitor;
-use crate::failover::replay_checkpoint::ReplayCheckpoints;
-use crate::history::{self, History};
-use crate::radius::{RadiusClient, dynamic};
-use crate::runtime::{self, RaftRuntime, actor};
-use crate::segment::migration::MigrationStore;
-use crate::segment::supervisor::Mailboxes;
-use crate::segment::view::AddressReservations;
-use crate::segment::{NodeContext, dispatch};
+use crate::radius::dynamic;
+use crate::runtime::{self, RaftRuntime};
 
 /// Time that a shutdown waits for other nodes to take over the segments.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time allowed for Raft to shut down.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-
+/// A `Node` on a real host. It dereferences to the node, whose handles the commands use.
 pub struct Daemon {
-    pub config: NodeConfig,
-    pub observe: Observe,
-    pub worker: DatapathHandle,
+    node: Arc<Node>,
     pub links: TlsLinks,
-    pub rpc: Rpc,
-    pub peer_monitor: PeerMonitor,
-    pub replication: ReplicationMonitor,
-    pub clock: ClusterClock,
-    pub mailboxes: Mailboxes,
-    pub gateway: CurrentGateway,
     pub fingerprint_key: Secret,
-    history: History,
-    filter: FilterHandle,
     steering_up: Arc<AtomicBool>,
     /// Set when the handover of a stop begins, so that routers remove the node while it still relays.
     stopping: AtomicBool,
@@ -94,23 +72,14 @@ pub struct Daemon {
     /// The mesh socket, until the member takes it at start-up.
     port: Mutex<Option<mesh::MeshPort>>,
     pub(crate) membership: Mutex<Option<Uninitialized>>,
-    member: MemberWatch,
-    stop: watch::Sender<bool>,
-    /// Set when this node has left its cluster.
-    left_cluster: watch::Sender<bool>,
-    /// Why the member's actors could not start.
-    start_failure: watch::Sender<Option<UserError>>,
 }
 
-/// The reason for a daemon's exit without an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ExitReason {
-    /// A signal requested the stop.
-    Stopped,
-    /// The node left its cluster and erased its state.
-    LeftCluster,
-    /// The cluster had a discontinuity that invalidates all in-memory state.
-    Restarting,
+impl std::ops::Deref for Daemon {
+    type Target = Node;
+
+    fn deref(&self) -> &Node {
+        &self.node
+    }
 }
 
 /// Runs the daemon until a signal stops it. An error determines the exit status.
@@ -118,9 +87,12 @@ pub fn run(config: NodeConfig, observe: Observe) -> Result<(), UserError> {
     fault_injection::warn();
     let raft = runtime::build("raft", Some(runtime::RAFT_THREADS))?;
     let control = runtime::build("control", None)?;
-    match control.block_on(run_daemon(config, observe, RaftRuntime::of(&raft)))? {
+    match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
         ExitReason::Stopped => Ok(()),
         ExitReason::LeftCluster | ExitReason::Restarting => Err(reexec()),
+        ExitReason::LogStopped(why) => Err(fatal_error(&config, why)),
+        ExitReason::Replaced(why) => Err(open_error(&config, why.into())),
+        ExitReason::StartFailed(error) => Err(error),
     }
 }
 
@@ -160,47 +132,46 @@ async fn run_daemon(
         StartError::file(&config.data_dir, "create the data directory", error).user_error()
     })?;
     let opened = raft
-        .run(Cluster::open(options(&config, &links)))
+        .run(Cluster::open(raft_options(&config, Arc::new(links.clone()))))
         .await
         .map_err(|error| open_error(&config, error))?;
 
     let (filter_handle, filter_requests) = FilterHandle::new();
+    let gateway = CurrentGateway::new(config.clone(), CrlCache::open(&config.data_dir));
     let daemon = Arc::new(Daemon {
-        observe: observe.clone(),
-        worker,
+        node: Node::new(
+            config,
+            gateway,
+            observe.clone(),
+            worker,
+            filter_handle,
+            Arc::new(links.clone()),
+            rpc,
+        ),
         links,
-        rpc,
-        peer_monitor: PeerMonitor::new(config.timing.suspect_ms, config.timing.probe_ms),
-        replication: ReplicationMonitor::default(),
-        clock: ClusterClock::default(),
         port: Mutex::new(Some(port)),
-        mailboxes: Mailboxes::default(),
-        gateway: CurrentGateway::new(config.clone(), CrlCache::open(&config.data_dir)),
         fingerprint_key: Secret::from(OsRng.vec(32)),
-        history: History::default(),
-        filter: filter_handle,
         steering_up: Arc::default(),
         stopping: AtomicBool::default(),
         raft,
         membership: Mutex::new(None),
-        member: MemberWatch::default(),
-        stop: watch::Sender::new(false),
-        left_cluster: watch::Sender::new(false),
-        start_failure: watch::Sender::new(None),
-        config,
     });
-    daemon.links.on_join(Arc::new(membership::join_server(&daemon)));
+    daemon.links.on_join(Arc::new(daemon.node.join_server()));
     let member = match opened {
         Opened::Uninitialized(uninitialized) => {
             tracing::info!("not a member of a cluster yet: waiting for `pontoon init` or `pontoon join`");
-            remove_leftovers(&daemon.config).await;
+            if !daemon.config.is_witness()
+                && let Err(error) = RouteManager::purge().await
+            {
+                tracing::warn!(%error, "cannot remove the routes and the guard of an earlier membership");
+            }
+            daemon.remove_leftovers();
             // Store this before the control socket accepts `init` or `join`.
             *daemon.membership.lock().await = Some(uninitialized);
             None
         }
         Opened::Member(cluster) => Some(cluster),
     };
-    let stop = || daemon.stop.subscribe();
     if let Some((forwarder, (steering, routes))) = forwarder.zip(steering) {
         let context = forwarding::ForwardingContext {
             gateway: daemon.gateway.clone(),
@@ -210,14 +181,10 @@ async fn run_daemon(
             observe,
             ports: steering.forwarding_ports(),
         };
-        actor::spawn_critical("forwarding", stop(), forwarding::run(forwarder, context, stop()));
+        daemon.spawn("forwarding", forwarding::run(forwarder, context, daemon.stop.subscribe()));
         daemon.spawn_gateway_services(steering, routes, filter_requests, reports)?;
     } else {
-        actor::spawn_critical(
-            "configuration",
-            stop(),
-            witness::accept_configurations(daemon.gateway.clone()),
-        );
+        daemon.accept_configurations();
     }
     daemon.spawn_services().await?;
     let mut ended = std::pin::pin!(daemon.until_stopped());
@@ -233,10 +200,6 @@ async fn run_daemon(
 }
 
 impl Daemon {
-    pub fn cluster(&self) -> Option<Cluster> {
-        self.member.get()
-    }
-
     pub fn service_addresses(&self) -> Vec<IpAddr> {
         let links = self.config.interfaces.iter().flat_map(|it| [&it.outside, &it.inside]);
         links.flat_map(|link| link.addresses.iter().map(|address| address.ip)).collect()
@@ -276,85 +239,15 @@ impl Daemon {
         Ok((cluster, true))
     }
 
-    /// Returns this node's membership details.
-    pub(crate) fn member_info(&self) -> NewMember {
-        NewMember {
-            name: self.config.name.clone(),
-            address: self.config.advertise.to_string(),
-            software: env!("CARGO_PKG_VERSION").to_owned(),
-            max_version: raft::state::supported_version(),
-        }
-    }
-
-    /// Makes the daemon erase its cluster state and restart, after the node has left. Does nothing if it was never a
-    /// member.
-    pub(crate) fn reset_after_leave(&self) {
-        self.left_cluster.send_replace(self.cluster().is_some());
-    }
-
-    /// Starts the member's actors. A failure also stops Raft and the daemon: without actors this node could win an
-    /// election and would then serve nothing.
+    /// Starts the member's actors and services. A failure also stops the daemon.
     pub(crate) async fn activate_member(&self, cluster: Cluster) -> Result<(), UserError> {
-        let started = self.start_member(cluster).await;
-        self.start_failure.send_replace(started.clone().err());
-        started
-    }
-
-    async fn start_member(&self, cluster: Cluster) -> Result<(), UserError> {
-        let ctx = NodeContext {
-            cluster: cluster.clone(),
-            gateway: self.gateway.clone(),
-            worker: self.worker.clone(),
-            observe: self.observe.clone(),
-            reservations: AddressReservations::default(),
-            checkpoints: ReplayCheckpoints::open(&self.config.data_dir).with_copy_in(
-                &restore::mark_dir(&self.config),
-                cluster.identity().cluster,
-                cluster.node(),
-            ),
-            migration_store: MigrationStore::default(),
-            rpc: self.rpc.clone(),
-            monitor: self.peer_monitor.clone(),
-            cluster_clock: self.clock.clone(),
-            radius: RadiusClient::new(self.observe.clone()),
-            history: self.history.clone(),
-        };
-        self.rpc.set_node_id(cluster.node());
+        let ctx = self.member_context(cluster);
         self.start_history(&ctx);
         self.answer_usage_requests();
-        tasks::stats::register_handler(
-            &self.rpc,
-            cluster.clone(),
-            self.worker.clone(),
-            self.gateway.clone(),
-            self.peer_monitor.clone(),
-            self.mailboxes.clone(),
-        );
         self.serve_console();
-        self.member.set(cluster);
-        self.observe.clear(HealthCode::NotMember);
-        let port = match self.port.lock().await.take() {
-            Some(port) => port,
-            // The socket was taken by an earlier membership.
-            None => open_port(&self.config).map_err(|error| error.user_error())?,
-        };
-        let failover_config = FailoverConfig {
-            port,
-            links: Arc::new(self.links.clone()),
-            timing: self.config.timing,
-            balance_by_load: self.config.balance_by_load,
-            witness: self.config.is_witness(),
-        };
-        member::start(
-            ctx,
-            self.member_info(),
-            self.mailboxes.clone(),
-            self.filter.clone(),
-            failover_config,
-            self.stop.subscribe(),
-        )
-        .await?;
-        Ok(())
+        // An earlier membership may have taken the socket.
+        let port = self.port.lock().await.take().map_or_else(|| open_port(&self.config), Ok);
+        self.start_member(ctx, port.map_err(|error| error.user_error())).await
     }
 
     /// Spawns the actors that a gateway runs whether or not it is a member.
@@ -365,15 +258,13 @@ impl Daemon {
         filter_requests: mpsc::Receiver<FilterRequest>,
         reports: Reports,
     ) -> Result<(), UserError> {
-        let stop = || self.stop.subscribe();
         let (member, gateway) = (|| self.member.clone(), || self.gateway.clone());
         let (observe, cluster_clock) = (|| self.observe.clone(), || self.clock.clone());
         let (worker, mailboxes) = (|| self.worker.clone(), || self.mailboxes.clone());
-        actor::spawn_critical("dispatch", stop(), dispatch::run(reports, mailboxes(), observe()));
+        self.dispatch(reports);
         if let Some(filter) = steering.take_filter() {
-            actor::spawn_critical(
+            self.spawn(
                 "filter-sync",
-                stop(),
                 filter_sync::run(
                     filter,
                     worker().directory().clone(),
@@ -386,12 +277,12 @@ impl Daemon {
         }
         let datapath = worker();
         let proxy = steering.neighbour_proxy(Arc::new(move || datapath.holds_lease()));
-        actor::spawn_critical("neighbour-proxy", stop(), tasks::proxy::run(proxy, member(), observe()));
+        self.spawn("neighbour-proxy", tasks::proxy::run(proxy, member(), observe()));
         let reconciler = steering.reconciler().map_err(steering_error)?;
         let links = LinkWatch::open()
             .map_err(|error| UserError::failed("cannot monitor network devices").why(error))?;
         let host = host::HostMonitor::new(reconciler, links);
-        actor::spawn_critical("carrier", stop(), carrier::watch(host.impaired(), member(), gateway()));
+        self.spawn("carrier", carrier::watch(host.impaired(), member(), gateway()));
         let context = SteeringContext {
             rpc: self.rpc.clone(),
             member: member(),
@@ -401,38 +292,28 @@ impl Daemon {
             observe: observe(),
             is_up: self.steering_up.clone(),
         };
-        actor::spawn_critical(
+        self.spawn(
             "steering",
-            stop(),
-            tasks::steering::run(steering, route_manager, host, context, stop()),
+            tasks::steering::run(steering, route_manager, host, context, self.stop.subscribe()),
         );
         self.serve_attempts();
         self.serve_forwarded();
         self.serve_applied();
         self.serve_session_timeouts();
         self.serve_captures();
-        actor::spawn_critical(
-            "radius",
-            stop(),
-            dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()),
-        );
+        self.spawn("radius", dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()));
         for address in self.config.outside_addresses() {
-            actor::spawn_critical("pmtu", stop(), pmtu::watch(member(), worker(), address.ip));
+            self.spawn("pmtu", pmtu::watch(member(), worker(), address.ip));
         }
-        actor::spawn_critical("resolver", stop(), tasks::resolver::run(gateway()));
-        actor::spawn_critical(
-            "configuration",
-            stop(),
-            tasks::config_monitor::run(member(), gateway(), observe()),
-        );
+        self.spawn("resolver", tasks::resolver::run(gateway()));
+        self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));
         let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
-        actor::spawn_critical("crl", stop(), crls);
+        self.spawn("crl", crls);
         Ok(())
     }
 
     /// Spawns the actors that every node runs whether or not it is a member.
     async fn spawn_services(self: &Arc<Self>) -> Result<(), UserError> {
-        let stop = || self.stop.subscribe();
         self.serve_events();
         self.serve_log_level();
         let context = HealthContext {
@@ -446,53 +327,31 @@ impl Daemon {
             cluster_clock: self.clock.clone(),
             observe: self.observe.clone(),
         };
-        actor::spawn_critical("health", stop(), health::run(context, self.config.data_dir.clone()));
+        self.spawn("health", health::run(context, self.config.data_dir.clone()));
         if let Some(timeout) = watchdog::configured_timeout() {
             let watchdog =
                 watchdog::run(timeout, self.worker.clone(), self.raft.clone(), self.peer_monitor.clone());
-            actor::spawn_critical("watchdog", stop(), watchdog);
+            self.spawn("watchdog", watchdog);
         }
 
         let control =
             control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;
-        actor::spawn_critical("control", stop(), control.serve(self.clone()));
+        self.spawn("control", control.serve(self.clone()));
         if let Some(address) = self.config.http {
             let http = Http::bind(address).await.map_err(|error| error.user_error())?;
-            actor::spawn_critical("http", stop(), http.serve(self.observe.clone(), self.clone()));
+            self.spawn("http", http.serve(self.observe.clone(), self.clone()));
         }
         Ok(())
     }
 
     async fn until_stopped(&self) -> Result<ExitReason, UserError> {
-        let fatal = async { self.member.wait().await.fatal().await };
-        let replaced = async { self.member.wait().await.replaced(self.links.peers()).await };
-        let mut left_cluster = self.left_cluster.subscribe();
-        let mut failure = self.start_failure.subscribe();
-        let start_failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
-        let ended = tokio::select! {
-            // A fatal error of Raft also fails a start in progress, and is the more precise reason.
-            biased;
-            why = fatal => match why {
-                raft::Fatal::Restart(reason) => {
-                    tracing::warn!(reason, "restarting");
-                    Ok(ExitReason::Restarting)
-                }
-                why => {
-                    self.observe.raise(HealthCode::LogStopped, why.to_string());
-                    Err(fatal_error(&self.config, why))
-                }
-            },
-            why = replaced => Err(open_error(&self.config, why.into())),
-            Some(fault) = start_failed => Err(fault),
-            () = stop_signal() => Ok(ExitReason::Stopped),
-            Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => Ok(ExitReason::LeftCluster),
-        };
-        if !matches!(ended, Ok(ExitReason::LeftCluster | ExitReason::Restarting)) {
+        let ended = self.until_exit(stop_signal()).await;
+        if !matches!(ended, ExitReason::LeftCluster | ExitReason::Restarting) {
             // Tell systemd early, so that it does not mistake the handover for a hang.
             systemd::notify("STOPPING=1");
             self.stopping.store(true, Ordering::Relaxed);
         }
-        if matches!(ended, Ok(ExitReason::Stopped))
+        if matches!(ended, ExitReason::Stopped)
             && let Some(cluster) = self.cluster().filter(Cluster::is_started)
         {
             // A second signal skips the handover.
@@ -501,19 +360,8 @@ impl Daemon {
                 () = stop_signal() => tracing::warn!("stopped before the segments were handed over"),
             }
         }
-        self.history.flush().await;
-        self.stop.send_replace(true);
-        if let Some(cluster) = self.cluster()
-            && tokio::time::timeout(STOP_TIMEOUT, cluster.shutdown()).await.is_err()
-        {
-            tracing::warn!("the Raft log did not close in time; it will be recovered at the next start");
-        }
-        if matches!(ended, Ok(ExitReason::LeftCluster))
-            && let Some(cluster) = self.cluster()
-        {
-            cluster.erase().map_err(|error| open_error(&self.config, error.into()))?;
-        }
-        ended
+        self.shut_down(&ended).await.map_err(|error| open_error(&self.config, error.into()))?;
+        Ok(ended)
     }
 }
 
@@ -541,18 +389,6 @@ async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle, observ
     if drained.is_ok() {
         drain::until_quiet(worker, observe.metrics()).await;
     }
-}
-
-/// Removes the leftovers of a former membership: blackhole routes, the guard, replay checkpoints, CRLs and the history.
-async fn remove_leftovers(config: &NodeConfig) {
-    if !config.is_witness()
-        && let Err(error) = RouteManager::purge().await
-    {
-        tracing::warn!(%error, "cannot remove the routes and the guard of an earlier membership");
-    }
-    ReplayCheckpoints::remove(&config.data_dir);
-    CrlCache::remove(&config.data_dir);
-    history::remove(&config.data_dir);
 }
 
 async fn stop_signal() {

@@ -1,7 +1,6 @@
 //! Opens the kernel resources of a node, derives each subsystem's options from `node.toml`, and explains start-up failures.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::spec::{PORT_IKE, PORT_NAT_T};
@@ -10,10 +9,8 @@ use node_config::{self as config, Interfaces, NodeConfig};
 use node_datapath::{self as datapath, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
 use node_io::{EspSocket, OpenError, Steering, TunDevice, TunOptions, UdpSocket};
 use node_steering as steering;
-use raft::Options;
 use raft::transport::TlsLinks;
 
-use super::restore;
 use crate::cluster::mesh;
 use crate::runtime::RaftRuntime;
 
@@ -118,17 +115,6 @@ pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartErro
         port.add(address, config.workers).map_err(failed(address))?;
     }
     Ok(port)
-}
-
-pub(super) fn options(config: &NodeConfig, links: &TlsLinks) -> Options {
-    Options {
-        data_dir: config.data_dir.clone(),
-        storage_key_file: config.storage_key.clone(),
-        mark_dir: Some(restore::mark_dir(config)),
-        engine: config.engine,
-        timing: config.timing.raft,
-        links: Arc::new(links.clone()),
-    }
 }
 
 /// Returns `None` for a witness.

@@ -2,7 +2,6 @@
 
 use node_api::error::UserError;
 use node_config::NodeConfig;
-use node_config::active::CurrentGateway;
 use raft::Cluster;
 
 /// Refuses to create a cluster on a witness, because a cluster always has a gateway.
@@ -27,15 +26,4 @@ pub(super) fn check_role(cluster: &Cluster, witness: bool) -> Result<(), UserErr
         .hint(format!(
             "restore role = \"{joined}\" and run `pontoon leave`; then change the role and join again"
         )))
-}
-
-/// Activates each configuration at once, because a witness has no routes to install first. `config diff` and the health
-/// checks read the active configuration.
-pub(super) async fn accept_configurations(gateway: CurrentGateway) {
-    loop {
-        gateway.wait_for_pending().await;
-        if let Some(next) = gateway.pending() {
-            gateway.enforce(next);
-        }
-    }
 }

@@ -57,18 +57,6 @@ impl Daemon {
             None => Ok(api::Left { node: self.config.name.clone(), cluster: None, voters: 0, spare: 0 }),
         }
     }
-
-    pub fn leave_context(&self, cluster: &Cluster) -> LeaveContext {
-        LeaveContext {
-            name: self.config.name.clone(),
-            cluster: cluster.clone(),
-            worker: self.worker.clone(),
-            observe: self.observe.clone(),
-            rpc: self.rpc.clone(),
-            peers: self.links.peers(),
-            replication: self.replication.clone(),
-        }
-    }
 }
 
 impl LeaveContext {

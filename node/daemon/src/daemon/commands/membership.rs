@@ -7,7 +7,6 @@
 //! An interrupted join resumes when the command is repeated, and the node keeps its identity in the cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use ipsec::types::Millis;
@@ -17,7 +16,7 @@ use node_api::error::{Exit, UserError};
 use node_control::ControlResult;
 use node_observe::rfc3339;
 use raft::Cluster;
-use raft::join::{Applicant, JoinError, JoinServer, JoinToken, RefusalKind};
+use raft::join::{Applicant, JoinError, JoinToken, RefusalKind};
 use raft::state::{Command, CreateToken, Member, NodeId, State, Suffrage};
 use raft::store::Peer;
 
@@ -46,14 +45,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Values of `--accept-risk`: for a departure that leaves too few live voters, and for removing a running node.
 pub const LOSE_QUORUM: &str = "lose-quorum";
 const NODE_IS_UP: &str = "node-is-up";
-
-/// Creates the server that admits joining nodes.
-pub fn join_server(daemon: &Arc<Daemon>) -> JoinServer {
-    let weak: Weak<Daemon> = Arc::downgrade(daemon);
-    let member = move || weak.upgrade().and_then(|daemon| daemon.cluster());
-    let clock = daemon.clock.clone();
-    JoinServer::new(daemon.links.peers(), member, move || clock.utc())
-}
 
 impl Daemon {
     pub async fn create_token(

@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ipsec::types::{ChildSpi, Segment};
-use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
 use raft::Cluster;
 use raft::blocking::run_blocking;
@@ -12,23 +11,17 @@ use raft::state::{RunningDigest, State};
 use tokio::sync::Mutex;
 
 use crate::cluster::replication::ReplicaStats;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::rpc::Method;
 use crate::cluster::stats::{ChildCounters, NodeStats, StatsRequest, bitmap, role_number};
-use crate::failover::monitor::PeerMonitor;
+use crate::segment::NodeContext;
 use crate::segment::supervisor::Mailboxes;
 
 /// Interval between checks of the applied index.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
 /// Registers the RPC handler that reports this node's statistics.
-pub fn register_handler(
-    rpc: &Rpc,
-    cluster: Cluster,
-    worker: DatapathHandle,
-    gateway: CurrentGateway,
-    peer_monitor: PeerMonitor,
-    mailboxes: Mailboxes,
-) {
+pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
+    let NodeContext { rpc, cluster, worker, gateway, monitor: peer_monitor, .. } = ctx.clone();
     let last_digest = LastDigest::default();
     rpc.register(Method::Stats, move |_, wanted: StatsRequest| {
         let (cluster, worker, gateway) = (cluster.clone(), worker.clone(), gateway.clone());

@@ -27,21 +27,21 @@ const BUFFER_BYTES: usize = 64 * 1024;
 pub type PendingJoin = (DuplexStream, SocketAddr);
 
 #[derive(Clone, Default)]
-pub struct Lobby(Arc<Mutex<LobbyState>>);
+pub struct Joins(Arc<Mutex<JoinState>>);
 
 #[derive(Default)]
-struct LobbyState {
+struct JoinState {
     token: Option<JoinToken>,
     pending: VecDeque<PendingJoin>,
 }
 
-impl Lobby {
-    fn lock(&self) -> MutexGuard<'_, LobbyState> {
+impl Joins {
+    fn lock(&self) -> MutexGuard<'_, JoinState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates the join token. Call it on the bootstrapping node.
-    pub async fn open(&self, cluster: &Cluster) {
+    pub async fn create_token(&self, cluster: &Cluster) {
         let token = JoinToken::generate(cluster.ca_fingerprint());
         let (id, proof, at) = (token.id, token.proof(), SystemClock.utc());
         let expires_at = at.after(TOKEN_TTL_MAX.as_millis() as u64);

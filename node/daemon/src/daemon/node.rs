@@ -1,0 +1,272 @@
+//! The part of the daemon that needs no kernel: its shared handles, and the steps from an open log to the exit.
+//!
+//! ```text
+//!   new ─> member_context ─> start_member ─> until_exit ─> shut_down
+//! ```
+//!
+//! `Daemon` adds devices, sockets, steering and signals. The simulation and the unit tests supply fake ones instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use node_api::error::UserError;
+use node_config::NodeConfig;
+use node_config::active::CurrentGateway;
+use node_config::crl_cache::CrlCache;
+use node_datapath::{DatapathHandle, Reports};
+use node_observe::{HealthCode, Observe};
+use node_steering::filter_handle::FilterHandle;
+use raft::join::JoinServer;
+use raft::state::NewMember;
+use raft::store::StoreError;
+use raft::transport::Links;
+use raft::{Cluster, Fatal, Options};
+use tokio::sync::watch;
+
+use super::commands::leave::LeaveContext;
+use super::failover::PeerLinks;
+use super::{member, restore, tasks};
+use crate::cluster::member_watch::MemberWatch;
+use crate::cluster::mesh::MeshPort;
+use crate::cluster::replication::ReplicationMonitor;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::ReplayCheckpoints;
+use crate::history::{self, History};
+use crate::radius::RadiusClient;
+use crate::runtime::actor;
+use crate::segment::supervisor::Mailboxes;
+use crate::segment::{NodeContext, dispatch};
+
+/// Time allowed for Raft to shut down.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Node {
+    pub config: NodeConfig,
+    pub observe: Observe,
+    pub worker: DatapathHandle,
+    pub rpc: Rpc,
+    pub peer_monitor: PeerMonitor,
+    pub replication: ReplicationMonitor,
+    pub clock: ClusterClock,
+    pub mailboxes: Mailboxes,
+    pub gateway: CurrentGateway,
+    /// Once set, the exit of an actor is no longer a failure.
+    pub stop: watch::Sender<bool>,
+    pub(super) peer_links: Arc<dyn PeerLinks>,
+    pub(super) history: History,
+    pub(super) filter: FilterHandle,
+    pub(super) member: MemberWatch,
+    /// Set when this node has left its cluster.
+    left_cluster: watch::Sender<bool>,
+    /// Why the member's actors could not start.
+    start_failure: watch::Sender<Option<UserError>>,
+}
+
+/// The reason why a process ends.
+#[derive(Clone, Debug)]
+pub enum ExitReason {
+    /// A signal requested the stop.
+    Stopped,
+    /// The node left its cluster, and restarts without its state.
+    LeftCluster,
+    /// The cluster had a discontinuity that invalidates all in-memory state.
+    Restarting,
+    LogStopped(Fatal),
+    /// A survivor has replaced the cluster, so the data directory is no longer usable.
+    Replaced(StoreError),
+    StartFailed(UserError),
+}
+
+impl Node {
+    pub fn new(
+        config: NodeConfig,
+        gateway: CurrentGateway,
+        observe: Observe,
+        worker: DatapathHandle,
+        filter: FilterHandle,
+        peer_links: Arc<dyn PeerLinks>,
+        rpc: Rpc,
+    ) -> Arc<Node> {
+        Arc::new(Node {
+            peer_monitor: PeerMonitor::new(config.timing.suspect_ms, config.timing.probe_ms),
+            config,
+            gateway,
+            observe,
+            worker,
+            filter,
+            peer_links,
+            rpc,
+            replication: ReplicationMonitor::default(),
+            clock: ClusterClock::default(),
+            mailboxes: Mailboxes::default(),
+            history: History::default(),
+            member: MemberWatch::default(),
+            stop: watch::Sender::new(false),
+            left_cluster: watch::Sender::new(false),
+            start_failure: watch::Sender::new(None),
+        })
+    }
+
+    pub fn cluster(&self) -> Option<Cluster> {
+        self.member.get()
+    }
+
+    /// Spawns an actor whose exit terminates the process, unless the process is already stopping.
+    pub fn spawn(&self, name: &'static str, actor: impl Future<Output = ()> + Send + 'static) {
+        actor::spawn_critical(name, self.stop.subscribe(), actor);
+    }
+
+    /// Passes the reports of a gateway's packet workers to the segment actors.
+    pub fn dispatch(&self, reports: Reports) {
+        self.spawn("dispatch", dispatch::run(reports, self.mailboxes.clone(), self.observe.clone()));
+    }
+
+    /// Activates each configuration at once, on a node without steering, which has no routes to install first. Even on a
+    /// witness, `config diff` and the health checks read the active configuration.
+    pub fn accept_configurations(&self) {
+        let gateway = self.gateway.clone();
+        self.spawn("configuration", async move {
+            loop {
+                gateway.wait_for_pending().await;
+                if let Some(next) = gateway.pending() {
+                    gateway.enforce(next);
+                }
+            }
+        });
+    }
+
+    /// Removes the replay checkpoints, CRLs and history of a former membership.
+    pub fn remove_leftovers(&self) {
+        ReplayCheckpoints::remove(&self.config.data_dir);
+        CrlCache::remove(&self.config.data_dir);
+        history::remove(&self.config.data_dir);
+    }
+
+    /// Creates the server that admits joining nodes.
+    pub fn join_server(self: &Arc<Self>) -> JoinServer {
+        let (node, clock) = (Arc::downgrade(self), self.clock.clone());
+        JoinServer::new(self.peer_links.peers(), move || node.upgrade()?.cluster(), move || clock.utc())
+    }
+
+    pub fn leave_context(&self, cluster: &Cluster) -> LeaveContext {
+        LeaveContext {
+            name: self.config.name.clone(),
+            cluster: cluster.clone(),
+            worker: self.worker.clone(),
+            observe: self.observe.clone(),
+            rpc: self.rpc.clone(),
+            peers: self.peer_links.peers(),
+            replication: self.replication.clone(),
+        }
+    }
+
+    /// Returns this node's membership details.
+    pub fn member_info(&self) -> NewMember {
+        NewMember {
+            name: self.config.name.clone(),
+            address: self.config.advertise.to_string(),
+            software: env!("CARGO_PKG_VERSION").to_owned(),
+            max_version: raft::state::supported_version(),
+        }
+    }
+
+    /// Makes the daemon erase its cluster state and restart, after the node has left. Does nothing if it was never a
+    /// member.
+    pub fn reset_after_leave(&self) {
+        self.left_cluster.send_replace(self.cluster().is_some());
+    }
+
+    /// Takes the node ID of `cluster`, and returns the handles for `start_member`.
+    pub fn member_context(&self, cluster: Cluster) -> NodeContext {
+        self.rpc.set_node_id(cluster.node());
+        let (checkpoints, copy_dir) =
+            (ReplayCheckpoints::open(&self.config.data_dir), restore::mark_dir(&self.config));
+        NodeContext {
+            checkpoints: checkpoints.with_copy_in(&copy_dir, cluster.identity().cluster, cluster.node()),
+            cluster,
+            gateway: self.gateway.clone(),
+            worker: self.worker.clone(),
+            observe: self.observe.clone(),
+            reservations: Default::default(),
+            migration_store: Default::default(),
+            rpc: self.rpc.clone(),
+            monitor: self.peer_monitor.clone(),
+            cluster_clock: self.clock.clone(),
+            radius: RadiusClient::new(self.observe.clone()),
+            history: self.history.clone(),
+        }
+    }
+
+    /// Starts the member's actors. A failure, also that of opening `port`, ends `until_exit`: without actors this node
+    /// could win an election and would then serve nothing.
+    pub async fn start_member(
+        &self,
+        ctx: NodeContext,
+        port: Result<MeshPort, UserError>,
+    ) -> Result<(), UserError> {
+        tasks::stats::register_handler(&ctx, self.mailboxes.clone());
+        self.member.set(ctx.cluster.clone());
+        self.observe.clear(HealthCode::NotMember);
+        let started = async { member::start(self, ctx, port?).await }.await;
+        self.start_failure.send_replace(started.clone().err());
+        started
+    }
+
+    /// Waits until the process must end, or until `signal` requests it.
+    pub async fn until_exit(&self, signal: impl Future<Output = ()>) -> ExitReason {
+        let fatal = async { self.member.wait().await.fatal().await };
+        let replaced = async { self.member.wait().await.replaced(self.peer_links.peers()).await };
+        let mut left_cluster = self.left_cluster.subscribe();
+        let mut failure = self.start_failure.subscribe();
+        let start_failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
+        tokio::select! {
+            // A fatal error of Raft also fails a start in progress, and is the more precise reason.
+            biased;
+            why = fatal => match why {
+                Fatal::Restart(reason) => {
+                    tracing::warn!(reason, "restarting");
+                    ExitReason::Restarting
+                }
+                why => {
+                    self.observe.raise(HealthCode::LogStopped, why.to_string());
+                    ExitReason::LogStopped(why)
+                }
+            },
+            why = replaced => ExitReason::Replaced(why),
+            Some(error) = start_failed => ExitReason::StartFailed(error),
+            () = signal => ExitReason::Stopped,
+            Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => ExitReason::LeftCluster,
+        }
+    }
+
+    /// Closes the history and the log. Erases the cluster state if the node has left.
+    pub async fn shut_down(&self, reason: &ExitReason) -> Result<(), StoreError> {
+        self.history.flush().await;
+        self.stop.send_replace(true);
+        let Some(cluster) = self.cluster() else { return Ok(()) };
+        if tokio::time::timeout(STOP_TIMEOUT, cluster.shutdown()).await.is_err() {
+            tracing::warn!("the Raft log did not close in time; it will be recovered at the next start");
+        }
+        if matches!(reason, ExitReason::LeftCluster) { cluster.erase() } else { Ok(()) }
+    }
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Node({})", self.config.name)
+    }
+}
+
+/// Returns the options with which a node opens its log.
+pub fn raft_options(config: &NodeConfig, links: Arc<dyn Links>) -> Options {
+    Options {
+        data_dir: config.data_dir.clone(),
+        storage_key_file: config.storage_key.clone(),
+        mark_dir: Some(restore::mark_dir(config)),
+        engine: config.engine,
+        timing: config.timing.raft,
+        links,
+    }
+}
