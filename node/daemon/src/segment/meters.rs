@@ -12,11 +12,13 @@ use ipsec::ike;
 use ipsec::record::{Change, CloseReason, IkeRecord, Phase, Step};
 use ipsec::types::{ChildSpi, Epoch, Spi};
 use node_observe::ike_events::close_reason_text;
-use node_observe::{Event, SessionTotals};
+use node_observe::{Event, Observe, SessionTotals};
+use raft::Receipt;
 use raft::state::State;
 
 use super::NodeContext;
 use super::migration::MigratedSegment;
+use super::pending_report::PendingReport;
 use crate::proto::{SessionBytes, SessionMeter};
 
 /// An open session is reported again once it has grown by an eighth, and by `REPORT_BYTES_MIN`. The number of reports
@@ -32,6 +34,8 @@ pub struct Meters {
     meters: BTreeMap<Spi, SessionMeter>,
     /// What this actor's proposals do to the records that they remove. Any other removal is a `Step::Supersede`.
     removals: BTreeMap<Spi, Removal>,
+    /// Their `ike down` events with the totals at the proposal, in case this actor stops before it sees the removal.
+    fallbacks: BTreeMap<Spi, PendingReport<Event>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +50,7 @@ impl Meters {
     pub fn new(epoch: Epoch, state: &State, migrated: &MigratedSegment) -> Meters {
         let known = migrated.meters.iter().filter(|meter| state.record(Spi(meter.spi)).is_some());
         let meters = known.map(|meter| (Spi(meter.spi), *meter)).collect();
-        let mut meters = Meters { epoch, meters, removals: BTreeMap::new() };
+        let mut meters = Meters { epoch, meters, removals: BTreeMap::new(), fallbacks: BTreeMap::new() };
         // An older release transfers counters without meters. An earlier count may already include them.
         let children = migrated.children.values().filter_map(|it| Some((state.sas().ike_of(it.spi_in)?, it)));
         let unmetered: Vec<_> = children.filter(|(spi, _)| !meters.meters.contains_key(spi)).collect();
@@ -64,7 +68,14 @@ impl Meters {
     }
 
     /// Notes a change that is about to be proposed.
-    pub fn on_decision(&mut self, change: &Change, events: &[ike::Event]) {
+    pub fn on_decision(
+        &mut self,
+        context: &NodeContext,
+        change: &Change,
+        events: &[ike::Event],
+        receipt: &Receipt,
+    ) {
+        self.fallbacks.remove(&change.spi).map(PendingReport::take);
         self.removals.remove(&change.spi);
         if change.steps.iter().any(|step| matches!(step, Step::Remove { .. })) {
             let why = events.iter().find_map(|event| match event {
@@ -76,6 +87,16 @@ impl Meters {
                 _ => None,
             });
             self.removals.insert(change.spi, Removal { why, heir });
+            if let (Some(why), None, Some(record)) = (why, heir, context.cluster.state().record(change.spi))
+                && carries_session(record.phase)
+                && record.phase != SUPERSEDED
+            {
+                let bytes = self.bytes(context, change.spi, Some(record));
+                let down = self.down_event(context, record, why, bytes);
+                let emit = |observe: &Observe, down, _| observe.emit(down);
+                self.fallbacks
+                    .insert(change.spi, PendingReport::new(&context.observe, receipt.clone(), down, emit));
+            }
         }
     }
 
@@ -98,6 +119,9 @@ impl Meters {
         let now = state.record(spi).map(|record| &**record);
         let phase = now.map(|record| record.phase);
         let removal = if now.is_none() { self.removals.remove(&spi) } else { None };
+        if removal.is_some() {
+            self.fallbacks.remove(&spi).map(PendingReport::take);
+        }
         let Some(before) = before.filter(|record| record.phase != Phase::Connecting) else {
             match now {
                 // If this is the result of a rekey, the old IKE SA's meter replaces these values.
@@ -136,7 +160,7 @@ impl Meters {
                 context.history.count(spi, bytes);
             }
             if let Some(why) = why {
-                self.emit_down(context, before, why, bytes);
+                context.observe.emit(self.down_event(context, before, why, bytes));
             }
         }
         if now.is_none() {
@@ -176,15 +200,15 @@ impl Meters {
         self.meters.remove(&old.spi);
     }
 
-    fn emit_down(
+    fn down_event(
         &mut self,
         context: &NodeContext,
         record: &IkeRecord,
         why: CloseReason,
         bytes: SessionBytes,
-    ) {
+    ) -> Event {
         let ((spi_i, spi_r), start) = (record.spis(), start_of(self.meter(record.spi), record));
-        context.observe.emit(Event::IkeDown {
+        Event::IkeDown {
             spi_i,
             spi_r,
             connection: record.connection.clone(),
@@ -197,7 +221,7 @@ impl Meters {
                 bytes_out: bytes.bytes_out,
                 partial: !bytes.from_start,
             },
-        });
+        }
     }
 
     /// Returns a session's bytes, including those of the Child SAs that `record` still has.

@@ -41,6 +41,7 @@ use self::installed::Installed;
 use self::meters::Meters;
 use self::migration::MigratedSegment;
 use self::migration::wire::Part;
+use self::pending_report::PendingReport;
 use self::view::{AddressReservation, SegmentView};
 use crate::cluster::rpc::Method;
 
@@ -56,6 +57,7 @@ mod message_log;
 mod meters;
 pub mod migration;
 pub mod peer_routes;
+mod pending_report;
 pub mod supervisor;
 pub mod view;
 
@@ -93,7 +95,7 @@ enum Completion {
     Change {
         spi: Spi,
         outcome: CommitOutcome,
-        events: Vec<ipsec::ike::Event>,
+        events: PendingReport<Vec<ipsec::ike::Event>>,
         reservation: AddressReservation,
         started_at: Instant,
     },
@@ -380,10 +382,12 @@ impl SegmentActor {
             });
             return;
         };
-        self.meters.on_decision(&change, &events);
         let cluster = self.context.cluster.clone();
+        let receipt = cluster.receipt(&change);
+        self.meters.on_decision(&self.context, &change, &events, &receipt);
         let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
         let routing = adds_child.then(|| (self.context.rpc.clone(), self.context.gateway.load().clone()));
+        let events = PendingReport::new(&self.context.observe, receipt, events, ike_events::report_all);
         self.commits.spawn(async move {
             let started_at = Instant::now();
             let outcome = match cluster.commit(change, replies).await {
@@ -432,7 +436,7 @@ impl SegmentActor {
                 commands.push(WorkerCommand::Send(datagrams));
                 self.send_to_worker(commands).await;
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
-                ike_events::report_all(&self.context.observe, events, index);
+                ike_events::report_all(&self.context.observe, events.take(), index);
             }
             CommitOutcome::Resolved => {
                 self.on_record_changed(spi).await;

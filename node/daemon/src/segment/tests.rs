@@ -70,8 +70,8 @@ pub(crate) fn established() -> IkeRecord {
 async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
     let grant = cluster.state().segment(SEGMENT);
     let guard = Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
-    let steps = vec![Step::Establish(Box::new(record))];
-    let change = Change { guard, spi: IKE, revision: Revision(0), at: Millis(1), steps };
+    let (spi, steps) = (record.spi, vec![Step::Establish(Box::new(record))]);
+    let change = Change { guard, spi, revision: Revision(0), at: Millis(1), steps };
     cluster.propose(Command::Sa(change)).await.unwrap();
     guard
 }
@@ -242,5 +242,39 @@ async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
         Change { guard, spi: IKE, revision: state.record(IKE).unwrap().revision, at: Millis(2), steps };
     state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
     assert_eq!(kept(&state), [false, false]);
+    end(&context, &stop).await;
+}
+
+/// The test proposes a copy of the change, which stands for a proposal that has reached the leader.
+#[tokio::test]
+async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
+    use ipsec::ike::Event;
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let (cluster, now, why) = (&context.cluster, SystemClock.utc(), CloseReason::PeerDeleted);
+    let record = IkeRecord { established_at: now, children: Vec::new(), ..established() };
+    for (number, stops_first, is_stale) in [(1, true, false), (2, false, false), (3, true, true)] {
+        let record = IkeRecord { spi: Spi(IKE.0 + number), ..record.clone() };
+        let (spi, guard) = (record.spi, establish(cluster, record.clone()).await);
+        let observe = node_observe::Observe::new();
+        let mut actor =
+            second_actor(&NodeContext { observe: observe.clone(), ..context.clone() }, guard).await;
+        let revision = Revision(cluster.state().record(spi).unwrap().revision.0 + u64::from(is_stale));
+        let change = Change { guard, spi, revision, at: now, steps: vec![Step::Remove { why }] };
+        let events =
+            vec![Event::Recovered { ike: (&record).into() }, Event::Down { ike: (&record).into(), why }];
+        actor.commit(Decision { change: change.clone(), replies: record::Sealed::new(Vec::new()), events });
+        actor.commits.shutdown().await;
+        let actor = (!stops_first).then_some(actor);
+        assert_eq!(cluster.propose(Command::Sa(change)).await.is_err(), is_stale);
+        if let Some(mut actor) = actor {
+            actor.on_record_changed(spi).await;
+        }
+        cluster.barrier().await.unwrap();
+        let mut reported: Vec<_> = observe.events().past().iter().map(|it| it.event.what()).collect();
+        reported.sort();
+        assert_eq!(reported, if is_stale { vec![] } else { vec!["down", "recovered"] }, "case {number}");
+    }
     end(&context, &stop).await;
 }
