@@ -53,7 +53,6 @@
 #[path = "../../../testbed/net/src/ca.rs"]
 mod ca;
 pub mod cluster;
-pub mod crl;
 pub mod daemon;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/entry.rs"]
@@ -65,6 +64,7 @@ mod golden;
 pub mod history;
 pub mod proto;
 pub mod radius;
+pub mod revocation;
 pub mod runtime;
 pub mod segment;
 #[cfg(test)]

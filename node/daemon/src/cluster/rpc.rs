@@ -39,9 +39,9 @@ pub enum Method {
     Accounting = 6,
     /// Requests a node's time (`daemon::tasks::time_sync`).
     Clock = 7,
-    /// Distributes downloaded CRLs (`crl`).
+    /// Distributes downloaded CRLs (`revocation`).
     Crl = 8,
-    /// Requests the OCSP status that a node has verified (`crl::ocsp`).
+    /// Requests the OCSP status that a node has verified (`revocation::ocsp`).
     Ocsp = 24,
     /// Requests a node's recent events (`daemon::commands::events`).
     Events = 20,

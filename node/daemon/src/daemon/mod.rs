@@ -51,10 +51,10 @@ use self::node::{ExitReason, Node, raft_options};
 use self::tasks::{carrier, filter_sync, forwarding, health, host, pmtu, watchdog};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::{drain, mesh};
-use crate::crl;
 use crate::daemon::tasks::health::HealthContext;
 use crate::daemon::tasks::steering::SteeringContext;
 use crate::radius::dynamic;
+use crate::revocation;
 use crate::runtime::{self, RaftRuntime};
 
 /// Time that a shutdown waits for other nodes to take over the segments.
@@ -307,7 +307,8 @@ impl Daemon {
         }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));
-        let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
+        let crls =
+            revocation::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
         self.spawn("crl", crls);
         Ok(())
     }

@@ -8,7 +8,7 @@ use ipsec::types::Millis;
 use node_config::EXPIRY_WARNING_S;
 use node_observe::{HealthCode, Observe};
 
-use crate::crl::health::format_time;
+use crate::revocation::health::format_time;
 
 /// Checks the gateway's own certificate chains and the CAs that connections trust.
 pub(super) fn check(observe: &Observe, gateway: &Gateway, now: Millis) {

@@ -2,11 +2,8 @@
 //!
 //! A meter holds the bytes of a session's deleted Child SAs; the worker counts those of the present ones. It follows the
 //! session across IKE SA rekeys and planned moves. After a takeover there is none, and the count starts again.
-//!
-//! Unlike `accounting`, this covers every session, so it has no timer and no copy at the standby.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 
 use ipsec::ike;
 use ipsec::record::{Change, CloseReason, IkeRecord, Phase, Step};
@@ -16,10 +13,10 @@ use node_observe::{Event, Observe, SessionTotals};
 use raft::Receipt;
 use raft::state::State;
 
-use super::NodeContext;
-use super::migration::MigratedSegment;
-use super::pending_report::PendingReport;
 use crate::proto::{SessionBytes, SessionMeter};
+use crate::segment::NodeContext;
+use crate::segment::migration::MigratedSegment;
+use crate::segment::pending_report::PendingReport;
 
 /// An open session is reported again once it has grown by an eighth, and by `REPORT_BYTES_MIN`. The number of reports
 /// thus grows with the logarithm of its size.
@@ -102,7 +99,7 @@ impl Meters {
 
     /// Adds the bytes of a Child SA that is about to be removed from the worker.
     pub fn on_child_removed(&mut self, context: &NodeContext, ike: Spi, child: ChildSpi) {
-        let (bytes_in, bytes_out) = read(context, child);
+        let (bytes_in, bytes_out) = read(context, [child]);
         let meter = self.meter(ike);
         meter.base_in = meter.base_in.saturating_add_unsigned(bytes_in);
         meter.base_out = meter.base_out.saturating_add_unsigned(bytes_out);
@@ -227,10 +224,8 @@ impl Meters {
     /// Returns a session's bytes, including those of the Child SAs that `record` still has.
     fn bytes(&mut self, context: &NodeContext, spi: Spi, record: Option<&IkeRecord>) -> SessionBytes {
         let SessionMeter { epoch, from_start, base_in, base_out, .. } = *self.meter(spi);
-        let present =
-            record.iter().flat_map(|record| &record.children).map(|child| read(context, child.spi_in));
-        let (bytes_in, bytes_out) =
-            present.fold((0_u64, 0_u64), |sum, child| (sum.0 + child.0, sum.1 + child.1));
+        let present = record.iter().flat_map(|record| &record.children).map(|child| child.spi_in);
+        let (bytes_in, bytes_out) = read(context, present);
         let (bytes_in, bytes_out) =
             (bytes_in.saturating_add_signed(base_in), bytes_out.saturating_add_signed(base_out));
         SessionBytes { epoch, bytes_in, bytes_out, from_start, to_end: false }
@@ -258,8 +253,9 @@ fn start_of(meter: &SessionMeter, record: &IkeRecord) -> u64 {
     if meter.start == 0 { record.established_at.0 } else { meter.start }
 }
 
-/// Returns the bytes that a Child SA has received and sent.
-fn read(context: &NodeContext, child: ChildSpi) -> (u64, u64) {
-    let stats = context.worker.known_stats(child);
-    stats.map_or((0, 0), |stats| (stats.octets_in.load(Relaxed), stats.octets_out.load(Relaxed)))
+/// Returns the bytes that these Child SAs have received and sent.
+fn read(context: &NodeContext, children: impl IntoIterator<Item = ChildSpi>) -> (u64, u64) {
+    let installed = children.into_iter().filter_map(|child| context.worker.known_stats(child));
+    let usage = super::total(Default::default(), installed);
+    (usage.octets_in, usage.octets_out)
 }

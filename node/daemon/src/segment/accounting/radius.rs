@@ -14,7 +14,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -28,6 +27,7 @@ use node_io::clock::{Clock, SystemClock};
 use raft::state::{NodeId, State};
 use tokio::task::JoinHandle;
 
+use super::{difference, total};
 use crate::cluster::rpc::{Method, Rpc};
 use crate::proto::AccountingAck;
 pub use crate::proto::AccountingUpdate;
@@ -308,18 +308,12 @@ impl TrackedSession {
         self.account.set_usage(usage);
         // Add the usage of deleted Child SAs exactly once.
         let gone = |spi: &ChildSpi| record.child(*spi).is_none();
-        for (_, stats) in self.children.extract_if(.., |spi, _| gone(spi)) {
-            self.base_usage = sum(self.base_usage, read(&stats));
-        }
-    }
-
-    /// Returns the usage of the current Child SAs.
-    fn child_usage(&self) -> Usage {
-        self.children.values().map(|stats| read(stats)).fold(Usage::default(), sum)
+        let deleted = self.children.extract_if(.., |spi, _| gone(spi));
+        self.base_usage = total(self.base_usage, deleted.map(|(_, stats)| stats));
     }
 
     fn update_usage(&mut self) {
-        self.account.set_usage(sum(self.base_usage, self.child_usage()));
+        self.account.set_usage(total(self.base_usage, self.children.values()));
     }
 
     fn end(&mut self, context: &NodeContext, why: Option<CloseReason>) {
@@ -341,8 +335,7 @@ impl TrackedSession {
         let now = context.cluster_clock.utc();
         self.send_task = Some(tokio::spawn(async move {
             tokio::time::sleep(SETTLE_DELAY).await;
-            let counted = children.values().map(|stats| read(stats)).fold(before, sum);
-            account.set_usage(counted);
+            account.set_usage(total(before, children.values()));
             if let Some(earlier) = earlier {
                 // Its outcome is irrelevant: this request supersedes it.
                 let _ = earlier.await;
@@ -375,32 +368,6 @@ fn close_reason(state: &State, spi: Spi) -> CloseReason {
 /// Returns the named RADIUS section if it has accounting enabled.
 fn accounting_servers(context: &NodeContext, name: &str) -> Option<Arc<Radius>> {
     context.gateway.load().radius(name).filter(|radius| radius.accounting).cloned()
-}
-
-fn read(stats: &ChildStats) -> Usage {
-    Usage {
-        packets_in: stats.packets_in.load(Relaxed),
-        octets_in: stats.octets_in.load(Relaxed),
-        packets_out: stats.packets_out.load(Relaxed),
-        octets_out: stats.octets_out.load(Relaxed),
-    }
-}
-
-fn sum(one: Usage, other: Usage) -> Usage {
-    combine(one, other, u64::saturating_add)
-}
-
-fn difference(one: Usage, other: Usage) -> Usage {
-    combine(one, other, u64::saturating_sub)
-}
-
-fn combine(one: Usage, other: Usage, of: fn(u64, u64) -> u64) -> Usage {
-    Usage {
-        packets_in: of(one.packets_in, other.packets_in),
-        octets_in: of(one.octets_in, other.octets_in),
-        packets_out: of(one.packets_out, other.packets_out),
-        octets_out: of(one.octets_out, other.octets_out),
-    }
 }
 
 impl std::fmt::Debug for Accounts {

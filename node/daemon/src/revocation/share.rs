@@ -138,8 +138,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::rpc::tests::TestNetwork;
-    use crate::crl::tests::{Ca, VALID_PERIOD, certificates, gateway};
     use crate::golden;
+    use crate::revocation::tests::{Ca, VALID_PERIOD, certificates, gateway};
 
     const URL: &str = "http://pki.example.org/corp.crl";
 

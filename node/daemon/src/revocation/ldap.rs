@@ -108,8 +108,8 @@ fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crl::fetch::LIMITS;
-    use crate::crl::fetch::tests::server;
+    use crate::revocation::fetch::LIMITS;
+    use crate::revocation::fetch::tests::server;
 
     #[tokio::test]
     async fn only_a_complete_entry_gives_a_value() {

@@ -10,7 +10,7 @@ use super::*;
 pub use crate::ca::Ca;
 use crate::cluster::rpc::tests::TestNetwork;
 use crate::cluster::time::ClusterClock;
-use crate::crl::fetch::tests::{ok_response, server};
+use crate::revocation::fetch::tests::{ok_response, server};
 
 /// A validity period from 2026 into the far future.
 pub const VALID_PERIOD: (u64, u64) = (1_780_000_000, 4_000_000_000);

@@ -1,6 +1,7 @@
 //! Tests the accounting of a session across a change of owner, a rekey and its end.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering::Relaxed;
 
 use crypto::hash::md5;
 use ipsec::record::{Change, Guard, Step};

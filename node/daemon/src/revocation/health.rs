@@ -73,7 +73,7 @@ mod tests {
     use crypto::certificate::RevocationList;
 
     use super::*;
-    use crate::crl::tests::{Ca, certificates, gateway};
+    use crate::revocation::tests::{Ca, certificates, gateway};
 
     #[test]
     fn crl_is_reported_shortly_before_and_after_expiry() {
