@@ -1,5 +1,6 @@
 //! Test fixture: a running one-node cluster with a fake datapath.
 
+pub(crate) mod commands;
 #[path = "../../datapath/src/tests/records.rs"]
 pub(crate) mod records;
 #[path = "../../../raft/tests/it/common/standalone.rs"]

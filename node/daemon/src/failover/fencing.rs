@@ -158,13 +158,10 @@ impl FenceTable {
 
 #[cfg(test)]
 mod tests {
-    use crypto::Secret;
-    use raft::state::{
-        AddMember, Assign, Ca, Cause, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash,
-        NewMember, ProcessStart, State, Suffrage, TokenId, TokenProof, TokenUse, Unfence,
-    };
+    use raft::state::{Assign, Cause, Command, Effect, State, Unfence};
 
     use super::*;
+    use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
 
     const ME: NodeId = NodeId(1);
     const OUR_RUN: Incarnation = Incarnation(0xa1);
@@ -180,30 +177,10 @@ mod tests {
     impl TestCluster {
         fn new() -> TestCluster {
             let mut cluster = TestCluster { state: State::default(), index: 1, peer: ME };
-            let new = |name: &str| NewMember {
-                name: name.into(),
-                address: "192.0.2.1:7400".into(),
-                software: "1".into(),
-                max_version: 1,
-            };
-            let at = Millis(1);
-            cluster.apply(Command::CreateCluster(CreateCluster {
-                name: "lab".into(),
-                id: ClusterId([1; 16]),
-                founder: ME,
-                founder_member: new("a"),
-                founder_key: KeyHash([1; 32]),
-                ca: Ca { certificate: vec![1], key: Secret::from([1; 32]) },
-                at,
-            }));
+            cluster.apply(create_cluster());
             cluster.start(ME, OUR_RUN);
-            let token = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
-            let TokenUse { id, proof } = token;
-            let (role, uses, expires_at) = (Suffrage::Voter, 1, Millis(u64::MAX));
-            cluster.apply(Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at }));
-            let (key, replaces) = (KeyHash([2; 32]), None);
-            let add = AddMember { member: new("b"), key, token, replaces, at };
-            let Effect::Joined(peer) = cluster.apply(Command::AddMember(add)) else {
+            cluster.apply(create_token());
+            let Effect::Joined(peer) = cluster.apply(Command::AddMember(applicant(2))) else {
                 panic!("expected Effect::Joined")
             };
             cluster.peer = peer;
@@ -218,14 +195,7 @@ mod tests {
 
         fn start(&mut self, node: NodeId, incarnation: Incarnation) {
             let expected = self.state.members().get(node).unwrap().incarnation;
-            let start = ProcessStart {
-                incarnation,
-                address: "192.0.2.1:7400".into(),
-                software: "1".into(),
-                max_version: 1,
-                at: Millis(2),
-            };
-            self.apply(Command::Incarnate { node, expected, start });
+            self.apply(incarnate(node, expected, incarnation));
         }
 
         fn assign(&mut self, to: NodeId, incarnation: Incarnation) {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crypto::Secret;
-use raft::state::{Ca, ClusterId, Command, CreateCluster, KeyHash, NewMember, ProcessStart, State};
+use raft::state::State;
 
 use super::*;
 use crate::cluster::mesh::HeartbeatHandler as _;
 use crate::golden;
+use crate::test_support::commands::{create_cluster, incarnate};
 
 const ME: NodeId = NodeId(1);
 const RUN: Incarnation = Incarnation(0xa1);
@@ -32,21 +32,7 @@ impl ClusterSource for FixedSource {
 
 fn fixed_source() -> FixedSource {
     let mut state = State::default();
-    let (address, software, at) = ("192.0.2.1:7400".to_owned(), "1".to_owned(), Millis(1));
-    let founder_member =
-        NewMember { name: "a".into(), address: address.clone(), software: software.clone(), max_version: 1 };
-    let create = Command::CreateCluster(CreateCluster {
-        name: "lab".into(),
-        id: ClusterId([1; 16]),
-        founder: ME,
-        founder_member,
-        founder_key: KeyHash([1; 32]),
-        ca: Ca { certificate: vec![1], key: Secret::from([1; 32]) },
-        at,
-    });
-    let start = ProcessStart { incarnation: RUN, address, software, max_version: 1, at };
-    let incarnate = Command::Incarnate { node: ME, expected: Incarnation(0), start };
-    for (index, command) in [(2, create), (3, incarnate)] {
+    for (index, command) in [(2, create_cluster()), (3, incarnate(ME, Incarnation(0), RUN))] {
         state.apply(index, &command).result.unwrap();
     }
     FixedSource(Arc::new(state))

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 
 use ipsec::types::Incarnation;
 use proptest::prelude::*;
-use raft::state::{
-    AddMember, Ca, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash, NewMember, ProcessStart,
-    Suffrage, TokenId, TokenProof, TokenUse,
-};
+use raft::state::{AddMember, Command, Effect, KeyHash};
 
 use super::*;
 use crate::failover::liveness::{MemberStatus, PeerState};
+use crate::test_support::commands::{create_cluster, create_token, incarnate};
 
 mod balancing;
 
@@ -22,8 +20,6 @@ struct TestCluster {
     liveness: Liveness,
     runs: u64,
 }
-
-const TOKEN: TokenUse = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
 
 /// An applied index beyond every log in these tests.
 const CAUGHT_UP: u64 = u64::MAX;
@@ -37,19 +33,8 @@ impl TestCluster {
             liveness: Liveness::default(),
             runs: 0x1000,
         };
-        let create = CreateCluster {
-            name: "lab".into(),
-            id: ClusterId([1; 16]),
-            founder: NodeId(1),
-            founder_member: member(1),
-            founder_key: KeyHash([1; 32]),
-            ca: Ca { certificate: vec![1], key: crypto::Secret::from([1; 32]) },
-            at: Millis(0),
-        };
-        cluster.apply(Command::CreateCluster(create));
-        let TokenUse { id, proof } = TOKEN;
-        let (role, uses, expires_at) = (Suffrage::Voter, u32::MAX, Millis(u64::MAX));
-        cluster.apply(Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at: Millis(0) }));
+        cluster.apply(create_cluster());
+        cluster.apply(create_token());
         cluster.start(NodeId(1));
         cluster.settle();
         for n in 2..=nodes {
@@ -60,8 +45,7 @@ impl TestCluster {
 
     fn join(&mut self, n: u64) -> NodeId {
         let key = KeyHash(crypto::hash::sha256(&[&self.index.to_be_bytes()]));
-        let add = AddMember { member: member(n), key, token: TOKEN, replaces: None, at: Millis(0) };
-        let add = Command::AddMember(add);
+        let add = Command::AddMember(AddMember { key, ..applicant(n) });
         let Effect::Joined(node) = self.apply(add) else { panic!("expected Effect::Joined") };
         self.start(node);
         node
@@ -78,10 +62,7 @@ impl TestCluster {
     fn start(&mut self, node: NodeId) {
         let expected = self.state.members().get(node).map_or(Incarnation(0), |member| member.incarnation);
         self.runs += 1;
-        let NewMember { address, software, max_version, .. } = member(node.0);
-        let incarnation = Incarnation(self.runs);
-        let start = ProcessStart { incarnation, address, software, max_version, at: Millis(0) };
-        self.apply(Command::Incarnate { node, expected, start });
+        self.apply(incarnate(node, expected, Incarnation(self.runs)));
         if !self.voters.contains(&node) {
             self.voters.push(node);
         }
@@ -194,15 +175,6 @@ impl TestCluster {
             let (least, most) = (load[owner] / (n - 1), load[owner].div_ceil(n - 1));
             assert!((least..=most).contains(&count), "standbys of {owner}: {standby_counts:?}");
         }
-    }
-}
-
-fn member(n: u64) -> NewMember {
-    NewMember {
-        name: format!("edge-{n}"),
-        address: format!("192.0.2.{n}:7400"),
-        software: "0.1.0".into(),
-        max_version: raft::state::supported_version(),
     }
 }
 

@@ -1,15 +1,13 @@
 //! Tests the failover rules on a cluster of two gateways and a witness.
 
 use ipsec::types::{Epoch, Incarnation, Segment};
-use raft::state::{
-    AddMember, Assign, Ca, Cause, ClusterId, Command, CreateCluster, CreateToken, KeyHash, NewMember,
-    ProcessStart, TokenId, TokenProof, TokenUse,
-};
+use raft::state::{Assign, Cause, Command};
 
 use super::*;
 use crate::failover::election::campaign_rank;
 use crate::failover::liveness::MemberStatus;
 use crate::failover::placement::{self, LeaderView};
+use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
 
 /// The witness joins before the second gateway, so its id is lower.
 const A: NodeId = NodeId(1);
@@ -23,46 +21,18 @@ fn apply(state: &mut State, command: Command) {
 }
 
 fn cluster() -> State {
-    let (address, software, at) = ("192.0.2.1:7400".to_owned(), "1".to_owned(), Millis(1));
-    let member = |node: NodeId| NewMember {
-        name: format!("n{node}"),
-        address: address.clone(),
-        software: software.clone(),
-        max_version: 2,
-    };
-    let key = |node: NodeId| KeyHash([node.0 as u8; 32]);
-    let token = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
-    let add = |node| AddMember { member: member(node), key: key(node), token, replaces: None, at };
-    let TokenUse { id, proof } = token;
     let mut state = State::default();
     for command in [
-        Command::CreateCluster(CreateCluster {
-            name: "lab".into(),
-            id: ClusterId([1; 16]),
-            founder: A,
-            founder_member: member(A),
-            founder_key: key(A),
-            ca: Ca { certificate: vec![1], key: crypto::Secret::from([1; 32]) },
-            at,
-        }),
+        create_cluster(),
         Command::SetClusterVersion(2),
-        Command::CreateToken(CreateToken {
-            id,
-            proof,
-            role: Suffrage::Voter,
-            uses: 2,
-            expires_at: Millis(9),
-            at,
-        }),
-        Command::AddWitness(add(WITNESS)),
-        Command::AddMember(add(B)),
+        create_token(),
+        Command::AddWitness(applicant(WITNESS.0)),
+        Command::AddMember(applicant(B.0)),
     ] {
         apply(&mut state, command);
     }
     for node in VOTERS {
-        let NewMember { address, software, max_version, .. } = member(node);
-        let start = ProcessStart { incarnation: Incarnation(node.0), address, software, max_version, at };
-        apply(&mut state, Command::Incarnate { node, expected: Incarnation(0), start });
+        apply(&mut state, incarnate(node, Incarnation(0), Incarnation(node.0)));
     }
     state
 }

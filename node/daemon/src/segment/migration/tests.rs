@@ -3,17 +3,15 @@
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::Either;
-use ipsec::types::{Incarnation, Millis};
-use raft::state::{
-    AddMember, Command, CreateToken, Effect, KeyHash, NewMember, ProcessStart, Suffrage, TokenId, TokenProof,
-    TokenUse,
-};
+use ipsec::types::Incarnation;
+use raft::state::{Command, Effect};
 use raft::transport::BoxFuture;
 
 use super::*;
 use crate::cluster::rpc::tests::TestNetwork;
 use crate::segment::NodeContext;
 use crate::segment::supervisor::Mailboxes;
+use crate::test_support::commands::{applicant, create_token, incarnate};
 use crate::test_support::{member_with, until};
 
 const OWNER: NodeId = NodeId(1);
@@ -76,7 +74,7 @@ impl Fixture {
             let cluster = cluster.clone();
             Box::pin(async move {
                 if kind == "take" {
-                    start(&cluster, next, RUN, NEXT_RUN).await;
+                    cluster.propose(incarnate(next, RUN, NEXT_RUN)).await.unwrap();
                 }
                 Ok(())
             })
@@ -109,39 +107,12 @@ impl Drop for Fixture {
 
 /// Adds a second member that exists only in the log.
 pub(crate) async fn join(cluster: &Cluster) -> NodeId {
-    let token = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
-    let create = CreateToken {
-        id: token.id,
-        proof: token.proof,
-        role: Suffrage::Voter,
-        uses: 1,
-        expires_at: Millis(u64::MAX),
-        at: Millis(1),
-    };
-    cluster.propose(Command::CreateToken(create)).await.unwrap();
-    let member = NewMember {
-        name: "edge-2".into(),
-        address: "192.0.2.2:7400".into(),
-        software: "0.1.0".into(),
-        max_version: raft::state::supported_version(),
-    };
-    let add = AddMember { member, key: KeyHash([2; 32]), token, replaces: None, at: Millis(2) };
-    let Effect::Joined(node) = cluster.propose(Command::AddMember(add)).await.unwrap().effect else {
+    cluster.propose(create_token()).await.unwrap();
+    let Effect::Joined(node) = cluster.propose(Command::AddMember(applicant(2))).await.unwrap().effect else {
         panic!("expected Effect::Joined")
     };
-    start(cluster, node, Incarnation(0), RUN).await;
+    cluster.propose(incarnate(node, Incarnation(0), RUN)).await.unwrap();
     node
-}
-
-async fn start(cluster: &Cluster, node: NodeId, expected: Incarnation, incarnation: Incarnation) {
-    let start = ProcessStart {
-        incarnation,
-        address: "192.0.2.2:7400".into(),
-        software: "0.1.0".into(),
-        max_version: raft::state::supported_version(),
-        at: Millis(3),
-    };
-    cluster.propose(Command::Incarnate { node, expected, start }).await.unwrap();
 }
 
 fn always(answer: impl Fn(&'static str) -> Result<(), String> + Send + Sync + 'static) -> Responder {
