@@ -30,7 +30,7 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             index,
             inner,
         }),
-        // `segment::meters` reports it, with the totals of the session.
+        // `segment::accounting` reports it, with the totals of the session.
         ike::Event::Down { .. } => {}
         ike::Event::Rekeyed { old, new_spi_i, new_spi_r } => observe.emit(Event::IkeRekeyed {
             spi_i: old.spi_i,
