@@ -97,9 +97,13 @@ fn access_accept_admits_user_with_granted_attributes() {
 
     assert_eq!(server.requests.len(), 3);
     for packet in &server.requests {
-        assert_eq!(packet[20], server::SIGNATURE, "Message-Authenticator precedes all peer-controlled data");
+        assert_eq!(
+            packet[20],
+            radius_server::SIGNATURE,
+            "Message-Authenticator precedes all peer-controlled data"
+        );
         for (kind, expected) in [
-            (server::USER_NAME, "CORP\\Anna@example.org".as_bytes()),
+            (radius_server::USER_NAME, "CORP\\Anna@example.org".as_bytes()),
             (4, &[192, 0, 2, 1]),
             (30, GATEWAY.as_bytes()),
             (31, CLIENT.as_bytes()),
@@ -120,8 +124,12 @@ fn access_accept_admits_user_with_granted_attributes() {
 #[test]
 fn access_accept_user_name_overrides_identity() {
     for (grants, reason, connected) in [
-        (vec![(server::USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
-        (vec![(server::USER_NAME, b"eva@elsewhere.org".to_vec())], Some("no connection for this user"), ""),
+        (vec![(radius_server::USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
+        (
+            vec![(radius_server::USER_NAME, b"eva@elsewhere.org".to_vec())],
+            Some("no connection for this user"),
+            "",
+        ),
         // An address outside the pool is ignored.
         (vec![(8, vec![10, 99, 9, 9])], None, ANNA),
     ] {
@@ -139,7 +147,7 @@ fn access_accept_user_name_overrides_identity() {
 }
 
 /// Logs in with `grants` in the Access-Accept. Returns whether the client is up, and the attributes that were reported.
-fn log_in_restricted(grants: server::Attributes, restrictions: RestrictionPolicy) -> (bool, String) {
+fn log_in_restricted(grants: radius_server::Attributes, restrictions: RestrictionPolicy) -> (bool, String) {
     let (mut lab, corp, mut server) = world();
     lab.gateway.radius = vec![Arc::new(Radius { restrictions, ..(*radius()).clone() })];
     server.grants = grants;
@@ -253,7 +261,7 @@ fn server_can_change_session_timeout() {
 /// Builds a Disconnect-Request as a server would.
 fn disconnect(attributes: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let blank = [&[0, 9][..], &[0; 18]].concat();
-    server::reply(&blank, 40, attributes, &radius().secret)
+    radius_server::reply(&blank, 40, attributes, &radius().secret)
 }
 
 //= test RA-12
@@ -270,22 +278,22 @@ fn disconnect_request_must_be_authentic() {
     let padded = [&good[..], &[0; 9]].concat();
     assert_eq!(DynamicRequest::open(&padded, secret).unwrap().authenticator(), demand.authenticator());
     let blank = [&[0, 9][..], &[0; 18]].concat();
-    let unsigned = server::bare(&blank, 40, &attributes, secret);
+    let unsigned = radius_server::bare(&blank, 40, &attributes, secret);
     assert!(DynamicRequest::open(&unsigned, secret).is_ok(), "the Request Authenticator is sufficient");
 
     let state = (PROXY_STATE, vec![7; 9]);
     let cause = (101, 503u32.to_be_bytes().to_vec());
     assert_eq!(
         demand.respond(Ok(())).unwrap(),
-        server::reply(&good, 41, std::slice::from_ref(&state), secret)
+        radius_server::reply(&good, 41, std::slice::from_ref(&state), secret)
     );
     let refused = demand.respond(Err(Cause::SessionNotFound)).unwrap();
-    assert_eq!(refused, server::reply(&good, 42, &[state, cause], secret));
+    assert_eq!(refused, radius_server::reply(&good, 42, &[state, cause], secret));
 
-    let bad_signature = [(server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
+    let bad_signature = [(radius_server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
     for (what, datagram, stray) in [
-        ("invalid signature", server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
-        ("an answer", server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
+        ("invalid signature", radius_server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
+        ("an answer", radius_server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
         ("an odd time", disconnect(&[(55, vec![1])]), DiscardReason::Malformed),
         ("nothing", Vec::new(), DiscardReason::Malformed),
         ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
@@ -521,9 +529,10 @@ fn forged_or_unrelated_responses_are_dropped() {
     query.access.eap.clear();
     long.emit(&mut query.access.eap);
     let sent = query.access.request(9, [3; 16], &secret).unwrap();
-    assert_eq!(value(sent.octets(), server::EAP_MESSAGE), query.access.eap);
-    let attributes = [(server::STATE, vec![1; 16]), (server::EAP_MESSAGE, query.access.eap.clone())];
-    let good = server::reply(sent.octets(), server::CHALLENGE, &attributes, &secret);
+    assert_eq!(value(sent.octets(), radius_server::EAP_MESSAGE), query.access.eap);
+    let attributes =
+        [(radius_server::STATE, vec![1; 16]), (radius_server::EAP_MESSAGE, query.access.eap.clone())];
+    let good = radius_server::reply(sent.octets(), radius_server::CHALLENGE, &attributes, &secret);
     let challenge = AccessResponse::Challenge { eap: query.access.eap.clone(), state: Some(vec![1; 16]) };
     assert_eq!(AccessResponse::from(&sent.open(&good).unwrap()), challenge);
     let padded = [&good[..], &[0; 9]].concat();
@@ -534,19 +543,23 @@ fn forged_or_unrelated_responses_are_dropped() {
     );
 
     let other = query.access.request(9, [4; 16], &secret).unwrap();
-    let answer = |code, secret: &Secret| server::reply(sent.octets(), code, &attributes, secret);
+    let answer = |code, secret: &Secret| radius_server::reply(sent.octets(), code, &attributes, secret);
     for (what, datagram, stray) in [
-        ("another secret", answer(server::ACCEPT, &Secret::from_slice(b"guessed")), DiscardReason::Forged),
+        (
+            "another secret",
+            answer(radius_server::ACCEPT, &Secret::from_slice(b"guessed")),
+            DiscardReason::Forged,
+        ),
         (
             "no signature",
-            server::bare(sent.octets(), server::ACCEPT, &attributes, &secret),
+            radius_server::bare(sent.octets(), radius_server::ACCEPT, &attributes, &secret),
             DiscardReason::Unsigned,
         ),
         ("an accounting response", answer(5, &secret), DiscardReason::Unsolicited),
         ("our own request", sent.octets().to_vec(), DiscardReason::Unsolicited),
         (
             "to an earlier request",
-            server::reply(other.octets(), server::ACCEPT, &[], &secret),
+            radius_server::reply(other.octets(), radius_server::ACCEPT, &[], &secret),
             DiscardReason::Forged,
         ),
         ("nothing", Vec::new(), DiscardReason::Malformed),

@@ -101,7 +101,7 @@ fn measure(seed: u64, case: Case, witness: bool) -> Result<Times, String> {
             return Err(format!("the survivor's lease lapsed {} ms after the fault", world.now - started));
         }
         let is_served =
-            || world.members().map(|(_, it)| it.mailboxes.served()).sum::<usize>() == Segment::COUNT;
+            || world.members().map(|(_, it)| it.node.mailboxes.served()).sum::<usize>() == Segment::COUNT;
         served_at = served_at.or_else(|| is_served().then_some(world.now));
     }
     let takeover_ms = served_at.ok_or("no takeover happened")? - started;

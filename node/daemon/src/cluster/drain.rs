@@ -195,7 +195,6 @@ mod tests {
     use super::*;
     use crate::cluster::rpc::Method;
     use crate::cluster::rpc::tests::TestNetwork;
-    use crate::segment::NodeContext;
     use crate::segment::migration::tests::join;
     use crate::test_support::{end, member_with, until};
 
@@ -205,15 +204,6 @@ mod tests {
         let (dir, network) = (tempfile::tempdir().unwrap(), TestNetwork::default());
         let (ctx, routes, stop) = member_with(dir.path(), network.connect(NodeId(1))).await;
         until(|| routes.get(ipsec::types::Segment(0)).is_some()).await;
-        let NodeContext { cluster, worker, gateway, monitor, .. } = ctx.clone();
-        crate::daemon::tasks::stats::register_handler(
-            &ctx.rpc,
-            cluster,
-            worker,
-            gateway,
-            monitor,
-            routes.clone(),
-        );
         routes.set_holds_addresses(true);
         let other = join(&ctx.cluster).await;
         network

@@ -8,7 +8,7 @@ use raft::state::{AddMember, Command, Effect, KeyHash};
 
 use super::*;
 use crate::failover::liveness::{MemberStatus, PeerState};
-use crate::test_support::commands::{create_cluster, create_token, incarnate};
+use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
 
 mod balancing;
 
