@@ -396,10 +396,10 @@ impl Connection {
         // The initiator computes its AUTH before the responder sends its identity (RFC 7296, 2.15). With `Best`, our
         // own identity also selects a key.
         if id.is_none() && self.uses_psk() && self.criteria.matching != Matching::Best {
-            return Err("its remote.id is not an exact identity, so no pre-shared key can be selected");
+            return Err("its remote id is not an exact identity, so no pre-shared key can be selected");
         }
         if self.ppk.required && self.ppk.initiator_id().is_none() {
-            return Err("its ppk.id is not an exact identity, so no PPK can be selected");
+            return Err("its PPK id is not an exact identity, so no PPK can be selected");
         }
         Ok((address, id))
     }

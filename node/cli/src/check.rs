@@ -103,7 +103,7 @@ pub fn checked(kind: Kind, report: &Report) -> CheckReport {
             CheckDiagnostic {
                 file: (file != report.name).then(|| file.to_owned()),
                 level: variant_name(&diagnostic.level),
-                code: diagnostic.code.name().to_owned(),
+                code: diagnostic.code.name(),
                 line,
                 column,
                 text: diagnostic.text.clone(),

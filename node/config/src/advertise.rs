@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use raft_state::addresses::{self, PATHS_MAX};
 
-use super::diagnostic::{Code, Diagnostic};
-use super::reader::Reader;
+use crate::diagnostic::{Code, InvalidValue, invalid};
+use crate::model::values;
+use crate::reader::Reader;
 
 const KEY: &str = "advertise";
 
@@ -29,7 +30,7 @@ impl Advertise {
     }
 
     /// Reads the key from the top level of `file`, and reports its errors there.
-    pub(super) fn read(file: &mut Reader<'_, '_>) -> Option<Advertise> {
+    pub(super) fn read(file: &mut Reader<'_>) -> Option<Advertise> {
         if !file.has(KEY) || file.is_empty_list(KEY) {
             file.missing(KEY, "advertise = \"198.18.0.11:7400\"");
         }
@@ -37,32 +38,26 @@ impl Advertise {
         for (at, later) in listed.iter().enumerate() {
             let ip = later.value.ip();
             if listed[..at].iter().any(|earlier| earlier.value.ip() == ip) {
-                file.notes().add(
-                    Diagnostic::error(Code::Conflict, later.span.clone(), format!("{ip} is listed twice"))
-                        .help("list one address on each network that connects the nodes"),
-                );
+                let help = "list one address on each network that connects the nodes";
+                file.notes.error(Code::Conflict, &later.span, format!("{ip} is listed twice")).help(help);
             }
         }
         if let Some(excess) = listed.get(PATHS_MAX) {
-            file.notes().error(
-                Code::Value,
-                excess.span.clone(),
-                format!("{KEY} has more than {PATHS_MAX} addresses"),
-            );
+            file.notes.error(Code::Value, &excess.span, format!("{KEY} has more than {PATHS_MAX} addresses"));
         }
-        (!listed.is_empty()).then(|| Advertise(listed.into_iter().map(|address| address.value).collect()))
+        (!listed.is_empty()).then(|| Advertise(values(listed)))
     }
 }
 
 /// Parses one address. An error holds a message and a hint.
-fn parse(text: &str) -> Result<SocketAddr, (String, String)> {
+fn parse(text: &str) -> Result<SocketAddr, InvalidValue> {
     let Ok(address) = text.parse::<SocketAddr>() else {
         let hint = "write 198.18.0.11:7400 or [2001:db8::11]:7400";
-        return Err((format!("{text:?} is not an address with a port"), hint.to_owned()));
+        return invalid(format!("{text:?} is not an address with a port"), hint);
     };
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
         let hint = "write this machine's address as the other nodes reach it, and a port";
-        return Err((format!("other nodes cannot reach {address}"), hint.to_owned()));
+        return invalid(format!("other nodes cannot reach {address}"), hint);
     }
     Ok(address)
 }

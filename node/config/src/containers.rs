@@ -2,93 +2,42 @@
 //! has to derive a key from a passphrase.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use crypto::Secret;
 use crypto::container::{self, ContainerError, Contents};
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
 
-use super::diagnostic::{Code, Diagnostic};
-use super::source::GatewaySource;
+use crate::diagnostic::Code;
+use crate::notes::Notes;
+use crate::source::FileReference;
 
-type Value<'i> = Spanned<DeValue<'i>>;
-
-/// A reference to a file with certificates or a key.
-struct Reference<'v> {
-    file: &'v str,
-    span: Range<usize>,
-    is_key: bool,
-    /// The name of the file with its passphrase.
-    passphrase: Option<&'v str>,
-}
-
-/// Replaces each referenced file that is binary or holds an encrypted key. Returns the errors.
-pub fn convert(source: &mut GatewaySource) -> Vec<Diagnostic> {
-    let GatewaySource { toml, files } = source;
-    let is_encoded = |file: &Secret, is_key: bool| {
-        container::is_binary(file.as_bytes()) || is_key && container::has_encrypted_key(file.as_bytes())
-    };
-    if !files.values().any(|file| is_encoded(file, true)) {
-        return Vec::new();
-    }
-    let (root, _) = DeTable::parse_recoverable(toml);
-    let mut references = references(root.get_ref());
+/// Replaces each referenced file that is binary or holds an encrypted key. Reports and returns those for which that fails.
+pub(crate) fn convert<'t>(
+    files: &mut BTreeMap<String, Secret>,
+    mut references: Vec<FileReference<'t>>,
+    notes: &Notes,
+) -> Vec<&'t str> {
+    references.retain(|it| it.is_container);
     // A file may have several references, of which only one gives the passphrase.
     references.sort_by_key(|it| it.passphrase.is_none());
-    let (mut failed, mut errors) = (BTreeMap::new(), Vec::new());
-    for Reference { file, span, is_key, passphrase } in references {
-        let Some(bytes) = files.get(file).filter(|bytes| is_encoded(bytes, is_key)) else { continue };
+    let mut failed = BTreeMap::new();
+    for FileReference { file, span, is_local_key, passphrase, .. } in references {
+        // An authority has no passphrase, so its key is converted only if it is binary.
+        let is_encoded =
+            |it: &&[u8]| container::is_binary(it) || is_local_key && container::has_encrypted_key(it);
+        let Some(bytes) = files.get(file).map(Secret::as_bytes).filter(is_encoded) else { continue };
         let passphrase = passphrase.and_then(|name| files.get(name)).map(|it| first_line(it.as_bytes()));
-        match failed.get(file).cloned().map_or_else(|| Contents::open(bytes.as_bytes(), passphrase), Err) {
+        match failed.get(file).cloned().map_or_else(|| Contents::open(bytes, passphrase), Err) {
             Ok(contents) => drop(files.insert(file.to_owned(), contents.to_pem())),
             Err(why) => {
-                let error = Diagnostic::error(Code::File, span, why.to_string());
-                errors.push(match why {
-                    ContainerError::PassphraseMissing => {
-                        error.help("in local, add  passphrase = { file = \"gw.pass\" }")
-                    }
-                    _ => error,
-                });
+                let error = notes.error(Code::File, span, why.to_string());
+                if let ContainerError::PassphraseMissing = why {
+                    error.toml_help("in local, add  passphrase = { file = \"gw.pass\" }");
+                }
                 failed.insert(file, why);
             }
         }
     }
-    errors
-}
-
-fn references<'v, 'i>(root: &'v DeTable<'i>) -> Vec<Reference<'v>> {
-    let tables = |section: &str| {
-        let named = root.get(section).and_then(|it| it.get_ref().as_table());
-        named.into_iter().flat_map(|named| named.values())
-    };
-    let mut all = Vec::new();
-    let mut add = |value: Option<&'v Value<'i>>, is_key: bool, passphrase: Option<&'v str>| {
-        let Some(value) = value else { return };
-        let items = value.get_ref().as_array().map_or(std::slice::from_ref(value), |list| &list[..]);
-        let reference = |item: &'v Value<'i>| {
-            Some(Reference { file: item.get_ref().as_str()?, span: item.span(), is_key, passphrase })
-        };
-        all.extend(items.iter().filter_map(reference));
-    };
-    for authority in tables("authorities") {
-        add(below(authority, &["file"]), false, None);
-        add(below(authority, &["ocsp", "cert"]), false, None);
-        // An authority has no passphrase, so its key is converted only if it is binary.
-        add(below(authority, &["key"]), false, None);
-    }
-    for connection in tables("connections") {
-        let passphrase =
-            below(connection, &["local", "passphrase", "file"]).and_then(|it| it.get_ref().as_str());
-        add(below(connection, &["local", "key"]), true, passphrase);
-        add(below(connection, &["local", "cert"]), false, passphrase);
-        add(below(connection, &["remote", "cert"]), false, None);
-    }
-    all
-}
-
-fn below<'v, 'i>(value: &'v Value<'i>, path: &[&str]) -> Option<&'v Value<'i>> {
-    path.iter().try_fold(value, |value, key| value.get_ref().as_table()?.get(*key))
+    failed.into_keys().collect()
 }
 
 /// Returns the passphrase in a file: as in OpenSSL, the first line. A byte order mark is not part of it.

@@ -59,22 +59,8 @@ pub enum Code {
 }
 
 impl Code {
-    pub fn name(self) -> &'static str {
-        match self {
-            Code::Syntax => "syntax",
-            Code::UnknownKey => "unknown-key",
-            Code::Missing => "missing",
-            Code::Value => "value",
-            Code::Reference => "reference",
-            Code::Conflict => "conflict",
-            Code::NotBuilt => "not-built",
-            Code::File => "file",
-            Code::Expired => "expired",
-            Code::Secret => "secret",
-            Code::Weak => "weak",
-            Code::Advice => "advice",
-            Code::Unenforceable => "unenforceable",
-        }
+    pub fn name(self) -> String {
+        node_api::variant_name(&self)
     }
 }
 
@@ -96,10 +82,6 @@ impl Diagnostic {
         Diagnostic { level: Level::Error, code, text: text.into(), span, label: None, help: None }
     }
 
-    pub fn warning(code: Code, span: Range<usize>, text: impl Into<String>) -> Diagnostic {
-        Diagnostic { level: Level::Warning, ..Diagnostic::error(code, span, text) }
-    }
-
     pub fn label(mut self, label: impl Into<String>) -> Diagnostic {
         self.label = Some(label.into());
         self
@@ -113,6 +95,13 @@ impl Diagnostic {
     pub fn is_error(&self) -> bool {
         self.level == Level::Error
     }
+}
+
+/// A parse error: (message, hint).
+pub type InvalidValue = (String, String);
+
+pub(crate) fn invalid<T>(text: impl Into<String>, help: impl Into<String>) -> Result<T, InvalidValue> {
+    Err((text.into(), help.into()))
 }
 
 /// All diagnostics of one file, with its text for rendering.

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use crypto::Secret;
 use ipsec::policy::Gateway;
 use node_api as api;
-use toml::de::{DeTable, DeValue};
 
-use super::diagnostic::Diagnostic;
-use super::gateway_toml::examine_table;
+use super::gateway_toml::{Context, validate};
 use super::parallel::in_parallel;
-use super::reader::Parsed;
-use super::source::{FILE_KEYS, GatewaySource, SECRET_KEYS, fingerprint, texts_of};
+use super::source::{FILE_KEYS, GatewaySource, SECRET_KEYS, fingerprint};
 use super::url::is_url;
+use crate::diagnostic::Diagnostic;
+use crate::model::{Located, Table, Value};
 
 /// The displayed value of each dotted key.
 type Values = BTreeMap<String, String>;
@@ -25,10 +24,10 @@ impl GatewaySource {
         newer: &GatewaySource,
         key: &Secret,
     ) -> Result<(Gateway, Vec<api::ConfigChange>), Vec<Diagnostic>> {
-        let (old, Parsed { table, notes }) = in_parallel(|| self.flattened(key), || Parsed::new(&newer.toml));
+        let (old, (model, notes)) = in_parallel(|| self.flattened(key), || Table::parse(&newer.toml));
         let (changes, (gateway, diagnostics)) = in_parallel(
-            || self.changes(old, newer.flattened_table(table.get_ref(), key), key),
-            || examine_table(newer, &table, notes, 0, None),
+            || self.changes(old, newer.flattened_table(&model, key), key),
+            || validate(newer, &model, notes, Context::default()),
         );
         Ok((gateway.ok_or(diagnostics)?, changes))
     }
@@ -54,52 +53,50 @@ impl GatewaySource {
     }
 
     fn flattened(&self, key: &Secret) -> Values {
-        DeTable::parse(&self.toml).map(|table| self.flattened_table(table.get_ref(), key)).unwrap_or_default()
+        let (model, notes) = Table::parse(&self.toml);
+        if notes.take().is_empty() { self.flattened_table(&model, key) } else { Values::new() }
     }
 
-    fn flattened_table(&self, table: &DeTable<'_>, key: &Secret) -> Values {
+    fn flattened_table(&self, table: &Table<'_>, key: &Secret) -> Values {
         let mut flat = Vec::new();
         self.flatten(table, "", key, &mut flat);
         BTreeMap::from_iter(flat)
     }
 
-    fn flatten(&self, table: &DeTable<'_>, path: &str, key: &Secret, flat: &mut Vec<(String, String)>) {
-        for (name, value) in table.iter() {
-            let name: &str = name.get_ref();
+    fn flatten(&self, table: &Table<'_>, path: &str, key: &Secret, flat: &mut Vec<(String, String)>) {
+        for (name, value) in &table.0 {
+            let name: &str = &name.value;
             let path = if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-            match value.get_ref() {
-                DeValue::Table(inner) if !inner.is_empty() => self.flatten(inner, &path, key, flat),
-                DeValue::String(text) if SECRET_KEYS.contains(&name) => {
+            match &value.value {
+                Value::Table(inner) if !inner.0.is_empty() => self.flatten(inner, &path, key, flat),
+                Value::String(text) if SECRET_KEYS.contains(&name) => {
                     flat.push((path, format!("<secret {}>", fingerprint(key, text.as_bytes()))));
                 }
-                value @ (DeValue::String(_) | DeValue::Array(_)) if FILE_KEYS.contains(&name) => {
-                    let named = |(text, _): (&str, _)| {
+                Value::String(_) | Value::List(_) if FILE_KEYS.contains(&name) => {
+                    let named = |text: &str| {
                         let bytes = self.files.get(text).map(|bytes| fingerprint(key, bytes.as_bytes()));
                         let content =
                             bytes.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
                         format!("{text:?} <{content}>")
                     };
-                    flat.push((path, texts_of(value).map(named).collect::<Vec<_>>().join(", ")));
+                    let names = value.items().iter().filter_map(Located::as_str);
+                    flat.push((path, names.map(named).collect::<Vec<_>>().join(", ")));
                 }
-                other => {
-                    flat.push((path, format_value(other)));
-                }
+                other => flat.push((path, format_value(other))),
             }
         }
     }
 }
 
-fn format_value(value: &DeValue<'_>) -> String {
+fn format_value(value: &Value<'_>) -> String {
     match value {
-        DeValue::String(text) => format!("{text:?}"),
-        DeValue::Integer(number) => number.to_string(),
-        DeValue::Float(number) => number.to_string(),
-        DeValue::Boolean(value) => value.to_string(),
-        DeValue::Datetime(date) => date.to_string(),
-        DeValue::Array(items) => {
-            let items: Vec<String> = items.iter().map(|item| format_value(item.get_ref())).collect();
+        Value::String(text) => format!("{text:?}"),
+        Value::Integer(text, _) | Value::Float(text) | Value::Date(text) => text.clone(),
+        Value::Boolean(value) => value.to_string(),
+        Value::List(items) => {
+            let items: Vec<String> = items.iter().map(|item| format_value(&item.value)).collect();
             format!("[{}]", items.join(", "))
         }
-        DeValue::Table(_) => "{}".to_owned(),
+        Value::Table(_) => "{}".to_owned(),
     }
 }

@@ -1,11 +1,11 @@
-//! Compiles `gateway.toml`, the cluster-wide configuration, and the files it references into an
-//! `ipsec::policy::Gateway`.
+//! Validates the model of the cluster-wide configuration, whichever format it was read from, and compiles it with the
+//! files it references into an `ipsec::policy::Gateway`.
 //!
 //! The same function runs in `pontoon check`, in the daemon before a configuration is proposed, and on every node when
 //! it is applied. It is pure, so all nodes derive the same policy. Options that are not implemented yet are rejected by
 //! name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -18,16 +18,15 @@ use ipsec::policy::{
     IkeProposal, Index, Matching, Radius, RemoteAddress, Start, Unique,
 };
 use node_api::error::UserError;
-pub(super) use secrets::INLINE_SECRET;
 use secrets::Secrets;
 use selectors::Traffic;
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
 
-use super::diagnostic::{Code, Diagnostic};
-use super::reader::{Located, Notes, Parsed, Reader};
 use super::source::GatewaySource;
 use super::suites;
+use crate::diagnostic::{Code, Diagnostic, InvalidValue, invalid};
+use crate::model::{Located, Table, Value};
+use crate::notes::{Format, Notes};
+use crate::reader::{Reader, nearest};
 
 mod certificates;
 mod domains;
@@ -61,10 +60,7 @@ const IDENTITY_OCTETS_MAX: usize = 255;
 /// Compiles a source into a policy. Returns the diagnostics if any of them is an error.
 pub fn compile(source: &GatewaySource, revision: u64) -> Result<Gateway, Vec<Diagnostic>> {
     let (gateway, diagnostics) = examine(source, revision);
-    match gateway {
-        Some(gateway) => Ok(gateway),
-        None => Err(diagnostics),
-    }
+    gateway.ok_or(diagnostics)
 }
 
 /// Compiles a committed revision. Also returns the messages of its [`Code::Unenforceable`] errors, which an earlier
@@ -73,8 +69,8 @@ pub fn compile_committed(
     source: &GatewaySource,
     revision: u64,
 ) -> Result<(Gateway, Vec<String>), Vec<Diagnostic>> {
-    let Parsed { table, notes } = Parsed::new(&source.toml);
-    let (gateway, mut errors) = read(source, &table, notes, revision, None);
+    let (model, notes) = Table::parse(&source.toml);
+    let (gateway, mut errors) = read(source, &model, notes, Context { revision, ..Context::default() });
     errors.retain(Diagnostic::is_error);
     if errors.iter().any(|error| error.code != Code::Unenforceable) {
         return Err(errors);
@@ -93,45 +89,43 @@ pub fn rejection_error(diagnostics: &[Diagnostic]) -> UserError {
 
 /// Returns the policy, unless the source has errors, and all diagnostics.
 pub fn examine(source: &GatewaySource, revision: u64) -> (Option<Gateway>, Vec<Diagnostic>) {
-    examine_at(source, Parsed::new(&source.toml), revision, None)
+    let (model, notes) = Table::parse(&source.toml);
+    validate(source, &model, notes, Context { revision, ..Context::default() })
 }
 
-/// Like `examine`, for the `parsed` text of `source`. Also checks certificate validity at `now_s`, in seconds since 1970.
-pub fn examine_at(
-    source: &GatewaySource,
-    parsed: Parsed<'_>,
-    revision: u64,
-    now_s: Option<i64>,
-) -> (Option<Gateway>, Vec<Diagnostic>) {
-    examine_table(source, &parsed.table, parsed.notes, revision, now_s)
+/// The inputs of a compilation besides its source.
+#[derive(Default)]
+pub(crate) struct Context<'a> {
+    pub revision: u64,
+    /// The time at which certificates must be valid, in seconds since 1970. `None` omits that check.
+    pub now_s: Option<i64>,
+    /// The referenced files for which the notes already have an error.
+    pub unreadable: HashSet<&'a str>,
 }
 
-/// Like `examine_at`, for the parts of a `Parsed` whose table another thread reads too.
-pub(super) fn examine_table(
+/// Like `examine`, for the `model` of `source` and the `notes` of its reader.
+pub(crate) fn validate(
     source: &GatewaySource,
-    table: &Spanned<DeTable<'_>>,
+    model: &Table<'_>,
     notes: Notes,
-    revision: u64,
-    now_s: Option<i64>,
+    context: Context<'_>,
 ) -> (Option<Gateway>, Vec<Diagnostic>) {
-    let (gateway, diagnostics) = read(source, table, notes, revision, now_s);
+    let (gateway, diagnostics) = read(source, model, notes, context);
     let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
     (is_valid.then_some(gateway), diagnostics)
 }
 
 fn read(
     source: &GatewaySource,
-    table: &Spanned<DeTable<'_>>,
+    model: &Table<'_>,
     notes: Notes,
-    revision: u64,
-    now_s: Option<i64>,
+    context: Context<'_>,
 ) -> (Gateway, Vec<Diagnostic>) {
-    let (mut file, dialect) = (Reader::root(table, &notes), source.dialect());
+    let (mut file, dialect) = (Reader::root(model, &notes), source.dialect());
     let matching = identities::matching(&mut file, dialect);
     let credentials = certificates::Credentials::default();
-    let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s, credentials }.gateway(file);
-    gateway.revision = revision;
-    (gateway, notes.take(&source.toml))
+    let gateway = Compiler { source, dialect, matching, notes: &notes, context, credentials }.gateway(file);
+    (gateway, notes.finish(&source.toml))
 }
 
 struct Compiler<'a> {
@@ -139,12 +133,12 @@ struct Compiler<'a> {
     dialect: Dialect,
     matching: Matching,
     notes: &'a Notes,
-    now_s: Option<i64>,
+    context: Context<'a>,
     credentials: certificates::Credentials,
 }
 
 impl<'a> Compiler<'a> {
-    fn gateway(&self, mut file: Reader<'a, '_>) -> Gateway {
+    fn gateway(&self, mut file: Reader<'a>) -> Gateway {
         self.version(&mut file);
         let pools = self.pools(&mut file);
         let trust = self.authorities(&mut file);
@@ -164,7 +158,7 @@ impl<'a> Compiler<'a> {
         self.enforceable(&connections, &pools);
         let (spans, connections): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
         let gateway = Gateway {
-            revision: 0,
+            revision: self.context.revision,
             dialect: self.dialect,
             matching: self.matching,
             index: Index::default(),
@@ -187,20 +181,37 @@ impl<'a> Compiler<'a> {
         gateway
     }
 
-    fn version(&self, file: &mut Reader<'a, '_>) {
-        match file.value("version").map(|value| (value.span(), value.get_ref())) {
-            None => file.missing("version", "version = 1"),
-            Some((_, DeValue::Integer(number))) if number.as_str() == VERSION && number.radix() == 10 => {}
-            Some((span, _)) => self.notes.add(
-                Diagnostic::error(Code::Value, span, "unsupported format version").help("write  version = 1"),
-            ),
+    fn version(&self, file: &mut Reader<'a>) {
+        file.require("version", "version = 1");
+        if let Some(Located { value, span }) = file.value("version")
+            && !matches!(value, Value::Integer(number, _) if number == VERSION)
+        {
+            self.notes.error(Code::Value, span, "unsupported format version").help("write  version = 1");
         }
+    }
+
+    fn is_v2(&self) -> bool {
+        self.dialect >= Dialect::V2
+    }
+
+    /// Reports a reference to a table of `section` that is not among the `known` ones.
+    fn undefined<'k>(
+        &self,
+        section: [&str; 2],
+        name: &Located<String>,
+        known: impl Iterator<Item = &'k str>,
+    ) {
+        let text = format!("{} is not defined", self.notes.table(section, &name.value));
+        let help = nearest(&name.value, known).map(|near| format!("did you mean {near:?}?"));
+        self.notes
+            .error(Code::Reference, &name.span, text)
+            .help(help.as_deref().unwrap_or("define it, or remove the key"));
     }
 
     fn connection(
         &self,
         name: String,
-        mut table: Reader<'a, '_>,
+        mut table: Reader<'a>,
         pools: &BTreeSet<&str>,
         known: (&Trust<'a>, &[Arc<Radius>]),
     ) -> Option<Connection> {
@@ -217,29 +228,27 @@ impl<'a> Compiler<'a> {
         let dpd = table.duration_ms("dpd");
         self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
         if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
-            let text = format!("connection {name:?} disables dpd: a dead peer is detected only at rekey");
-            self.notes
-                .add(Diagnostic::warning(Code::Advice, zero.span.clone(), text).help("write  dpd = \"30s\""));
+            let (setting, fix) = match self.notes.format {
+                Format::Toml => ("disables dpd", "dpd = \"30s\""),
+                Format::Swanctl => ("has dpd_delay = 0", "dpd_delay = 30s"),
+                Format::IpsecConf(_) => ("has dpddelay=0", "dpddelay=30s"),
+            };
+            let text = format!("connection {name:?} {setting}: a dead peer is detected only at rekey");
+            self.notes.advice(&zero.span, text).help(format!("write  {fix}"));
         }
         let rekey = table.duration_ms("rekey");
         self.at_least(&rekey, REKEY_MS_MIN, "rekey", "1m");
-        let reauth = if self.dialect >= Dialect::V2 { table.duration_ms("reauth") } else { None };
+        let reauth = if self.is_v2() { table.duration_ms("reauth") } else { None };
         self.at_least(&reauth, AUTH_LIFETIME_MS_MIN, "reauth", "10s");
-        let childless =
-            if self.dialect >= Dialect::V2 { table.word("childless", &CHILDLESS, &[]) } else { None };
+        let childless = if self.is_v2() { table.word("childless", &CHILDLESS, &[]) } else { None };
         let start = table.word("start", &STARTS, &[]);
         let mut starts = Vec::from_iter(start.as_ref().map(|start| (start.value, start.span.clone())));
 
         let mut children = Vec::new();
-        let named = table.named_tables("children");
-        if named.is_empty() && !table.has("children") {
-            table.missing(
-                "children",
-                &format!("[connections.{name}.children.net]\nlocal_ts = [\"10.10.0.0/24\"]"),
-            );
-        }
-        for (child_name, mut child) in named {
-            let own = if self.dialect >= Dialect::V2 { child.word("start", &STARTS, &[]) } else { None };
+        let example = format!("[connections.{name}.children.net]\nlocal_ts = [\"10.10.0.0/24\"]");
+        table.require("children", &example);
+        for (child_name, mut child) in table.named_tables("children") {
+            let own = if self.is_v2() { child.word("start", &STARTS, &[]) } else { None };
             let start = own.as_ref().map(|own| own.value);
             starts.extend(own.map(|own| (own.value, own.span)));
             children.extend(self.child(child_name, child, has_pool).map(|child| Child { start, ..child }));
@@ -257,9 +266,14 @@ impl<'a> Compiler<'a> {
                      pose as the gateway"
                 }
             };
-            self.notes.add(Diagnostic::error(Code::Conflict, table.key_span("local"), text).help(
-                "local = { id = \"gw.example.org\", auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\" }",
-            ));
+            let [local, _] = self.notes.sides(table.key_span("local"));
+            let example =
+                r#"local = { id = "gw.example.org", auth = "cert", cert = "gw.pem", key = "gw.key" }"#;
+            table
+                .error(Code::Conflict, "local", text)
+                .toml_help(example)
+                .ipsec_conf_help(format!("write  {local}auth=pubkey  and  {local}cert=gw.pem"))
+                .help("write  auth = pubkey  and  certs = gw.pem  in the local section");
         }
         table.finish();
 
@@ -288,23 +302,27 @@ impl<'a> Compiler<'a> {
             && let Err(why) = connection.initiation_target()
         {
             let text = format!("connection {:?} cannot be initiated: {why}", connection.name);
-            self.notes.add(Diagnostic::error(Code::Conflict, span, text).help(
-                "remote = { address = \"198.51.100.40\", id = \"branch1\", auth = \"psk\" }, or remove start",
-            ));
+            let [_, peer] = self.notes.sides(&span);
+            let example = r#"remote = { address = "198.51.100.40", id = "branch1", auth = "psk" }"#;
+            self.notes
+                .error(Code::Conflict, &span, text)
+                .toml_help(format!("{example}, or remove start"))
+                .ipsec_conf_help(format!(
+                    "give the connection {peer} and an exact {peer}id, or write  auto=add"
+                ))
+                .help("give the connection remote_addrs and an exact remote id, or remove start_action");
         }
         Some(connection)
     }
 
     /// Reads the gateway's identity and authentication method.
-    fn local(&self, table: &mut Reader<'a, '_>) -> Option<Local> {
-        if !table.has("local") {
-            table.missing("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
-        }
+    fn local(&self, table: &mut Reader<'a>) -> Option<Local> {
+        table.require("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
         let mut side = table.table("local")?;
         let id = self.local_id(&mut side);
         let id = id.as_ref().map(|id| id.as_ref().map(|id| id.0.as_str()));
         let only: [(_, &[_]); 2] =
-            [("cert", &[CERT]), ("key", if self.dialect >= Dialect::V2 { &[CERT, PUBKEY] } else { &[CERT] })];
+            [("cert", &[CERT]), ("key", if self.is_v2() { &[CERT, PUBKEY] } else { &[CERT] })];
         let local = match self.method(&mut side, &METHODS[..2], &[], &only) {
             Some(AuthMethod::RawKey) => self.local_raw_key(&mut side, id),
             None | Some(AuthMethod::Eap | AuthMethod::Radius | AuthMethod::Tls) => None,
@@ -325,7 +343,7 @@ impl<'a> Compiler<'a> {
     //= TL-5
     fn eap_only(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         local: Option<Local>,
         remote: Option<&Remote>,
     ) -> Option<Local> {
@@ -334,9 +352,14 @@ impl<'a> Compiler<'a> {
             (Some((id, Auth::Certificate(own))), Some((.., Auth::Tls(_)))) => Some((id, Auth::Tls(own))),
             (local, Some((.., Auth::Tls(_))) | None) => local,
             (local, Some(_)) => {
-                let text =
-                    "eap_only requires auth = \"eap-tls\": other methods do not authenticate the gateway";
-                self.notes.error(Code::Conflict, flag.span, text);
+                let [side, _] = self.notes.sides(&flag.span);
+                let rule = match self.notes.format {
+                    Format::Toml => "eap_only requires auth = \"eap-tls\"",
+                    Format::Swanctl => "local auth = eap-tls requires the same for the peer",
+                    Format::IpsecConf(_) => &format!("{side}auth=eap-tls requires the same for the peer"),
+                };
+                let text = format!("{rule}: other methods do not authenticate the gateway");
+                self.notes.error(Code::Conflict, &flag.span, text);
                 local
             }
         }
@@ -345,20 +368,17 @@ impl<'a> Compiler<'a> {
     /// Reads the peer's address, identity and authentication method.
     fn remote(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         (trust, radius): (&Trust<'a>, &[Arc<Radius>]),
     ) -> Option<Remote> {
-        if !table.has("remote") {
-            table.missing("remote", "remote = { id = \"*\", auth = \"psk\" }");
-        }
+        table.require("remote", "remote = { id = \"*\", auth = \"psk\" }");
         let mut side = table.table("remote")?;
         let id = self.pattern(&mut side, "id");
         let address = self.remote_address(&mut side);
         let only: [(_, &[_]); 3] =
             [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
         let since_v2: [(_, &[_]); 2] = [("pubkey", &[CERT, PUBKEY]), ("groups", &[RADIUS])];
-        let only: Vec<_> =
-            only.into_iter().chain(since_v2.into_iter().filter(|_| self.dialect >= Dialect::V2)).collect();
+        let only: Vec<_> = only.into_iter().chain(since_v2.into_iter().filter(|_| self.is_v2())).collect();
         let auth = match self.method(&mut side, &METHODS, &["eap-peap", "eap-ttls"], &only) {
             None => None,
             Some(AuthMethod::RawKey) => Some(Auth::Certificate(self.only_raw_keys(&mut side, trust))),
@@ -369,7 +389,7 @@ impl<'a> Compiler<'a> {
             Some(AuthMethod::Tls) => self.trusted_cas(&mut side, trust).map(Auth::Tls),
         };
         let eap_id = self.eap_id(&mut side, auth.as_ref().map(Auth::is_eap));
-        let roams = self.dialect >= Dialect::V2 && side.flag("roams").is_some_and(|flag| flag.value);
+        let roams = self.is_v2() && side.flag("roams").is_some_and(|flag| flag.value);
         let of_peer = Criteria { eap_id, groups: self.groups(&mut side), roams, ..Criteria::default() };
         side.finish();
         let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
@@ -380,29 +400,26 @@ impl<'a> Compiler<'a> {
     /// they are rejected rather than ignored.
     fn method(
         &self,
-        side: &mut Reader<'a, '_>,
+        side: &mut Reader<'a>,
         words: &[(&str, AuthMethod)],
         unsupported: &[&str],
         only: &[(&'static str, &[(&str, AuthMethod)])],
     ) -> Option<AuthMethod> {
-        if !side.has("auth") {
-            side.missing("auth", "auth = \"psk\"");
-        }
-        let words: Vec<_> =
-            words.iter().copied().chain((self.dialect >= Dialect::V2).then_some(PUBKEY)).collect();
+        side.require("auth", "auth = \"psk\"");
+        let words: Vec<_> = words.iter().copied().chain(self.is_v2().then_some(PUBKEY)).collect();
         let method = side.word("auth", &words, unsupported).map(|word| word.value);
         for &(key, its) in only {
             let fits = |method| its.iter().any(|(_, known)| *known == method);
             if side.value(key).is_some() && method.is_some_and(|method| !fits(method)) {
                 let words: Vec<String> = its.iter().map(|(word, _)| format!("{word:?}")).collect();
                 let text = format!("{key} requires auth = {}", words.join(" or "));
-                self.notes.error(Code::Conflict, side.key_span(key), text);
+                side.error(Code::Conflict, key, text);
             }
         }
         method
     }
 
-    fn child(&self, name: String, mut table: Reader<'a, '_>, has_pool: bool) -> Option<Child> {
+    fn child(&self, name: String, mut table: Reader<'a>, has_pool: bool) -> Option<Child> {
         let Traffic { local_ts, remote_ts, dynamic, routing } = self.traffic(&mut table, has_pool);
         let esp = self.proposals(&mut table, "esp", suites::esp, modern_esp, EspProposal::is_legacy);
         let (rekey_after_ms, rekey_bytes) = self.child_rekey(&mut table);
@@ -422,10 +439,10 @@ impl<'a> Compiler<'a> {
         })
     }
 
-    fn child_rekey(&self, table: &mut Reader<'a, '_>) -> (u64, u64) {
+    fn child_rekey(&self, table: &mut Reader<'a>) -> (u64, u64) {
         let (mut after, mut bytes) = (CHILD_REKEY_MS, CHILD_REKEY_OCTETS);
         // A bare duration sets the time limit.
-        if matches!(table.value("rekey").map(|value| value.get_ref()), Some(DeValue::String(_))) {
+        if table.value("rekey").and_then(Located::as_str).is_some() {
             let time = table.duration_ms("rekey");
             self.at_least(&time, REKEY_MS_MIN, "rekey", "1m");
             return (time.map_or(after, |time| time.value), bytes);
@@ -447,7 +464,7 @@ impl<'a> Compiler<'a> {
         if let Some(given) = given.as_ref().filter(|given| (1..least).contains(&given.value)) {
             let text = format!("{key} is too small");
             let help = format!("at least {least_text}; 0 with a unit means never");
-            self.notes.add(Diagnostic::error(Code::Value, given.span.clone(), text).help(help));
+            self.notes.error(Code::Value, &given.span, text).help(help);
         }
     }
 
@@ -455,25 +472,21 @@ impl<'a> Compiler<'a> {
     //= IN-2
     fn proposals<T: PartialEq>(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         key: &'static str,
-        read: fn(&str, Dialect) -> Result<Vec<T>, suites::InvalidValue>,
+        read: fn(&str, Dialect) -> Result<Vec<T>, InvalidValue>,
         default: fn() -> Vec<T>,
         is_legacy: fn(&T) -> bool,
     ) -> Vec<T> {
         if table.is_empty_list(key) {
             let text = format!("{key} is empty, so no proposal can match");
-            self.notes.add(
-                Diagnostic::error(Code::Value, table.key_span(key), text)
-                    .help("write \"modern\", or remove the key"),
-            );
+            table.error(Code::Value, key, text).help("write \"modern\", or remove the key");
         }
         let Some(lists) = table.list(key, |text| read(text, self.dialect)) else { return default() };
         for weak in lists.iter().filter(|list| list.value.iter().any(is_legacy)) {
             let text = "this allows SHA-1 or a 1024-bit group: recorded traffic may be decrypted later";
-            self.notes.add(Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
-                "use it only for clients that cannot be reconfigured; see docs/clients/clients.md for Windows",
-            ));
+            let help = "use it only for clients that cannot be reconfigured; see docs/clients/clients.md for Windows";
+            self.notes.warning(Code::Weak, &weak.span, text).help(help);
         }
         let mut proposals: Vec<T> = Vec::new();
         for proposal in lists.into_iter().flat_map(|list| list.value) {
@@ -509,15 +522,13 @@ const TLS: (&str, AuthMethod) = ("eap-tls", AuthMethod::Tls);
 const METHODS: [(&str, AuthMethod); 5] =
     [("psk", AuthMethod::Psk), CERT, ("eap-mschapv2", AuthMethod::Eap), RADIUS, TLS];
 
-fn id_pattern(text: &str) -> Result<IdPattern, suites::InvalidValue> {
+fn id_pattern(text: &str) -> Result<IdPattern, InvalidValue> {
     let fits = !text.is_empty() && text.len() <= IDENTITY_OCTETS_MAX && !text.chars().any(char::is_control);
+    let help = "a name, user@host, an address, or \"*\" for any";
     if fits {
         Ok(IdPattern(text.to_owned()))
     } else {
-        Err((
-            format!("{text:?} is not a valid identity"),
-            "a name, user@host, an address, or \"*\" for any".to_owned(),
-        ))
+        invalid(format!("{text:?} is not a valid identity"), help)
     }
 }
 

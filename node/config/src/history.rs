@@ -1,7 +1,7 @@
 //! The table `[history]` of `node.toml`: whether the node records sessions, and for how long it keeps them.
 
-use super::diagnostic::Code;
-use super::reader::Reader;
+use crate::diagnostic::Code;
+use crate::reader::Reader;
 
 const DAY_MS: u64 = 86_400_000;
 const AGE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_650 * DAY_MS;
@@ -22,13 +22,13 @@ impl Default for Retention {
 }
 
 /// Returns `None` if the history is turned off.
-pub(super) fn read(file: &mut Reader<'_, '_>) -> Option<Retention> {
+pub(super) fn read(file: &mut Reader<'_>) -> Option<Retention> {
     let mut retention = Retention::default();
     let Some(mut table) = file.table("history") else { return Some(retention) };
     let enabled = table.flag("enabled").is_none_or(|flag| flag.value);
     if let Some(age) = table.duration_ms("max_age") {
         if !AGE_MS.contains(&age.value) {
-            table.notes().error(Code::Value, age.span, "max_age must be from 1s to 3650d");
+            table.notes.error(Code::Value, &age.span, "max_age must be from 1s to 3650d");
         }
         retention.age_ms = age.value;
     }

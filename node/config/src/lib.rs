@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   node.toml ─────────────────────────> NodeConfig       local to this node
-//!   gateway.toml + referenced files ───> GatewaySource ── replicated ──> compile ──> ipsec::policy::Gateway
-//!   swanctl.conf or ipsec.conf ──────────────^
+//!   gateway.toml ──────────────┬─> model with spans ──> gateway_toml ──> ipsec::policy::Gateway, diagnostics
+//!   swanctl.conf, ipsec.conf ──┴─> GatewaySource        replicated; each node compiles its gateway.toml
 //! ```
 //!
 //! A `Diagnostic` has a location, a message and a hint. One error never hides another, and a file with an error changes
@@ -16,12 +16,15 @@ pub mod crl_cache;
 pub mod crl_points;
 pub mod diagnostic;
 mod diff;
+mod files;
 mod gateway_toml;
 pub mod history;
 pub mod ipsec_conf;
 mod limits;
+mod model;
 pub mod networks;
 pub mod node_toml;
+mod notes;
 mod parallel;
 pub mod portable;
 pub mod proto;
@@ -30,6 +33,8 @@ pub mod signatures;
 pub mod source;
 pub mod suites;
 pub mod swanctl;
+#[cfg(test)]
+mod testing;
 pub mod units;
 pub mod url;
 pub mod words;

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use ipsec::policy::{Network, Selector};
 
-use super::suites::InvalidValue;
+use crate::diagnostic::{InvalidValue, invalid};
+use crate::reader::is_name_byte;
 
 const PROTOCOLS: &[(&str, u8)] = &[
     ("icmp", 1),
@@ -26,10 +27,8 @@ pub fn network(text: &str) -> Result<Network, InvalidValue> {
     let (address, prefix) = address_and_prefix(text)?;
     let network = masked(address, prefix);
     if network.address != address {
-        return Err((
-            format!("{text} has host bits set"),
-            format!("did you mean {network}?  or {address}/{}", width(address)),
-        ));
+        let help = format!("did you mean {network}?  or {address}/{}", width(address));
+        return invalid(format!("{text} has host bits set"), help);
     }
     Ok(network)
 }
@@ -37,17 +36,13 @@ pub fn network(text: &str) -> Result<Network, InvalidValue> {
 /// Parses an interface address, `address/prefix`, where the prefix length is that of the link.
 pub fn link_address(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
     if !text.contains('/') {
-        return Err((
-            format!("{text} has no prefix"),
-            format!("add the link's prefix length: {text}/{}", if text.contains(':') { 64 } else { 24 }),
-        ));
+        let help =
+            format!("add the link's prefix length: {text}/{}", if text.contains(':') { 64 } else { 24 });
+        return invalid(format!("{text} has no prefix"), help);
     }
     let (address, prefix) = address_and_prefix(text)?;
     if address.is_unspecified() || address.is_multicast() {
-        return Err((
-            format!("{text} is not a host address"),
-            "write an address such as 192.0.2.1/24".to_owned(),
-        ));
+        return invalid(format!("{text} is not a host address"), "write an address such as 192.0.2.1/24");
     }
     Ok((address, prefix))
 }
@@ -55,6 +50,15 @@ pub fn link_address(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
 pub fn address(text: &str) -> Result<IpAddr, InvalidValue> {
     text.parse()
         .map_err(|_| (format!("{text:?} is not an IP address"), "write 192.0.2.1 or 2001:db8::1".to_owned()))
+}
+
+/// Returns true for a DNS name without a trailing dot (RFC 1035, 2.3.4).
+pub(crate) fn is_dns_name(name: &str) -> bool {
+    const NAME_LEN_MAX: usize = 253;
+    const LABEL_LEN_MAX: usize = 63;
+    let is_label =
+        |label: &str| (1..=LABEL_LEN_MAX).contains(&label.len()) && label.bytes().all(is_name_byte);
+    name.len() <= NAME_LEN_MAX && name.split('.').all(is_label)
 }
 
 /// Returns the fewest networks that exactly cover an address range, or `None` if the range is invalid.
@@ -89,59 +93,54 @@ pub fn cover(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
 
 /// Parses a traffic selector (RFC 7296, 3.13.1).
 pub fn selector(text: &str) -> Result<Selector, InvalidValue> {
-    let (addresses, ports) = match text.split_once('[') {
-        Some((addresses, rest)) => match rest.strip_suffix(']') {
-            Some(ports) => (addresses, Some(ports)),
-            None => return Err((format!("{text:?} has no closing bracket"), format!("write {text}]"))),
-        },
-        None => (text, None),
-    };
-    let mut selector = match addresses.split_once('-') {
+    let (addresses, ports) = split_selector(text)?;
+    let selector = match addresses.split_once('-') {
         Some((start, end)) => {
             let (start, end) = (address(start)?, address(end)?);
             if start.is_ipv4() != end.is_ipv4() || start > end {
-                return Err((
-                    format!("{addresses} is not a valid address range"),
-                    "write the lower address first, and use one address family".to_owned(),
-                ));
+                let help = "write the lower address first, and use one address family";
+                return invalid(format!("{addresses} is not a valid address range"), help);
             }
             Selector::addresses(start, end)
         }
         None => Selector::network(network(addresses)?),
     };
-    if let Some(ports) = ports {
-        (selector.protocol, selector.start_port, selector.end_port) = protocol_and_ports(ports)?;
-    }
-    Ok(selector)
+    with_ports(selector, ports)
+}
+
+/// Splits a selector into its addresses and the text in brackets, which is empty without them.
+pub(crate) fn split_selector(text: &str) -> Result<(&str, &str), InvalidValue> {
+    let Some((addresses, rest)) = text.split_once('[') else { return Ok((text, "")) };
+    let unclosed = || (format!("{text:?} has no closing bracket"), format!("write {text}]"));
+    Ok((addresses, rest.strip_suffix(']').ok_or_else(unclosed)?))
 }
 
 /// Parses `address/prefix`, or a bare address as a single host.
 pub fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
     let (address_text, prefix_text) = text.split_once('/').map_or((text, None), |(a, p)| (a, Some(p)));
     let Ok(address) = address_text.parse::<IpAddr>() else {
-        return Err((format!("{text} is not a network"), "write 10.20.0.0/16 or 2001:db8::/32".to_owned()));
+        return invalid(format!("{text} is not a network"), "write 10.20.0.0/16 or 2001:db8::/32");
     };
     let width = width(address);
     match prefix_text.map(str::parse::<u8>) {
         None => Ok((address, width)),
         Some(Ok(prefix)) if prefix <= width => Ok((address, prefix)),
         Some(_) => {
-            Err((format!("{text} is not a network"), format!("the prefix length must be 0 to {width}")))
+            invalid(format!("{text} is not a network"), format!("the prefix length must be 0 to {width}"))
         }
     }
 }
 
-fn protocol_and_ports(text: &str) -> Result<(u8, u16, u16), InvalidValue> {
+/// Restricts a selector to a protocol and ports, such as `tcp/80`.
+pub(crate) fn with_ports(selector: Selector, text: &str) -> Result<Selector, InvalidValue> {
     let (protocol, ports) =
         text.split_once('/').map_or((text, None), |(protocol, ports)| (protocol, Some(ports)));
     let number = match PROTOCOLS.iter().find(|(name, _)| *name == protocol) {
         Some((_, number)) => *number,
         None if matches!(protocol, "any" | "") => 0,
-        None => protocol.parse().map_err(|_| {
-            (
-                format!("{protocol:?} is not a known protocol"),
-                "write tcp, udp, icmp, any, or a number up to 255".to_owned(),
-            )
+        None => protocol.parse().or_else(|_| {
+            let help = "write tcp, udp, icmp, any, or a number up to 255";
+            invalid(format!("{protocol:?} is not a known protocol"), help)
         })?,
     };
     let invalid_ports =
@@ -160,12 +159,9 @@ fn protocol_and_ports(text: &str) -> Result<(u8, u16, u16), InvalidValue> {
         }
     };
     if number == 0 && (start, end) != (0, u16::MAX) {
-        return Err((
-            format!("{text:?} has ports without a protocol"),
-            "write [tcp/…] or [udp/…]".to_owned(),
-        ));
+        return invalid(format!("{text:?} has ports without a protocol"), "write [tcp/…] or [udp/…]");
     }
-    Ok((number, start, end))
+    Ok(Selector { protocol: number, start_port: start, end_port: end, ..selector })
 }
 
 fn width(address: IpAddr) -> u8 {

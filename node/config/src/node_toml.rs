@@ -10,10 +10,11 @@ use node_api as api;
 use raft_base::Engine;
 
 use super::advertise::Advertise;
-use super::diagnostic::{Code, Diagnostic, Report};
 use super::history::{self, Retention};
 use super::networks::link_address;
-use super::reader::{Located, Notes, Reader};
+use crate::diagnostic::{Code, InvalidValue, Report, invalid};
+use crate::model::{Located, Table};
+use crate::reader::{Reader, is_name_byte};
 
 const DATA_DIR: &str = "/var/lib/pontoon";
 pub const CONTROL_SOCKET: &str = "/run/pontoon/control.sock";
@@ -131,10 +132,9 @@ impl NodeConfig {
     /// Parses the text of a file in the directory `base`. The report holds all errors and warnings; the configuration
     /// is `None` if there is an error.
     pub fn parse(name: &str, text: &str, base: &Path) -> (Option<NodeConfig>, Report) {
-        let notes = Notes::default();
-        let table = notes.parse(text);
+        let (table, notes) = Table::parse(text);
         let config = read(Reader::root(&table, &notes), base);
-        let report = Report::new(name, text, notes.take(text));
+        let report = Report::new(name, text, notes.finish(text));
         let config = if report.has_errors() { None } else { config };
         (config, report)
     }
@@ -150,8 +150,9 @@ impl NodeConfig {
     }
 }
 
-fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
-    let name = file.required("name", "name = \"edge-1\"").and_then(|name| node_name(&file, name));
+fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
+    file.require("name", "name = \"edge-1\"");
+    let name = file.parse("name", node_name);
     let advertise = Advertise::read(&mut file);
     let data_dir = path(&mut file, "data_dir", base).unwrap_or_else(|| base.join(DATA_DIR));
     let witness = file.word("role", &[("gateway", false), ("witness", true)], &[]).is_some_and(|it| it.value);
@@ -201,7 +202,7 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
     let history = history::read(&mut file).filter(|_| !witness);
     file.finish();
     Some(NodeConfig {
-        name: name?,
+        name: name?.value,
         advertise: advertise?,
         data_dir,
         control_socket,
@@ -217,7 +218,7 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
     })
 }
 
-fn interfaces(file: &mut Reader<'_, '_>) -> Option<Interfaces> {
+fn interfaces(file: &mut Reader<'_>) -> Option<Interfaces> {
     let outside = link(file, "outside", true, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]");
     let inside = link(file, "inside", false, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
     let ((outside, _), (inside, tun)) = outside.zip(inside)?;
@@ -225,66 +226,50 @@ fn interfaces(file: &mut Reader<'_, '_>) -> Option<Interfaces> {
 }
 
 /// Reports the keys that would have no effect on a witness.
-fn reject_gateway_keys(file: &mut Reader<'_, '_>) {
+fn reject_gateway_keys(file: &mut Reader<'_>) {
     for key in ["workers", "outside", "inside", "balance", "history"] {
         if file.value(key).is_some() {
             let text = format!("{key} does not apply to a witness, which carries no traffic");
-            let error = Diagnostic::error(Code::Conflict, file.key_span(key), text);
-            file.notes().add(error.help("remove it, or set role = \"gateway\""));
+            file.error(Code::Conflict, key, text).help("remove it, or set role = \"gateway\"");
         }
     }
 }
 
-fn node_name(file: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
-    let text = &name.value;
-    let fits = (1..=63).contains(&text.len())
-        && text.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'.' | b'_'))
-        && text.bytes().next().is_some_and(|c| c.is_ascii_alphabetic());
-    if !fits {
-        file.notes().add(
-            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid node name")).help(
-                "a letter, then up to 62 letters, digits, -, _ or .; a number could be mistaken for \
-                     a node id",
-            ),
-        );
-        return None;
+fn node_name(text: &str) -> Result<String, InvalidValue> {
+    if text.len() <= 63
+        && text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.bytes().all(is_name_byte)
+    {
+        return Ok(text.to_owned());
     }
-    Some(name.value)
+    let help = "a letter, then up to 62 letters, digits, -, _ or .; a number could be mistaken for a node id";
+    invalid(format!("{text:?} is not a valid node name"), help)
 }
 
-fn http_address(control: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {
+fn http_address(control: &Reader<'_>, text: Located<String>) -> Option<SocketAddr> {
     if text.value == "off" {
         return None;
     }
-    let address = control.parsed(text, |text| {
-        text.parse::<SocketAddr>().map_err(|_| {
-            (format!("{text:?} is not an address with a port"), format!("write {HTTP:?}, or \"off\""))
-        })
-    })?;
-    if !address.value.ip().is_loopback() {
-        let text = format!("{} exposes peer and node details without authentication", address.value);
-        control.notes().add(
-            Diagnostic::warning(Code::Advice, address.span, text)
-                .help("keep it on 127.0.0.1, or filter the port"),
-        );
+    let help = format!("write {HTTP:?}, or \"off\"");
+    let error = |_| (format!("{:?} is not an address with a port", text.value), help);
+    let address: SocketAddr = control.notes.valid(&text.span, text.value.parse().map_err(error))?;
+    if !address.ip().is_loopback() {
+        let warning = format!("{address} exposes peer and node details without authentication");
+        control.notes.advice(&text.span, warning).help("keep it on 127.0.0.1, or filter the port");
     }
-    Some(address.value)
+    Some(address)
 }
 
 /// Reads a link table. Also returns the TUN device name, which only `[inside]` can set.
-fn link(
-    file: &mut Reader<'_, '_>,
-    key: &'static str,
-    outside: bool,
-    example: &str,
-) -> Option<(Link, String)> {
+fn link(file: &mut Reader<'_>, key: &'static str, outside: bool, example: &str) -> Option<(Link, String)> {
     let Some(mut table) = file.table(key) else {
         if !file.has(key) {
             file.missing(&format!("[{key}]"), &format!("[{key}]\n{example}"));
         }
         return None;
     };
-    let device = table.required("device", "device = \"eth0\"").and_then(|device| device_name(&table, device));
+    table.require("device", "device = \"eth0\"");
+    let device = table.parse("device", device_name);
     let none_given = !table.has("address") || table.is_empty_list("address");
     let addresses = table.list("address", link_address);
     if outside && none_given {
@@ -295,56 +280,40 @@ fn link(
     for (at, later) in addresses.iter().enumerate() {
         if addresses[..at].iter().any(|earlier| earlier.value.0 == later.value.0) {
             let text = format!("{} is listed twice", later.value.0);
-            table.notes().error(Code::Conflict, later.span.clone(), text);
+            table.notes.error(Code::Conflict, &later.span, text);
         }
     }
     let announced = ipsec::limits::ADDITIONAL_ADDRESSES_MAX + 1;
     if let Some(excess) = addresses.get(announced).filter(|_| outside) {
         let text = format!("all addresses are served, but only {announced} are announced to MOBIKE clients");
-        table.notes().add(Diagnostic::warning(Code::Advice, excess.span.clone(), text));
+        table.notes.advice(&excess.span, text);
     }
     let words = [
         ("announce", Steering::Announce),
         ("shared-mac", Steering::SharedMac),
         ("external", Steering::External),
     ];
-    let steering = table.word("steering", &words, &[]);
-    let mut tun = TUN.to_owned();
-    if !outside && let Some(name) = table.string("tun").and_then(|name| device_name(&table, name)) {
-        tun = name;
-    }
+    let steering = table.word("steering", &words, &[]).map_or(Steering::Announce, |word| word.value);
+    let tun = if outside { None } else { table.parse("tun", device_name) };
+    let tun = tun.map_or(TUN.to_owned(), |name| name.value);
     table.finish();
     let addresses =
         addresses.into_iter().map(|at| LinkAddress { ip: at.value.0, prefix: at.value.1 }).collect();
-    Some((
-        Link {
-            device: device?,
-            addresses,
-            steering: steering.map_or(Steering::Announce, |steering| steering.value),
-        },
-        tun,
-    ))
+    Some((Link { device: device?.value, addresses, steering }, tun))
 }
 
-fn device_name(table: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
-    let text = &name.value;
+fn device_name(text: &str) -> Result<String, InvalidValue> {
     let fits = (1..=DEVICE_NAME_MAX).contains(&text.len())
-        && !matches!(text.as_str(), "." | "..")
+        && !matches!(text, "." | "..")
         && text.bytes().all(|c| c.is_ascii_graphic() && !matches!(c, b'/' | b':' | b'%'));
-    if !fits {
-        table.notes().add(
-            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid device name"))
-                .help(format!("1 to {DEVICE_NAME_MAX} characters, as `ip link` shows them")),
-        );
-        return None;
-    }
-    Some(name.value)
+    let help = format!("1 to {DEVICE_NAME_MAX} characters, as `ip link` shows them");
+    if fits { Ok(text.to_owned()) } else { invalid(format!("{text:?} is not a valid device name"), help) }
 }
 
-fn path(table: &mut Reader<'_, '_>, key: &'static str, base: &Path) -> Option<PathBuf> {
+fn path(table: &mut Reader<'_>, key: &'static str, base: &Path) -> Option<PathBuf> {
     let text = table.string(key)?;
     if text.value.is_empty() || text.value.contains('\0') {
-        table.notes().error(Code::Value, text.span, format!("{key} is not a valid path"));
+        table.notes.error(Code::Value, &text.span, format!("{key} is not a valid path"));
         return None;
     }
     Some(base.join(text.value))
@@ -353,6 +322,7 @@ fn path(table: &mut Reader<'_, '_>, key: &'static str, base: &Path) -> Option<Pa
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::found;
 
     const SMALL: &str = r#"
 name = "edge-1"
@@ -368,21 +338,10 @@ device = "eth1"
         NodeConfig::parse("node.toml", text, Path::new("/etc/pontoon"))
     }
 
-    fn found(report: &Report) -> Vec<(usize, usize, &'static str, String)> {
-        report
-            .diagnostics
-            .iter()
-            .map(|diagnostic| {
-                let (line, column) = report.position(diagnostic);
-                (line, column, diagnostic.code.name(), diagnostic.text.clone())
-            })
-            .collect()
-    }
-
     #[test]
     fn minimal_file_gets_defaults() {
         let (config, report) = parse(SMALL);
-        assert_eq!(found(&report), []);
+        assert_eq!(report.diagnostics, []);
         let config = config.unwrap();
         assert_eq!(config.data_dir, Path::new("/var/lib/pontoon"));
         assert_eq!(config.control_socket, Path::new("/run/pontoon/control.sock"));
@@ -430,7 +389,7 @@ profile  = "ci"
 by_load  = false
 "#;
         let (config, report) = parse(text);
-        assert_eq!(found(&report), []);
+        assert_eq!(report.diagnostics, []);
         let config = config.unwrap();
         assert_eq!(config.data_dir, Path::new("/etc/pontoon/data"));
         assert_eq!(config.http, None);
@@ -466,12 +425,8 @@ profile = "fast"
 "#;
         let (config, report) = parse(text);
         assert_eq!(config, None);
-        let texts: Vec<String> = found(&report)
-            .into_iter()
-            .map(|(line, column, code, text)| format!("{line}:{column} {code}: {text}"))
-            .collect();
         assert_eq!(
-            texts,
+            found(&report),
             [
                 "1:1 missing: the file has no advertise",
                 "1:8 value: \"1\" is not a valid node name",
@@ -500,8 +455,8 @@ profile = "fast"
     fn syntax_errors_are_reported_with_other_errors() {
         let (config, report) = parse(&format!("{SMALL}\ntun = \nsteering = \"extern\"\n"));
         assert_eq!(config, None);
-        let codes: Vec<_> = found(&report).iter().map(|found| found.2).collect();
-        assert!(codes.contains(&"syntax") && codes.contains(&"value"), "{codes:?}");
+        let codes: Vec<_> = report.diagnostics.iter().map(|it| it.code).collect();
+        assert!(codes.contains(&Code::Syntax) && codes.contains(&Code::Value), "{codes:?}");
         for broken in ["=", "[", "name = \"", "\0", "[outside]\n[outside]\n", "a.b = 1\na = 2"] {
             let (config, report) = parse(broken);
             assert!(config.is_none() && report.has_errors(), "{broken:?}");
@@ -512,14 +467,14 @@ profile = "fast"
     #[test]
     fn witness_has_no_gateway_keys() {
         let (config, report) = parse(include_str!("../../dist/witness.toml"));
-        assert_eq!(found(&report), []);
+        assert_eq!(report.diagnostics, []);
         assert!(config.unwrap().is_witness());
         assert!(!parse(&format!("role = \"gateway\"{SMALL}")).0.unwrap().is_witness());
 
         let (config, report) = parse(&format!("role = \"witness\"\nworkers = 2{SMALL}[balance]\n"));
         assert_eq!(config, None);
-        let lines: Vec<_> = found(&report).into_iter().map(|(line, _, code, _)| (line, code)).collect();
-        assert_eq!(lines, [2, 5, 8, 10].map(|line| (line, "conflict")));
+        let lines: Vec<_> = report.diagnostics.iter().map(|it| (report.position(it).0, it.code)).collect();
+        assert_eq!(lines, [2, 5, 8, 10].map(|line| (line, Code::Conflict)));
     }
 
     #[test]

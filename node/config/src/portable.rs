@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::reader::Parsed;
 use super::source::{GatewaySource, referenced_files};
+use crate::model::Table;
 
 /// The name of the main file in the directory.
 pub const MAIN_FILE: &str = "gateway.toml";
@@ -22,12 +22,13 @@ impl GatewaySource {
         if moved.is_empty() {
             return None;
         }
-        let mut references = referenced_files(&Parsed::new(&self.toml));
+        let (model, _) = Table::parse(&self.toml);
+        let mut references = referenced_files(&model);
         references.sort_by_key(|reference| reference.span.start);
         let (mut toml, mut end) = (String::new(), 0);
         for reference in references {
             let before = self.toml.get(end..reference.span.start);
-            if let Some((before, name)) = before.zip(moved.get(reference.file.as_str())) {
+            if let Some((before, name)) = before.zip(moved.get(reference.file)) {
                 toml.extend([before, "\"", name.as_str(), "\""]);
                 end = reference.span.end;
             }
@@ -106,8 +107,8 @@ mod tests {
         ];
         let old = source(&pairs.map(|(old, _)| old));
         let new = old.relocated().unwrap();
-        let references: Vec<String> =
-            referenced_files(&Parsed::new(&new.toml)).into_iter().map(|it| it.file).collect();
+        let (model, _) = Table::parse(&new.toml);
+        let references: Vec<&str> = referenced_files(&model).iter().map(|it| it.file).collect();
         assert_eq!(references, pairs.map(|(_, new)| new));
         for (old, name) in pairs {
             assert_eq!(new.files[name].as_bytes(), old.as_bytes());

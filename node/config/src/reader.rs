@@ -1,108 +1,30 @@
-//! Reads a TOML table key by key, collecting all errors instead of stopping at the first.
+//! Reads a table key by key, collecting all errors instead of stopping at the first.
 //!
 //! Each accessor registers its key as known, so that `finish` can report unknown keys and suggest the nearest known
 //! one. Accessors report invalid values themselves and return `None`, after which the caller continues without the
 //! value.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
-use toml::Spanned;
-use toml::de::{DeString, DeTable, DeValue};
-
-use super::diagnostic::{Code, Diagnostic, LineStarts};
-use super::units;
-
-/// Collects the diagnostics of all readers of one file.
-#[derive(Debug, Default)]
-pub struct Notes(RefCell<Vec<Diagnostic>>);
-
-/// A value with its location in the file.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Located<T> {
-    pub value: T,
-    pub span: Range<usize>,
-}
-
-/// A TOML text, parsed despite any syntax errors. Parsing is most of the cost of checking a large file.
-#[derive(Debug)]
-pub struct Parsed<'i> {
-    pub table: Spanned<DeTable<'i>>,
-    /// The syntax errors.
-    pub notes: Notes,
-}
-
-impl<'i> Parsed<'i> {
-    pub fn new(text: &'i str) -> Parsed<'i> {
-        let notes = Notes::default();
-        Parsed { table: notes.parse(text), notes }
-    }
-}
+use crate::diagnostic::{Code, Diagnostic, InvalidValue};
+use crate::model::{Located, Table, Value};
+use crate::notes::{Note, Notes};
+use crate::units;
 
 /// A table, its path for messages, and the keys requested so far.
-pub struct Reader<'a, 'i> {
-    table: &'a DeTable<'i>,
+pub struct Reader<'a> {
+    table: &'a Table<'a>,
     /// The location of the table's key.
-    pub span: Range<usize>,
+    pub span: &'a Range<usize>,
     /// `[outside]`, `connections.staff`; empty for the file itself.
     pub path: String,
     known: Vec<&'static str>,
-    notes: &'a Notes,
+    pub notes: &'a Notes,
 }
 
-impl Notes {
-    pub fn add(&self, diagnostic: Diagnostic) {
-        self.0.borrow_mut().push(diagnostic);
-    }
-
-    pub fn error(&self, code: Code, span: Range<usize>, text: impl Into<String>) {
-        self.add(Diagnostic::error(code, span, text));
-    }
-
-    /// Returns the diagnostics for `text`. On a line with a syntax error, only the first is kept, since the rest follow
-    /// from it. Any syntax error also suppresses missing-key and reference errors, since the item may be in the
-    /// unparsed part.
-    pub fn take(self, text: &str) -> Vec<Diagnostic> {
-        let mut all = self.0.into_inner();
-        if all.iter().all(|diagnostic| diagnostic.code != Code::Syntax) {
-            return all;
-        }
-        let lines = LineStarts::of(text);
-        let line = |diagnostic: &Diagnostic| lines.line(diagnostic.span.start);
-        let mut broken: BTreeMap<usize, usize> = BTreeMap::new();
-        for (at, diagnostic) in
-            all.iter().enumerate().filter(|(_, diagnostic)| diagnostic.code == Code::Syntax)
-        {
-            broken.entry(line(diagnostic)).or_insert(at);
-        }
-        let mut at = 0;
-        all.retain(|diagnostic| {
-            let first = broken.get(&line(diagnostic)).is_none_or(|first| *first == at);
-            at += 1;
-            first && !matches!(diagnostic.code, Code::Missing | Code::Reference)
-        });
-        all
-    }
-
-    /// Parses `text` as TOML, reporting and recovering from syntax errors.
-    pub fn parse<'i>(&self, text: &'i str) -> Spanned<DeTable<'i>> {
-        let (table, errors) = DeTable::parse_recoverable(text);
-        for error in &errors {
-            let span = error.span().unwrap_or(0..0);
-            self.error(Code::Syntax, span, error.message().to_owned());
-        }
-        table
-    }
-}
-
-impl<'a, 'i> Reader<'a, 'i> {
-    pub fn root(table: &'a Spanned<DeTable<'i>>, notes: &'a Notes) -> Reader<'a, 'i> {
-        Reader { table: table.get_ref(), span: 0..0, path: String::new(), known: Vec::new(), notes }
-    }
-
-    pub fn notes(&self) -> &'a Notes {
-        self.notes
+impl<'a> Reader<'a> {
+    pub fn root(table: &'a Table<'a>, notes: &'a Notes) -> Reader<'a> {
+        Reader { table, span: &(0..0), path: String::new(), known: Vec::new(), notes }
     }
 
     pub fn has(&self, key: &str) -> bool {
@@ -110,128 +32,80 @@ impl<'a, 'i> Reader<'a, 'i> {
     }
 
     pub fn is_empty_list(&self, key: &str) -> bool {
-        matches!(self.table.get(key).map(Spanned::get_ref), Some(DeValue::Array(items)) if items.is_empty())
+        self.table.get(key).is_some_and(|value| value.items().is_empty())
     }
 
     /// Returns the location of the key itself, for errors about the key rather than its value.
-    pub fn key_span(&self, key: &str) -> Range<usize> {
-        self.table.get_key_value(key).map_or(self.span.clone(), |(key, _)| key.span())
+    pub fn key_span(&self, key: &str) -> &'a Range<usize> {
+        self.table.0.iter().find(|(name, _)| name.value == key).map_or(self.span, |(name, _)| &name.span)
     }
 
-    pub fn value(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'i>>> {
+    /// Reports an error at a key.
+    pub fn error(&self, code: Code, key: &str, text: impl Into<String>) -> Note<'a> {
+        self.notes.error(code, self.key_span(key), text)
+    }
+
+    pub fn value(&mut self, key: &'static str) -> Option<&'a Located<Value<'a>>> {
         self.known.push(key);
         self.table.get(key)
     }
 
     pub fn string(&mut self, key: &'static str) -> Option<Located<String>> {
-        let value = self.value(key)?;
-        match value.get_ref() {
-            DeValue::String(text) => Some(Located { value: text.to_string(), span: value.span() }),
-            other => self.wrong_type(value, "a string", other),
-        }
+        self.parse(key, |text| Ok(text.to_owned()))
     }
 
     /// Like `string`, but reports a missing key.
     pub fn required(&mut self, key: &'static str, example: &str) -> Option<Located<String>> {
-        if !self.has(key) {
-            self.known.push(key);
-            self.missing(key, example);
-            return None;
-        }
+        self.require(key, example);
         self.string(key)
+    }
+
+    /// Reads a string and parses it.
+    pub fn parse<T>(&mut self, key: &'static str, parse: impl Parser<T>) -> Option<Located<T>> {
+        let value = self.value(key)?;
+        self.parsed(value, "a string", parse)
     }
 
     /// Reads a list of strings. A single string counts as a list of one.
     pub fn strings(&mut self, key: &'static str) -> Option<Vec<Located<String>>> {
+        self.list(key, |text| Ok(text.to_owned()))
+    }
+
+    /// Like `strings`, and parses each.
+    pub fn list<T>(&mut self, key: &'static str, parse: impl Parser<T>) -> Option<Vec<Located<T>>> {
         let value = self.value(key)?;
-        match value.get_ref() {
-            DeValue::String(text) => Some(vec![Located { value: text.to_string(), span: value.span() }]),
-            DeValue::Array(array) => Some(
-                array
-                    .iter()
-                    .filter_map(|item| match item.get_ref() {
-                        DeValue::String(text) => Some(Located { value: text.to_string(), span: item.span() }),
-                        other => self.wrong_type(item, "a string", other),
-                    })
-                    .collect(),
-            ),
-            other => self.wrong_type(value, "a list of strings", other),
+        if !matches!(value.value, Value::String(_) | Value::List(_)) {
+            return self.wrong_type(value, "a list of strings");
         }
-    }
-
-    /// Reads a list of strings and parses each with `parse`, whose error is (message, hint).
-    pub fn list<T>(
-        &mut self,
-        key: &'static str,
-        parse: impl Fn(&str) -> Result<T, (String, String)>,
-    ) -> Option<Vec<Located<T>>> {
-        let items = self.strings(key)?;
-        Some(items.into_iter().filter_map(|item| self.parsed(item, &parse)).collect())
-    }
-
-    pub fn parsed<T>(
-        &self,
-        item: Located<String>,
-        parse: impl Fn(&str) -> Result<T, (String, String)>,
-    ) -> Option<Located<T>> {
-        match parse(&item.value) {
-            Ok(value) => Some(Located { value, span: item.span }),
-            Err((text, help)) => {
-                self.notes.add(Diagnostic::error(Code::Value, item.span, text).help(help));
-                None
-            }
-        }
+        Some(value.items().iter().filter_map(|item| self.parsed(item, "a string", &parse)).collect())
     }
 
     pub fn duration_ms(&mut self, key: &'static str) -> Option<Located<u64>> {
-        let text = self.unit_value(key, "a duration", "\"30s\", \"4h\" or \"250ms\"")?;
-        self.parsed(text, |text| {
-            units::duration_ms(text).ok_or_else(|| {
-                (
-                    format!("{text:?} is not a duration"),
-                    "a number and a unit: ms, s, m, h or d, as in \"30s\" or \"1h30m\"".to_owned(),
-                )
-            })
-        })
+        let valid = "ms, s, m, h or d, as in \"30s\" or \"1h30m\"";
+        self.with_unit(key, ["a duration", valid, "\"30s\", \"4h\" or \"250ms\""], units::duration_ms)
     }
 
     pub fn bytes(&mut self, key: &'static str) -> Option<Located<u64>> {
-        let text = self.unit_value(key, "a size", "\"500GiB\" or \"256MiB\"")?;
-        self.parsed(text, |text| {
-            units::bytes(text).ok_or_else(|| {
-                (
-                    format!("{text:?} is not a size"),
-                    "a number and a unit: B, KiB, MiB, GiB, TiB, kB, MB, GB or TB".to_owned(),
-                )
-            })
-        })
+        let valid = "B, KiB, MiB, GiB, TiB, kB, MB, GB or TB";
+        self.with_unit(key, ["a size", valid, "\"500GiB\" or \"256MiB\""], units::bytes)
     }
 
     /// Reads a whole number within `range`.
-    pub fn integer(&mut self, key: &'static str, range: std::ops::RangeInclusive<usize>) -> Option<usize> {
+    pub fn integer(&mut self, key: &'static str, range: RangeInclusive<usize>) -> Option<usize> {
         let value = self.value(key)?;
-        let DeValue::Integer(integer) = value.get_ref() else {
-            return self.wrong_type(value, "a whole number", value.get_ref());
-        };
-        let number = usize::from_str_radix(integer.as_str(), integer.radix())
-            .ok()
-            .filter(|number| range.contains(number));
+        let Value::Integer(_, number) = value.value else { return self.wrong_type(value, "a whole number") };
+        let number = number.filter(|number| range.contains(number));
         if number.is_none() {
-            self.notes().error(
-                Code::Value,
-                value.span(),
-                format!("{key} must be from {} to {}", range.start(), range.end()),
-            );
+            let text = format!("{key} must be from {} to {}", range.start(), range.end());
+            self.notes.error(Code::Value, &value.span, text);
         }
         number
     }
 
     pub fn flag(&mut self, key: &'static str) -> Option<Located<bool>> {
         let value = self.value(key)?;
-        match value.get_ref() {
-            DeValue::Boolean(flag) => Some(Located { value: *flag, span: value.span() }),
-            other => self.wrong_type(value, "a boolean", other),
-        }
+        let Value::Boolean(flag) = value.value else { return self.wrong_type(value, "a boolean") };
+        Some(Located { value: flag, span: value.span.clone() })
     }
 
     /// Reads one of `words`. The values in `unsupported` are valid but not implemented yet.
@@ -241,149 +115,133 @@ impl<'a, 'i> Reader<'a, 'i> {
         words: &[(&str, T)],
         unsupported: &[&str],
     ) -> Option<Located<T>> {
-        let text = self.string(key)?;
-        self.choose(key, text, words, unsupported)
-    }
-
-    pub fn choose<T: Copy>(
-        &self,
-        key: &str,
-        text: Located<String>,
-        words: &[(&str, T)],
-        unsupported: &[&str],
-    ) -> Option<Located<T>> {
-        if let Some((_, value)) = words.iter().find(|(word, _)| *word == text.value) {
-            return Some(Located { value: *value, span: text.span });
+        let Located { value: given, span } = self.string(key)?;
+        if let Some(&(_, value)) = words.iter().find(|(word, _)| *word == given) {
+            return Some(Located { value, span });
         }
-        let all: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        if unsupported.contains(&text.value.as_str()) {
-            self.report_unsupported(
-                text.span,
-                &format!("{key} = {:?}", text.value),
-                &format!("supported values: {}", quoted(&all)),
-            );
+        let all = words.iter().map(|(word, _)| format!("{word:?}")).collect::<Vec<_>>().join(", ");
+        if unsupported.contains(&given.as_str()) {
+            let error =
+                Diagnostic::error(Code::NotBuilt, span, format!("{key} = {given:?} is not supported yet"));
+            let error = error.label("rejected rather than silently ignored");
+            self.notes.add(error).help(format!("supported values: {all}"));
             return None;
         }
-        let help = match nearest(&text.value, all.iter().copied().chain(unsupported.iter().copied())) {
-            Some(near) => format!("did you mean {near:?}?"),
-            None => format!("one of {}", quoted(&all)),
-        };
-        let text_of = format!("{:?} is not a valid value for {key}", text.value);
-        self.notes.add(Diagnostic::error(Code::Value, text.span, text_of).help(help));
+        let near = nearest(&given, words.iter().map(|(word, _)| word).chain(unsupported).copied());
+        let help = near.map_or(format!("one of {all}"), |near| format!("did you mean {near:?}?"));
+        self.notes.error(Code::Value, &span, format!("{given:?} is not a valid value for {key}")).help(help);
         None
     }
 
     /// Reads a nested table.
-    pub fn table(&mut self, key: &'static str) -> Option<Reader<'a, 'i>> {
+    pub fn table(&mut self, key: &'static str) -> Option<Reader<'a>> {
         let value = self.value(key)?;
-        let span = self.key_span(key);
-        match value.get_ref() {
-            DeValue::Table(table) => Some(self.nested(table, key, span)),
-            other => self.wrong_type(value, "a table", other),
-        }
+        self.nested(key, self.key_span(key), value)
     }
 
     /// Reads tables with user-chosen names, in file order.
-    pub fn named_tables(&mut self, key: &'static str) -> Vec<(String, Reader<'a, 'i>)> {
+    pub fn named_tables(&mut self, key: &'static str) -> Vec<(String, Reader<'a>)> {
         let Some(outer) = self.table(key) else { return Vec::new() };
-        let mut entries: Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> =
-            outer.table.iter().collect();
-        entries.sort_by_key(|(name, _)| name.span().start);
         let mut tables = Vec::new();
-        for (name, value) in entries {
-            if let Err(help) = validate_name(name.get_ref()) {
-                let text = format!("{:?} is not a valid name", name.get_ref());
-                self.notes.add(Diagnostic::error(Code::Value, name.span(), text).help(help));
+        for (Located { value: name, span }, value) in &outer.table.0 {
+            if !(1..=64).contains(&name.len()) || !name.bytes().all(is_name_byte) {
+                let text = format!("{name:?} is not a valid name");
+                self.notes.error(Code::Value, span, text).help("1 to 64 letters, digits, -, _ or .");
             }
-            match value.get_ref() {
-                DeValue::Table(table) => {
-                    tables
-                        .push((name.get_ref().to_string(), outer.nested(table, name.get_ref(), name.span())));
-                }
-                other => {
-                    let _: Option<()> = self.wrong_type(value, "a table", other);
-                }
-            }
+            tables.extend(outer.nested(name, span, value).map(|table| (name.to_string(), table)));
         }
         tables
     }
 
-    /// Reads an inline table such as `{ file = "x" }`.
-    pub fn of_value(&self, key: &str, value: &'a Spanned<DeValue<'i>>) -> Option<Reader<'a, 'i>> {
-        match value.get_ref() {
-            DeValue::Table(table) => Some(self.nested(table, key, value.span())),
-            _ => None,
+    /// Reads `value` as a table, whose missing keys are reported at `span`.
+    pub fn nested(&self, key: &str, span: &'a Range<usize>, value: &'a Located<Value<'a>>) -> Option<Self> {
+        let Value::Table(table) = &value.value else { return self.wrong_type(value, "a table") };
+        let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
+        Some(Reader { table, span, path, known: Vec::new(), notes: self.notes })
+    }
+
+    /// Reports the key if it is absent.
+    pub fn require(&self, key: &str, example: &str) {
+        if !self.has(key) {
+            self.missing(key, example);
         }
     }
 
     /// Reports a missing required key.
     pub fn missing(&self, key: &str, example: &str) {
-        let holder = if self.path.is_empty() { "the file".to_owned() } else { self.path.clone() };
-        self.notes.add(
-            Diagnostic::error(Code::Missing, self.span.clone(), format!("{holder} has no {key}"))
-                .help(format!("add  {example}")),
-        );
+        let holder = if self.path.is_empty() { "the file" } else { &self.path };
+        let text = format!("{holder} has no {}", self.notes.key(key, self.span));
+        self.notes.error(Code::Missing, self.span, text).toml_help(format!("add  {example}"));
     }
 
-    /// Rejects a valid option that this version does not implement.
-    pub fn report_unsupported(&self, span: Range<usize>, option: &str, help: &str) {
-        self.notes.add(
-            Diagnostic::error(Code::NotBuilt, span, format!("{option} is not supported yet"))
-                .label("rejected rather than silently ignored")
-                .help(help),
-        );
+    /// Reports an optional list without entries.
+    pub fn reject_empty(&self, key: &str) {
+        if self.is_empty_list(key) {
+            let help = "list at least one entry, or remove the key";
+            self.error(Code::Value, key, format!("{key} is empty")).help(help);
+        }
     }
 
-    pub fn wrong_type<T>(&self, value: &Spanned<DeValue<'_>>, wanted: &str, is: &DeValue<'_>) -> Option<T> {
-        let text = format!("expected {wanted}, found {}", type_name(is));
-        self.notes.error(Code::Value, value.span(), text);
+    pub fn wrong_type<T>(&self, value: &Located<Value<'_>>, wanted: &str) -> Option<T> {
+        let found = match value.value {
+            Value::String(_) => "a string",
+            Value::Integer(..) => "an integer",
+            Value::Float(_) => "a float",
+            Value::Boolean(_) => "a boolean",
+            Value::Date(_) => "a date",
+            Value::List(_) => "a list",
+            Value::Table(_) => "a table",
+        };
+        self.notes.error(Code::Value, &value.span, format!("expected {wanted}, found {found}"));
         None
     }
 
     /// Reports every key that no accessor requested.
     pub fn finish(self) {
-        for (key, _) in self.table.iter() {
-            let name: &str = key.get_ref();
-            if self.known.contains(&name) {
-                continue;
-            }
-            let place = if self.path.is_empty() {
-                "at the top level".to_owned()
-            } else {
-                format!("in {}", self.path)
+        for (key, _) in self.table.0.iter().filter(|(key, _)| !self.known.contains(&&*key.value)) {
+            let text = match self.path.as_str() {
+                "" => format!("unknown key {} at the top level", key.value),
+                path => format!("unknown key {} in {path}", key.value),
             };
-            let help = match nearest(name, self.known.iter().copied()) {
+            let help = match nearest(&key.value, self.known.iter().copied()) {
                 Some(near) => format!("did you mean {near}?"),
                 None => format!("valid keys: {}", self.known.join(", ")),
             };
-            self.notes.add(
-                Diagnostic::error(Code::UnknownKey, key.span(), format!("unknown key {name} {place}"))
-                    .help(help),
-            );
+            self.notes.error(Code::UnknownKey, &key.span, text).help(help);
         }
     }
 
-    fn nested(&self, table: &'a DeTable<'i>, key: &str, span: Range<usize>) -> Reader<'a, 'i> {
-        let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
-        Reader { table, span, path, known: Vec::new(), notes: self.notes }
+    fn parsed<T>(&self, item: &Located<Value<'_>>, what: &str, parse: impl Parser<T>) -> Option<Located<T>> {
+        let text = item.as_str().or_else(|| self.wrong_type(item, what))?;
+        Some(Located { value: self.notes.valid(&item.span, parse(text))?, span: item.span.clone() })
     }
 
     /// Reads a string with a unit. A bare number gets a specific hint.
-    fn unit_value(&mut self, key: &'static str, what: &str, examples: &str) -> Option<Located<String>> {
+    fn with_unit(
+        &mut self,
+        key: &'static str,
+        [what, units, examples]: [&str; 3],
+        parse: fn(&str) -> Option<u64>,
+    ) -> Option<Located<u64>> {
         let value = self.value(key)?;
-        match value.get_ref() {
-            DeValue::String(text) => Some(Located { value: text.to_string(), span: value.span() }),
-            DeValue::Integer(_) | DeValue::Float(_) => {
-                let text = format!("{what} needs a unit");
-                self.notes.add(
-                    Diagnostic::error(Code::Value, value.span(), text)
-                        .help(format!("write it as a string: {examples}")),
-                );
-                None
-            }
-            other => self.wrong_type(value, what, other),
+        if let Value::Integer(..) | Value::Float(_) = value.value {
+            let help = format!("write it as a string: {examples}");
+            self.notes.error(Code::Value, &value.span, format!("{what} needs a unit")).help(help);
+            return None;
         }
+        let error = |text: &str| (format!("{text:?} is not {what}"), format!("a number and a unit: {units}"));
+        self.parsed(value, what, |text| parse(text).ok_or_else(|| error(text)))
     }
+}
+
+/// A function that parses one string.
+pub trait Parser<T>: Fn(&str) -> Result<T, InvalidValue> {}
+
+impl<T, F: Fn(&str) -> Result<T, InvalidValue>> Parser<T> for F {}
+
+/// Returns true for the characters of a name that is used in logs, metrics and commands.
+pub fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.')
 }
 
 /// Returns the known word closest to a mistyped one, if any is close enough.
@@ -394,35 +252,6 @@ pub fn nearest<'w>(typed: &str, known: impl Iterator<Item = &'w str>) -> Option<
         .filter(|(distance, word)| *distance <= (word.len().max(typed.len()) / 3).max(1))
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, word)| word)
-}
-
-fn quoted(words: &[&str]) -> String {
-    words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(", ")
-}
-
-/// Validates a name for use in logs, metrics and commands.
-fn validate_name(name: &str) -> Result<(), String> {
-    let fits = (1..=64).contains(&name.len())
-        && name.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'));
-    if fits { Ok(()) } else { Err("1 to 64 letters, digits, -, _ or .".to_owned()) }
-}
-
-fn type_name(value: &DeValue<'_>) -> &'static str {
-    match value {
-        DeValue::String(_) => "a string",
-        DeValue::Integer(_) => "an integer",
-        DeValue::Float(_) => "a float",
-        DeValue::Boolean(_) => "a boolean",
-        DeValue::Datetime(_) => "a date",
-        DeValue::Array(_) => "a list",
-        DeValue::Table(_) => "a table",
-    }
-}
-
-impl std::fmt::Debug for Reader<'_, '_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Reader({})", self.path)
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use crypto::certificate::{Constraints, Family, Strength};
 
-use super::suites::InvalidValue;
+use crate::diagnostic::{InvalidValue, invalid};
 
 /// Each key type, with the families of the signatures that it stands for.
 const KEY_TYPES: [(&str, &[Family]); 6] = [
@@ -39,7 +39,7 @@ pub fn parse(text: &str) -> Result<Constraints, InvalidValue> {
             if schemes.is_empty() {
                 let help =
                     "write a key type, a minimum size and hashes: rsa-3072-sha384, ecdsa-256, pubkey-sha512";
-                return Err((format!("{word:?} is not valid at its place in {text:?}"), help.to_owned()));
+                return invalid(format!("{word:?} is not valid at its place in {text:?}"), help);
             }
             if in_auth { &mut constraints.authentication } else { &mut constraints.signatures }
                 .extend(schemes);

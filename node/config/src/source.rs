@@ -3,7 +3,7 @@
 //! Both may contain secrets, so `Debug` prints neither, and anything that leaves the daemon is redacted here first. A
 //! secret is shown as a keyed fingerprint, which reveals whether two secrets are equal but does not help to guess them.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -17,13 +17,12 @@ use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::UserError;
 use node_io::clock::{Clock, SystemClock};
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
 
-use super::diagnostic::{Code, Diagnostic, Report};
-use super::gateway_toml::examine_at;
-use super::reader::Parsed;
+use super::gateway_toml::{Context, validate};
 use super::{ipsec_conf, limits, swanctl};
+use crate::diagnostic::{Code, Diagnostic, Report};
+use crate::model::Table;
+use crate::notes::Notes;
 use crate::url::is_url;
 
 /// Maximum size of a configuration text in bytes. `limits` has the limits of a whole configuration.
@@ -85,10 +84,10 @@ impl GatewaySource {
         if swanctl::is_swanctl(&text) {
             return Ok(swanctl::load(path, text, dialect));
         }
-        let parsed = Parsed::new(&text);
-        let shown = masked(&text, &parsed);
+        let (model, notes) = Table::parse(&text);
+        let shown = masked(&text, &model);
         let mut source = GatewaySource { toml: text.clone(), files: BTreeMap::new() }.with_dialect(dialect);
-        let (gateway, diagnostics) = source.complete_parsed(parsed, path.parent().unwrap_or(Path::new("")));
+        let (gateway, diagnostics) = source.check(&model, notes, path.parent().unwrap_or(Path::new("")));
         let report = Report::new(path.display().to_string(), shown, diagnostics);
         Ok(Loaded { source, report, gateway })
     }
@@ -121,50 +120,46 @@ impl GatewaySource {
     /// Reads the referenced files that are not loaded yet, relative to `base`, and validates the whole source.
     pub fn complete(&mut self, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
         let text = self.toml.clone();
-        self.complete_parsed(Parsed::new(&text), base)
+        let (model, notes) = Table::parse(&text);
+        self.check(&model, notes, base)
     }
 
-    fn complete_parsed(&mut self, parsed: Parsed<'_>, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
-        let mut diagnostics = Vec::new();
-        let mut size = self.size();
-        for FileReference { file, span, secret, len_max } in referenced_files(&parsed) {
-            if self.files.contains_key(&file) || size > TEXT_LEN_MAX {
+    /// Like `complete`, for the `model` that a reader has produced together with this source.
+    pub(crate) fn check(
+        &mut self,
+        model: &Table<'_>,
+        notes: Notes,
+        base: &Path,
+    ) -> (Option<Gateway>, Vec<Diagnostic>) {
+        let mut context = Context::default();
+        let (references, mut size) = (referenced_files(model), self.size());
+        for reference in &references {
+            if self.files.contains_key(reference.file) || size > TEXT_LEN_MAX {
                 continue;
             }
-            match read_named(&base.join(&file), &span, (secret, len_max), &mut diagnostics) {
-                Ok(bytes) => {
-                    size += file.len() + bytes.len();
-                    self.files.insert(file, bytes);
-                }
-                Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
+            if let Some(bytes) = reference.read(base, &notes) {
+                size += reference.file.len() + bytes.len();
+                self.files.insert(reference.file.to_owned(), bytes);
+            } else {
+                context.unreadable.insert(reference.file);
             }
         }
         if self.dialect() >= Dialect::V2 {
-            diagnostics.extend(super::containers::convert(self));
+            context.unreadable.extend(super::containers::convert(&mut self.files, references, &notes));
         }
         let exceeded = limits::exceeded(self);
         if !exceeded.is_empty() {
             return (None, exceeded);
         }
-        let now_s = i64::try_from(SystemClock.utc().0 / 1_000).ok();
-        let (gateway, found) = examine_at(self, parsed, 0, now_s);
-        // Report an unreadable file only once.
-        let unread: HashSet<Range<usize>> =
-            diagnostics.iter().filter(|it| it.is_error()).map(|it| it.span.clone()).collect();
-        diagnostics.extend(
-            found
-                .into_iter()
-                .filter(|diagnostic| diagnostic.code != Code::File || !unread.contains(&diagnostic.span)),
-        );
-        let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
-        (gateway.filter(|_| is_valid), diagnostics)
+        context.now_s = i64::try_from(SystemClock.utc().0 / 1_000).ok();
+        validate(self, model, notes, context)
     }
 
     /// Returns the text with every inline secret replaced by its fingerprint.
     pub fn redacted(&self, key: &Secret) -> String {
         let mut text = String::new();
         let mut end = 0;
-        for span in inline_secrets(&Parsed::new(&self.toml)) {
+        for span in inline_secrets(&Table::parse(&self.toml).0) {
             let Some((before, secret)) = self.toml.get(end..span.start).zip(self.toml.get(span.clone()))
             else {
                 continue;
@@ -189,9 +184,9 @@ impl GatewaySource {
 }
 
 /// Replaces the bytes of every inline secret with asterisks, preserving offsets, for rendering diagnostics.
-fn masked(text: &str, parsed: &Parsed<'_>) -> String {
+fn masked(text: &str, model: &Table<'_>) -> String {
     let mut bytes = text.as_bytes().to_vec();
-    for span in inline_secrets(parsed).into_iter().chain(lines_with_secrets(text)) {
+    for span in inline_secrets(model).into_iter().chain(lines_with_secrets(text)) {
         for byte in bytes.get_mut(span).into_iter().flatten() {
             if !matches!(byte, b'\n' | b'"' | b'\'') {
                 *byte = b'*';
@@ -220,7 +215,7 @@ pub fn read_text(path: &Path) -> Result<String, UserError> {
     let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
     let text = String::from_utf8(bytes).or_else(|error| {
         // strongSwan reads bytes, so its files often have comments in another encoding.
-        let decoded = swanctl::decode(error.as_bytes());
+        let decoded = crate::files::decode(error.as_bytes());
         if swanctl::is_swanctl(&decoded) || ipsec_conf::is_ipsec_conf(path, &decoded) {
             return Ok(decoded);
         }
@@ -231,32 +226,6 @@ pub fn read_text(path: &Path) -> Result<String, UserError> {
     })?;
     ipsec_conf::refuse_secrets(path, &text)?;
     Ok(text)
-}
-
-fn read_named(
-    path: &Path,
-    span: &Range<usize>,
-    (secret, len_max): (bool, usize),
-    diagnostics: &mut Vec<Diagnostic>,
-) -> Result<Secret, Diagnostic> {
-    let bytes = read_bounded(path, len_max).map_err(|why| {
-        Diagnostic::error(Code::File, span.clone(), format!("cannot read {}: {why}", path.display()))
-    })?;
-    let bytes = Secret::from(bytes);
-    if secret
-        && let Ok(metadata) = fs::metadata(path)
-        && metadata.permissions().mode() & 0o077 != 0
-    {
-        diagnostics.push(
-            Diagnostic::warning(
-                Code::Secret,
-                span.clone(),
-                format!("{} is readable by other users", path.display()),
-            )
-            .help(format!("chmod 0600 {}", path.display())),
-        );
-    }
-    Ok(bytes)
 }
 
 /// Reads a regular file of at most `limit` bytes.
@@ -284,29 +253,56 @@ fn reason(error: &std::io::Error) -> String {
 }
 
 /// A referenced file and the location of the reference.
-pub(super) struct FileReference {
-    pub file: String,
-    pub span: Range<usize>,
+pub(super) struct FileReference<'t> {
+    pub file: &'t str,
+    pub span: &'t Range<usize>,
+    /// True if the file holds certificates or a private key.
+    pub is_container: bool,
+    pub is_local_key: bool,
+    /// The name of the file with its passphrase.
+    pub passphrase: Option<&'t str>,
     /// True if the file should not be readable by other users.
     secret: bool,
     len_max: usize,
 }
 
-pub(super) fn referenced_files(parsed: &Parsed<'_>) -> Vec<FileReference> {
+impl FileReference<'_> {
+    fn read(&self, base: &Path, notes: &Notes) -> Option<Secret> {
+        let path = base.join(self.file);
+        let bytes = read_bounded(&path, self.len_max).map(Secret::from);
+        if let Err(why) = &bytes {
+            let text = format!("cannot read {}: {why}", path.display());
+            notes.error(Code::File, self.span, text).help("the path is relative to this file");
+        } else if self.secret && fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o077 != 0) {
+            let text = format!("{} is readable by other users", path.display());
+            notes.warning(Code::Secret, self.span, text).help(format!("chmod 0600 {}", path.display()));
+        }
+        bytes.ok()
+    }
+}
+
+pub(super) fn referenced_files<'t>(model: &'t Table<'_>) -> Vec<FileReference<'t>> {
     let mut found = Vec::new();
-    for section in ["authorities", "connections"].iter().chain(&SECRET_SECTIONS) {
-        walk(parsed.table.get_ref(), section, &mut |key, value| {
+    for section in ["authorities", "connections"].into_iter().chain(SECRET_SECTIONS) {
+        let Some(table) = model.table(section) else { continue };
+        table.walk(&mut |holder, key, value| {
             if !FILE_KEYS.contains(&key) {
                 return;
             }
-            // In a connection, only a passphrase is given as `file`.
-            let secret = SECRET_SECTIONS.contains(section)
-                || key == "key"
-                || (*section, key) == ("connections", "file");
-            let len_max = if key == CRL { CRL_LEN_MAX } else { FILE_LEN_MAX };
-            for (name, within) in texts_of(value.get_ref()).filter(|(name, _)| key != CRL || !is_url(name)) {
-                let span = within.unwrap_or(value.span());
-                found.push(FileReference { file: name.to_owned(), span, secret, len_max });
+            let place = (section, key);
+            for item in value.items() {
+                let Some(file) = item.as_str().filter(|name| key != CRL || !is_url(name)) else { continue };
+                found.push(FileReference {
+                    file,
+                    span: &item.span,
+                    is_container: matches!(place, (_, "cert" | "key") | ("authorities", "file")),
+                    is_local_key: place == ("connections", "key"),
+                    passphrase: holder.table("passphrase").and_then(|it| it.get("file")?.as_str()),
+                    // In a connection, only a passphrase is given as `file`.
+                    secret: SECRET_SECTIONS.contains(&section)
+                        || matches!(place, (_, "key") | ("connections", "file")),
+                    len_max: if key == CRL { CRL_LEN_MAX } else { FILE_LEN_MAX },
+                });
             }
         });
     }
@@ -315,24 +311,13 @@ pub(super) fn referenced_files(parsed: &Parsed<'_>) -> Vec<FileReference> {
     found
 }
 
-/// Iterates over a single string, or over the strings of a list with their locations.
-pub(super) fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option<Range<usize>>)> {
-    let (alone, list) = match value {
-        DeValue::String(text) => (Some((text.as_ref(), None)), None),
-        DeValue::Array(items) => (None, Some(items.iter())),
-        _ => (None, None),
-    };
-    let text = |item: &'v Spanned<DeValue<'_>>| Some((item.get_ref().as_str()?, Some(item.span())));
-    alone.into_iter().chain(list.into_iter().flatten().filter_map(text))
-}
-
 /// Returns the locations of inline secrets, in file order.
-fn inline_secrets(parsed: &Parsed<'_>) -> Vec<Range<usize>> {
+fn inline_secrets(model: &Table<'_>) -> Vec<Range<usize>> {
     let mut found = Vec::new();
-    for section in SECRET_SECTIONS {
-        walk(parsed.table.get_ref(), section, &mut |key, value| {
-            if SECRET_KEYS.contains(&key) && value.get_ref().is_str() {
-                found.push(value.span());
+    for section in SECRET_SECTIONS.iter().filter_map(|name| model.table(name)) {
+        section.walk(&mut |_, key, value| {
+            if SECRET_KEYS.contains(&key) && value.as_str().is_some() {
+                found.push(value.span.clone());
             }
         });
     }
@@ -355,21 +340,6 @@ fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
         start += line.len();
     }
     found
-}
-
-/// Visits every key below a section of the text.
-fn walk(table: &DeTable<'_>, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
-    fn below(table: &DeTable<'_>, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
-        for (key, value) in table.iter() {
-            visit(key.get_ref(), value);
-            if let DeValue::Table(inner) = value.get_ref() {
-                below(inner, visit);
-            }
-        }
-    }
-    if let Some(DeValue::Table(section)) = table.get(section).map(Spanned::get_ref) {
-        below(section, visit);
-    }
 }
 
 /// The name of the entry that marks a revision as one that rejects RADIUS restrictions. It is stored in the log: never change it.
@@ -457,7 +427,7 @@ psk = { file = "y.psk" }
             "psk=\"hunter2\"".to_owned(),
             "[radius.x]\nsecret = \"hunter2\"\naccounting = true\n".to_owned(),
         ] {
-            let masked = masked(&text, &Parsed::new(&text));
+            let masked = masked(&text, &Table::parse(&text).0);
             assert!(!masked.contains("hunter"), "{masked}");
             assert_eq!(masked.len(), text.len());
         }
@@ -466,9 +436,9 @@ psk = { file = "y.psk" }
     #[test]
     fn crl_entries_are_files_or_urls() {
         let toml = "[authorities.a]\ncrl = [\"a.crl\", \"http://pki/a.crl\", \"b.crl\"]\n[authorities.b]\ncrl = \"http://pki/b\"\n";
-        let named: Vec<(String, Range<usize>)> =
-            referenced_files(&Parsed::new(toml)).into_iter().map(|named| (named.file, named.span)).collect();
-        assert_eq!(named, [("a.crl".to_owned(), 23..30), ("b.crl".to_owned(), 52..59)]);
+        let (model, _) = Table::parse(toml);
+        let named: Vec<_> = referenced_files(&model).iter().map(|it| (it.file, it.span.clone())).collect();
+        assert_eq!(named, [("a.crl", 23..30), ("b.crl", 52..59)]);
         let with = |bytes: &[u8]| GatewaySource {
             toml: toml.to_owned(),
             files: [("b.crl".to_owned(), Secret::from_slice(bytes))].into(),

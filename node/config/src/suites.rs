@@ -10,10 +10,8 @@ use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::policy::{AdditionalKe, Dialect, EspProposal, IkeProposal, suites as profiles};
 
-use super::reader::nearest;
-
-/// A parse error: (message, hint).
-pub type InvalidValue = (String, String);
+use crate::diagnostic::{InvalidValue, invalid};
+use crate::reader::nearest;
 
 type Table<T> = &'static [(&'static str, T)];
 
@@ -150,7 +148,7 @@ pub fn ike(text: &str, dialect: Dialect) -> Result<Vec<IkeProposal>, InvalidValu
     }
     let words = Algorithms::read(text, dialect)?;
     if words.esn.is_some() {
-        return Err(("esn is not valid in an IKE proposal".to_owned(), "move it to esp = [...]".to_owned()));
+        return invalid("esn is not valid in an IKE proposal", "move it to esp = [...]");
     }
     // As in swanctl, the PRF defaults to the hash of the integrity algorithm.
     let prfs = if words.prfs.is_empty() {
@@ -159,13 +157,11 @@ pub fn ike(text: &str, dialect: Dialect) -> Result<Vec<IkeProposal>, InvalidValu
         words.prfs.clone()
     };
     if prfs.is_empty() {
-        return Err((
-            format!("{text:?} has no pseudo-random function"),
-            format!("add one: {text}-prfsha256"),
-        ));
+        let help = format!("add one: {text}-prfsha256");
+        return invalid(format!("{text:?} has no pseudo-random function"), help);
     }
     if words.groups.is_empty() {
-        return Err((format!("{text:?} has no key exchange"), format!("add one: {text}-x25519")));
+        return invalid(format!("{text:?} has no key exchange"), format!("add one: {text}-x25519"));
     }
     let additional_kes = words.additional_combinations()?;
     let mut proposals = Vec::new();
@@ -191,14 +187,12 @@ pub fn esp(text: &str, dialect: Dialect) -> Result<Vec<EspProposal>, InvalidValu
     }
     let words = Algorithms::read(text, dialect)?;
     if !words.prfs.is_empty() {
-        return Err((
-            "a pseudo-random function is not valid in an ESP proposal".to_owned(),
-            "move it to the connection's ike = [...]".to_owned(),
-        ));
+        let help = "move it to the connection's ike = [...]";
+        return invalid("a pseudo-random function is not valid in an ESP proposal", help);
     }
     if words.groups.is_empty() && !words.additional.is_empty() {
         let help = format!("add a primary key exchange: x25519-{}", text.rsplit('-').next().unwrap_or(text));
-        return Err((format!("{text:?} has additional key exchanges but no primary one"), help));
+        return invalid(format!("{text:?} has additional key exchanges but no primary one"), help);
     }
     let additional_kes = words.additional_combinations()?;
     let groups: Vec<Option<Group>> =
@@ -272,7 +266,7 @@ impl Algorithms {
         }
         if all.is_empty() {
             let text = format!("{:?} has the same key exchange twice", self.text);
-            return Err((text, "use a different method for each additional key exchange".to_owned()));
+            return invalid(text, "use a different method for each additional key exchange");
         }
         Ok(all)
     }
@@ -284,20 +278,20 @@ impl Algorithms {
             self.ciphers.iter().partition(|cipher| cipher.is_aead());
         match (aead.is_empty(), cbc.is_empty(), self.integs.is_empty()) {
             (true, true, _) => {
-                Err((format!("{text:?} has no encryption"), format!("add a cipher: aes256gcm16-{text}")))
+                invalid(format!("{text:?} has no encryption"), format!("add a cipher: aes256gcm16-{text}"))
             }
-            (false, false, _) => Err((
+            (false, false, _) => invalid(
                 format!("{text:?} mixes AEAD and non-AEAD ciphers"),
-                "write two proposals, as RFC 7296, 3.3 requires".to_owned(),
-            )),
-            (true, false, true) => Err((
+                "write two proposals, as RFC 7296, 3.3 requires",
+            ),
+            (true, false, true) => invalid(
                 format!("{text:?} has no integrity algorithm"),
-                "aes128 and aes256 mean CBC, which needs one: add sha256, or write aes256gcm16".to_owned(),
-            )),
-            (false, true, false) if !prf_from_integ => Err((
+                "aes128 and aes256 mean CBC, which needs one: add sha256, or write aes256gcm16",
+            ),
+            (false, true, false) if !prf_from_integ => invalid(
                 format!("{text:?} has a redundant integrity algorithm"),
-                "AES-GCM, AES-CCM and ChaCha20-Poly1305 already provide integrity: remove it".to_owned(),
-            )),
+                "AES-GCM, AES-CCM and ChaCha20-Poly1305 already provide integrity: remove it",
+            ),
             (false, true, _) => Ok(aead.iter().filter_map(|cipher| Protection::new(*cipher, None)).collect()),
             (true, false, false) => Ok(cbc
                 .iter()

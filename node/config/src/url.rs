@@ -3,6 +3,8 @@
 use hyper::Uri;
 use hyper::http::uri::Authority;
 
+use crate::diagnostic::InvalidValue;
+
 /// Maximum length of a URL, and of server-supplied text in error messages.
 pub const TEXT_LEN_MAX: usize = 1_024;
 
@@ -23,7 +25,7 @@ pub fn is_url(text: &str) -> bool {
 
 impl HttpUrl {
     /// Parses a URL. The error holds the problem and a hint.
-    pub fn parse(text: &str) -> Result<HttpUrl, (String, String)> {
+    pub fn parse(text: &str) -> Result<HttpUrl, InvalidValue> {
         const EXAMPLE: &str = "as in http://pki.example.org/corp.crl";
         let wrong = |why: &str, help: &str| (format!("{text:?} {why}"), help.to_owned());
         let uri: Option<Uri> = text.parse().ok().filter(|_| text.len() <= TEXT_LEN_MAX);
@@ -62,7 +64,7 @@ impl LdapUrl {
     pub const PREFIX: &'static str = "ldap://";
 
     /// Parses a URL that names one attribute of one entry. The error holds the problem and a hint.
-    pub fn parse(text: &str) -> Result<LdapUrl, (String, String)> {
+    pub fn parse(text: &str) -> Result<LdapUrl, InvalidValue> {
         let parse = || {
             let (server, rest) = text.strip_prefix(LdapUrl::PREFIX)?.split_once('/')?;
             let server: Authority = server.parse().ok().filter(|_| !server.contains('@'))?;

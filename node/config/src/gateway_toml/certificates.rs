@@ -21,13 +21,17 @@ use node_pki::Authority;
 use super::Compiler;
 use super::peer_keys::policy_oid;
 use crate::EXPIRY_WARNING_S;
-use crate::diagnostic::{Code, Diagnostic};
-use crate::reader::{Located, Reader, nearest};
+use crate::diagnostic::Code;
+use crate::model::{Located, values};
+use crate::notes::Notes;
+use crate::reader::Reader;
 use crate::signatures;
 use crate::url::{HttpUrl, LdapUrl, is_url};
 
 /// Maximum size in bytes of an encoded chain, which must fit into the fragments of one message.
 const CHAIN_LEN_MAX: usize = 12_000;
+const SECTION: [&str; 2] = ["authorities", "authority"];
+
 /// The contents of `[authorities]`.
 pub(super) struct Trust<'a> {
     named: Vec<NamedCa<'a>>,
@@ -70,7 +74,7 @@ const STRICTNESS: [(&str, RevocationPolicy); 3] = [
 ];
 
 impl<'a> Compiler<'a> {
-    pub(super) fn authorities(&self, file: &mut Reader<'a, '_>) -> Trust<'a> {
+    pub(super) fn authorities(&self, file: &mut Reader<'a>) -> Trust<'a> {
         let revocations = Revocations::default();
         let (mut named, mut crl_sources) = (Vec::new(), Vec::new());
         let mut issuing_ca: Option<Arc<IssuingCa>> = None;
@@ -79,17 +83,17 @@ impl<'a> Compiler<'a> {
         for (name, mut table) in file.named_tables("authorities") {
             let pem = table.required("file", "file = \"corp-ca.pem\"");
             let (crl, ocsp) = (table.strings("crl"), self.ocsp(&mut table));
-            let key = if self.dialect >= Dialect::V2 { table.string("key") } else { None };
+            let key = if self.is_v2() { table.string("key") } else { None };
             table.finish();
             let pem = pem.and_then(|at| Some((self.file(&at)?, at)));
             let Some((pem, at)) = pem else { continue };
             let Ok(certificates) = all.add(pem.as_bytes()) else {
-                self.notes.error(Code::File, at.span, self.no_certificate());
+                self.notes.error(Code::File, &at.span, self.no_certificate());
                 continue;
             };
             if certificates.iter().any(|certificate| !certificate.is_ca) {
                 let text = "the file contains a non-CA certificate, which cannot issue certificates";
-                self.notes.add(Diagnostic::warning(Code::Advice, at.span.clone(), text));
+                self.notes.advice(&at.span, text);
             }
             certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
             if let Some(ca) = key.and_then(|key| self.issuing_ca(&name, pem, &key, issuing_ca.as_deref())) {
@@ -111,7 +115,7 @@ impl<'a> Compiler<'a> {
                 "more than {CERTREQ_CAS_MAX} CA certificates: they do not fit into a certificate \
                  request"
             );
-            self.notes.error(Code::Value, file.key_span("authorities"), text);
+            file.error(Code::Value, "authorities", text);
         }
         revocations.set_sources(sources);
         let known_cas = Arc::new(all.certificates().to_vec());
@@ -129,12 +133,12 @@ impl<'a> Compiler<'a> {
         if let Some(IssuingCa { authority, .. }) = earlier {
             let text =
                 format!("[authorities.{authority}] also has a key, but the cluster issues from only one CA");
-            self.notes.error(Code::Conflict, at.span.clone(), text);
+            self.notes.error(Code::Conflict, &at.span, text);
             return None;
         }
         let key = self.file(at)?;
         let loaded = Authority::load(certificates.as_bytes(), key.as_bytes());
-        let id = loaded.map_err(|why| self.notes.error(Code::File, at.span.clone(), why)).ok()?.id();
+        let id = loaded.map_err(|why| self.notes.error(Code::File, &at.span, why)).ok()?.id();
         Some(IssuingCa {
             authority: name.to_owned(),
             id,
@@ -152,51 +156,44 @@ impl<'a> Compiler<'a> {
         known: &Revocations,
     ) -> Option<String> {
         if is_url(&at.value) {
-            let fetched = match self.dialect >= Dialect::V2 && at.value.starts_with(LdapUrl::PREFIX) {
+            let fetched = match self.is_v2() && at.value.starts_with(LdapUrl::PREFIX) {
                 true => LdapUrl::parse(&at.value).map(drop),
                 false => HttpUrl::parse(&at.value).map(drop),
             };
-            if let Err((text, help)) = &fetched {
-                self.notes.add(Diagnostic::error(Code::Value, at.span.clone(), text).help(help));
-            }
-            return fetched.is_ok().then(|| at.value.clone());
+            return self.notes.valid(&at.span, fetched).map(|()| at.value.clone());
         }
         match RevocationList::parse_all(self.file(at)?.as_bytes(), authorities) {
-            Ok(lists) if self.dialect < Dialect::V2 && lists.iter().any(RevocationList::is_version_1) => {
-                self.notes.error(Code::File, at.span.clone(), CrlError::Malformed.text());
+            Ok(lists) if !self.is_v2() && lists.iter().any(RevocationList::is_version_1) => {
+                self.notes.error(Code::File, &at.span, CrlError::Malformed.text());
             }
             Ok(lists) => {
                 for list in lists {
-                    if self.now_s.is_some_and(|now_s| list.is_expired(now_s)) {
+                    if self.context.now_s.is_some_and(|now_s| list.is_expired(now_s)) {
                         let text = format!("the CRL expired on {}", day(list.next_update));
-                        let warning = Diagnostic::warning(Code::Expired, at.span.clone(), text);
-                        self.notes.add(warning.help("it lacks later revocations: get a current CRL"));
+                        let help = "it lacks later revocations: get a current CRL";
+                        self.notes.warning(Code::Expired, &at.span, text).help(help);
                     }
                     known.put(Arc::new(list));
                 }
             }
-            Err(why) => self.notes.error(Code::File, at.span.clone(), why.text()),
+            Err(why) => _ = self.notes.error(Code::File, &at.span, why.text()),
         }
         None
     }
 
     /// Returns the CAs that a connection trusts: the one named by `authority`, or else all of them.
-    pub(super) fn trusted_cas(
-        &self,
-        side: &mut Reader<'a, '_>,
-        trust: &Trust<'a>,
-    ) -> Option<Arc<TrustStore>> {
+    pub(super) fn trusted_cas(&self, side: &mut Reader<'a>, trust: &Trust<'a>) -> Option<Arc<TrustStore>> {
         let strictness = side.word("revocation", &STRICTNESS, &[]);
-        let rules = (self.dialect >= Dialect::V2).then(|| self.peer_rules(side, trust));
+        let rules = self.is_v2().then(|| self.peer_rules(side, trust));
         let Some(at) = side.string("authority") else {
             if trust.all.certificates().is_empty()
                 && !(rules.is_some() && (side.has("cert") || side.has("pubkey")))
             {
                 let text = "no CA is configured to verify peer certificates";
-                self.notes.add(
-                    Diagnostic::error(Code::Reference, side.key_span("auth"), text)
-                        .help("add  [authorities.NAME] with file = \"ca.pem\""),
-                );
+                let folder = self.notes.or_ipsec_conf("x509ca", "ipsec.d/cacerts");
+                side.error(Code::Reference, "auth", text)
+                    .toml_help("add  [authorities.NAME] with file = \"ca.pem\"")
+                    .help(format!("put the CA certificate in the {folder} directory next to this file"));
             }
             return Some(self.with_revocation_policy(
                 (trust.all.clone(), rules),
@@ -205,10 +202,7 @@ impl<'a> Compiler<'a> {
             ));
         };
         let Some(named) = trust.named.iter().find(|named| named.name == at.value) else {
-            let text = format!("[authorities.{}] is not defined", at.value);
-            let near = nearest(&at.value, trust.named.iter().map(|named| named.name.as_str()));
-            let help = near.map_or("define it".to_owned(), |near| format!("did you mean {near:?}?"));
-            self.notes.add(Diagnostic::error(Code::Reference, at.span, text).help(help));
+            self.undefined(SECTION, &at, trust.named.iter().map(|named| named.name.as_str()));
             return None;
         };
         let mut own = TrustStore::with_revocations(trust.revocations.clone());
@@ -217,26 +211,16 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reads `cert`, the pinned certificates, and the other rules for a peer's credential.
-    pub(super) fn peer_rules(&self, side: &mut Reader<'a, '_>, trust: &Trust<'a>) -> PeerRules {
-        for key in
-            ["cert", "signatures", "pubkey", "cert_policy"].into_iter().filter(|key| side.is_empty_list(key))
-        {
-            let error = Diagnostic::error(Code::Value, side.key_span(key), format!("{key} is empty"));
-            self.notes.add(error.help("list at least one entry, or remove the key"));
-        }
+    pub(super) fn peer_rules(&self, side: &mut Reader<'a>, trust: &Trust<'a>) -> PeerRules {
+        ["cert", "signatures", "pubkey", "cert_policy"].iter().for_each(|key| side.reject_empty(key));
         let mut pinned = Vec::new();
         for at in side.strings("cert").unwrap_or_default() {
-            match self.file(&at).map(|pem| Certificate::from_pem(pem.as_bytes()).map(|mut all| all.remove(0)))
-            {
-                Some(Ok(certificate)) if certificate.key.is_some() => {
-                    self.check_validity(&certificate, &at, false);
-                    pinned.push(certificate);
-                }
-                Some(Ok(_)) => {
-                    self.notes.error(Code::File, at.span, PrivateKeyError::Unsupported.to_string())
-                }
-                Some(Err(_)) => self.notes.error(Code::File, at.span, self.no_certificate()),
-                None => {}
+            let Some(certificate) = self.certificates(&at).into_iter().next() else { continue };
+            if certificate.key.is_some() {
+                self.check_validity(&certificate, &at, false);
+                pinned.push(certificate);
+            } else {
+                self.notes.error(Code::File, &at.span, PrivateKeyError::Unsupported.to_string());
             }
         }
         trust.pinned.borrow_mut().extend(pinned.iter().filter(|it| !it.is_self_issued()).cloned());
@@ -244,8 +228,7 @@ impl<'a> Compiler<'a> {
         for Located { value, span } in side.list("signatures", signatures::parse).unwrap_or_default() {
             if value.is_empty() {
                 let text = "a key type without a size or a hash restricts nothing";
-                self.notes
-                    .add(Diagnostic::warning(Code::Advice, span, text).help("as in rsa-3072 or ecdsa-256"));
+                self.notes.advice(&span, text).help("as in rsa-3072 or ecdsa-256");
             }
             constraints.keys.extend(value.keys);
             constraints.signatures.extend(value.signatures);
@@ -254,7 +237,7 @@ impl<'a> Compiler<'a> {
         if !constraints.authentication.is_empty()
             && side.string("auth").is_some_and(|auth| auth.value == "eap-tls")
         {
-            self.notes.error(Code::Conflict, side.key_span("signatures"), "ike: requires auth = \"cert\"");
+            side.error(Code::Conflict, "signatures", "ike: requires auth = \"cert\"");
         }
         let policies = side.list("cert_policy", policy_oid).unwrap_or_default();
         PeerRules {
@@ -263,7 +246,7 @@ impl<'a> Compiler<'a> {
             pinned_needs_ca: side.has("authority"),
             constraints,
             ca_name: self.ca_name(side),
-            policies: policies.into_iter().map(|policy| policy.value).collect(),
+            policies: values(policies),
             raw_keys: self.raw_keys(side),
             binds_raw_keys: false,
         }
@@ -283,7 +266,7 @@ impl<'a> Compiler<'a> {
         let authorities = rules.into_iter().fold(authorities, TrustStore::with_rules);
         let Some(Located { value: strictness, span }) = strictness else { return Arc::new(authorities) };
         let without = match strictness {
-            _ if self.dialect >= Dialect::V2 => None,
+            _ if self.is_v2() => None,
             RevocationPolicy::Strict => from.find(|named| !named.has_crl),
             RevocationPolicy::IfUri => {
                 let all: Vec<&NamedCa<'a>> = from.collect();
@@ -292,9 +275,14 @@ impl<'a> Compiler<'a> {
             RevocationPolicy::Relaxed => None,
         };
         if let Some(NamedCa { name, .. }) = without {
-            let text = format!("revocation cannot be checked: [authorities.{name}] has no crl");
-            let error = Diagnostic::error(Code::Missing, span, text);
-            self.notes.add(error.help("add  crl = \"http://pki.example.org/corp.crl\", or a file"));
+            let crl = if self.notes.is_toml() { "crl" } else { "CRL" };
+            let text =
+                format!("revocation cannot be checked: {} has no {crl}", self.notes.table(SECTION, name));
+            self.notes
+                .error(Code::Missing, &span, text)
+                .toml_help("add  crl = \"http://pki.example.org/corp.crl\", or a file")
+                .ipsec_conf_help("name the CRL in crluri of a ca section, or put it in ipsec.d/crls")
+                .help("name the CRL in crl_uris of  authorities { … }, or put it in x509crl");
         }
         Arc::new(authorities.with_policy(strictness))
     }
@@ -302,7 +290,7 @@ impl<'a> Compiler<'a> {
     /// Reads the gateway's certificate chain and key, and the identity that they certify. `id` is from `local_id`.
     pub(super) fn credential(
         &self,
-        side: &mut Reader<'a, '_>,
+        side: &mut Reader<'a>,
         id: Option<Option<&str>>,
     ) -> Option<(Arc<Credential>, Identity)> {
         let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
@@ -311,7 +299,7 @@ impl<'a> Compiler<'a> {
         let (cert, key) = (cert?, key?);
         let (chain, private) = self.file(&cert).zip(self.file(&key))?;
         let load = || match Credential::from_pem(chain.as_bytes(), private.as_bytes())? {
-            own if own.key.kind() == KeyType::P521 && self.dialect < Dialect::V2 => {
+            own if own.key.kind() == KeyType::P521 && !self.is_v2() => {
                 Err(CredentialError::Key(PrivateKeyError::Unsupported))
             }
             own => Ok(Arc::new(own)),
@@ -325,13 +313,13 @@ impl<'a> Compiler<'a> {
                     CredentialError::Certificate => (cert, self.no_certificate().to_owned()),
                     CredentialError::Key(
                         why @ (PrivateKeyError::Encrypted | PrivateKeyError::Unsupported),
-                    ) if self.dialect < Dialect::V2 => {
+                    ) if !self.is_v2() => {
                         (key, format!("{why}; passphrases and P-521 require cluster version 2"))
                     }
                     CredentialError::Key(why) => (key, why.to_string()),
                     CredentialError::Mismatch => (key, format!("the key does not match {:?}", cert.value)),
                 };
-                self.notes.error(Code::File, at.span, text);
+                self.notes.error(Code::File, &at.span, text);
                 return None;
             }
         };
@@ -340,7 +328,7 @@ impl<'a> Compiler<'a> {
         {
             let text =
                 format!("the certificate chain exceeds {CHAIN_LEN_MAX} bytes, which clients do not accept");
-            self.notes.error(Code::File, cert.span, text);
+            self.notes.error(Code::File, &cert.span, text);
             return None;
         }
         credential.chain.iter().for_each(|certificate| self.check_validity(certificate, &cert, true));
@@ -351,15 +339,15 @@ impl<'a> Compiler<'a> {
                 format!("the certificate does not contain the identity {text:?}, so clients would reject it");
             let names: Vec<String> = Identity::all_of(own).iter().map(|name| format!("{name:?}")).collect();
             let help = format!("it contains {}", names.join(", "));
-            self.notes.add(Diagnostic::error(Code::Conflict, cert.span, text).help(help));
+            self.notes.error(Code::Conflict, &cert.span, text).help(help);
             return None;
         }
         Some((credential, identity))
     }
 
     /// Checks the form of `passphrase`. The files were decrypted when they were read (`config::containers`).
-    pub(super) fn passphrase(&self, side: &mut Reader<'a, '_>) {
-        if self.dialect >= Dialect::V2
+    pub(super) fn passphrase(&self, side: &mut Reader<'a>) {
+        if self.is_v2()
             && let Some(mut passphrase) = side.table("passphrase")
         {
             passphrase.required("file", "passphrase = { file = \"gw.pass\" }");
@@ -367,7 +355,15 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    pub(super) fn no_certificate(&self) -> &'static str {
+    /// Returns the certificates in a referenced file, or none after an error.
+    pub(super) fn certificates(&self, at: &Located<String>) -> Vec<Certificate> {
+        let report = |_| self.notes.error(Code::File, &at.span, self.no_certificate());
+        self.file(at)
+            .and_then(|pem| Certificate::from_pem(pem.as_bytes()).map_err(report).ok())
+            .unwrap_or_default()
+    }
+
+    fn no_certificate(&self) -> &'static str {
         match self.dialect {
             Dialect::V1 => "the file contains no readable PEM certificate",
             Dialect::V2 => "the file contains no readable certificate (PEM, DER or PKCS #12)",
@@ -376,10 +372,13 @@ impl<'a> Compiler<'a> {
 
     /// Returns the contents of a referenced file.
     pub(super) fn file(&self, at: &Located<String>) -> Option<&'a Secret> {
+        if self.context.unreadable.contains(at.value.as_str()) {
+            return None;
+        }
         let bytes = self.source.files.get(&at.value);
         if bytes.is_none() {
             let text = format!("the file {:?} was not supplied", at.value);
-            self.notes.error(Code::File, at.span.clone(), text);
+            self.notes.error(Code::File, &at.span, text);
         }
         bytes
     }
@@ -387,7 +386,7 @@ impl<'a> Compiler<'a> {
     /// Reports a certificate that is expired, not yet valid or about to expire. An invalid gateway certificate
     /// (`is_local`) is an error, because no client could connect.
     pub(super) fn check_validity(&self, certificate: &Certificate, at: &Located<String>, is_local: bool) {
-        let Some(now_s) = self.now_s else { return };
+        let Some(now_s) = self.context.now_s else { return };
         let (from, until) = certificate.valid;
         let name = Identity::subject_of(certificate);
         let (strict, text) = if now_s > until {
@@ -399,11 +398,8 @@ impl<'a> Compiler<'a> {
         } else {
             return;
         };
-        let span = at.span.clone();
-        self.notes.add(match strict {
-            true => Diagnostic::error(Code::Expired, span, text),
-            false => Diagnostic::warning(Code::Expired, span, text),
-        });
+        let report = if strict { Notes::error } else { Notes::warning };
+        report(self.notes, Code::Expired, &at.span, text);
     }
 }
 

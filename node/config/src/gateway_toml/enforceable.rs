@@ -11,8 +11,8 @@ use ipsec::limits::{CHILDREN_PER_IKE_SA, PROPOSALS_MAX, SUBNETS_MAX};
 use ipsec::policy::{Connection, Dialect, IkeProposal, Network, Pool, Selector, Start};
 
 use super::Compiler;
-use crate::diagnostic::{Code, Diagnostic};
-use crate::reader::Located;
+use crate::diagnostic::Code;
+use crate::model::Located;
 
 /// How many earlier lists of IKE proposals a connection's list is compared with.
 const OFFERS_COMPARED: usize = 64;
@@ -40,16 +40,19 @@ impl Compiler<'_> {
             Some(_) => format!("{addresses} would replace the default route of every node"),
             None => format!("{addresses} would route the {name} block {block} into a tunnel"),
         };
-        let help =
-            "list the networks behind the peer; to tunnel all traffic of clients, put 0.0.0.0/0 in local_ts";
-        self.notes.add(Diagnostic::error(Code::Unenforceable, span.clone(), text).help(help));
+        let key = self.notes.key("local_ts", span);
+        let help = format!(
+            "list the networks behind the peer; to tunnel all traffic of clients, put 0.0.0.0/0 in {key}"
+        );
+        self.notes.error(Code::Unenforceable, span, text).help(help);
     }
 
     /// Reports the first entry of `list` beyond `limit`.
     pub(super) fn at_most<T>(&self, list: &[Located<T>], limit: usize, key: &str, help: &str) {
         if let Some(excess) = list.get(limit) {
+            let key = self.notes.key(key, &excess.span);
             let text = format!("{key} has {} entries; the limit is {limit}", list.len());
-            self.notes.add(Diagnostic::error(Code::Unenforceable, excess.span.clone(), text).help(help));
+            self.notes.error(Code::Unenforceable, &excess.span, text).help(help);
         }
     }
 
@@ -66,18 +69,19 @@ impl Compiler<'_> {
         let mut offers: Vec<(&[IkeProposal], bool)> = Vec::new();
         for (span, connection) in connections {
             let name = &connection.name;
-            let error = |text: String| self.notes.error(Code::Unenforceable, span.clone(), text);
-            let warn = |text: String| self.notes.add(Diagnostic::warning(Code::Advice, span.clone(), text));
+            let error = |text: String| self.notes.error(Code::Unenforceable, span, text);
+            let warn = |text: String| self.notes.advice(span, text);
             let routing = |peer| routed.iter().find(|it| it.intersect(&Selector::host(peer)).is_some());
             let mut peers = connection.remote_address.hosts();
             if let Some((peer, network)) = peers.find_map(|peer| Some((peer, routing(peer)?))) {
+                let key = self.notes.key("remote_addrs", span);
                 error(format!(
-                    "remote.address {peer} of connection {name:?} is inside {network}: IKE and ESP would be routed into the tunnel"
+                    "{key} {peer} of connection {name:?} is inside {network}: IKE and ESP would be routed into the tunnel"
                 ));
             }
             for child in connection.children.iter().filter(|child| connection.start_of(child) == Start::Trap)
             {
-                if self.dialect >= Dialect::V2 && connection.destinations(child, self.dialect).is_empty() {
+                if self.is_v2() && connection.destinations(child, self.dialect).is_empty() {
                     warn(format!(
                         "no packet can start child {:?} of connection {name:?}: nothing is routed into it",
                         child.name
@@ -95,7 +99,11 @@ impl Compiler<'_> {
             if connection.children.len() >= CHILDREN_PER_IKE_SA {
                 let (count, limit) = (connection.children.len(), CHILDREN_PER_IKE_SA - 1);
                 let text = format!("connection {name:?} has {count} children; one IKE SA carries {limit}");
-                if connection.starts_automatically() { error(text) } else { warn(text) }
+                if connection.starts_automatically() {
+                    error(text)
+                } else {
+                    warn(text)
+                };
             }
             let long_esp = connection.children.iter().any(|child| child.esp.len() > PROPOSALS_MAX);
             let known =

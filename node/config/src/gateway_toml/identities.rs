@@ -4,15 +4,16 @@ use crypto::certificate::{Certificate, name_text};
 use ipsec::policy::{Criteria, Dialect, IdKind, IdPattern, Identity, Matching};
 
 use super::{Compiler, id_pattern};
-use crate::diagnostic::{Code, Diagnostic};
-use crate::reader::{Located, Reader};
+use crate::diagnostic::{Code, invalid};
+use crate::model::{Located, values};
+use crate::reader::Reader;
 
 const SELECTIONS: [(&str, Matching); 2] = [("first", Matching::First), ("best", Matching::Best)];
 /// Enough to outrank any `remote.address`.
 const PREFERENCE_MAX: usize = 10_000;
 
 /// Reads `selection`.
-pub(super) fn matching(file: &mut Reader<'_, '_>, dialect: Dialect) -> Matching {
+pub(super) fn matching(file: &mut Reader<'_>, dialect: Dialect) -> Matching {
     if dialect < Dialect::V2 {
         return Matching::Text;
     }
@@ -21,12 +22,8 @@ pub(super) fn matching(file: &mut Reader<'_, '_>, dialect: Dialect) -> Matching 
 
 impl<'a> Compiler<'a> {
     /// Reads the identity pattern at `key`.
-    pub(super) fn pattern(
-        &self,
-        table: &mut Reader<'a, '_>,
-        key: &'static str,
-    ) -> Option<Located<IdPattern>> {
-        let pattern = table.string(key).and_then(|text| table.parsed(text, id_pattern))?;
+    pub(super) fn pattern(&self, table: &mut Reader<'a>, key: &'static str) -> Option<Located<IdPattern>> {
+        let pattern = table.parse(key, id_pattern)?;
         self.check_pattern(&pattern);
         Some(pattern)
     }
@@ -34,23 +31,19 @@ impl<'a> Compiler<'a> {
     /// Reports a pattern that cannot match, or whose `*` is not a wildcard.
     pub(super) fn check_pattern(&self, Located { value, span }: &Located<IdPattern>) {
         if let Err(why) = self.matching.check(value) {
-            self.notes.error(
-                Code::Value,
-                span.clone(),
-                format!("{:?} is not a valid identity: {why}", value.0),
-            );
+            self.notes.error(Code::Value, span, format!("{:?} is not a valid identity: {why}", value.0));
         } else if !value.is_exact() && self.matching.identity(value).is_some() {
             let text = format!("the * in {:?} matches only itself", value.0);
             let help =
                 "a wildcard is the start of a name (*@example.org) or a whole value of a subject (CN=*)";
-            self.notes.add(Diagnostic::warning(Code::Advice, span.clone(), text).help(help));
+            self.notes.advice(span, text).help(help);
         }
     }
 
     /// Reads `local.id`. Returns `Some(None)` if it has its default, and `None` if it is invalid.
-    pub(super) fn local_id(&self, side: &mut Reader<'a, '_>) -> Option<Option<IdPattern>> {
+    pub(super) fn local_id(&self, side: &mut Reader<'a>) -> Option<Option<IdPattern>> {
         let id = self.pattern(side, "id");
-        let has_default = self.dialect >= Dialect::V2;
+        let has_default = self.is_v2();
         if !side.has("id") && !has_default {
             side.missing("id", "id = \"gw.example.org\"   (the gateway's identity)");
             return None;
@@ -63,11 +56,8 @@ impl<'a> Compiler<'a> {
             && self.matching.check(&value).is_ok()
             && self.matching.identity(&value).is_none();
         if !value.is_exact() || is_range {
-            self.notes.error(
-                Code::Value,
-                span,
-                format!("{:?} is a pattern; the local identity must be exact", value.0),
-            );
+            let text = format!("{:?} is a pattern; the local identity must be exact", value.0);
+            self.notes.error(Code::Value, &span, text);
         }
         Some(Some(value))
     }
@@ -86,48 +76,37 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reads `remote.eap_id`. `is_eap` is `None` if the method is invalid.
-    pub(super) fn eap_id(&self, side: &mut Reader<'a, '_>, is_eap: Option<bool>) -> Option<IdPattern> {
-        if self.dialect < Dialect::V2 {
+    pub(super) fn eap_id(&self, side: &mut Reader<'a>, is_eap: Option<bool>) -> Option<IdPattern> {
+        if !self.is_v2() {
             return None;
         }
         let pattern = self.pattern(side, "eap_id")?;
         if is_eap == Some(false) {
-            self.notes.error(
-                Code::Conflict,
-                side.key_span("eap_id"),
-                "eap_id requires an EAP method in auth",
-            );
+            side.error(Code::Conflict, "eap_id", "eap_id requires an EAP method in auth");
         }
         Some(pattern.value)
     }
 
     /// Reads `remote.groups`.
-    pub(super) fn groups(&self, side: &mut Reader<'a, '_>) -> Vec<String> {
-        if self.dialect < Dialect::V2 {
+    pub(super) fn groups(&self, side: &mut Reader<'a>) -> Vec<String> {
+        if !self.is_v2() {
             return Vec::new();
         }
-        if side.is_empty_list("groups") {
-            let error = Diagnostic::error(Code::Value, side.key_span("groups"), "groups is empty");
-            self.notes.add(error.help("list at least one entry, or remove the key"));
-        }
+        side.reject_empty("groups");
         let name = |text: &str| match text.is_empty() || text.contains('*') {
-            true => Err((
-                format!("{text:?} is not a group name"),
-                "list each group, without wildcards".to_owned(),
-            )),
+            true => invalid(format!("{text:?} is not a group name"), "list each group, without wildcards"),
             false => Ok(text.to_owned()),
         };
-        side.list("groups", name).unwrap_or_default().into_iter().map(|group| group.value).collect()
+        values(side.list("groups", name).unwrap_or_default())
     }
 
     /// Reads `preference`.
-    pub(super) fn criteria(&self, connection: &mut Reader<'a, '_>) -> Criteria {
-        let given =
-            (self.dialect >= Dialect::V2).then(|| connection.integer("preference", 0..=PREFERENCE_MAX));
+    pub(super) fn criteria(&self, connection: &mut Reader<'a>) -> Criteria {
+        let given = self.is_v2().then(|| connection.integer("preference", 0..=PREFERENCE_MAX));
         let preference = given.flatten().and_then(|number| u32::try_from(number).ok());
         if preference.is_some() && self.matching != Matching::Best {
             let text = "preference requires selection = \"best\"; otherwise the order of the file decides";
-            self.notes.error(Code::Conflict, connection.key_span("preference"), text);
+            connection.error(Code::Conflict, "preference", text);
         }
         Criteria { matching: self.matching, preference: preference.unwrap_or(0), ..Criteria::default() }
     }

@@ -1,10 +1,10 @@
 //! The sources of revocation data besides `crl`: the `ocsp` table of an authority, and `certificate_urls`.
 
 use crypto::certificate::{Certificate, IssuerId, Responders, RevocationSources};
-use ipsec::policy::Dialect;
 
 use super::Compiler;
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::{Code, invalid};
+use crate::model::values;
 use crate::reader::Reader;
 use crate::url::HttpUrl;
 
@@ -31,16 +31,13 @@ impl Ocsp {
 
 impl<'a> Compiler<'a> {
     /// Reads `certificate_urls`.
-    pub(super) fn revocation_sources(&self, file: &mut Reader<'a, '_>) -> RevocationSources {
-        if self.dialect < Dialect::V2 {
+    pub(super) fn revocation_sources(&self, file: &mut Reader<'a>) -> RevocationSources {
+        if !self.is_v2() {
             return RevocationSources::default();
         }
         let kind = |text: &str| match text {
             "crl" | "ocsp" => Ok(text.to_owned()),
-            _ => Err((
-                format!("{text:?} is not a kind of URL"),
-                "list \"crl\", \"ocsp\", both or neither".to_owned(),
-            )),
+            _ => invalid(format!("{text:?} is not a kind of URL"), "list \"crl\", \"ocsp\", both or neither"),
         };
         let kinds = file.list("certificate_urls", kind);
         let follows = |kind: &str| kinds.as_ref().is_none_or(|kinds| kinds.iter().any(|it| it.value == kind));
@@ -51,26 +48,20 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    pub(super) fn ocsp(&self, authority: &mut Reader<'a, '_>) -> Option<Ocsp> {
-        let mut table = (self.dialect >= Dialect::V2).then(|| authority.table("ocsp")).flatten()?;
+    pub(super) fn ocsp(&self, authority: &mut Reader<'a>) -> Option<Ocsp> {
+        let mut table = self.is_v2().then(|| authority.table("ocsp")).flatten()?;
         let url = |text: &str| HttpUrl::parse(text).map(|_| text.to_owned());
         let urls = table.list("url", url).unwrap_or_default();
         if let Some(excess) = urls.get(URLS_MAX) {
-            let error = Diagnostic::error(Code::Value, excess.span.clone(), "too many OCSP responders");
-            self.notes.add(error.help(format!("at most {URLS_MAX} for each CA")));
+            let help = format!("at most {URLS_MAX} for each CA");
+            self.notes.error(Code::Value, &excess.span, "too many OCSP responders").help(help);
         }
         let mut signers = Vec::new();
         for at in table.strings("cert").unwrap_or_default() {
-            match self.file(&at).map(|pem| Certificate::from_pem(pem.as_bytes())) {
-                Some(Ok(certificates)) => {
-                    certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
-                    signers.extend(certificates);
-                }
-                Some(Err(_)) => self.notes.error(Code::File, at.span, self.no_certificate()),
-                None => {}
-            }
+            signers
+                .extend(self.certificates(&at).into_iter().inspect(|it| self.check_validity(it, &at, false)));
         }
         table.finish();
-        Some(Ocsp { urls: urls.into_iter().map(|url| url.value).collect(), signers })
+        Some(Ocsp { urls: values(urls), signers })
     }
 }

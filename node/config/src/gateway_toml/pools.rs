@@ -11,10 +11,10 @@ use ipsec::limits::DNS_SERVERS_MAX;
 use ipsec::policy::{Dialect, LeaseRange, Network, Pool, Selector};
 
 use super::Compiler;
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::{Code, InvalidValue, invalid};
+use crate::model::{Located, values};
 use crate::networks;
-use crate::reader::{Located, Reader, nearest};
-use crate::suites::InvalidValue;
+use crate::reader::Reader;
 
 /// One entry of `addresses`.
 #[derive(Clone, Copy)]
@@ -25,14 +25,12 @@ enum Entry {
 
 impl<'a> Compiler<'a> {
     /// Includes invalid pools, so that references to them do not cause further errors.
-    pub(super) fn pools(&self, file: &mut Reader<'a, '_>) -> Vec<Pool> {
+    pub(super) fn pools(&self, file: &mut Reader<'a>) -> Vec<Pool> {
         let mut pools = Vec::new();
         // Disjoint entries by their first address, each with its last address and its pool.
         let mut taken: BTreeMap<IpAddr, (IpAddr, String)> = BTreeMap::new();
         for (name, mut table) in file.named_tables("pools") {
-            if !table.has("addresses") {
-                table.missing("addresses", "addresses = \"10.99.0.0/16\"");
-            }
+            table.require("addresses", "addresses = \"10.99.0.0/16\"");
             let entries = table.list("addresses", |text| entry(text, self.dialect)).unwrap_or_default();
             let dns = table.list("dns", networks::address).unwrap_or_default();
             self.at_most(&dns, DNS_SERVERS_MAX, "dns", "list fewer name servers");
@@ -51,41 +49,32 @@ impl<'a> Compiler<'a> {
                 self.routable(&all, &span);
                 match taken.range(..=all.end).next_back().filter(|(_, (last, _))| *last >= all.start) {
                     Some((_, (_, other))) => {
-                        self.notes.error(Code::Conflict, span, format!("{all} overlaps pool {other:?}"));
+                        self.notes.error(Code::Conflict, &span, format!("{all} overlaps pool {other:?}"));
                     }
                     None => _ = taken.insert(all.start, (all.end, name.clone())),
                 }
             }
-            let dns = dns.into_iter().map(|at| at.value).collect();
+            let dns = values(dns);
             pools.push(Pool { name, addresses, ranges, dns, domains });
         }
         pools
     }
 
     /// Reads a connection's `pool`, and returns the names that are among `defined`.
-    pub(super) fn pool_names(&self, table: &mut Reader<'a, '_>, defined: &BTreeSet<&str>) -> Vec<String> {
+    pub(super) fn pool_names(&self, table: &mut Reader<'a>, defined: &BTreeSet<&str>) -> Vec<String> {
         let given = match self.dialect {
             Dialect::V1 => Vec::from_iter(table.string("pool")),
             _ => table.strings("pool").unwrap_or_default(),
         };
-        if self.dialect >= Dialect::V2 && table.is_empty_list("pool") {
-            self.notes.error(
-                Code::Value,
-                table.key_span("pool"),
-                "pool is empty: name a pool, or remove the key",
-            );
+        if self.is_v2() {
+            table.reject_empty("pool");
         }
         let (mut names, mut seen) = (Vec::new(), BTreeSet::new());
-        for Located { value: name, span } in given {
-            if !defined.contains(name.as_str()) {
-                let help = match nearest(&name, defined.iter().copied()) {
-                    Some(near) => format!("did you mean {near:?}?"),
-                    None => "define the pool, or remove the pool key".to_owned(),
-                };
-                let text = format!("[pools.{name}] is not defined");
-                self.notes.add(Diagnostic::error(Code::Reference, span, text).help(help));
-            } else if seen.insert(name.clone()) {
-                names.push(name);
+        for name in given {
+            if !defined.contains(name.value.as_str()) {
+                self.undefined(["pools", "pool"], &name, defined.iter().copied());
+            } else if seen.insert(name.value.clone()) {
+                names.push(name.value);
             }
         }
         names
@@ -94,10 +83,10 @@ impl<'a> Compiler<'a> {
 
 fn entry(text: &str, dialect: Dialect) -> Result<Entry, InvalidValue> {
     match (dialect >= Dialect::V2, text.contains('-')) {
-        (false, true) => Err((
+        (false, true) => invalid(
             format!("address ranges in pools ({text}) are not supported yet"),
-            "write it as a prefix: 10.99.0.0/16".to_owned(),
-        )),
+            "write it as a prefix: 10.99.0.0/16",
+        ),
         (false, false) => networks::network(text).map(Entry::Network),
         (true, true) => {
             let (first, last) = text.split_once('-').unwrap_or_default();
@@ -116,10 +105,8 @@ fn entry(text: &str, dialect: Dialect) -> Result<Entry, InvalidValue> {
 
 fn range(text: &str, first: IpAddr, last: IpAddr) -> Result<Entry, InvalidValue> {
     if first.is_ipv4() != last.is_ipv4() || first > last {
-        return Err((
-            format!("{text} contains no address to lease"),
-            "start at the lower address, and use one address family".to_owned(),
-        ));
+        let help = "start at the lower address, and use one address family";
+        return invalid(format!("{text} contains no address to lease"), help);
     }
     Ok(Entry::Range(LeaseRange { first, last }))
 }

@@ -5,14 +5,14 @@ use std::ops::Range;
 use ipsec::policy::{Connection, Gateway, Ppk, SecretKind};
 
 use super::{Compiler, id_pattern};
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::Code;
 use crate::reader::Reader;
 
 impl<'a> Compiler<'a> {
     /// `ppk = { id = "…", required = true }`
-    pub(super) fn ppk(&self, connection: &mut Reader<'a, '_>) -> Ppk {
+    pub(super) fn ppk(&self, connection: &mut Reader<'a>) -> Ppk {
         let Some(mut table) = connection.table("ppk") else { return Ppk::default() };
-        let id = table.string("id").and_then(|id| table.parsed(id, id_pattern));
+        let id = table.parse("id", id_pattern);
         let required = table.flag("required");
         table.finish();
         Ppk {
@@ -30,7 +30,10 @@ impl<'a> Compiler<'a> {
                 let text = format!("no post-quantum pre-shared key matches connection {name:?}");
                 let id = &ppk.id.0;
                 let help = format!("add  [secrets.NAME] with ids = [{id:?}] and ppk = {{ file = \"…\" }}");
-                self.notes.add(Diagnostic::warning(Code::Reference, span.clone(), text).help(help));
+                self.notes
+                    .warning(Code::Reference, span, text)
+                    .toml_help(help)
+                    .help("add a ppk section with this id to  secrets { … }");
             }
         }
     }

@@ -4,12 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipsec::limits::{RADIUS_TIMEOUT_MS_MAX, RADIUS_UNATTENDED_TIMEOUT_MS_MAX};
-use ipsec::policy::{Dialect, Radius};
+use ipsec::policy::Radius;
 use ipsec::radius::{Attribute, RestrictionPolicy};
 
 use super::Compiler;
-use crate::diagnostic::{Code, Diagnostic};
-use crate::reader::{Located, Reader, nearest};
+use crate::diagnostic::{Code, InvalidValue};
+use crate::model::values;
+use crate::reader::Reader;
 use crate::source::RESTRICTIONS_MARKER;
 
 /// The default authentication port (RFC 2865, 3). Accounting uses the next port.
@@ -21,46 +22,40 @@ const SECRET_OCTETS_ADVISED: usize = 16;
 const SERVERS: &str = "servers = [\"10.10.0.5:1812\"]";
 
 impl<'a> Compiler<'a> {
-    pub(super) fn radius(&self, file: &mut Reader<'a, '_>) -> Vec<Arc<Radius>> {
+    pub(super) fn radius(&self, file: &mut Reader<'a>) -> Vec<Arc<Radius>> {
         let mut all = Vec::new();
         for (name, mut table) in file.named_tables("radius") {
             if !table.has("servers") || table.is_empty_list("servers") {
                 table.missing("servers", SERVERS);
             }
             let servers = table.list("servers", server).unwrap_or_default();
-            if !table.has("secret") {
-                table.missing("secret", "secret = { file = \"radius.secret\" }");
-            }
+            table.require("secret", "secret = { file = \"radius.secret\" }");
             let secret = self.secret(&mut table, "secret", "radius.secret");
             if let Some(short) = secret.as_ref().filter(|at| at.value.len() < SECRET_OCTETS_ADVISED) {
                 let text = "the secret is short: it can be guessed offline from a recorded response";
-                let warning = Diagnostic::warning(Code::Secret, short.span.clone(), text);
-                self.notes.add(warning.help("generate one:  openssl rand -base64 24"));
+                let help = "generate one:  openssl rand -base64 24";
+                self.notes.warning(Code::Secret, &short.span, text).help(help);
             }
             let timeout = table.duration_ms("timeout");
-            let longest = match self.dialect >= Dialect::V2 {
+            let longest = match self.is_v2() {
                 true => RADIUS_TIMEOUT_MS_MAX,
                 false => RADIUS_UNATTENDED_TIMEOUT_MS_MAX,
             };
             if let Some(at) = timeout.as_ref().filter(|at| !(TIMEOUT_MS_MIN..=longest).contains(&at.value)) {
                 let text = "timeout is out of range";
-                let error = Diagnostic::error(Code::Value, at.span.clone(), text);
-                self.notes.add(error.help(format!("between 100ms and {}s for each server", longest / 1_000)));
+                let help = format!("between 100ms and {}s for each server", longest / 1_000);
+                self.notes.error(Code::Value, &at.span, text).help(help);
             }
             let accounting = table.flag("accounting");
             let requests = table.flag("requests");
-            let keyless_eap = if self.dialect >= Dialect::V2 { table.flag("keyless_eap") } else { None };
+            let keyless_eap = if self.is_v2() { table.flag("keyless_eap") } else { None };
             // Earlier releases cannot read this key even when it is empty, and `apply` detects it by its entries.
-            if table.is_empty_list("ignore_attributes") {
-                let error =
-                    Diagnostic::error(Code::Value, table.key_span("ignore_attributes"), "the list is empty");
-                self.notes.add(error.help("remove the key"));
-            }
+            table.reject_empty("ignore_attributes");
             let ignored = table.list("ignore_attributes", attribute).unwrap_or_default();
             table.finish();
             all.push(Arc::new(Radius {
                 name,
-                servers: servers.into_iter().map(|at| at.value).collect(),
+                servers: values(servers),
                 secret: secret.map(|at| at.value).unwrap_or_default(),
                 timeout_ms: timeout.map_or(TIMEOUT_MS, |at| at.value),
                 accounting: accounting.is_some_and(|at| at.value),
@@ -68,7 +63,7 @@ impl<'a> Compiler<'a> {
                 keyless_eap: keyless_eap.is_some_and(|at| at.value),
                 restrictions: RestrictionPolicy {
                     warn_only: !self.source.files.contains_key(RESTRICTIONS_MARKER),
-                    ignored: ignored.into_iter().map(|at| at.value).collect(),
+                    ignored: values(ignored),
                 },
             }));
         }
@@ -76,12 +71,8 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the servers that a connection uses: the section named by `radius`, or the only one defined.
-    pub(super) fn select_radius(
-        &self,
-        side: &mut Reader<'a, '_>,
-        all: &[Arc<Radius>],
-    ) -> Option<Arc<Radius>> {
-        let Some(Located { value: name, span }) = side.string("radius") else {
+    pub(super) fn select_radius(&self, side: &mut Reader<'a>, all: &[Arc<Radius>]) -> Option<Arc<Radius>> {
+        let Some(name) = side.string("radius") else {
             if let [only] = all {
                 return Some(only.clone());
             }
@@ -92,22 +83,19 @@ impl<'a> Compiler<'a> {
                     format!("add  radius = {:?}", first.name),
                 ),
             };
-            self.notes.add(Diagnostic::error(Code::Reference, side.key_span("auth"), text).help(help));
+            side.error(Code::Reference, "auth", text).toml_help(help);
             return None;
         };
-        let known = all.iter().find(|radius| radius.name == name);
+        let known = all.iter().find(|radius| radius.name == name.value);
         if known.is_none() {
-            let near = nearest(&name, all.iter().map(|radius| radius.name.as_str()));
-            let help = near.map_or("define it".to_owned(), |near| format!("did you mean {near:?}?"));
-            let text = format!("[radius.{name}] is not defined");
-            self.notes.add(Diagnostic::error(Code::Reference, span, text).help(help));
+            self.undefined(["radius"; 2], &name, all.iter().map(|radius| radius.name.as_str()));
         }
         known.cloned()
     }
 }
 
 /// An entry of `ignore_attributes`.
-fn attribute(text: &str) -> Result<Attribute, (String, String)> {
+fn attribute(text: &str) -> Result<Attribute, InvalidValue> {
     Attribute::parse(text).ok_or_else(|| {
         let help = "write the name or number that the log shows, as in \"Filter-Id\" or \"200\"".to_owned();
         (format!("{text:?} is not a RADIUS attribute that can be ignored"), help)
@@ -115,7 +103,7 @@ fn attribute(text: &str) -> Result<Attribute, (String, String)> {
 }
 
 /// `10.10.0.5:1812`, `[2001:db8::5]:1812`, or an address alone.
-fn server(text: &str) -> Result<SocketAddr, (String, String)> {
+fn server(text: &str) -> Result<SocketAddr, InvalidValue> {
     let whole = text.parse().ok();
     let address = whole.or_else(|| text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, PORT)));
     // Accounting uses the next port, which must also be valid.

@@ -7,14 +7,13 @@ use std::ops::Range;
 
 use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
-use ipsec::policy::{
-    Auth, Connection, Dialect, Gateway, IdPattern, Matching, SecretKind, SharedSecret, User,
-};
-use toml::de::DeValue;
+use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Matching, SecretKind, SharedSecret, User};
 
 use super::{Compiler, id_pattern};
-use crate::diagnostic::{Code, Diagnostic};
-use crate::reader::{Located, Notes, Reader};
+use crate::diagnostic::Code;
+use crate::model::{Located, Value, values};
+use crate::notes::Notes;
+use crate::reader::Reader;
 
 /// A shorter pre-shared key can be guessed offline from one recorded IKE_AUTH.
 const PSK_OCTETS_ADVISED: usize = 16;
@@ -23,8 +22,7 @@ const PPK_OCTETS_ADVISED: usize = 32;
 /// Clients do not send longer passwords (RFC 2759, 8.1).
 const PASSWORD_CHARACTERS_MAX: usize = 256;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// The start of the warning about secrets in the text.
-pub const INLINE_SECRET: &str = "the secret is stored inline";
+const INLINE_SECRET: &str = "the secret is stored inline";
 
 /// The contents of `[secrets]`, by kind.
 #[derive(Default)]
@@ -36,17 +34,15 @@ pub(super) struct Secrets {
 
 /// Warnings about secrets. Those with the same text are reported once, at the first secret, with their number.
 #[derive(Default)]
-struct Warnings(Vec<(Diagnostic, usize)>);
+struct Warnings(Vec<(Located<&'static str>, String, usize)>);
 
 impl<'a> Compiler<'a> {
-    pub(super) fn secrets(&self, file: &mut Reader<'a, '_>) -> Secrets {
+    pub(super) fn secrets(&self, file: &mut Reader<'a>) -> Secrets {
         let (mut all, mut warnings) = (Secrets::default(), Warnings::default());
         // PPK IDs are a separate namespace from peer identities.
         let mut owners: BTreeMap<(bool, String), String> = BTreeMap::new();
         for (name, mut table) in file.named_tables("secrets") {
-            if !table.has("ids") {
-                table.missing("ids", "ids = [\"branch1\"]   (identities this secret is for; \"*\" is any)");
-            }
+            table.require("ids", "ids = [\"branch1\"]   (identities this secret is for; \"*\" is any)");
             let ids = table.list("ids", id_pattern).unwrap_or_default();
             let of_ppk = table.has("ppk");
             for id in &ids {
@@ -57,9 +53,9 @@ impl<'a> Compiler<'a> {
                 }
                 match owners.entry((of_ppk, id.value.0.to_ascii_lowercase())) {
                     Entry::Occupied(other) => {
-                        let text =
-                            format!("{:?} already has a secret in [secrets.{}]", id.value.0, other.get());
-                        self.notes.error(Code::Conflict, id.span.clone(), text);
+                        let other = self.notes.table(["secrets", "secret"], other.get());
+                        let text = format!("{:?} already has a secret in {other}", id.value.0);
+                        self.notes.error(Code::Conflict, &id.span, text);
                     }
                     Entry::Vacant(free) => _ = free.insert(name.clone()),
                 }
@@ -68,7 +64,7 @@ impl<'a> Compiler<'a> {
             let of_peer = table.has("psk") || !of_user && !of_ppk;
             if of_ppk && (of_user || of_peer) {
                 let text = "a post-quantum key needs its own section, because its ids name keys, not peers";
-                self.notes.error(Code::Conflict, table.key_span("ppk"), text);
+                table.error(Code::Conflict, "ppk", text);
             }
             if !table.has("psk") && of_peer {
                 table.missing("psk", "psk = { file = \"branch1.psk\" }, or eap for a user's password");
@@ -80,7 +76,7 @@ impl<'a> Compiler<'a> {
             if of_user {
                 self.check_user_names(&ids);
             }
-            let ids: Vec<IdPattern> = ids.into_iter().map(|id| id.value).collect();
+            let ids: Vec<IdPattern> = values(ids);
             // Keep invalid entries: they are already reported, and a missing secret would be a follow-up error.
             if of_user {
                 let password = password.map_or_else(|| PasswordHash::of(""), |at| self.password(&at));
@@ -101,7 +97,7 @@ impl<'a> Compiler<'a> {
     /// Reads the secret at `key`, inline or from a file. Reports an invalid secret and returns `None`.
     pub(super) fn secret(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         key: &'static str,
         example: &str,
     ) -> Option<Located<Secret>> {
@@ -113,44 +109,40 @@ impl<'a> Compiler<'a> {
 
     fn read_secret(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         (key, example): (&'static str, &str),
         warnings: &mut Warnings,
     ) -> Option<Located<Secret>> {
         let value = table.value(key)?;
         let place = table.key_span(key);
         let example = || format!("{key} = {{ file = {example:?} }}");
-        let (secret, span) = match value.get_ref() {
-            DeValue::String(text) => {
-                if !warnings.repeat(INLINE_SECRET) {
+        let (secret, span) = match &value.value {
+            Value::String(text) => {
+                // In the other formats, only the translation decides which secrets are inline.
+                if self.notes.is_toml() && !warnings.repeat(INLINE_SECRET) {
                     let help = format!("move it to a separate file with mode 0600:  {}", example());
-                    warnings.add(Diagnostic::warning(Code::Secret, place.clone(), INLINE_SECRET).help(help));
+                    warnings.add(place, INLINE_SECRET, &help);
                 }
-                (Secret::from_slice(text.as_bytes()), place)
+                (Secret::from_slice(text.as_bytes()), place.clone())
             }
-            DeValue::Table(_) => {
-                let mut reference = table.of_value(key, value)?;
+            Value::Table(_) => {
+                let mut reference = table.nested(key, &value.span, value)?;
                 let file = reference.required("file", &example());
                 reference.finish();
                 let file = file?;
-                let Some(bytes) = self.source.files.get(&file.value) else {
-                    let text = format!("the file {:?} was not supplied", file.value);
-                    self.notes.error(Code::File, file.span, text);
-                    return None;
-                };
-                let mut bytes = without_line_end(bytes.as_bytes());
-                if self.dialect >= Dialect::V2 {
+                let mut bytes = without_line_end(self.file(&file)?.as_bytes());
+                if self.is_v2() {
                     bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
                 }
                 if let Some((text, help)) = editor_artefact(bytes) {
-                    warnings.add(Diagnostic::warning(Code::Secret, file.span.clone(), text).help(help));
+                    warnings.add(&file.span, text, help);
                 }
                 (Secret::from_slice(bytes), file.span)
             }
-            other => return table.wrong_type(value, &example(), other),
+            _ => return table.wrong_type(value, &example()),
         };
         if secret.is_empty() {
-            self.notes.error(Code::Secret, span, "the secret is empty");
+            self.notes.error(Code::Secret, &span, "the secret is empty");
             return None;
         }
         Some(Located { value: secret, span })
@@ -159,12 +151,12 @@ impl<'a> Compiler<'a> {
     /// Hashes a password. Clients hash its characters, not its bytes.
     fn password(&self, at: &Located<Secret>) -> PasswordHash {
         let text = std::str::from_utf8(at.value.as_bytes()).unwrap_or_else(|_| {
-            self.notes.error(Code::Secret, at.span.clone(), "the password is not UTF-8");
+            self.notes.error(Code::Secret, &at.span, "the password is not UTF-8");
             ""
         });
         if text.chars().count() > PASSWORD_CHARACTERS_MAX {
             let text = format!("the password has more than {PASSWORD_CHARACTERS_MAX} characters");
-            self.notes.error(Code::Secret, at.span.clone(), text);
+            self.notes.error(Code::Secret, &at.span, text);
         }
         PasswordHash::of(text)
     }
@@ -183,7 +175,7 @@ impl<'a> Compiler<'a> {
                 _ => continue,
             };
             let text = format!("{name:?} is not a valid user name");
-            self.notes.add(Diagnostic::error(Code::Value, span.clone(), text).help(help));
+            self.notes.error(Code::Value, span, text).help(help);
         }
     }
 
@@ -196,27 +188,34 @@ impl<'a> Compiler<'a> {
         ] {
             let needs = |connection: &Connection| match kind {
                 // Without any password in the file, the users are those of `pontoon user`.
-                SecretKind::Password if self.dialect >= Dialect::V2 && gateway.users.is_empty() => false,
+                SecretKind::Password if self.is_v2() && gateway.users.is_empty() => false,
                 SecretKind::Password => matches!(connection.remote_auth, Auth::Eap),
                 _ => connection.uses_psk(),
             };
-            let wanted: Vec<(&Range<usize>, &Connection, &IdPattern)> = (spans
-                .iter()
-                .zip(&gateway.connections))
-            .filter(|(_, connection)| needs(connection))
-            .map(|(span, connection)| (span, connection, connection.peer_patterns().next().unwrap_or(&any)))
-            .collect();
+            let needing = spans.iter().zip(&gateway.connections).filter(|(_, it)| needs(it));
+            let wanted: Vec<_> =
+                needing.map(|(span, it)| (span, it, it.peer_patterns().next().unwrap_or(&any))).collect();
             let missing = gateway.without_secret(kind, wanted.iter().map(|(.., pattern)| *pattern));
             for (span, Connection { name, local_id, .. }, pattern) in wanted {
                 if missing.contains(pattern) && !gateway.has_secret_of(kind, local_id) {
-                    let or =
-                        if kind == SecretKind::Password { ", or run  pontoon user add NAME" } else { "" };
-                    let help = format!(
-                        "add  [secrets.NAME] with ids = [{:?}] and {key} = {{ file = \"…\" }}{or}",
-                        pattern.0
-                    );
-                    let text = format!("{text} of connection {name:?}");
-                    self.notes.add(Diagnostic::warning(Code::Reference, span.clone(), text).help(help));
+                    let [or, section, entry] = match kind {
+                        SecretKind::Password => [
+                            ", or run  pontoon user add NAME",
+                            "an eap section for each user",
+                            "USER : EAP \"…\"  to ipsec.secrets for each user",
+                        ],
+                        _ => [
+                            "",
+                            "an ike section with the peer's id",
+                            "IDENTITY : PSK \"…\"  to ipsec.secrets",
+                        ],
+                    };
+                    let keys = format!("ids = [{:?}] and {key} = {{ file = \"…\" }}", pattern.0);
+                    self.notes
+                        .warning(Code::Reference, span, format!("{text} of connection {name:?}"))
+                        .toml_help(format!("add  [secrets.NAME] with {keys}{or}"))
+                        .ipsec_conf_help(format!("add  {entry}"))
+                        .help(format!("add {section} to  secrets {{ … }}"));
                 }
             }
         }
@@ -224,33 +223,29 @@ impl<'a> Compiler<'a> {
 }
 
 impl Warnings {
-    fn add(&mut self, warning: Diagnostic) {
-        if !self.repeat(&warning.text) {
-            self.0.push((warning, 0));
+    fn add(&mut self, at: &Range<usize>, text: &'static str, help: &str) {
+        if !self.repeat(text) {
+            self.0.push((Located { value: text, span: at.clone() }, help.to_owned(), 0));
         }
     }
 
     /// Counts another warning with this text. Returns false if there is no first one.
     fn repeat(&mut self, text: &str) -> bool {
-        self.0.iter_mut().find(|(first, _)| first.text == text).map(|(_, more)| *more += 1).is_some()
+        self.0.iter_mut().find(|(first, ..)| first.value == text).map(|(.., more)| *more += 1).is_some()
     }
 
     fn if_short(&mut self, Located { value: psk, span }: Located<Secret>, advised: usize) -> Secret {
         if psk.len() < advised {
             let text = "the secret is short: it can be guessed offline from a recorded IKE_AUTH";
-            self.add(
-                Diagnostic::warning(Code::Secret, span, text).help("generate one:  openssl rand -base64 32"),
-            );
+            self.add(&span, text, "generate one:  openssl rand -base64 32");
         }
         psk
     }
 
     fn report(self, notes: &Notes) {
-        for (mut warning, more) in self.0 {
-            if more > 0 {
-                warning.text += &format!(" (and {more} more)");
-            }
-            notes.add(warning);
+        for (Located { value: text, span }, help, more) in self.0 {
+            let text = if more > 0 { &format!("{text} (and {more} more)") } else { text };
+            notes.warning(Code::Secret, &span, text).help(help);
         }
     }
 }

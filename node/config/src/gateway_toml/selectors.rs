@@ -3,14 +3,14 @@
 use std::net::Ipv4Addr;
 
 use ipsec::limits::SELECTORS_PER_SIDE;
-use ipsec::policy::{Dialect, Dynamic, Network, Routing, Selector};
+use ipsec::policy::{Dynamic, Network, Routing, Selector};
 
 use super::Compiler;
 use super::enforceable::reserved_block;
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::{Code, InvalidValue};
+use crate::model::{Located, values};
 use crate::networks;
-use crate::reader::{Located, Reader};
-use crate::suites::InvalidValue;
+use crate::reader::Reader;
 
 /// The fields of `Child` that say which packets it carries.
 pub(super) struct Traffic {
@@ -27,8 +27,8 @@ struct Entry {
 }
 
 impl<'a> Compiler<'a> {
-    pub(super) fn traffic(&self, table: &mut Reader<'a, '_>, has_pool: bool) -> Traffic {
-        let is_v2 = self.dialect >= Dialect::V2;
+    pub(super) fn traffic(&self, table: &mut Reader<'a>, has_pool: bool) -> Traffic {
+        let is_v2 = self.is_v2();
         let has_local = table.has("local_ts");
         if table.is_empty_list("local_ts") || !has_local && !is_v2 {
             table.missing("local_ts", "local_ts = [\"10.10.0.0/24\"]");
@@ -44,13 +44,12 @@ impl<'a> Compiler<'a> {
             remote_ts.iter().for_each(|at| self.routable(&at.value, &at.span));
             if !table.has("remote_ts") && !has_pool {
                 let text = format!("{} has no remote_ts, and its connection has no pool", table.path);
-                self.notes.add(Diagnostic::error(Code::Missing, table.span.clone(), text).help(
-                    "add  remote_ts = [\"10.20.0.0/16\"], or a pool to use the client's assigned address",
-                ));
+                let help =
+                    "add  remote_ts = [\"10.20.0.0/16\"], or a pool to use the client's assigned address";
+                self.notes.error(Code::Missing, table.span, text).help(help);
             }
             Routing::default()
         };
-        let values = |list: Vec<Located<Selector>>| list.into_iter().map(|at| at.value).collect();
         Traffic {
             local_ts: values(local_ts),
             remote_ts: values(remote_ts),
@@ -62,10 +61,10 @@ impl<'a> Compiler<'a> {
     /// Returns the fixed and the dynamic entries of a key.
     fn selectors(
         &self,
-        table: &mut Reader<'a, '_>,
+        table: &mut Reader<'a>,
         key: &'static str,
     ) -> (Vec<Located<Selector>>, Vec<Selector>) {
-        let read = if self.dialect >= Dialect::V2 { entry } else { fixed_entry };
+        let read = if self.is_v2() { entry } else { fixed_entry };
         let entries = table.list(key, read).unwrap_or_default();
         let help = "merge adjacent networks, or split them over several children";
         self.at_most(&entries, SELECTORS_PER_SIDE, key, help);
@@ -76,7 +75,7 @@ impl<'a> Compiler<'a> {
         )
     }
 
-    fn routing(&self, table: &mut Reader<'a, '_>, remote_ts: &[Located<Selector>]) -> Routing {
+    fn routing(&self, table: &mut Reader<'a>, remote_ts: &[Located<Selector>]) -> Routing {
         let priority = table.integer("priority", 0..=u32::MAX as usize);
         let priority = priority.map_or(Routing::DEFAULT_PRIORITY, |priority| priority as u32);
         let Some(routes) = table.list("routes", networks::network) else {
@@ -88,10 +87,10 @@ impl<'a> Compiler<'a> {
             if remote_ts.iter().all(|remote| remote.value.intersect(&selector).is_none()) {
                 let text = format!("the route {} is outside remote_ts, so no SA can carry it", route.value);
                 let help = "add the network to remote_ts; a route-based tunnel has 0.0.0.0/0 or ::/0 there";
-                self.notes.add(Diagnostic::error(Code::Conflict, route.span.clone(), text).help(help));
+                self.notes.error(Code::Conflict, &route.span, text).help(help);
             }
         }
-        Routing { routes: Some(routes.into_iter().map(|at| at.value).collect()), priority }
+        Routing { routes: Some(values(routes)), priority }
     }
 
     /// Returns the routes of a child without `routes`: `None` for all of `remote_ts`, or else the entries that are not
@@ -102,14 +101,12 @@ impl<'a> Compiler<'a> {
         let first = wide.first()?;
         let text = format!("{} is not routed: it would capture the default route of every node", first.value);
         let help = "list the networks to send into this tunnel:  routes = [\"10.20.0.0/16\"]";
-        self.notes.add(Diagnostic::warning(Code::Advice, first.span.clone(), text).help(help));
-        Some(
-            routable
-                .iter()
-                .filter_map(|at| networks::cover(at.value.start, at.value.end))
-                .flatten()
-                .collect(),
-        )
+        let key = self.notes.key("remote_ts", &first.span);
+        self.notes.advice(&first.span, text).toml_help(help).help(format!(
+            "list the networks behind the peer in {key}, or add routes after `pontoon config import`"
+        ));
+        let networks = routable.iter().filter_map(|at| networks::cover(at.value.start, at.value.end));
+        Some(networks.flatten().collect())
     }
 }
 
@@ -119,23 +116,19 @@ fn fixed_entry(text: &str) -> Result<Entry, InvalidValue> {
 
 /// Parses a traffic selector, or `dynamic` with an optional protocol and ports.
 fn entry(text: &str) -> Result<Entry, InvalidValue> {
-    match text.strip_prefix("dynamic").filter(|ports| ports.is_empty() || ports.starts_with('[')) {
-        Some(ports) => {
-            let placeholder = Ipv4Addr::UNSPECIFIED.to_string();
-            let in_own_words = |text: String| text.replace(&placeholder, "dynamic");
-            let selector = networks::selector(&format!("{placeholder}{ports}"))
-                .map_err(|(what, help)| (in_own_words(what), in_own_words(help)))?;
-            Ok(Entry { selector, is_dynamic: true })
-        }
-        None => fixed_entry(text),
+    let (addresses, ports) = networks::split_selector(text)?;
+    if addresses != "dynamic" {
+        return fixed_entry(text);
     }
+    let selector = networks::with_ports(Selector::host(Ipv4Addr::UNSPECIFIED.into()), ports)?;
+    Ok(Entry { selector, is_dynamic: true })
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
 
-    use ipsec::policy::Gateway;
+    use ipsec::policy::{Dialect, Gateway};
 
     use super::*;
     use crate::GatewaySource;

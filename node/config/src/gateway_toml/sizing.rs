@@ -1,15 +1,15 @@
 //! Reads `mtu` and `copy_df` of a connection.
 
 use ipsec::esp::pmtu::{IPV4_MTU_MIN, PATH_MTU_MAX};
-use ipsec::policy::{Dialect, Sizing};
+use ipsec::policy::Sizing;
 
 use super::Compiler;
 use crate::reader::Reader;
 
 impl<'a> Compiler<'a> {
-    pub(super) fn sizing(&self, table: &mut Reader<'a, '_>) -> Sizing {
+    pub(super) fn sizing(&self, table: &mut Reader<'a>) -> Sizing {
         // Without `mtu` as a remedy, DF would break the paths that drop ICMP but pass fragments.
-        if self.dialect < Dialect::V2 {
+        if !self.is_v2() {
             return Sizing::default();
         }
         Sizing {

@@ -171,7 +171,7 @@ fn ppk_ids_are_separate_from_peer_identities() {
         (
             "ppk = { required = true }\nstart = \"always\"".to_owned(),
             secret,
-            "its ppk.id is not an exact identity, so no PPK can be selected",
+            "its PPK id is not an exact identity, so no PPK can be selected",
         ),
     ] {
         let messages = diagnose(&with(&ppk, secret));
@@ -192,7 +192,7 @@ fn initiated_connection_requires_exact_peer() {
         (initiating.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to initiate to"),
         (
             initiating.replace("id = \"branch1\"", "id = \"branch*\""),
-            "its remote.id is not an exact identity, so no pre-shared key can be selected",
+            "its remote id is not an exact identity, so no pre-shared key can be selected",
         ),
         (with_pool.replace("start =", "pool = \"a\"\nstart ="), "it has a pool, so only clients initiate it"),
     ] {

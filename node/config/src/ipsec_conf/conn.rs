@@ -13,9 +13,10 @@ use ipsec::policy::{IdPattern, Identity, Matching};
 use super::grammar::{Resolved, Setting};
 use super::keywords::{self, Kind};
 use super::values::{self, is_any};
-use crate::diagnostic::{Code, Diagnostic};
-use crate::swanctl::CredentialDirs;
+use crate::diagnostic::Code;
+use crate::notes::Notes;
 use crate::swanctl::grammar::{Section, Value};
+use crate::swanctl::{CredentialDirs, list};
 
 const IKE_LIFETIME_S: u64 = 3 * 3_600;
 const LIFETIME_S: u64 = 3_600;
@@ -37,7 +38,7 @@ type Keys = Vec<(&'static str, Value)>;
 
 pub struct Translator<'a> {
     pub whole: Section,
-    pub notes: Vec<Diagnostic>,
+    notes: &'a Notes,
     /// The start offsets of the sections in which `right` is the gateway, and of their settings.
     pub swapped: HashSet<usize>,
     setup: Option<Resolved<'a>>,
@@ -55,10 +56,11 @@ impl<'a> Translator<'a> {
         setup: Option<Resolved<'a>>,
         folders: &'a CredentialDirs,
         own: &'a [IpAddr],
+        notes: &'a Notes,
     ) -> Translator<'a> {
         let mut translator = Translator {
             whole: Section::default(),
-            notes: Vec::new(),
+            notes,
             swapped: HashSet::new(),
             setup,
             folders,
@@ -67,7 +69,7 @@ impl<'a> Translator<'a> {
             authorities: Vec::new(),
         };
         if let Some(setup) = &translator.setup {
-            keywords::check(Kind::Setup, setup, &mut translator.notes);
+            keywords::check(Kind::Setup, setup, notes);
         }
         for path in folders.authorities() {
             translator.add_authority(path.strip_prefix(&folders.authority_path("")).unwrap_or(&path));
@@ -79,9 +81,10 @@ impl<'a> Translator<'a> {
         if !self.is_loaded(ca) {
             return;
         }
-        keywords::check(Kind::Ca, ca, &mut self.notes);
+        keywords::check(Kind::Ca, ca, self.notes);
         let Some(file) = ca.get("cacert") else {
-            return self.refuse(Code::Missing, &ca.span, "the ca section has no cacert", "add  cacert=FILE");
+            let help = "add  cacert=FILE";
+            return self.notes.error(Code::Missing, &ca.span, "the ca section has no cacert").help(help);
         };
         self.add_authority(&file.text);
         let mut keys = vec![("cacert", copy(file))];
@@ -94,14 +97,11 @@ impl<'a> Translator<'a> {
     }
 
     pub fn conn(&mut self, mut conn: Resolved<'a>) {
-        if !self.is_loaded(&conn) {
+        if !self.is_loaded(&conn) || keywords::refuse_ikev1(&conn, self.notes) {
             return;
         }
-        if let Some(refusal) = keywords::needs_ikev1(&conn) {
-            return self.notes.push(refusal);
-        }
         self.put_gateway_left(&mut conn);
-        keywords::check(Kind::Conn, &conn, &mut self.notes);
+        keywords::check(Kind::Conn, &conn, self.notes);
         let mut child = self.child(&conn);
         let mode = match conn.text("type") {
             Some("passthrough" | "pass") => Some("pass"),
@@ -134,7 +134,8 @@ impl<'a> Translator<'a> {
     fn is_loaded(&mut self, section: &Resolved<'_>) -> bool {
         if section.get("auto").is_none() && !section.is_template {
             let text = format!("{:?} is left out", section.name);
-            self.warn(&section.span, text, "without  auto=add  strongSwan does not load it either");
+            let help = "without  auto=add  strongSwan does not load it either";
+            self.notes.advice(&section.span, text).help(help);
         }
         section.text("auto").is_some_and(|auto| auto != "ignore")
     }
@@ -157,7 +158,7 @@ impl<'a> Translator<'a> {
         {
             let help =
                 "neither side has an address of this host; if the gateway is the other side, exchange them";
-            self.warn(&left.span, "this side is assumed to be the gateway", help);
+            self.notes.advice(&left.span, "this side is assumed to be the gateway").help(help);
         }
     }
 
@@ -183,19 +184,17 @@ impl<'a> Translator<'a> {
         keys.push((if reauthenticates { "reauth_time" } else { "rekey_time" }, time));
         match (conn.get("rightsourceip"), conn.get("leftsourceip")) {
             (Some(pools), unused) => {
-                let ranges: Vec<&str> = values::list(&pools.text).filter(|it| !it.starts_with('%')).collect();
+                let ranges: Vec<&str> =
+                    list(&pools.text).into_iter().filter(|it| !it.starts_with('%')).collect();
                 keys.push(("pools", value(ranges.join(","), &pools.span)));
                 if let Some(Setting { keyword, span, .. }) = unused {
-                    self.warn(
-                        span,
-                        format!("{keyword} is ignored"),
-                        "as in strongSwan, only one side gets an address",
-                    );
+                    let help = "as in strongSwan, only one side gets an address";
+                    self.notes.ignored(span, keyword).help(help);
                 }
             }
             (None, Some(Setting { keyword, span, .. })) => {
                 let help = "this side is the gateway, which requests no address from its peer";
-                self.refuse(Code::NotBuilt, span, format!("{keyword} is not supported"), help);
+                self.notes.unsupported(span, keyword).help(help);
             }
             (None, None) => {}
         }
@@ -206,11 +205,13 @@ impl<'a> Translator<'a> {
     fn pools(&mut self, conn: &Resolved<'a>) {
         let mut dns = conn.get("rightdns");
         let ranges = conn.get("rightsourceip");
-        for (range, at) in ranges.iter().flat_map(|it| values::list(&it.text).map(|range| (range, &it.span)))
+        for (range, at) in
+            ranges.iter().flat_map(|it| list(&it.text).into_iter().map(|range| (range, &it.span)))
         {
             if range.starts_with('%') {
                 let help = "name a network or a range from which the gateway assigns addresses";
-                self.refuse(Code::NotBuilt, at, format!("addresses from {range} are not supported"), help);
+                let text = format!("addresses from {range} are not supported");
+                self.notes.error(Code::NotBuilt, at, text).help(help);
                 continue;
             }
             let pools = self.whole.open("pools", 0..0);
@@ -221,15 +222,12 @@ impl<'a> Translator<'a> {
                 fill(pool, keys.chain([("addrs", value(range, at))]).collect());
             } else if pool.value("dns").map(|it| &it.text) != servers.map(|it| &it.text) {
                 let text = format!("the name servers are those of the first conn that uses {range}");
-                self.warn(servers.map_or(&conn.span, |it| &it.span), text, "give each conn its own range");
+                let help = "give each conn its own range";
+                self.notes.advice(servers.map_or(&conn.span, |it| &it.span), text).help(help);
             }
         }
         if let Some(Setting { keyword, span, .. }) = dns {
-            self.warn(
-                span,
-                format!("{keyword} is ignored"),
-                "name servers are sent only with an assigned address",
-            );
+            self.notes.ignored(span, keyword).help("name servers are sent only with an assigned address");
         }
     }
 
@@ -266,7 +264,9 @@ impl<'a> Translator<'a> {
                 Some((file, _)) => keys.push(("cacerts", value(file, span))),
                 None => {
                     let help = "write the subject of a certificate in ipsec.d/cacerts or in a ca section";
-                    self.refuse(Code::Reference, span, format!("no CA has the subject {text:?}"), help);
+                    self.notes
+                        .error(Code::Reference, span, format!("no CA has the subject {text:?}"))
+                        .help(help);
                 }
             }
         }
@@ -290,7 +290,7 @@ impl<'a> Translator<'a> {
         if let Some(cert) = conn.get(&format!("{side}cert")) {
             let read = |file| self.folders.certificates(&self.folders.certificate_path(file)).ok();
             let all: Vec<_> =
-                values::list(&cert.text).filter_map(|file| read(file)?.into_iter().next()).collect();
+                list(&cert.text).into_iter().filter_map(|file| read(file)?.into_iter().next()).collect();
             let pattern = id.as_ref().map(|id| IdPattern(id.text.clone()));
             let mut names = all.iter().flat_map(Identity::all_of);
             let is_confirmed = pattern.is_some_and(|pattern| {
@@ -302,7 +302,7 @@ impl<'a> Translator<'a> {
                 if let Some(Setting { keyword, span, .. }) = configured.filter(|_| id.is_some()) {
                     let help =
                         format!("as in strongSwan, the identity is its subject, {:?}", subject.to_string());
-                    self.warn(span, format!("{keyword} is not in the certificate"), help);
+                    self.notes.advice(span, format!("{keyword} is not in the certificate")).help(help);
                 }
                 return (!uses_certificate).then(|| value(subject, &cert.span));
             }
@@ -311,7 +311,9 @@ impl<'a> Translator<'a> {
             && (text.contains(',') || text == "%any4")
         {
             let help = format!("add  {keyword}id=IDENTITY, or  {keyword}id=%any");
-            self.refuse(Code::Missing, span, format!("{keyword}={text} cannot serve as an identity"), help);
+            self.notes
+                .error(Code::Missing, span, format!("{keyword}={text} cannot serve as an identity"))
+                .help(help);
         }
         id
     }
@@ -367,7 +369,9 @@ impl<'a> Translator<'a> {
             return (default, conn.span.clone());
         };
         let invalid = |help| {
-            self.refuse(Code::Value, span, format!("{text:?} is not a valid value for {keyword}"), help)
+            self.notes
+                .error(Code::Value, span, format!("{text:?} is not a valid value for {keyword}"))
+                .help(help)
         };
         (parse(text).map_err(invalid).unwrap_or(default), span.clone())
     }
@@ -378,14 +382,6 @@ impl<'a> Translator<'a> {
         if let [only] = certificates.as_slice() {
             self.authorities.push((file.to_owned(), Identity::subject_of(only)));
         }
-    }
-
-    fn refuse(&mut self, code: Code, at: &Range<usize>, text: impl Into<String>, help: impl Into<String>) {
-        self.notes.push(Diagnostic::error(code, at.clone(), text).help(help));
-    }
-
-    fn warn(&mut self, at: &Range<usize>, text: impl Into<String>, help: impl Into<String>) {
-        self.notes.push(Diagnostic::warning(Code::Advice, at.clone(), text).help(help));
     }
 }
 

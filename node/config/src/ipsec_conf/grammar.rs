@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::path::Path;
 
-use super::files::{Files, INVALID};
 use super::keywords::{self, Kind};
-use super::secrets;
-use crate::diagnostic::{Code, Diagnostic};
+use super::{INCLUDES, secrets};
+use crate::diagnostic::Code;
+use crate::files::{Files, INVALID, unquote};
+use crate::notes::Notes;
 
 const DEFAULT: &str = "%default";
 /// Maximum number of sections that one section inherits from, directly or not.
@@ -91,17 +92,14 @@ impl Sections {
         let kind = match (first.text.as_str(), rest) {
             (_, [equals, value @ ..]) if equals.is_equals => {
                 if !is_indented {
-                    files.syntax_error(
-                        first.span.clone(),
-                        "the setting is not indented",
-                        "start the line with a tab",
-                    );
+                    let help = "start the line with a tab";
+                    files.syntax_error(&first.span, "the setting is not indented").help(help);
                 }
                 return self.setting(files, first, value);
             }
             ("version", _) => return,
             ("include", [pattern]) => {
-                for included in files.included(path, &pattern.text, &pattern.span, depth) {
+                for included in files.included(path, (&pattern.text, &pattern.span), depth, &INCLUDES) {
                     if let Some(content) = files.read(&included, &pattern.span) {
                         self.parse(files, &included, &content, depth + 1);
                     }
@@ -112,24 +110,17 @@ impl Sections {
             ("conn", [_]) => Kind::Conn,
             ("ca", [_]) => Kind::Ca,
             ("conn" | "ca", _) => {
-                return files.syntax_error(
-                    first.span.start..end,
-                    "the section needs one name",
-                    "as in  conn office",
-                );
+                let help = "as in  conn office";
+                return files.syntax_error(&(first.span.start..end), "the section needs one name").help(help);
             }
             _ => {
                 files.hide(first.span.end..end);
                 let help = "write  conn NAME  or an indented  keyword=value; secrets belong in ipsec.secrets";
-                return files.syntax_error(
-                    first.span.clone(),
-                    "this is neither a section nor a setting",
-                    help,
-                );
+                return files.syntax_error(&first.span, "this is neither a section nor a setting").help(help);
             }
         };
         if is_indented {
-            files.syntax_error(first.span.clone(), "the section is indented", "start it in the first column");
+            files.syntax_error(&first.span, "the section is indented").help("start it in the first column");
         }
         let Token { text: name, span, .. } = &rest[0];
         let index = *self.by_name.entry((kind, name.clone())).or_insert(self.all.len());
@@ -145,29 +136,29 @@ impl Sections {
         let Some(section) = self.current.map(|index| &mut self.all[index]) else {
             files.hide(span.unwrap_or_default());
             let help = "start a section above it:  conn NAME";
-            return files.syntax_error(keyword.span.clone(), "the setting is outside any section", help);
+            return files.syntax_error(&keyword.span, "the setting is outside any section").help(help);
         };
         let name = keywords::main_spelling(&keyword.text);
-        if let Some(unknown) = keywords::unknown(section.kind, name, &keyword.span) {
+        if keywords::refuse_unknown(section.kind, name, &keyword.span, &files.notes) {
             // Other programs keep secrets in this file.
             files.hide(span.unwrap_or_default());
-            return files.diagnostics.push(unknown);
+            return;
         }
         let span = span.unwrap_or(keyword.span.clone());
         if value.iter().any(|token| token.is_equals) {
             let help = "put the value in double quotes, and each setting on its own line";
-            return files.syntax_error(span, "the value contains an equals sign", help);
+            return files.syntax_error(&span, "the value contains an equals sign").help(help);
         }
         let text = value.iter().map(|token| token.text.as_str()).collect::<Vec<_>>().join(" ");
         if text.contains(INVALID) {
-            return files.syntax_error(span, "the value is not UTF-8", "save the file as UTF-8");
+            return files.syntax_error(&span, "the value is not UTF-8").help("save the file as UTF-8");
         }
         let setting = Setting { keyword: keyword.text.clone(), text, span };
         match name {
             "also" if setting.text.is_empty() || setting.text == DEFAULT => {}
             "also" if section.name == DEFAULT => {
-                let warning = Diagnostic::warning(Code::Advice, setting.span, "also is ignored");
-                files.diagnostics.push(warning.help("as in strongSwan, %default inherits nothing"));
+                let help = "as in strongSwan, %default inherits nothing";
+                files.notes.ignored(&setting.span, "also").help(help);
             }
             "also" => section.also.push(setting),
             _ => drop(section.settings.insert(name.to_owned(), setting)),
@@ -175,7 +166,7 @@ impl Sections {
     }
 
     /// Returns the sections of one kind, without `%default`.
-    pub fn resolve(&self, kind: Kind, notes: &mut Vec<Diagnostic>) -> Vec<Resolved<'_>> {
+    pub fn resolve(&self, kind: Kind, notes: &Notes) -> Vec<Resolved<'_>> {
         let of_kind = || self.all.iter().enumerate().filter(|(_, section)| section.kind == kind);
         let templates: HashSet<&str> =
             of_kind().flat_map(|(_, section)| &section.also).map(|also| also.text.as_str()).collect();
@@ -203,18 +194,11 @@ impl Sections {
 
     /// Appends a section after its ancestors, so that later entries take precedence: a section over its ancestors, and a
     /// later `also` over an earlier one. `path` holds the sections that led here.
-    fn add_lineage(
-        &self,
-        index: usize,
-        path: &mut Vec<usize>,
-        lineage: &mut Vec<usize>,
-        notes: &mut Vec<Diagnostic>,
-    ) {
+    fn add_lineage(&self, index: usize, path: &mut Vec<usize>, lineage: &mut Vec<usize>, notes: &Notes) {
         let section = &self.all[index];
         path.push(index);
         for (count, also) in section.also.iter().enumerate() {
-            let mut refuse =
-                |text: String| notes.push(Diagnostic::error(Code::Reference, also.span.clone(), text));
+            let refuse = |text: String| _ = notes.error(Code::Reference, &also.span, text);
             match self.by_name.get(&(section.kind, also.text.clone())) {
                 _ if count.max(path.len() + lineage.len()) > ANCESTORS_MAX => {
                     refuse(format!("a section may inherit from at most {ANCESTORS_MAX} others"));
@@ -286,29 +270,13 @@ impl Lexer<'_> {
     }
 
     fn quoted(&mut self, files: &mut Files) -> Option<String> {
-        let mut text = String::new();
-        let mut rest = self.text[self.at + 1..].chars();
-        while let Some(c) = rest.next() {
-            match c {
-                '"' => {
-                    self.at = self.text.len() - rest.as_str().len();
-                    return Some(text);
-                }
-                '\\' => match rest.next() {
-                    Some('n') => text.push('\n'),
-                    Some('r') => text.push('\r'),
-                    Some('t') => text.push('\t'),
-                    // Line continuation.
-                    Some('\n') | None => {}
-                    Some(c) => text.push(c),
-                },
-                c => text.push(c),
-            }
+        let ((text, length), at) = (unquote(&self.text[self.at..], &[]), self.base + self.at);
+        if length.is_none() {
+            let help = "add the closing double quote";
+            files.syntax_error(&(at..at + 1), "unterminated quoted string").help(help);
         }
-        let at = self.base + self.at;
-        files.syntax_error(at..at + 1, "unterminated quoted string", "add the closing double quote");
-        self.at = self.text.len();
-        None
+        self.at = length.map_or(self.text.len(), |length| self.at + length);
+        length.map(|_| text)
     }
 
     fn skip(&mut self, of: impl Fn(char) -> bool) {

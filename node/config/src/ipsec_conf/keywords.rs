@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use super::grammar::{Resolved, Setting};
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::Code;
+use crate::notes::Notes;
 use crate::reader::nearest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -158,13 +159,11 @@ pub fn of_other_side(keyword: &str) -> &str {
     KEYWORDS[&Kind::Conn].get_key_value(&other).map_or(keyword, |(known, _)| known.as_str())
 }
 
-/// Returns the error for a keyword that a section of this kind cannot have.
-pub fn unknown(kind: Kind, keyword: &str, span: &Range<usize>) -> Option<Diagnostic> {
+/// Reports a keyword that a section of this kind cannot have, and returns true for it.
+pub fn refuse_unknown(kind: Kind, keyword: &str, span: &Range<usize>, notes: &Notes) -> bool {
     if KEYWORDS[&kind].contains_key(keyword) {
-        return None;
+        return false;
     }
-    let error =
-        Diagnostic::error(Code::UnknownKey, span.clone(), format!("unknown ipsec.conf keyword {keyword}"));
     let sections =
         [(Kind::Conn, "a conn section"), (Kind::Setup, "config setup"), (Kind::Ca, "a ca section")];
     let help = match sections.iter().find(|(other, _)| KEYWORDS[other].contains_key(keyword)) {
@@ -177,38 +176,35 @@ pub fn unknown(kind: Kind, keyword: &str, span: &Range<usize>) -> Option<Diagnos
             None => "strongSwan ignores it; remove it".to_owned(),
         },
     };
-    Some(error.help(help))
+    notes.error(Code::UnknownKey, span, format!("unknown ipsec.conf keyword {keyword}")).help(help);
+    true
 }
 
 /// Reports the settings of a section that are invalid, ignored or refused.
-pub fn check(kind: Kind, section: &Resolved<'_>, notes: &mut Vec<Diagnostic>) {
-    for (name, Setting { keyword, text, span }) in
-        section.settings.iter().map(|(name, setting)| (*name, *setting))
-    {
+pub fn check(kind: Kind, section: &Resolved<'_>, notes: &Notes) {
+    for (name, Setting { keyword, text, span }) in &section.settings {
         let is_in = |values: &[&str]| values.contains(&text.as_str());
-        notes.push(match KEYWORDS[&kind].get(name) {
+        match KEYWORDS[&kind].get(*name) {
             Some(Read(valid)) if !valid.is_empty() && !is_in(valid) => {
                 let text = format!("{text:?} is not a valid value for {keyword}");
-                Diagnostic::error(Code::Value, span.clone(), text).help(valid.join(", "))
+                notes.error(Code::Value, span, text).help(valid.join(", "));
             }
-            Some(Ignored(quiet, why)) if !is_in(quiet) => {
-                Diagnostic::warning(Code::Advice, span.clone(), format!("{keyword} is ignored")).help(*why)
-            }
+            Some(Ignored(quiet, why)) if !is_in(quiet) => notes.ignored(span, keyword).help(*why),
             Some(Refused(quiet, why)) if !is_in(quiet) => {
-                let text = format!("{keyword}={} is not supported", text.escape_debug());
-                Diagnostic::error(Code::NotBuilt, span.clone(), text).help(*why)
+                notes.unsupported(span, &format!("{keyword}={}", text.escape_debug())).help(*why);
             }
-            _ => continue,
-        });
+            _ => {}
+        }
     }
 }
 
-/// Returns the error for a `conn` that needs IKEv1.
-pub fn needs_ikev1(conn: &Resolved<'_>) -> Option<Diagnostic> {
+/// Reports a `conn` that needs IKEv1, and returns true for it.
+pub fn refuse_ikev1(conn: &Resolved<'_>, notes: &Notes) -> bool {
     let mut all =
         ["keyexchange", "leftauth", "rightauth", "authby"].into_iter().filter_map(|name| conn.get(name));
-    let Setting { keyword, text, span } =
-        all.find(|it| it.text == "ikev1" || it.text.starts_with("xauth"))?;
-    let error = Diagnostic::error(Code::NotBuilt, span.clone(), format!("{keyword}={text} is not supported"));
-    Some(error.help(format!("{IKEV1}: move the peer to IKEv2, or set  auto=ignore")))
+    let found = all.find(|it| it.text == "ikev1" || it.text.starts_with("xauth"));
+    let Some(Setting { keyword, text, span }) = found else { return false };
+    let help = format!("{IKEV1}: move the peer to IKEv2, or set  auto=ignore");
+    notes.unsupported(span, &format!("{keyword}={text}")).help(help);
+    true
 }

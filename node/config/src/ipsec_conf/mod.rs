@@ -2,16 +2,14 @@
 //!
 //! ```text
 //!   ipsec.conf + includes ──grammar──> sections ──keywords, conn──┐
-//!   ipsec.secrets + includes ──secrets──> entries ────────────────┴──> swanctl::translate ──> messages
+//!   ipsec.secrets + includes ──secrets──> entries ────────────────┴──> swanctl::translate
 //! ```
 //!
 //! Every value keeps its location in the original files, so diagnostics point there.
 
 mod conn;
-mod files;
 mod grammar;
 mod keywords;
-mod messages;
 mod secrets;
 mod values;
 
@@ -19,18 +17,21 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use conn::Translator;
-use files::Files;
 use grammar::Sections;
 use ipsec::policy::Dialect;
 use keywords::Kind;
 use node_api::error::UserError;
 use toml::de::DeTable;
 
-use super::diagnostic::{Code, Diagnostic};
 use super::source::{Loaded, read_text};
 use super::swanctl::grammar::Section;
 use super::swanctl::{self, CredentialDirs};
 use super::{NodeConfig, node_toml};
+use crate::diagnostic::Code;
+use crate::files::{Files, IncludeRules, statements};
+use crate::notes::Format;
+
+const INCLUDES: IncludeRules = IncludeRules { files_max: 16_384, depth_max: 10, is_strict: true };
 
 /// Detects the format by a line that starts a section. A file without one, which may only include others, is known by
 /// its name.
@@ -67,12 +68,6 @@ pub fn refuse_secrets(path: &Path, text: &str) -> Result<(), UserError> {
         .hint(hint))
 }
 
-/// Iterates over the lines without comments and indentation, except empty ones.
-fn statements(text: &str) -> impl Iterator<Item = &str> {
-    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
-    lines.map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty())
-}
-
 /// Reads an `ipsec.conf` with its includes, and the `ipsec.secrets` and `ipsec.d` next to it.
 /// `service` holds the service addresses, if the caller knows them.
 pub fn load(path: &Path, text: &str, dialect: Dialect, service: Vec<IpAddr>) -> Loaded {
@@ -90,40 +85,27 @@ fn load_on(path: &Path, text: &str, dialect: Dialect, own: &[IpAddr]) -> Loaded 
     {
         Some(found) => secrets::parse(&mut files, found, &(0..0), 0, &mut entries),
         None => {
-            let missing =
-                Diagnostic::warning(Code::File, 0..0, "there is no ipsec.secrets next to this file");
-            files
-                .diagnostics
-                .push(missing.help("copy it here: it has the pre-shared keys and names the private keys"));
+            let text = "there is no ipsec.secrets next to this file";
+            let help = "copy it here: it has the pre-shared keys and names the private keys";
+            files.notes.warning(Code::File, &(0..0), text).help(help);
         }
     }
-    let (shown, mut notes) = files.finish();
     let [mut setup, authorities, connections] =
-        [Kind::Setup, Kind::Ca, Kind::Conn].map(|kind| sections.resolve(kind, &mut notes));
+        [Kind::Setup, Kind::Ca, Kind::Conn].map(|kind| sections.resolve(kind, &files.notes));
 
     let mut secrets = Section::default();
     secrets::write(entries, &mut secrets);
     let folders = CredentialDirs::of_ipsec_d(base).with_secrets(&secrets);
-    let mut translator = Translator::new(setup.pop(), &folders, own);
+    let mut translator = Translator::new(setup.pop(), &folders, own, &files.notes);
     authorities.iter().for_each(|ca| translator.ca(ca));
     connections.into_iter().for_each(|conn| translator.conn(conn));
     let (mut whole, swapped) = (translator.whole, translator.swapped);
-    notes.extend(translator.notes);
     *whole.open("secrets", 0..0) = secrets;
     // A file with secrets and no connection is a mistake here, unlike a `swanctl.conf` of that shape.
     whole.open("connections", 0..0);
 
-    let has_errors = notes.iter().any(Diagnostic::is_error);
-    let mut loaded = swanctl::translate(shown, whole, notes, base, CredentialDirs::of_ipsec_d(base), dialect);
-    let diagnostics = &mut loaded.report.diagnostics;
-    diagnostics.retain(|it| !(has_errors && it.text.contains("defines no connection")));
-    diagnostics.iter_mut().for_each(|it| {
-        let is_swapped = swapped.contains(&it.span.start);
-        messages::reword(it, is_swapped);
-    });
-    // `mark` stands for two keys.
-    diagnostics.dedup();
-    loaded
+    let format = Format::IpsecConf(swapped.into());
+    swanctl::translate(files, whole, format, base, CredentialDirs::of_ipsec_d(base), dialect)
 }
 
 /// Returns the addresses of this host and, on a node, the service addresses, which another node may hold at the moment.

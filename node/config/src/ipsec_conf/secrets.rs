@@ -14,8 +14,8 @@ use std::path::Path;
 
 use crypto::Secret;
 
-use super::files::{Files, INVALID};
-use crate::diagnostic::{Code, Diagnostic};
+use super::INCLUDES;
+use crate::files::{Files, INVALID};
 use crate::swanctl::decode_secret;
 use crate::swanctl::grammar::{Section, Value};
 
@@ -90,14 +90,14 @@ pub fn parse(files: &mut Files, path: &Path, from: &Range<usize>, depth: usize, 
             line.at += "include ".len();
             let Ok(Some((pattern, _))) = line.word() else { continue };
             files.show(line.base, &line.text[..line.at]);
-            for included in files.included(path, &pattern.text, &pattern.span, depth) {
+            for included in files.included(path, (&pattern.text, &pattern.span), depth, &INCLUDES) {
                 parse(files, &included, &pattern.span, depth + 1, entries);
             }
             continue;
         }
         match line.entry(files) {
             Ok(entry) => entries.extend(entry),
-            Err(text) => files.syntax_error(whole, text, SHAPE),
+            Err(text) => files.syntax_error(&whole, text).help(SHAPE),
         }
     }
 }
@@ -132,28 +132,24 @@ impl Line<'_> {
         let kind = self.word()?.map(|(kind, _)| kind).filter(|kind| TYPES.contains(&kind.text.as_str()));
         let kind = kind.ok_or("the type must be PSK, EAP, XAUTH, RSA, ECDSA, PKCS8 or P12")?;
         files.show(self.base, &self.text[..self.at]);
-        let mut refuse = |span: &Range<usize>, text: String, help: &str| {
-            files.diagnostics.push(Diagnostic::error(Code::NotBuilt, span.clone(), text).help(help));
+        let refuse = |word: &str, help: &str| {
+            files.notes.unsupported(&kind.span, word).help(help);
             Ok(None)
         };
-        let unsupported = format!("{} is not supported", kind.text);
         let prefix = match kind.text.as_str() {
             "PSK" => "ike",
             "EAP" | "XAUTH" => "eap",
             "RSA" | "ECDSA" | "PKCS8" => "private",
             "P12" => "pkcs12",
-            "NTLM" => {
-                return refuse(&kind.span, unsupported, "give the password itself:  USER : EAP \"password\"");
-            }
-            "PIN" => return refuse(&kind.span, unsupported, "keys on tokens cannot be used: use a file"),
-            _ => return refuse(&kind.span, unsupported, "use an RSA, ECDSA or Ed25519 key"),
+            "NTLM" => return refuse(&kind.text, "give the password itself:  USER : EAP \"password\""),
+            "PIN" => return refuse(&kind.text, "keys on tokens cannot be used: use a file"),
+            _ => return refuse(&kind.text, "use an RSA, ECDSA or Ed25519 key"),
         };
         let is_key = matches!(prefix, "private" | "pkcs12");
         let file = if is_key { Some(self.word()?.ok_or("the entry names no key file")?.0) } else { None };
         let visible = &self.text[..self.at];
         if is_key && self.has_more() && self.rest().split_ascii_whitespace().next() == Some("%prompt") {
-            let text = "%prompt is not supported".to_owned();
-            return refuse(&kind.span, text, "write the passphrase behind the file name");
+            return refuse("%prompt", "write the passphrase behind the file name");
         }
         let secret = self.secret()?;
         if secret.is_none() && !is_key {
@@ -162,10 +158,8 @@ impl Line<'_> {
         files.show(self.base, visible);
         if self.has_more() {
             let span = self.base + self.at..self.base + self.text.len();
-            let warning = Diagnostic::warning(Code::Advice, span, "the text behind the secret is ignored");
-            files
-                .diagnostics
-                .push(warning.help("a secret with spaces needs quotes, and cannot contain that quote"));
+            let help = "a secret with spaces needs quotes, and cannot contain that quote";
+            files.notes.ignored(&span, "the text behind the secret").help(help);
         }
         Ok(Some(Entry { prefix, span: kind.span, owners, file, secret }))
     }

@@ -24,11 +24,7 @@ struct Read {
 /// Reads the first of `files` on a gateway with the address 192.0.2.1.
 fn read_files(files: &[(&str, &str)]) -> Read {
     let dir = tempfile::tempdir().unwrap();
-    for (name, text) in files {
-        let path = dir.path().join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
-    }
+    crate::testing::write(dir.path(), files);
     let (path, text) = (dir.path().join(files[0].0), files[0].1);
     assert!(is_ipsec_conf(&path, text));
     let loaded = load_on(&path, text, Dialect::V2, &[IpAddr::from([192, 0, 2, 1])]);
@@ -281,6 +277,12 @@ conn old
 }
 
 #[test]
+fn messages_keep_names_that_resemble_keys() {
+    let errors = read(&format!("{SITE} also=local_ts\n leftsubnet=remote_ts\n"), SECRETS).errors();
+    assert_eq!(errors, ["8: section local_ts is not defined", "9: remote_ts is not a network"]);
+}
+
+#[test]
 fn secrets_are_never_shown() {
     let dir = tempfile::tempdir().unwrap();
     for line in [
@@ -326,7 +328,7 @@ fn other_formats_are_not_mistaken() {
 #[test]
 fn loops_and_empty_files_are_errors() {
     let looped = read(&format!("{SITE}include ipsec.conf\ninclude ipsec.conf\n"), SECRETS);
-    assert_eq!(looped.errors(), ["8: too many files are included"]);
+    assert_eq!(looped.errors(), ["8: includes are nested more than 10 deep; does a file include itself?"]);
     let chain: String = (0..100).map(|n| format!("conn c{n}\n also=c{}\n", n + 1)).collect();
     assert!(read(&format!("{chain}conn c100\n"), SECRETS).errors()[0].contains("at most 64"));
     assert!(read("config setup\n", SECRETS).errors()[0].contains("defines no connection"));

@@ -1,8 +1,6 @@
 //! Pure functions that translate `ipsec.conf` values to the syntax of `swanctl.conf`.
 
-pub fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
+use crate::swanctl::list;
 
 /// Returns true for an address or an identity that stands for any.
 pub fn is_any(text: &str) -> bool {
@@ -42,7 +40,7 @@ pub fn selectors(subnets: Option<&str>, protoport: Option<&str>) -> String {
             (_, port) => format!("{network}[{protocol}/{}]", port.trim_start_matches('%')),
         }
     };
-    list(subnets.unwrap_or("%dynamic")).map(selector).collect::<Vec<_>>().join(",")
+    list(subnets.unwrap_or("%dynamic")).into_iter().map(selector).collect::<Vec<_>>().join(",")
 }
 
 pub fn integer(text: &str) -> Result<u64, &'static str> {

@@ -14,8 +14,8 @@ use crypto::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 use ipsec::policy::Identity;
 
 use super::grammar::Section;
+use crate::diagnostic::{InvalidValue, invalid};
 use crate::source::{CRL_LEN_MAX, FILE_LEN_MAX, read_bounded};
-use crate::suites::InvalidValue;
 
 /// Maximum number of certificates in a chain built from the CA directory.
 const CHAIN_MAX: usize = 8;
@@ -62,6 +62,7 @@ pub struct CredentialDirs {
 }
 
 /// A local certificate and its key.
+#[derive(Clone)]
 pub struct CredentialFiles {
     /// The value of `cert`; empty for a raw key.
     pub certificate: String,
@@ -183,6 +184,11 @@ impl CredentialDirs {
         if all.is_empty() { Err(format!("{file} contains no certificate")) } else { Ok(all) }
     }
 
+    /// Returns the certificates of those files that are readable.
+    pub fn certificates_in(&self, files: &[String]) -> Vec<Certificate> {
+        files.iter().filter_map(|file| self.certificates(file).ok()).flatten().collect()
+    }
+
     /// Returns the CRLs in the CRL directory whose issuer is a CA in the given file.
     pub fn revocations_of(&self, authority: &str) -> Vec<String> {
         let authorities = self.certificates(authority).unwrap_or_default();
@@ -191,12 +197,10 @@ impl CredentialDirs {
         lists
     }
 
-    /// Returns the CRLs in the CRL directory whose issuer is in none of these files. They would have no effect.
-    pub fn orphaned_crls(&self, authorities: &[String]) -> Vec<String> {
-        let known: Vec<Certificate> =
-            authorities.iter().filter_map(|file| self.certificates(file).ok()).flatten().collect();
+    /// Returns the CRLs in the CRL directory whose issuer is none of these CAs. They would have no effect.
+    pub fn orphaned_crls(&self, known: &[Certificate]) -> Vec<String> {
         let mut lists = self.files(self.layout.crls);
-        lists.retain(|list| !self.is_issued_by(list, &known));
+        lists.retain(|list| !self.is_issued_by(list, known));
         lists
     }
 
@@ -219,7 +223,7 @@ impl CredentialDirs {
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {
             let text = format!("no certificate contains the identity {id}{}", self.unusable_keys());
-            Err((text, format!("put one in {}, or a PKCS #12 file with its key", self.layout.certificates)))
+            invalid(text, format!("put one in {}, or a PKCS #12 file with its key", self.layout.certificates))
         })
     }
 
@@ -272,8 +276,7 @@ impl CredentialDirs {
 
     /// Appends the intermediate CAs that clients need. Like strongSwan, takes them from the trusted CAs.
     fn chain(&self, mut chain: Vec<Certificate>) -> Vec<Certificate> {
-        let authorities: Vec<Certificate> =
-            self.authorities().iter().filter_map(|file| self.certificates(file).ok()).flatten().collect();
+        let authorities = self.certificates_in(&self.authorities());
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities

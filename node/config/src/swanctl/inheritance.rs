@@ -4,7 +4,8 @@
 //! (each with its own references, depth first), and then what its enclosing sections inherit.
 
 use super::grammar::{DEPTH_MAX, Section};
-use crate::diagnostic::{Code, Diagnostic};
+use crate::diagnostic::Code;
+use crate::notes::Notes;
 
 /// Maximum number of inherited keys and sections. A few lines of input could otherwise expand to billions.
 const INHERITED_MAX: usize = 2_000_000;
@@ -12,15 +13,15 @@ const INHERITED_MAX: usize = 2_000_000;
 const BYTES_PER_KEY: usize = 256;
 
 /// Returns a copy of `root` in which every section holds what it inherits.
-pub fn resolve(root: &Section, diagnostics: &mut Vec<Diagnostic>) -> Section {
+pub fn resolve(root: &Section, notes: &Notes) -> Section {
     let mut whole = Section::default();
-    Resolver { root, diagnostics, spent: 0, has_failed: false }.merge(&mut whole, root, 0);
+    Resolver { root, notes, spent: 0, has_failed: false }.merge(&mut whole, root, 0);
     whole
 }
 
 struct Resolver<'a> {
     root: &'a Section,
-    diagnostics: &'a mut Vec<Diagnostic>,
+    notes: &'a Notes,
     spent: usize,
     /// True once a limit was reported. No further reference is followed.
     has_failed: bool,
@@ -51,16 +52,13 @@ impl<'a> Resolver<'a> {
                         "references are nested more than {DEPTH_MAX} deep; does {path} inherit from itself?"
                     ),
                 };
-                return self.diagnostics.push(Diagnostic::error(Code::Reference, span.clone(), text));
+                self.notes.error(Code::Reference, span, text);
+                return;
             }
             if found.is_empty() {
-                let error = Diagnostic::error(
-                    Code::Reference,
-                    span.clone(),
-                    format!("section {path} is not defined"),
-                );
-                self.diagnostics
-                    .push(error.help("write the full dotted path, starting at the top-level section"));
+                let text = format!("section {path} is not defined");
+                let help = "write the full dotted path, starting at the top-level section";
+                self.notes.error(Code::Reference, span, text).help(help);
             }
             for other in found {
                 self.merge(into, other, depth + 1);

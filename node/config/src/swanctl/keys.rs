@@ -6,8 +6,9 @@
 
 use std::ops::Range;
 
-use super::grammar::{Section, Value};
+use super::grammar::Section;
 use crate::diagnostic::{Code, Diagnostic};
+use crate::notes::{Format, Notes};
 use crate::reader::nearest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +195,8 @@ const READ: [&str; 4] = ["connections", "secrets", "pools", "authorities"];
 type Row<'r> = (&'r [&'static str], &'static [&'static str], KeyHandling);
 
 /// Checks every key of a file.
-pub fn check(whole: &Section, notes: &mut Vec<Diagnostic>) {
+pub fn check(whole: &Section, format: Format) -> Vec<Diagnostic> {
+    let notes = &Notes::new(format);
     let paths: Vec<Vec<&'static str>> = KEYS.iter().map(|(path, ..)| path.split('.').collect()).collect();
     let rows: Vec<Row<'_>> = paths
         .iter()
@@ -205,14 +207,11 @@ pub fn check(whole: &Section, notes: &mut Vec<Diagnostic>) {
         if READ.contains(&name.as_str()) {
             check_section(section, &enter(&rows, name), notes);
         } else if let Some(near) = nearest(name, READ.into_iter()) {
-            let warning = Diagnostic::warning(
-                Code::Advice,
-                section.span.clone(),
-                format!("section {name} is not used"),
-            );
-            notes.push(warning.help(format!("did you mean {near}?")));
+            let help = format!("did you mean {near}?");
+            notes.advice(&section.span, format!("section {name} is not used")).help(help);
         }
     }
+    notes.take()
 }
 
 /// Returns the rows that apply inside the named section.
@@ -221,47 +220,34 @@ fn enter<'r>(rows: &[Row<'r>], name: &str) -> Vec<Row<'r>> {
     inside.map(|&(path, quiet, handling)| (&path[1..], quiet, handling)).collect()
 }
 
-fn check_section(section: &Section, rows: &[Row<'_>], notes: &mut Vec<Diagnostic>) {
+fn check_section(section: &Section, rows: &[Row<'_>], notes: &Notes) {
     for (key, value) in section.values.iter().filter(|(_, value)| !value.text.is_empty()) {
         match rows.iter().find(|(path, ..)| path.len() == 1 && matches_name(path[0], key)) {
-            Some(row) => notes.extend(check_value(key, value, row)),
-            None => notes.push(unknown("key", key, &value.span, rows)),
+            Some((_, quiet, _)) if quiet.iter().any(|word| is_equivalent(word, &value.text)) => {}
+            Some((.., Mapped(_))) => {}
+            Some((.., Ignored(why))) => notes.ignored(&value.span, key).help(*why),
+            Some((.., Refused(why))) => notes.unsupported(&value.span, key).help(*why),
+            None => unknown("key", key, &value.span, rows, notes),
         }
     }
     for (name, inner) in &section.sections {
         match enter(rows, name).as_slice() {
-            [] => notes.push(unknown("section", name, &inner.span, rows)),
+            [] => unknown("section", name, &inner.span, rows, notes),
             rows => check_section(inner, rows, notes),
         }
     }
 }
 
-fn check_value(key: &str, value: &Value, (_, quiet, handling): &Row<'_>) -> Option<Diagnostic> {
-    if quiet.iter().any(|word| is_equivalent(word, &value.text)) {
-        return None;
-    }
-    let span = value.span.clone();
-    match handling {
-        Mapped(_) => None,
-        Ignored(why) => Some(Diagnostic::warning(Code::Advice, span, format!("{key} is ignored")).help(*why)),
-        Refused(why) => {
-            Some(Diagnostic::error(Code::NotBuilt, span, format!("{key} is not supported")).help(*why))
-        }
-    }
-}
-
-fn unknown(what: &str, name: &str, span: &Range<usize>, rows: &[Row<'_>]) -> Diagnostic {
+fn unknown(what: &str, name: &str, span: &Range<usize>, rows: &[Row<'_>], notes: &Notes) {
     let siblings =
         rows.iter().map(|(path, ..)| path[0].trim_end_matches('*')).filter(|name| !name.is_empty());
     let holds_secret = rows.iter().any(|(path, ..)| path[0] == "secret");
     let near = nearest(name, siblings);
     // Next to a secret, an unrecognizable name may be a part of it.
     let shown = if holds_secret && near.is_none() { "in this secret" } else { name };
-    let error =
-        Diagnostic::error(Code::UnknownKey, span.clone(), format!("unknown swanctl.conf {what} {shown}"));
-    match near {
-        Some(near) => error.help(format!("did you mean {near}?")),
-        None => error,
+    let error = notes.error(Code::UnknownKey, span, format!("unknown swanctl.conf {what} {shown}"));
+    if let Some(near) = near {
+        error.help(format!("did you mean {near}?"));
     }
 }
 

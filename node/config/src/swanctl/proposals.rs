@@ -6,7 +6,8 @@
 use ipsec::policy::Dialect;
 
 use super::words::list;
-use crate::suites::{self, InvalidValue};
+use crate::diagnostic::InvalidValue;
+use crate::suites;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Protocol {

@@ -2,13 +2,13 @@
 //! settings.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use ipsec::policy::{Auth, Connection, Gateway, Unique};
 
 use super::*;
 use crate::gateway_toml::tests::certificates::ca::{Ca, Key};
+use crate::testing::{found, write};
 
 mod meaning;
 mod syntax;
@@ -54,15 +54,6 @@ secrets {
 }
 ";
 
-fn write(base: &Path, files: &[(&str, &str)]) {
-    for (name, text) in files {
-        let path = base.join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, text).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-    }
-}
-
 fn loaded(files: &[(&str, &str)]) -> Loaded {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), files);
@@ -70,11 +61,7 @@ fn loaded(files: &[(&str, &str)]) -> Loaded {
 }
 
 fn diagnose(loaded: &Loaded) -> Vec<String> {
-    let line = |diagnostic| {
-        let (line, column) = loaded.report.position(diagnostic);
-        format!("{line}:{column} {}: {}", diagnostic.code.name(), diagnostic.text)
-    };
-    loaded.report.diagnostics.iter().map(line).collect()
+    found(&loaded.report)
 }
 
 /// Like `diagnose`, without the warning that every file with default proposals gets.
@@ -84,6 +71,7 @@ fn notable(loaded: &Loaded) -> Vec<String> {
 
 fn gateway(loaded: Loaded) -> Gateway {
     let messages = diagnose(&loaded);
+    assert_eq!(crate::compile(&loaded.source, 1).err(), None, "nodes compile the replicated text");
     loaded.gateway.unwrap_or_else(|| panic!("{messages:#?}\n{}", loaded.source.toml))
 }
 

@@ -1,27 +1,13 @@
-//! A settings file as text: its encoding, how it is recognized, and how it is shown without its secrets.
+//! A settings file as text: how it is recognized, and how it is shown without its secrets.
 
 use std::ops::Range;
 
 use super::grammar::{SECRET_KEYS, Section, is_name};
 use crate::diagnostic::{Code, Diagnostic};
-
-/// Decodes UTF-16 with a byte order mark, or else UTF-8. Invalid bytes become U+FFFD, which the parser accepts in
-/// comments but not in values.
-pub fn decode(bytes: &[u8]) -> String {
-    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        _ => return String::from_utf8_lossy(bytes).into_owned(),
-    };
-    String::from_utf16_lossy(&rest.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
-}
+use crate::files::{Files, statements};
 
 /// Detects the format: swanctl opens a section with `name {`, TOML with `[name]`.
 pub fn is_swanctl(text: &str) -> bool {
-    let lines = || {
-        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
-        lines.map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty())
-    };
     // `name` or `name : one, two.three`
     let is_heading = |text: &str| {
         let mut names = text.split([':', ',']).map(str::trim);
@@ -37,7 +23,7 @@ pub fn is_swanctl(text: &str) -> bool {
         let pattern = line.strip_prefix("include").filter(|rest| rest.starts_with([' ', '\t']));
         section || pattern.is_some_and(|pattern| !pattern.trim_start().starts_with('='))
     };
-    !lines().any(|line| line.starts_with('[')) && lines().any(opens)
+    !statements(text).any(|line| line.starts_with('[')) && statements(text).any(opens)
 }
 
 /// Returns the offset that follows the first `secret =` or `pin =` in a text.
@@ -51,14 +37,14 @@ pub fn secret_assignment(text: &str) -> Option<usize> {
 }
 
 /// Replaces secrets with asterisks: parsed ones, and anything that may be a mistyped one.
-pub fn masked(text: &str, trees: [&Section; 2], diagnostics: &[Diagnostic]) -> String {
+pub fn hide_secrets(files: &mut Files, trees: [Section; 2], diagnostics: &[Diagnostic]) {
     let mut spans = Vec::new();
-    trees.into_iter().for_each(|tree| collect(tree, false, &mut spans));
+    trees.iter().for_each(|tree| collect(tree, false, &mut spans));
     let mut broken: Vec<usize> =
         diagnostics.iter().filter(|it| it.code == Code::Syntax).map(|it| it.span.start).collect();
     broken.sort_unstable();
     let (mut start, mut in_secrets) = (0, false);
-    for line in text.split_inclusive('\n') {
+    for line in String::from_utf8_lossy(&files.shown).split_inclusive('\n') {
         let end = start + line.len();
         let is_broken = broken.get(broken.partition_point(|at| *at < start)).is_some_and(|at| *at < end);
         let first = line.trim_start();
@@ -72,14 +58,7 @@ pub fn masked(text: &str, trees: [&Section; 2], diagnostics: &[Diagnostic]) -> S
         }
         start = end;
     }
-    let mut bytes = text.as_bytes().to_vec();
-    for span in spans {
-        for byte in bytes.get_mut(span).into_iter().flatten().filter(|byte| !byte.is_ascii_whitespace()) {
-            *byte = b'*';
-        }
-    }
-    // Characters are replaced completely or not at all, so the result is valid UTF-8.
-    String::from_utf8_lossy(&bytes).into_owned()
+    spans.into_iter().for_each(|span| files.hide(span));
 }
 
 /// Collects the locations of secrets. Below `secrets`, that is any value but an identity or a file name.

@@ -8,8 +8,8 @@ use base64::Engine as _;
 use crypto::Secret;
 
 use super::grammar::{Section, Value};
+use crate::diagnostic::InvalidValue;
 use crate::networks;
-use crate::suites::InvalidValue;
 
 /// The words that start a constraint on keys and signatures.
 const KEY_TYPES: [&str; 5] = ["pubkey", "rsa", "ecdsa", "ed25519", "ed448"];
@@ -178,46 +178,11 @@ pub fn decode_secret(text: &str) -> Option<Secret> {
     Some(Secret::from(decoded))
 }
 
-/// Appends a line ending to a secret that ends in one, because reading a secret file strips one.
-pub fn as_file(secret: Secret) -> Secret {
-    match secret.as_bytes() {
-        [.., b'\r' | b'\n'] => Secret::from([secret.as_bytes(), b"\r\n"].concat()),
-        _ => secret,
-    }
-}
-
 pub fn list(text: &str) -> Vec<&str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).collect()
-}
-
-/// Formats a TOML list of strings.
-pub fn texts<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    format!("[{}]", items.into_iter().map(quoted).collect::<Vec<_>>().join(", "))
-}
-
-/// Formats a single string as itself, and several as a list.
-pub fn one_or_more(items: &[String]) -> String {
-    match items {
-        [one] => quoted(one),
-        _ => texts(items),
-    }
 }
 
 /// Returns the file stem: `strongswanCert` for `x509ca/strongswanCert.pem`.
 pub fn stem(file: &str) -> String {
     Path::new(file).file_stem().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-pub fn key(name: &str) -> String {
-    let bare =
-        !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'));
-    if bare { name.to_owned() } else { quoted(name) }
-}
-
-pub fn quoted(text: impl ToString) -> String {
-    let text = text.to_string();
-    match text.bytes().all(|c| matches!(c, b' '..=b'~') && !matches!(c, b'"' | b'\\')) {
-        true => format!("\"{text}\""),
-        false => toml::Value::String(text).to_string(),
-    }
 }

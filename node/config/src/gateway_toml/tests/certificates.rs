@@ -53,13 +53,10 @@ pub fn with_all_files(toml: &str) -> GatewaySource {
 }
 
 pub fn diagnose(source: &GatewaySource) -> Vec<String> {
-    let (_, diagnostics) = examine_at(source, Parsed::new(&source.toml), 1, Some(NOW_S));
-    let report = Report::new("gateway.toml", source.toml.as_str(), diagnostics);
-    let line = |diagnostic| {
-        let (line, column) = report.position(diagnostic);
-        format!("{line}:{column} {}: {}", diagnostic.code.name(), diagnostic.text)
-    };
-    report.diagnostics.iter().map(line).collect()
+    let (model, notes) = Table::parse(&source.toml);
+    let (_, diagnostics) =
+        validate(source, &model, notes, Context { now_s: Some(NOW_S), ..Context::default() });
+    crate::testing::found(&Report::new("gateway.toml", source.toml.as_str(), diagnostics))
 }
 
 #[test]

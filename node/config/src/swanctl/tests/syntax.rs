@@ -4,8 +4,8 @@ use super::*;
 use crate::diagnostic::Diagnostic;
 
 fn parsed(text: &str) -> (Section, Vec<Diagnostic>) {
-    let (_, whole, diagnostics) = grammar::parse(Path::new("swanctl.conf"), text.to_owned());
-    (whole, diagnostics)
+    let mut files = Files::default();
+    (grammar::parse(&mut files, Path::new("swanctl.conf"), text), files.notes.take())
 }
 
 #[test]

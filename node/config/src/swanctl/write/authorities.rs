@@ -10,11 +10,12 @@ use super::rounds::files_of;
 use super::{Names, Writer, remote_sides};
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{list, stem, texts, uses_certificate};
+use crate::swanctl::words::{list, stem, uses_certificate};
 
 /// The encoded object identifier of the IP address delegation extension (RFC 3779, 2.2.1).
 const ADDRESS_BLOCKS: [u8; 10] = [0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x07];
 
+#[derive(Default)]
 struct Authority<'a> {
     name: String,
     file: String,
@@ -37,35 +38,29 @@ impl Writer<'_> {
                 all.push(Authority { name: name.clone(), file, at, crl_uris, ocsp_uris });
             }
         }
+        let unnamed = |file: String, at| Authority { name: stem(&file), file, at, ..Authority::default() };
         let mut known: HashSet<String> = all.iter().map(|it| it.file.clone()).collect();
         for file in self.folders.authorities().into_iter().filter(|file| known.insert(file.clone())) {
             // strongSwan also skips such a file.
             match self.folders.holds_certificates(&file) {
-                true => {
-                    all.push(Authority { name: stem(&file), file, at: 0..0, crl_uris: None, ocsp_uris: None })
-                }
-                false => self.warn(&(0..0), format!("{file} is ignored"), "it contains no certificate"),
+                true => all.push(unnamed(file, 0..0)),
+                false => self.notes.ignored(&(0..0), &file).help("it contains no certificate"),
             }
         }
         for (name, at) in remote_sides(connections).flat_map(|side| files_of(side, "cacert")) {
             let file = self.folders.authority_path(name);
             if known.insert(file.clone()) {
-                all.push(Authority {
-                    name: stem(&file),
-                    file,
-                    at: at.clone(),
-                    crl_uris: None,
-                    ocsp_uris: None,
-                });
+                all.push(unnamed(file, at.clone()));
             }
         }
         let files: Vec<String> = all.iter().map(|it| it.file.clone()).collect();
-        for list in self.folders.orphaned_crls(&files) {
+        let known = self.folders.certificates_in(&files);
+        for list in self.folders.orphaned_crls(&known) {
+            let folder = self.notes.or_ipsec_conf("x509ca", "ipsec.d/cacerts");
             let text = format!("the CRL {list} was not issued by any configured CA");
-            self.refuse(Code::Conflict, &(0..0), text, "put its CA certificate in x509ca");
+            let help = format!("put its CA certificate in {folder}");
+            self.notes.error(Code::Conflict, &(0..0), text).help(help);
         }
-        let known: Vec<Certificate> =
-            files.iter().filter_map(|file| self.folders.certificates(file).ok()).flatten().collect();
         all.retain(|authority| self.is_trusted(authority, &known));
         let mut names = Names::default();
         for Authority { name, file, at, crl_uris, ocsp_uris } in all {
@@ -86,7 +81,7 @@ impl Writer<'_> {
                     );
                     self.differs_in_v1(&at, &text);
                 }
-                _ => self.out.entry("crl", &texts(lists), crl_uris.map_or(&at, |uris| &uris.span)),
+                _ => self.out.list("crl", lists, crl_uris.map_or(&at, |uris| &uris.span)),
             }
             self.ocsp(ocsp_uris, &at);
             self.authorities.insert(file, name);
@@ -100,11 +95,11 @@ impl Writer<'_> {
             return;
         }
         if let Some(uris) = uris.filter(|uris| self.require_v2(&uris.span, "ocsp_uris")) {
-            self.out.entry("ocsp.url", &texts(quoted_list(&uris.text)), &uris.span);
+            self.out.list("ocsp.url", quoted_list(&uris.text), &uris.span);
         }
         let signers = self.folders.ocsp_signers();
         if !signers.is_empty() && self.is_v2() {
-            self.out.entry("ocsp.cert", &texts(signers), at);
+            self.out.list("ocsp.cert", signers, at);
         }
     }
 
@@ -118,26 +113,23 @@ impl Writer<'_> {
             .any(|it| it.as_der().windows(ADDRESS_BLOCKS.len()).any(|part| part == ADDRESS_BLOCKS))
         {
             let text = format!("the CA {file:?} delegates IP addresses, which are not checked");
-            self.unfaithful(
-                at,
-                text,
-                "use a CA without the extension of RFC 3779, and restrict peers by remote_ts",
-            );
+            let key = self.notes.key("remote_ts", at);
+            let help = format!("use a CA without the extension of RFC 3779, and restrict peers by {key}");
+            self.unfaithful(at, text, &help);
         }
         if certificates.len() > 1 && self.folders.bundled_authority(file).is_none() {
             let text =
                 format!("all certificates in {file:?} are trusted, whereas strongSwan reads only the first");
-            self.warn(at, text, "keep one certificate in each file");
+            self.notes.advice(at, text).help("keep one certificate in each file");
         }
         if certificates.iter().any(|certificate| has_root(certificate, known)) {
             return true;
         }
         match self.is_v2() {
-            true => self.warn(
-                at,
-                format!("the CA {file:?} admits no peer, because its root CA is missing"),
-                "if it issues certificates of peers, add the root CA",
-            ),
+            true => self
+                .notes
+                .advice(at, format!("the CA {file:?} admits no peer, because its root CA is missing"))
+                .help("if it issues certificates of peers, add the root CA"),
             false => self
                 .differs_in_v1(at, &format!("the CA {file:?} admits peers although its root CA is missing")),
         }
@@ -152,8 +144,7 @@ impl Writer<'_> {
         {
             return;
         }
-        let certificates =
-            files.iter().filter_map(|file| self.folders.certificates(file).ok()).flatten().collect();
+        let certificates = self.folders.certificates_in(&files);
         let name = names.assign(&files.iter().map(|file| stem(file)).collect::<Vec<_>>().join("-or-"));
         let file = format!("{name}.joined-ca.pem");
         self.out.table(&["authorities", &name], at);
@@ -167,12 +158,10 @@ impl Writer<'_> {
         let Some((key, _, at)) = self.authority_files(side) else { return };
         match self.authorities.get(&key) {
             Some(name) => self.out.text("authority", name, at),
-            None => self.refuse(
-                Code::Reference,
-                at,
-                "a CA in cacerts does not lead to a root CA",
-                "add the root CA",
-            ),
+            None => self
+                .notes
+                .error(Code::Reference, at, "a CA in cacerts does not lead to a root CA")
+                .help("add the root CA"),
         }
     }
 

@@ -7,13 +7,13 @@ use std::ops::Range;
 use ipsec::policy::Selector;
 
 use super::connection::{REKEY_S_MIN, remote_addresses};
+use super::output::string;
 use super::{Names, Writer, children_of};
-use crate::diagnostic::Code;
+use crate::diagnostic::{Code, InvalidValue, invalid};
 use crate::networks;
-use crate::suites::InvalidValue;
 use crate::swanctl::grammar::Section;
 use crate::swanctl::proposals::Protocol;
-use crate::swanctl::words::{addresses, bytes, duration, list, method, quoted, seconds, selector, texts};
+use crate::swanctl::words::{addresses, bytes, duration, list, method, seconds, selector};
 
 const DYNAMIC: &str = "dynamic";
 /// The smallest volume between rekeys that `gateway.toml` allows.
@@ -38,7 +38,7 @@ impl Action {
             "start" | "restart" => Ok(Action::Start),
             "trap" | "route" | "hold" => Ok(all.max(Action::Trap)),
             "none" | "clear" => Ok(all),
-            _ => Err((format!("{word:?} is not a valid action"), "none, trap or start".to_owned())),
+            _ => invalid(format!("{word:?} is not a valid action"), "none, trap or start"),
         })
     }
 
@@ -87,17 +87,17 @@ impl Writer<'_> {
             let (mut action, at) =
                 start.map_or((Action::None, child.span.clone()), |(_, action, at)| (action, at));
             if responds_only && action != Action::None {
-                let help =
-                    "a connection with pools, with EAP or without a host in remote_addrs waits for its peers";
-                self.warn(&at, "start_action is ignored", help);
+                let [pools, hosts] = ["pools", "remote_addrs"].map(|key| self.notes.key(key, &at));
+                let help = format!(
+                    "a connection with {pools}, with EAP or without a host in {hosts} waits for its peers"
+                );
+                self.notes.ignored(&at, "start_action").help(help);
                 action = Action::None;
             }
             for (key, _, at) in [dpd, close].into_iter().flatten().filter(|(_, again, _)| *again > action) {
-                self.warn(
-                    &at,
-                    format!("{key} is ignored"),
-                    "start_action alone decides whether a closed child is started again",
-                );
+                let start = self.notes.key("start_action", &at);
+                let help = format!("{start} alone decides whether a closed child is started again");
+                self.notes.ignored(&at, key).help(help);
             }
             starts.push((action, at));
         }
@@ -106,7 +106,8 @@ impl Writer<'_> {
         if let Some((most, at)) = eager.filter(|_| !self.is_v2()) {
             self.out.text("start", most.word(), at);
             if starts.iter().any(|(action, _)| action != most) {
-                self.differs_in_v1(at, "start_action applies to all children of the connection");
+                let key = self.notes.key("start_action", at);
+                self.differs_in_v1(at, &format!("{key} applies to all children of the connection"));
             }
         }
         starts
@@ -115,7 +116,7 @@ impl Writer<'_> {
     pub(super) fn children(&mut self, name: &str, connection: &Section, starts: Vec<(Action, Range<usize>)>) {
         if starts.is_empty() {
             let help = "add  children { net { local_ts = 10.10.0.0/24 } }";
-            self.refuse(Code::Missing, &connection.span, "the connection has no children", help);
+            self.notes.error(Code::Missing, &connection.span, "the connection has no children").help(help);
         }
         let mut names = Names::default();
         for ((child_name, child), (action, at)) in tunnels_of(connection).zip(starts) {
@@ -137,7 +138,7 @@ impl Writer<'_> {
             let is_lease = is_default && key == "remote_ts" && connection.value("pools").is_some();
             if !is_lease
                 && all.iter().any(|entry| entry.starts_with(DYNAMIC))
-                && !self.require_v2(at, &format!("a dynamic {key}"))
+                && !self.require_v2(at, &format!("a dynamic {}", self.notes.key(key, at)))
             {
                 continue;
             }
@@ -148,7 +149,7 @@ impl Writer<'_> {
                 self.check_default_route(connection, child, at);
             }
             if !is_default {
-                self.out.entry(key, &texts(all), at);
+                self.out.list(key, all, at);
             }
         }
     }
@@ -158,21 +159,20 @@ impl Writer<'_> {
         if marks(connection, child).iter().any(Option::is_some) {
             let help =
                 "run `pontoon config import`, and list the networks behind the peer in this child's routes";
-            self.refuse(Code::Missing, at, "the routes of this route-based tunnel are not in the file", help);
+            let text = "the routes of this route-based tunnel are not in the file";
+            self.notes.error(Code::Missing, at, text).help(help);
         }
     }
 
     fn lifetimes(&mut self, child: &Section) {
         let time = self.soft_limit(child, ["rekey_time", "life_time"], seconds).map(|(time, at)| {
-            (format!("after = {}", quoted(duration(self.at_least(time, REKEY_S_MIN, "seconds", at)))), at)
+            (("after", string(duration(self.at_least(time, REKEY_S_MIN, "seconds", at)))), at)
         });
         let volume = self.soft_limit(child, ["rekey_bytes", "life_bytes"], bytes).map(|(volume, at)| {
-            (format!("bytes = \"{}B\"", self.at_least(volume, REKEY_BYTES_MIN, "bytes", at)), at)
+            (("bytes", string(format!("{}B", self.at_least(volume, REKEY_BYTES_MIN, "bytes", at)))), at)
         });
-        if let Some((_, at)) = time.as_ref().or(volume.as_ref()) {
-            let both: Vec<&str> =
-                [&time, &volume].into_iter().flatten().map(|(text, _)| text.as_str()).collect();
-            self.out.entry("rekey", &format!("{{ {} }}", both.join(", ")), at);
+        if let Some(&(_, at)) = time.as_ref().or(volume.as_ref()) {
+            self.out.inline("rekey", time.into_iter().chain(volume).map(|(entry, _)| entry).collect(), at);
         }
     }
 
@@ -188,11 +188,7 @@ impl Writer<'_> {
             return self.parsed(value, parse).map(|limit| (limit - limit / 11, &value.span));
         };
         if let Some(value) = child.value(hard) {
-            self.warn(
-                &value.span,
-                format!("{hard} is ignored"),
-                format!("the hard limit follows from {soft}"),
-            );
+            self.notes.ignored(&value.span, hard).help(format!("the hard limit follows from {soft}"));
         }
         Some((self.parsed(value, parse)?, &value.span))
     }
@@ -210,10 +206,15 @@ impl Writer<'_> {
                 if *seen.entry((selectors(child, "local_ts"), remote)).or_insert(own) != own {
                     let text =
                         "tunnels between the same networks cannot be told apart by marks or interfaces";
-                    self.unfaithful(&child.span, text, "give each tunnel its own local_ts or remote_ts");
+                    let help = format!("give each tunnel its own {}", self.either_selector(&child.span));
+                    self.unfaithful(&child.span, text, &help);
                 }
             }
         }
+    }
+
+    fn either_selector(&self, at: &Range<usize>) -> String {
+        ["local_ts", "remote_ts"].map(|key| self.notes.key(key, at)).join(" or ")
     }
 
     /// Pass and drop policies are left out where that changes nothing.
@@ -225,20 +226,14 @@ impl Writer<'_> {
                 let start = shunt.value("start_action").and_then(|value| self.parsed(value, Action::parse));
                 let ignored = format!("the policy {name:?} is left out");
                 if start.is_none_or(|action| action == Action::None) {
-                    self.warn(
-                        &shunt.span,
-                        ignored,
-                        "without start_action, strongSwan does not install it either",
-                    );
+                    let start = self.notes.or_ipsec_conf("start_action", "auto=route");
+                    let help = format!("without {start}, strongSwan does not install it either");
+                    self.notes.advice(&shunt.span, ignored).help(help);
                     continue;
                 }
                 if shunt.value("mode").is_some_and(|mode| mode.text.eq_ignore_ascii_case("drop")) {
-                    self.refuse(
-                        Code::NotBuilt,
-                        &shunt.span,
-                        "drop policies are not supported",
-                        "use a firewall rule",
-                    );
+                    let text = "drop policies are not supported";
+                    self.notes.error(Code::NotBuilt, &shunt.span, text).help("use a firewall rule");
                     continue;
                 }
                 let tunnels = tunnels.get_or_insert_with(|| {
@@ -252,17 +247,14 @@ impl Writer<'_> {
                     a.iter().any(|a| b.iter().any(|b| a.intersect(b).is_some()))
                 };
                 match tunnels.iter().find(|(_, tunnel)| tunnel.iter().zip(&passed).all(meet)) {
-                    None => self.warn(&shunt.span, ignored, "no tunnel would take its traffic"),
+                    None => self.notes.advice(&shunt.span, ignored).help("no tunnel would take its traffic"),
                     Some((tunnel, _)) => {
                         let text = format!(
                             "the pass policy {name:?} cannot exempt traffic from the tunnel {tunnel:?}"
                         );
-                        self.refuse(
-                            Code::NotBuilt,
-                            &shunt.span,
-                            text,
-                            "narrow the tunnel's local_ts or remote_ts instead",
-                        );
+                        let help =
+                            format!("narrow the tunnel's {} instead", self.either_selector(&shunt.span));
+                        self.notes.error(Code::NotBuilt, &shunt.span, text).help(help);
                     }
                 }
             }

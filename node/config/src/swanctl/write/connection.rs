@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use super::children::is_tunnel;
+use super::output::string;
 use super::secrets::ANY;
 use super::{Names, Writer, children_of};
 use crate::diagnostic::Code;
+use crate::model;
 use crate::swanctl::grammar::{Section, Value};
 use crate::swanctl::proposals::{Protocol, reduce};
-use crate::swanctl::words::{
-    addresses, duration, is_yes, list, method, one_or_more, quoted, seconds, subnet, texts,
-};
+use crate::swanctl::words::{addresses, duration, is_yes, list, method, seconds, subnet};
 
 /// The shortest intervals between rekeys and between reauthentications that `gateway.toml` allows.
 pub(super) const REKEY_S_MIN: u64 = 60;
@@ -42,11 +42,12 @@ impl Writer<'_> {
             let assigned = names.assign(name);
             if assigned != *name {
                 let help = "a name has up to 64 letters, digits, - and _";
-                self.warn(&connection.span, format!("connection {name:?} is renamed to {assigned:?}"), help);
+                let text = format!("connection {name:?} is renamed to {assigned:?}");
+                self.notes.advice(&connection.span, text).help(help);
             }
             self.out.table(&["connections", &assigned], &connection.span);
             if is_ranked {
-                self.out.entry("preference", &preference(connection).to_string(), &connection.span);
+                self.out.number("preference", preference(connection), &connection.span);
             }
             self.connection(&assigned, connection, by_family);
         }
@@ -65,11 +66,14 @@ impl Writer<'_> {
             word @ ("never" | "replace") => self.out.text("unique", word, at),
             "keep" => {
                 let text = "rejecting a user's second connection is not supported";
-                self.refuse(Code::NotBuilt, at, text, "write  unique = replace  or  unique = no");
+                self.notes
+                    .error(Code::NotBuilt, at, text)
+                    .ipsec_conf_help("write  uniqueids=yes  or  uniqueids=no")
+                    .help("write  unique = replace  or  unique = no");
             }
             word => {
                 let text = format!("{word:?} is not a valid value for unique");
-                self.refuse(Code::Value, at, text, "never, no, keep or replace");
+                self.notes.error(Code::Value, at, text).help("never, no, keep or replace");
             }
         }
         self.timers(connection);
@@ -80,7 +84,7 @@ impl Writer<'_> {
         // A gateway that authenticates through EAP uses no other method.
         let by_eap = |side: &&(String, Section)| method(side.1.value("auth")) == "eap-tls";
         if let Some((_, side)) = connection.suffixed("local").find(by_eap) {
-            self.out.entry("eap_only", "true", &side.span);
+            self.out.flag("eap_only", true, &side.span);
         }
         self.local(name, connection);
         if self.remote(name, connection) {
@@ -105,31 +109,27 @@ impl Writer<'_> {
             false => "docs/reference/configuration.md lists the algorithms; some need `pontoon upgrade`",
         };
         if reduced.kept.is_empty() && reduced.errors.is_empty() {
-            self.refuse(
-                Code::NotBuilt,
-                span,
-                format!("no proposal remains without the unsupported {lacking}"),
-                help,
-            );
+            let text = format!("no proposal remains without the unsupported {lacking}");
+            self.notes.error(Code::NotBuilt, span, text).help(help);
         } else if !lacking.is_empty() {
-            self.warn(span, format!("unsupported algorithms are left out: {lacking}"), help);
+            self.notes.advice(span, format!("unsupported algorithms are left out: {lacking}")).help(help);
         }
         for (text, help) in reduced.errors {
-            self.refuse(Code::Value, span, text, help);
+            self.notes.error(Code::Value, span, text).help(help);
         }
         if reduced.kept.iter().any(|proposal| proposal == "modern") {
             self.default_proposals(span);
         }
         if !reduced.kept.is_empty() {
-            self.out.entry(key, &texts(reduced.kept), span);
+            self.out.list(key, reduced.kept, span);
         }
     }
 
     fn default_proposals(&mut self, at: &Range<usize>) {
         if !std::mem::replace(&mut self.uses_default_proposals, true) {
-            let help =
-                "if peers need SHA-1, AES-192, ecp521 or the like, name them in proposals and esp_proposals";
-            self.warn(at, "the default proposals are narrower than strongSwan's", help);
+            let keys = ["proposals", "esp_proposals"].map(|key| self.notes.key(key, at)).join(" and ");
+            let help = format!("if peers need SHA-1, AES-192, ecp521 or the like, name them in {keys}");
+            self.notes.advice(at, "the default proposals are narrower than strongSwan's").help(help);
         }
     }
 
@@ -150,7 +150,8 @@ impl Writer<'_> {
             return;
         }
         if !self.is_v2() {
-            return self.differs_in_v1(&value.span, "reauth_time is ignored");
+            let key = self.notes.key("reauth_time", &value.span);
+            return self.differs_in_v1(&value.span, &format!("{key} is ignored"));
         }
         if let Some(time) = self.interval(value, REAUTH_S_MIN) {
             self.out.text("reauth", &time, &value.span);
@@ -171,11 +172,8 @@ impl Writer<'_> {
         if !(1..least).contains(&given) {
             return given;
         }
-        self.warn(
-            at,
-            format!("this is raised to {least} {unit}"),
-            "less would keep a node busy with rekeying",
-        );
+        let help = "less would keep a node busy with rekeying";
+        self.notes.advice(at, format!("this is raised to {least} {unit}")).help(help);
         least
     }
 
@@ -183,7 +181,7 @@ impl Writer<'_> {
     fn copy_df(&mut self, connection: &Section) {
         let mut values = children_of(connection).filter_map(|(_, child)| child.value("copy_df"));
         match values.find(|value| !is_yes(&value.text)) {
-            Some(value) if self.is_v2() => self.out.entry("copy_df", "false", &value.span),
+            Some(value) if self.is_v2() => self.out.flag("copy_df", false, &value.span),
             Some(value) => self.differs_in_v1(&value.span, "copy_df is ignored"),
             None => {}
         }
@@ -200,12 +198,9 @@ impl Writer<'_> {
                     self.out.text("childless", word, span);
                 }
             }
-            word => self.refuse(
-                Code::NotBuilt,
-                span,
-                format!("childless = {word} is not supported"),
-                "allow, force or never",
-            ),
+            word => {
+                self.notes.unsupported(span, &format!("childless = {word}")).help("allow, force or never")
+            }
         }
     }
 
@@ -219,7 +214,8 @@ impl Writer<'_> {
         }
         let required = required.is_some_and(|required| is_yes(&required.text));
         if let Some(id) = id.map_or(Some(ANY.to_owned()), |id| self.identity(id)) {
-            self.out.entry("ppk", &format!("{{ id = {}, required = {required} }}", quoted(id)), at);
+            let entries = vec![("id", string(id)), ("required", model::Value::Boolean(required))];
+            self.out.inline("ppk", entries, at);
         }
     }
 
@@ -234,20 +230,21 @@ impl Writer<'_> {
                 all.push(if *is_v6 { ALL_V6 } else { ALL_V4 }.to_owned());
             }
         }
+        let key = self.notes.key("remote_addrs", at);
         match all.as_slice() {
             [] => {}
             [one] if one.parse::<IpAddr>().is_ok() => self.out.text("address", one, at),
             [one] if !self.is_v2() && (one == ALL_V4 || one == ALL_V6) => {
                 self.differs_in_v1(at, "peers of both address families are admitted");
             }
-            _ if self.require_v2(at, "anything but one address in remote_addrs") => {
-                self.out.entry("address", &one_or_more(&all), at);
+            _ if self.require_v2(at, &format!("anything but one address in {key}")) => {
+                self.out.one_or_more("address", &all, at);
             }
             _ => {}
         }
         // strongSwan checks the address only when a peer connects.
         if !all.is_empty() && self.is_v2() && connection.value("mobike").is_none_or(|it| is_yes(&it.text)) {
-            self.out.entry("roams", "true", at);
+            self.out.flag("roams", true, at);
         }
     }
 
@@ -263,8 +260,13 @@ impl Writer<'_> {
                 local_addresses(connection).into_iter().partition(|it| it.contains(':'));
             for (first, own) in first.iter_mut().zip([v4, v6]).filter(|(_, own)| !own.is_empty()) {
                 if *first.get_or_insert_with(|| own.clone()) != own && !is_pinned {
-                    let help = "every connection is served on every service address: select peers by remote_addrs or id";
-                    self.unfaithful(&value.span, "connections cannot be told apart by local_addrs", help);
+                    let [local, remote] =
+                        ["local_addrs", "remote_addrs"].map(|key| self.notes.key(key, &value.span));
+                    let help = format!(
+                        "every connection is served on every service address: select peers by {remote} or id"
+                    );
+                    let text = format!("connections cannot be told apart by {local}");
+                    self.unfaithful(&value.span, text, &help);
                 }
             }
         }

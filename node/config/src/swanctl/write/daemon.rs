@@ -5,14 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::path::Path;
 
-use crypto::Secret;
-
 use super::{Writer, remote_sides};
 use crate::diagnostic::{Code, Diagnostic};
+use crate::files::{Files, decode};
+use crate::notes::Notes;
 use crate::source::{TEXT_LEN_MAX, read_bounded};
-use crate::swanctl::grammar::{Section, Text, Value, parse_more};
-use crate::swanctl::text::decode;
-use crate::swanctl::words::{as_file, is_yes, method, texts};
+use crate::swanctl::grammar::{Section, Value, parse};
+use crate::swanctl::words::{is_yes, method};
 
 /// The top-level sections that the daemon reads, in order of precedence.
 const NAMESPACES: [&str; 3] = ["charon-systemd", "charon", "libstrongswan"];
@@ -47,21 +46,18 @@ pub struct DaemonSettings {
 }
 
 impl DaemonSettings {
-    /// Reads the `strongswan.conf` in `base` or in its parent, and appends its text to `text`.
-    pub fn find(base: &Path, text: &mut Text) -> DaemonSettings {
+    /// Reads the `strongswan.conf` in `base` or in its parent, and appends its text to `files`.
+    pub fn find(base: &Path, files: &mut Files) -> DaemonSettings {
         let paths = ["strongswan.conf", "../strongswan.conf"].map(|name| base.join(name));
         let Some(path) = paths.iter().find(|path| path.is_file()) else { return DaemonSettings::default() };
+        let mut root = Section::default();
         match read_bounded(path, TEXT_LEN_MAX) {
-            Ok(bytes) => {
-                let (root, problems) = parse_more(text, path, decode(&bytes));
-                DaemonSettings { root, problems }
-            }
+            Ok(bytes) => root = parse(files, path, &decode(&bytes)),
             Err(why) => {
-                let problem =
-                    Diagnostic::error(Code::File, 0..0, format!("cannot read {}: {why}", path.display()));
-                DaemonSettings { root: Section::default(), problems: vec![problem] }
+                _ = files.notes.error(Code::File, &(0..0), format!("cannot read {}: {why}", path.display()))
             }
         }
+        DaemonSettings { root, problems: files.notes.take() }
     }
 
     /// Returns the name servers that every client receives.
@@ -97,10 +93,9 @@ impl Writer<'_> {
     pub(super) fn daemon(&mut self, daemon: &DaemonSettings, connections: &Section) {
         let mut methods = remote_sides(connections).filter_map(|side| side.value("auth"));
         let radius = methods.find(|auth| method(Some(auth)) == "eap-radius");
-        for problem in &daemon.problems {
-            let Diagnostic { code, span, text, .. } = problem.clone();
-            let report = if radius.is_some() { Diagnostic::error } else { Diagnostic::warning };
-            self.notes.push(report(code, span, text).help("settings in strongswan.conf may be missed"));
+        for Diagnostic { code, span, text, .. } in &daemon.problems {
+            let report = if radius.is_some() { Notes::error } else { Notes::warning };
+            report(self.notes, *code, span, text).help("settings in strongswan.conf may be missed");
         }
         for (path, is_flag) in RESTRICTIONS {
             if let Some(value) = daemon.value(path).filter(|value| !is_flag || is_yes(&value.text)) {
@@ -113,11 +108,7 @@ impl Writer<'_> {
             let is_default =
                 |text: &str| text.eq_ignore_ascii_case(default) || default == "yes" && is_yes(text);
             if let Some(value) = daemon.value(path).filter(|value| !is_default(&value.text)) {
-                self.warn(
-                    &value.span,
-                    format!("{path} is ignored"),
-                    format!("pontoon behaves as with {default}"),
-                );
+                self.notes.ignored(&value.span, path).help(format!("pontoon behaves as with {default}"));
             }
         }
         if let Some(value) = daemon.name_servers().first() {
@@ -126,7 +117,7 @@ impl Writer<'_> {
         if let Some(value) = daemon.value("plugins.revocation.enable_ocsp").filter(|it| !is_yes(&it.text)) {
             self.uses_ocsp = false;
             if self.is_v2() {
-                self.out.entry("certificate_urls", "[\"crl\"]", &value.span);
+                self.out.list("certificate_urls", ["crl"], &value.span);
             }
         }
         self.class_is_group = daemon.radius("class_group").is_some_and(|value| is_yes(&value.text));
@@ -136,7 +127,8 @@ impl Writer<'_> {
             && locals.any(|(_, side)| side.value("pubkeys").is_some())
         {
             let help = "name the keys of the peers in pubkeys, and disable the plugin";
-            self.refuse(Code::NotBuilt, &value.span, "public keys from DNS are not supported", help);
+            let text = "public keys from DNS are not supported";
+            self.notes.error(Code::NotBuilt, &value.span, text).help(help);
         }
         if let Some(auth) = radius {
             self.radius(daemon, &auth.span);
@@ -165,15 +157,11 @@ impl Writer<'_> {
         servers.sort_by_key(|server| std::cmp::Reverse(preference(server).unwrap_or(0)));
         let Some(first) = servers.first() else {
             let help = "put the strongswan.conf with charon.plugins.eap-radius next to this file or one directory above";
-            return self.refuse(Code::Missing, at, "no RADIUS server is configured", help);
+            return self.notes.error(Code::Missing, at, "no RADIUS server is configured").help(help);
         };
         let Some(secret) = first.secret else {
-            return self.refuse(
-                Code::Missing,
-                &first.address.span,
-                "the RADIUS server has no secret",
-                "add  secret = …",
-            );
+            let text = "the RADIUS server has no secret";
+            return self.notes.error(Code::Missing, &first.address.span, text).help("add  secret = …");
         };
         let accounting = daemon.radius("accounting").filter(|value| is_yes(&value.text));
         let addresses: Vec<SocketAddr> = servers
@@ -181,41 +169,30 @@ impl Writer<'_> {
             .filter_map(|server| self.radius_server(daemon, server, secret, accounting.is_some()))
             .collect();
         self.out.table(&["radius", "strongswan"], at);
-        self.out.entry("servers", &texts(addresses), &first.address.span);
-        self.out.entry("secret", &format!("{{ file = \"{RADIUS_SECRET_FILE}\" }}"), &secret.span);
-        self.out
-            .files
-            .insert(RADIUS_SECRET_FILE.to_owned(), as_file(Secret::from_slice(secret.text.as_bytes())));
+        self.out.list("servers", addresses, &first.address.span);
+        self.out.secret_file("secret", RADIUS_SECRET_FILE.to_owned(), secret.text.as_bytes(), &secret.span);
         if let Some(value) = accounting {
-            self.out.entry("accounting", "true", &value.span);
+            self.out.flag("accounting", true, &value.span);
         }
         if self.is_v2() {
-            self.out.entry("keyless_eap", "true", at);
+            self.out.flag("keyless_eap", true, at);
         }
         self.radius_timeout(daemon, first);
         if let Some(value) = daemon.radius("id_prefix") {
-            self.refuse(
-                Code::NotBuilt,
-                &value.span,
-                "id_prefix is not supported",
-                "user names are sent unchanged",
-            );
+            self.notes.unsupported(&value.span, "id_prefix").help("user names are sent unchanged");
         }
         if let Some(value) = daemon.radius("dae.enable").filter(|value| is_yes(&value.text)) {
             match daemon.radius("dae.secret").is_some_and(|own| own.text == secret.text) {
-                true => self.out.entry("requests", "true", &value.span),
-                false => {
-                    self.warn(&value.span, "dae is ignored", "its secret must be that of the RADIUS servers")
-                }
+                true => self.out.flag("requests", true, &value.span),
+                false => self
+                    .notes
+                    .ignored(&value.span, "dae")
+                    .help("its secret must be that of the RADIUS servers"),
             }
         }
         for key in ["nas_identifier", "source"] {
             if let Some(value) = first.own.and_then(|own| own.value(key)).or(daemon.radius(key)) {
-                self.warn(
-                    &value.span,
-                    format!("{key} is ignored"),
-                    "docs/clients/radius.md describes the requests",
-                );
+                self.notes.ignored(&value.span, key).help("docs/clients/radius.md describes the requests");
             }
         }
     }
@@ -229,12 +206,8 @@ impl Writer<'_> {
     ) -> Option<SocketAddr> {
         let at = &server.address.span;
         if server.secret.is_none_or(|own| own.text != secret.text) {
-            self.refuse(
-                Code::NotBuilt,
-                at,
-                "the RADIUS servers have different secrets",
-                "give all servers the same secret",
-            );
+            let help = "give all servers the same secret";
+            self.notes.error(Code::NotBuilt, at, "the RADIUS servers have different secrets").help(help);
         }
         let mut port = |value: Option<&Value>, default: u16| {
             let parse = |text: &str| {
@@ -246,12 +219,7 @@ impl Writer<'_> {
         let accounting = port(server.own.and_then(|own| own.value("acct_port")), RADIUS_PORT + 1)?;
         if accounts && authentication.checked_add(1) != Some(accounting) {
             let help = "accounting is sent to the port after auth_port";
-            self.refuse(
-                Code::NotBuilt,
-                at,
-                format!("accounting on port {accounting} is not supported"),
-                help,
-            );
+            self.notes.unsupported(at, &format!("accounting on port {accounting}")).help(help);
         }
         let address: IpAddr = self.parsed(server.address, crate::networks::address)?;
         Some(SocketAddr::new(address, authentication))
@@ -268,11 +236,8 @@ impl Writer<'_> {
         let total: f64 = (0..100).take_while(|n| f64::from(*n) < tries).map(|n| first * base.powi(n)).sum();
         let longest = if self.is_v2() { 120.0 } else { 15.0 };
         if total > longest {
-            self.warn(
-                at,
-                format!("the wait for a RADIUS server is cut to {longest} seconds"),
-                "no longer wait is supported",
-            );
+            let text = format!("the wait for a RADIUS server is cut to {longest} seconds");
+            self.notes.advice(at, text).help("no longer wait is supported");
         }
         self.out.text("timeout", &format!("{:.0}s", total.clamp(1.0, longest).ceil()), at);
     }

@@ -1,4 +1,4 @@
-//! Generates a `gateway.toml` from a parsed `swanctl.conf`.
+//! Generates the model and the text of a `gateway.toml` from a parsed `swanctl.conf`.
 //!
 //! For [`Dialect::V1`] only the keys of version 1 are written. A meaning that they cannot express is an error where
 //! version 1 rejected the file, and a warning where it accepted it.
@@ -7,57 +7,28 @@ mod authorities;
 mod children;
 mod connection;
 mod daemon;
+mod output;
 mod peer_rules;
 mod pools;
 mod rounds;
 mod secrets;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
-use crypto::Secret;
 pub use daemon::DaemonSettings;
 use ipsec::policy::Dialect;
 
-use super::credentials::CredentialDirs;
+use super::credentials::{CredentialDirs, CredentialFiles};
 use super::grammar::{Section, Value};
 use super::proposals::{Protocol, Reduced};
-use super::words::{key, quoted};
-use crate::diagnostic::{Code, Diagnostic};
-use crate::suites::InvalidValue;
+use crate::diagnostic::{Code, InvalidValue};
+use crate::notes::Notes;
+use crate::reader::is_name_byte;
+use output::Translation;
 
 /// The longest name of a table in `gateway.toml`, less room for a number that makes it unique.
 const NAME_LEN_MAX: usize = 56;
-
-/// The generated `gateway.toml`, the secret files that it references, and a source map.
-#[derive(Default)]
-pub struct Translation {
-    pub toml: String,
-    pub files: BTreeMap<String, Secret>,
-    /// Consecutive pairs of byte ranges: (in `gateway.toml`, in `swanctl.conf`).
-    pub source_map: Vec<(Range<usize>, Range<usize>)>,
-}
-
-impl Translation {
-    fn table(&mut self, names: &[&str], at: &Range<usize>) {
-        let names: Vec<String> = names.iter().map(|name| key(name)).collect();
-        self.piece(format!("\n[{}]\n", names.join(".")), at);
-    }
-
-    fn entry(&mut self, name: &str, value: &str, at: &Range<usize>) {
-        self.piece(format!("{name} = {value}\n"), at);
-    }
-
-    fn text(&mut self, name: &str, value: &str, at: &Range<usize>) {
-        self.entry(name, &quoted(value), at);
-    }
-
-    fn piece(&mut self, piece: String, at: &Range<usize>) {
-        let start = self.toml.len();
-        self.toml.push_str(&piece);
-        self.source_map.push((start..self.toml.len(), at.clone()));
-    }
-}
 
 /// Translates as much as possible and reports the rest in `notes`.
 pub fn gateway(
@@ -65,7 +36,7 @@ pub fn gateway(
     daemon: &DaemonSettings,
     folders: CredentialDirs,
     dialect: Dialect,
-    notes: &mut Vec<Diagnostic>,
+    notes: &Notes,
 ) -> Translation {
     let none = Section::default();
     let [connections, secrets, pools, authorities] =
@@ -85,7 +56,7 @@ pub fn gateway(
         uses_ocsp: true,
         class_is_group: false,
     };
-    writer.out.piece("version = 1\n".to_owned(), &(0..0));
+    writer.out.number("version", 1, &(0..0));
     if writer.is_v2() {
         writer.out.text("selection", "best", &(0..0));
     }
@@ -101,7 +72,7 @@ struct Writer<'a> {
     out: Translation,
     folders: CredentialDirs,
     dialect: Dialect,
-    notes: &'a mut Vec<Diagnostic>,
+    notes: &'a Notes,
     /// The local identities in lower case, which a shared secret may list along with those of peers.
     local_ids: HashSet<String>,
     /// The CA name for each file.
@@ -111,7 +82,7 @@ struct Writer<'a> {
     /// The pools without `addrs`.
     empty_pools: HashSet<String>,
     /// Results by certificate name or identity and by proposal list, since thousands of connections may share one.
-    credentials: HashMap<(rounds::Lookup, String), Result<rounds::Credential, InvalidValue>>,
+    credentials: HashMap<(rounds::Lookup, String), Result<CredentialFiles, InvalidValue>>,
     proposals: HashMap<(Protocol, String), Reduced>,
     uses_default_proposals: bool,
     /// `enable_ocsp` and `class_group` of `strongswan.conf`.
@@ -124,31 +95,21 @@ impl Writer<'_> {
         self.dialect >= Dialect::V2
     }
 
-    fn refuse(&mut self, code: Code, at: &Range<usize>, text: impl Into<String>, help: impl Into<String>) {
-        self.notes.push(Diagnostic::error(code, at.clone(), text).help(help));
-    }
-
-    fn warn(&mut self, at: &Range<usize>, text: impl Into<String>, help: impl Into<String>) {
-        self.notes.push(Diagnostic::warning(Code::Advice, at.clone(), text).help(help));
-    }
-
     /// Reports a meaning that no dialect can express. Version 1 accepted such files, so there it is a warning.
     fn unfaithful(&mut self, at: &Range<usize>, text: impl Into<String>, help: &str) {
         match self.is_v2() {
-            true => self.refuse(Code::NotBuilt, at, text, help),
-            false => self.warn(at, text, format!("{help}; after `pontoon upgrade` this is an error")),
+            true => self.notes.error(Code::NotBuilt, at, text).help(help),
+            false => {
+                self.notes.advice(at, text).help(format!("{help}; after `pontoon upgrade` this is an error"))
+            }
         }
     }
 
     /// Returns true if the dialect has `what`, and otherwise rejects it.
     fn require_v2(&mut self, at: &Range<usize>, what: &str) -> bool {
         if !self.is_v2() {
-            self.refuse(
-                Code::NotBuilt,
-                at,
-                format!("{what} needs cluster version 2"),
-                "run `pontoon upgrade` first",
-            );
+            let text = format!("{} needs cluster version 2", self.notes.key(what, at));
+            self.notes.error(Code::NotBuilt, at, text).help("run `pontoon upgrade` first");
         }
         self.is_v2()
     }
@@ -156,13 +117,14 @@ impl Writer<'_> {
     /// For version 1, warns that it departs from strongSwan as `text` says.
     fn differs_in_v1(&mut self, at: &Range<usize>, text: &str) {
         if !self.is_v2() {
-            self.warn(at, text, "for strongSwan's behaviour, run `pontoon upgrade` and apply the file again");
+            let help = "for strongSwan's behaviour, run `pontoon upgrade` and apply the file again";
+            self.notes.advice(at, text).help(help);
         }
     }
 
     /// Parses a value, and reports it if it is invalid.
     fn parsed<T>(&mut self, value: &Value, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Option<T> {
-        parse(&value.text).map_err(|(text, help)| self.refuse(Code::Value, &value.span, text, help)).ok()
+        self.notes.valid(&value.span, parse(&value.text))
     }
 }
 
@@ -174,7 +136,7 @@ struct Names {
 
 impl Names {
     fn assign(&mut self, wanted: &str) -> String {
-        let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_valid = |c: char| u8::try_from(c).is_ok_and(is_name_byte);
         let mut name: String = wanted.chars().map(|c| if is_valid(c) { c } else { '_' }).collect();
         let mut number = self.taken.len();
         while name.len() > 64 || !self.taken.insert(name.clone()) {

@@ -6,7 +6,7 @@ use super::Writer;
 use super::rounds::files_of;
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::Section;
-use crate::swanctl::words::{list, texts, uses_certificate};
+use crate::swanctl::words::{list, uses_certificate};
 
 /// strongSwan takes no longer Class attribute as a group.
 const GROUP_LEN_MAX: usize = 43;
@@ -19,12 +19,11 @@ impl Writer<'_> {
                 continue;
             };
             if !uses_certificate(side) {
-                let text = format!("auth = {method} has no certificate to check");
-                self.refuse(Code::Conflict, &value.span, text, "remove this key, or write  auth = pubkey");
+                self.cannot_check(&value.span, method, "certificate");
             } else if key == "ca_id" {
                 self.out.text(key, &value.text, &value.span);
             } else {
-                self.out.entry(key, &texts(list(&value.text)), &value.span);
+                self.out.list(key, list(&value.text), &value.span);
             }
         }
         let Some(value) = side.value("groups") else { return };
@@ -32,9 +31,9 @@ impl Writer<'_> {
         if method != "eap-radius" || !self.class_is_group || groups.iter().any(|it| it.len() > GROUP_LEN_MAX)
         {
             let help = "groups come only from short RADIUS Class attributes: use eap-radius with class_group in strongswan.conf";
-            self.refuse(Code::NotBuilt, &value.span, "groups is not supported", help);
+            self.notes.unsupported(&value.span, "groups").help(help);
         } else if self.require_v2(&value.span, "groups") {
-            self.out.entry("groups", &texts(groups), &value.span);
+            self.out.list("groups", groups, &value.span);
         }
     }
 
@@ -49,18 +48,18 @@ impl Writer<'_> {
             // strongSwan trusts every key in this directory, under its key ID.
             let all = self.folders.public_keys();
             if !needs_certificate && !all.is_empty() && self.is_v2() {
-                self.out.entry("pubkey", &texts(all), &side.span);
+                self.out.list("pubkey", all, &side.span);
             }
             return None;
         };
         if needs_certificate {
             let text = "pubkeys cannot be combined with rules for certificates";
-            self.refuse(Code::Conflict, &value.span, text, "write one connection for each");
+            self.notes.error(Code::Conflict, &value.span, text).help("write one connection for each");
         }
         let files: Vec<String> =
             list(&value.text).into_iter().map(|it| self.folders.public_key_path(it)).collect();
         self.require_v2(&value.span, "pubkeys").then_some(())?;
-        self.out.entry("pubkey", &texts(&files), &value.span);
+        self.out.list("pubkey", &files, &value.span);
         // The compiler reports an unreadable file.
         let first = self.folders.public_key(files.first()?).ok()?;
         Some((format!("@#{}", hex::encode(first.key_id)), &value.span))

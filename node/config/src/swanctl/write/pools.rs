@@ -9,7 +9,7 @@ use super::{DaemonSettings, Names, Writer};
 use crate::diagnostic::Code;
 use crate::networks;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{addresses, list, one_or_more, subnet, texts};
+use crate::swanctl::words::{addresses, list, subnet};
 
 impl Writer<'_> {
     pub(super) fn pools(&mut self, pools: &Section, connections: &Section, daemon: &DaemonSettings) {
@@ -36,7 +36,7 @@ impl Writer<'_> {
         let names: Vec<String> =
             groups.iter().filter_map(|it| self.pools.get(&it.join("-and-")).cloned()).collect();
         if !names.is_empty() {
-            self.out.entry("pool", &one_or_more(&names), &value.span);
+            self.out.one_or_more("pool", &names, &value.span);
         }
     }
 
@@ -58,16 +58,12 @@ impl Writer<'_> {
             (Some(_), _) => {}
             (None, "dhcp" | "radius") => {
                 let text = format!("addresses from {name} are not supported");
-                self.refuse(Code::NotBuilt, &value.span, text, "define a pool in  pools { … }");
+                self.notes.error(Code::NotBuilt, &value.span, text).help("define a pool in  pools { … }");
             }
             (None, _) => {
                 let text = format!("pool {name} is not defined");
-                self.refuse(
-                    Code::Reference,
-                    &value.span,
-                    text,
-                    "add it to  pools { … }; pools in a database are not read",
-                );
+                let help = "add it to  pools { … }; pools in a database are not read";
+                self.notes.error(Code::Reference, &value.span, text).help(help);
             }
         }
         pool
@@ -79,22 +75,21 @@ impl Writer<'_> {
         for pool in members {
             match pool.value("addrs") {
                 Some(value) => all.extend(self.pool_addresses(value)),
-                None => self.warn(
-                    &pool.span,
-                    "the pool has no addrs, so it assigns no address",
-                    "add  addrs = 10.99.0.0/24",
-                ),
+                None => self
+                    .notes
+                    .advice(&pool.span, "the pool has no addrs, so it assigns no address")
+                    .help("add  addrs = 10.99.0.0/24"),
             }
         }
         let values =
             |key: &'static str| members.iter().filter_map(move |pool| pool.value(key)).collect::<Vec<_>>();
-        self.out.entry("addresses", &texts(all), values("addrs").last().map_or(at, |value| &value.span));
+        self.out.list("addresses", all, values("addrs").last().map_or(at, |value| &value.span));
         let servers =
             if self.is_v2() { [values("dns"), daemon.name_servers()].concat() } else { values("dns") };
         // swanctl has no name for INTERNAL_DNS_DOMAIN, only its number.
         for (key, values) in [("dns", servers), ("domains", values("25"))] {
             if let Some(first) = values.first() {
-                self.out.entry(key, &texts(values.iter().flat_map(|value| list(&value.text))), &first.span);
+                self.out.list(key, values.iter().flat_map(|value| list(&value.text)), &first.span);
             }
         }
     }

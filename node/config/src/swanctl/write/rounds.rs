@@ -7,18 +7,10 @@ use ipsec::policy::Identity;
 
 use super::Writer;
 use super::secrets::ANY;
-use crate::diagnostic::Code;
-use crate::suites::InvalidValue;
+use crate::diagnostic::{Code, InvalidValue};
+use crate::swanctl::credentials::CredentialFiles;
 use crate::swanctl::grammar::Section;
-use crate::swanctl::words::{constraints, list, method, texts, uses_certificate};
-
-/// The files of a local certificate and its key.
-#[derive(Clone)]
-pub(super) struct Credential {
-    certificate: String,
-    key: String,
-    subject: String,
-}
+use crate::swanctl::words::{constraints, list, method, uses_certificate};
 
 /// What names the gateway's credential.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,6 +32,7 @@ impl Writer<'_> {
     pub(super) fn local(&mut self, name: &str, connection: &Section) {
         let Some(side) = self.only_round(connection, "local") else { return };
         self.out.table(&["connections", name, "local"], &side.span);
+        let [own, _] = self.notes.sides(&side.span);
         let mut id =
             side.value("id").and_then(|id| Some((self.identity(id).filter(|id| id != ANY)?, &id.span)));
         let auth = side.value("auth");
@@ -52,7 +45,11 @@ impl Writer<'_> {
                     address.filter(|value| value.text.parse::<IpAddr>().is_ok_and(|it| !it.is_unspecified()));
                 id = id.or(address.map(|value| (value.text.clone(), &value.span)));
                 if id.is_none() {
-                    self.require_v2(&side.span, "a local section without id");
+                    let conn = format!("a conn without {own}id");
+                    self.require_v2(
+                        &side.span,
+                        self.notes.or_ipsec_conf("a local section without id", &conn),
+                    );
                 }
             }
             "pubkey"
@@ -66,46 +63,41 @@ impl Writer<'_> {
                         self.out.text("key", &found.key, &keys.span);
                         id = id.or(Some((found.subject, &keys.span)));
                     }
-                    Err((text, help)) => self.refuse(Code::File, &keys.span, text, help),
+                    Err((text, help)) => self.notes.error(Code::File, &keys.span, text).help(help),
                 }
             }
             "pubkey" | "eap-tls" => {
                 self.out.text("auth", "cert", at);
                 if auth.is_some_and(|auth| !constraints(&auth.text).is_empty()) {
-                    self.warn(
-                        at,
-                        "the gateway's signature scheme is ignored",
-                        "it follows from the key and the peer's hashes",
-                    );
+                    let help = "it follows from the key and the peer's hashes";
+                    self.notes.ignored(at, "the gateway's signature scheme").help(help);
                 }
                 let files = files_of(side, "cert");
                 let by_id = id.as_ref().map(|(id, at)| (id.as_str(), *at));
                 let Some((wanted, at)) = files.first().copied().or(by_id) else {
-                    let text = "the local section has no certificate";
-                    return self.refuse(Code::Missing, &side.span, text, "add  certs = gw.pem");
+                    let holder = self.notes.or_ipsec_conf("the local section", "the gateway");
+                    let error =
+                        self.notes.error(Code::Missing, &side.span, format!("{holder} has no certificate"));
+                    let help = format!("add  {own}cert=gw.pem, or  authby=secret  for a pre-shared key");
+                    return error.ipsec_conf_help(help).help("add  certs = gw.pem");
                 };
                 if files.len() > 1 {
-                    self.warn(
-                        at,
-                        "only the first certificate is used",
-                        "write one connection for each certificate",
-                    );
+                    let help = "write one connection for each certificate";
+                    self.notes.advice(at, "only the first certificate is used").help(help);
                 }
-                match self.credential(
-                    wanted,
-                    if files.is_empty() { Lookup::Identity } else { Lookup::CertificateFile },
-                ) {
+                let lookup = if files.is_empty() { Lookup::Identity } else { Lookup::CertificateFile };
+                match self.credential(wanted, lookup) {
                     Ok(found) => {
                         self.out.text("cert", &found.certificate, at);
                         self.out.text("key", &found.key, at);
                         id = id.or((!self.is_v2()).then_some((found.subject, at)));
                     }
-                    Err((text, help)) => self.refuse(Code::File, at, text, help),
+                    Err((text, help)) => self.notes.error(Code::File, at, text).help(help),
                 }
             }
             _ => {
                 let text = "the gateway must authenticate with a pre-shared key or a certificate";
-                self.refuse(Code::NotBuilt, at, text, "psk, pubkey or eap-tls");
+                self.notes.error(Code::NotBuilt, at, text).help("psk, pubkey or eap-tls");
             }
         }
         if let Some((id, at)) = id {
@@ -114,7 +106,7 @@ impl Writer<'_> {
         }
     }
 
-    fn credential(&mut self, wanted: &str, lookup: Lookup) -> Result<Credential, InvalidValue> {
+    fn credential(&mut self, wanted: &str, lookup: Lookup) -> Result<CredentialFiles, InvalidValue> {
         let key = (lookup, wanted.to_owned());
         if let Some(known) = self.credentials.get(&key) {
             return known.clone();
@@ -124,9 +116,9 @@ impl Writer<'_> {
             Lookup::Identity => self.folders.credential_named_by(&Identity::parse(wanted)),
             Lookup::CertificateFile => self.folders.credential(wanted),
         };
-        let found = found.map(|found| {
-            self.out.files.extend(found.files);
-            Credential { certificate: found.certificate, key: found.key, subject: found.subject }
+        let found = found.map(|mut found| {
+            self.out.files.extend(found.files.drain(..));
+            found
         });
         self.credentials.insert(key, found.clone());
         found
@@ -141,8 +133,7 @@ impl Writer<'_> {
         let method = method(auth);
         let raw_keys = side.value("pubkeys");
         if let Some(keys) = raw_keys.filter(|_| method != "pubkey") {
-            let text = format!("auth = {method} has no raw public key to check");
-            self.refuse(Code::Conflict, &keys.span, text, "remove this key, or write  auth = pubkey");
+            self.cannot_check(&keys.span, &method, "raw public key");
         }
         match method.as_str() {
             "pubkey" if raw_keys.is_some() => self.out.text("auth", "pubkey", at),
@@ -150,12 +141,15 @@ impl Writer<'_> {
             "psk" | "eap-mschapv2" | "eap-tls" | "eap-radius" => self.out.text("auth", &method, at),
             "eap-dynamic" => {
                 self.out.text("auth", "eap-mschapv2", at);
-                let help = "users log in with the passwords in secrets; for certificates, add a connection with eap-tls";
-                self.warn(at, "eap-dynamic offers only EAP-MSCHAPv2", help);
+                let secrets = self.notes.or_ipsec_conf("secrets", "ipsec.secrets");
+                let help = format!(
+                    "users log in with the passwords in {secrets}; for certificates, add a connection with eap-tls"
+                );
+                self.notes.advice(at, "eap-dynamic offers only EAP-MSCHAPv2").help(help);
             }
             _ => {
-                let text = format!("auth = {method} is not supported");
-                self.refuse(Code::NotBuilt, at, text, "psk, pubkey, eap-tls, eap-mschapv2 or eap-radius");
+                let help = "psk, pubkey, eap-tls, eap-mschapv2 or eap-radius";
+                self.notes.unsupported(at, &self.peer_auth(at, &method)).help(help);
             }
         }
         let id = side.value("id").and_then(|id| Some((self.identity(id)?, &id.span)));
@@ -174,10 +168,22 @@ impl Writer<'_> {
         if !uses_certificate(side)
             && let Some((_, at)) = [files_of(side, "cert"), files_of(side, "cacert")].concat().first()
         {
-            let text = format!("auth = {method} has no certificate to check");
-            self.refuse(Code::Conflict, at, text, "remove this key, or write  auth = pubkey");
+            self.cannot_check(at, &method, "certificate");
         }
         true
+    }
+
+    /// Rejects a rule for a credential that the peer's method does not have.
+    pub(super) fn cannot_check(&self, at: &Range<usize>, method: &str, credential: &str) {
+        let text = format!("{} has no {credential} to check", self.peer_auth(at, method));
+        let help = format!("remove this key, or write  {}", self.peer_auth(at, "pubkey"));
+        self.notes.error(Code::Conflict, at, text).help(help);
+    }
+
+    /// Spells the setting for the peer's method as the file would.
+    fn peer_auth(&self, at: &Range<usize>, method: &str) -> String {
+        let [_, peer] = self.notes.sides(at);
+        self.notes.or_ipsec_conf(format!("auth = {method}"), format!("{peer}auth={method}"))
     }
 
     /// Writes the constraints on a peer's certificate. Returns the subject of the first pinned one, which is the default
@@ -186,7 +192,7 @@ impl Writer<'_> {
         if let Some(auth) = side.value("auth") {
             match constraints(&auth.text).as_slice() {
                 [] => {}
-                all if self.is_v2() => self.out.entry("signatures", &texts(all), &auth.span),
+                all if self.is_v2() => self.out.list("signatures", all, &auth.span),
                 _ => self
                     .differs_in_v1(&auth.span, "key lengths and signature schemes of peers are not checked"),
             }
@@ -197,14 +203,11 @@ impl Writer<'_> {
         self.use_authority(side);
         let pinned = files_of(side, "cert");
         let &(first, at) = pinned.first()?;
-        if !self.require_v2(at, "a peer's certs") {
+        let [_, peer] = self.notes.sides(at);
+        if !self.require_v2(at, self.notes.or_ipsec_conf("a peer's certs", &format!("{peer}cert"))) {
             return None;
         }
-        self.out.entry(
-            "cert",
-            &texts(pinned.iter().map(|(file, _)| self.folders.certificate_path(file))),
-            at,
-        );
+        self.out.list("cert", pinned.iter().map(|(file, _)| self.folders.certificate_path(file)), at);
         let certificates = self.folders.certificates(&self.folders.certificate_path(first)).ok()?;
         Some((Identity::subject_of(certificates.first()?).to_string(), at))
     }
@@ -216,11 +219,12 @@ impl Writer<'_> {
         let first = rounds.next().map(|(_, round)| round);
         if first.is_none() {
             let text = format!("the connection has no {prefix} section");
-            self.refuse(Code::Missing, &connection.span, text, format!("add  {prefix} {{ auth = psk }}"));
+            let help = format!("add  {prefix} {{ auth = psk }}");
+            self.notes.error(Code::Missing, &connection.span, text).help(help);
         }
         if let Some((name, second)) = rounds.next() {
             let text = format!("{name} is a second round of authentication");
-            self.refuse(Code::NotBuilt, &second.span, text, "only one round per side is supported");
+            self.notes.error(Code::NotBuilt, &second.span, text).help("only one round per side is supported");
         }
         first
     }

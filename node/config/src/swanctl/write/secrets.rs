@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::{Names, Writer};
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{as_file, decode_secret, normalize_dn, quoted, texts};
+use crate::swanctl::words::{decode_secret, normalize_dn};
 
 /// The identity that matches all others in `gateway.toml`.
 pub(super) const ANY: &str = "*";
@@ -27,12 +27,8 @@ impl Writer<'_> {
                 _ => continue,
             };
             let Some(value) = secret.value("secret") else {
-                self.refuse(
-                    Code::Missing,
-                    &secret.span,
-                    format!("{name:?} has no secret"),
-                    "add  secret = …",
-                );
+                let help = "add  secret = …";
+                self.notes.error(Code::Missing, &secret.span, format!("{name:?} has no secret")).help(help);
                 continue;
             };
             let given = secret.values.iter().filter(|(key, id)| key.starts_with("id") && !id.text.is_empty());
@@ -41,7 +37,8 @@ impl Writer<'_> {
             let mut ids: Vec<String> = given.iter().filter_map(|id| self.identity(id)).collect();
             let Some(bytes) = decode_secret(&value.text) else {
                 let help = "0x and hexadecimal digits, 0s and Base64, or text";
-                self.refuse(Code::Secret, &value.span, "the secret does not match its encoding prefix", help);
+                let text = "the secret does not match its encoding prefix";
+                self.notes.error(Code::Secret, &value.span, text).help(help);
                 continue;
             };
             if ids.len() < given.len() {
@@ -49,11 +46,10 @@ impl Writer<'_> {
             }
             if ids.is_empty() {
                 if key == "eap" {
-                    self.warn(
-                        at,
-                        format!("{name:?} has no id, so its password is valid for any user"),
-                        "add  id = NAME",
-                    );
+                    let text = format!("{name:?} has no id, so its password is valid for any user");
+                    let help =
+                        self.notes.or_ipsec_conf("add  id = NAME", "put the user name before the colon");
+                    self.notes.advice(at, text).help(help);
                 }
                 ids.push(ANY.to_owned());
             }
@@ -69,18 +65,16 @@ impl Writer<'_> {
             }
             let name = names.assign(name);
             self.out.table(&["secrets", &name], &secret.span);
-            self.out.entry("ids", &texts(ids), at);
+            self.out.list("ids", ids, at);
             if is_large && bytes.as_bytes().iter().all(u8::is_ascii_graphic) {
                 self.out.text(key, &String::from_utf8_lossy(bytes.as_bytes()), &value.span);
                 continue;
             }
-            let file = format!("{name}.{ending}");
-            self.out.entry(key, &format!("{{ file = {} }}", quoted(&file)), &value.span);
             // The compiler removes one byte order mark from a file, so a secret that starts with one gets a second.
             let mark = "\u{feff}".as_bytes();
             let is_marked = self.is_v2() && bytes.as_bytes().starts_with(mark);
             let bytes = if is_marked { [mark, bytes.as_bytes()].concat().into() } else { bytes };
-            self.out.files.insert(file, as_file(bytes));
+            self.out.secret_file(key, format!("{name}.{ending}"), bytes.as_bytes(), &value.span);
         }
         if let Some(at) = has_pattern.filter(|_| keys > 1) {
             self.differs_in_v1(
@@ -102,12 +96,8 @@ impl Writer<'_> {
             text.split_once(':').filter(|(_, rest)| !rest.is_empty() && text.parse::<IpAddr>().is_err());
         if prefixed.is_some_and(|(_, rest)| rest.starts_with('^')) {
             let help = "write the identity, with * as a wildcard";
-            self.refuse(
-                Code::NotBuilt,
-                &value.span,
-                "regular expressions in identities are not supported",
-                help,
-            );
+            let text = "regular expressions in identities are not supported";
+            self.notes.error(Code::NotBuilt, &value.span, text).help(help);
             return None;
         }
         if self.is_v2() {
@@ -124,7 +114,7 @@ impl Writer<'_> {
             Some(("rfc822" | "email" | "userfqdn" | "asn1dn", name)) => Some(normalize_dn(name)),
             Some(_) => None,
             None if text.starts_with("@#") => None,
-            None => Some(text.strip_prefix("@@").map_or_else(|| normalize_dn(text), str::to_owned)),
+            None => Some(text.strip_prefix("").map_or_else(|| normalize_dn(text), str::to_owned)),
         };
         if read.is_none() {
             self.require_v2(&value.span, "this identity format");
