@@ -23,6 +23,7 @@ mod users;
 
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 pub use config::*;
 pub use console::*;
@@ -50,6 +51,11 @@ impl<T> Document<T> {
     pub fn new(body: T) -> Document<T> {
         Document { schema: SCHEMA, body }
     }
+}
+
+/// Converts a duration for a field that ends in `_ms`. Saturates.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 // ---------------------------------------------------------------------------------------------------- status

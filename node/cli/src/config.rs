@@ -9,12 +9,11 @@ use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_api::{
-    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown, Status,
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
 };
 use node_config::GatewaySource;
-use node_control::Call;
+use node_control::call;
 use node_control::wire::WireSource;
-use serde::de::DeserializeOwned;
 
 use super::{Context, config_files};
 
@@ -74,12 +73,12 @@ pub enum ConfigCommand {
 pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserError> {
     match command {
         ConfigCommand::Show { revision } => {
-            let shown: ConfigShown = context.call(Call::ConfigShow { revision })?;
+            let shown = context.call(call::ConfigShow { revision })?;
             context.out.document(&shown, show, show_rows)?;
         }
         ConfigCommand::Diff { file } => {
             let (source, _) = load(&file, context)?;
-            let diff: ConfigDiff = slow_call(Call::ConfigDiff { source }, context)?;
+            let diff = context.slow_call(call::ConfigDiff { source }, CHANGE_TIMEOUT)?;
             context.out.document(&diff, diff_text, |diff| change_rows(&diff.changes))?;
         }
         ConfigCommand::Apply { file, comment, if_revision } => {
@@ -88,31 +87,27 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             if let Some(dir) = ca_dir {
                 super::pki::import(&node_pki::directory::records(&dir)?, context)?;
             }
-            let applied: ConfigApplied =
-                slow_call(Call::ConfigApply { source, comment, if_revision }, context)?;
+            let applied =
+                context.slow_call(call::ConfigApply { source, comment, if_revision }, CHANGE_TIMEOUT)?;
             context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
         }
         ConfigCommand::Import { file, out } => config_files::import(&file, &out, context)?,
         ConfigCommand::Export { dir } => config_files::export(&dir, context)?,
         ConfigCommand::History => {
-            let history: ConfigHistory = context.call(Call::ConfigHistory)?;
+            let history = context.call(call::ConfigHistory)?;
             context.out.document(&history, history_text, |history| history_rows(&history.revisions))?;
         }
         ConfigCommand::Rollback { revision } => {
-            let applied: ConfigApplied = slow_call(Call::ConfigRollback { revision }, context)?;
+            let applied = context.slow_call(call::ConfigRollback { revision }, CHANGE_TIMEOUT)?;
             context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
         }
     }
     Ok(Exit::Done)
 }
 
-fn slow_call<T: DeserializeOwned>(call: Call, context: &Context) -> Result<T, UserError> {
-    context.client()?.call(call, context.global.timeout.unwrap_or(CHANGE_TIMEOUT))
-}
-
 /// Returns the dialect in which the cluster stores new revisions.
 fn dialect(context: &Context) -> Dialect {
-    match context.call(Call::ClusterVersion) {
+    match context.call(call::ClusterVersion) {
         Ok(version) => Dialect::of_cluster_version(version),
         // A daemon of an older release does not know the call.
         Err(error) if error.exit == Exit::Usage => Dialect::V1,
@@ -126,7 +121,7 @@ fn dialect(context: &Context) -> Dialect {
 fn load(path: &Path, context: &Context) -> Result<(WireSource, Option<PathBuf>), UserError> {
     let dialect = dialect(context);
     // Without a daemon, the next call reports the error.
-    let service = || context.call::<Status>(Call::Status).map(|it| it.service_addresses).unwrap_or_default();
+    let service = || context.call(call::Status).map(|it| it.service_addresses).unwrap_or_default();
     let loaded = GatewaySource::load_for(path, dialect, service)?;
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {

@@ -3,12 +3,12 @@
 use node_api::ConsoleLink;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
-    let link: ConsoleLink = context.call(Call::Console)?;
+    let link = context.call(call::Console)?;
     let rows = |it: &ConsoleLink| Rows::pairs(vec![("url", it.url.clone()), ("token", it.token.clone())]);
     context.out.document(&link, |it| it.url.clone(), rows)?;
     // On stderr, so that a script can pass the URL to a browser.

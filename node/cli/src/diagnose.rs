@@ -5,7 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 use node_api::diagnose::{Attempt, Attempts};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -17,7 +17,7 @@ pub struct DiagnoseArgs {
 }
 
 pub fn execute(args: DiagnoseArgs, context: &Context) -> Result<Exit, UserError> {
-    let found: Attempts = context.call(Call::Attempts { peer: args.peer })?;
+    let found = context.call(call::Attempts { peer: args.peer })?;
     context.out.document(&found, text, rows)?;
     for missing in &found.missing_nodes {
         context.out.warn(&format!("warning: the attempts of {} are missing: {}", missing.node, missing.why));

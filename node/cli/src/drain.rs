@@ -7,7 +7,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{Drained, Undrained};
 use node_config::units::grouped;
-use node_control::Call;
+use node_control::call;
 
 use super::{Context, duration};
 
@@ -30,15 +30,15 @@ pub struct UndrainArgs {
 }
 
 pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, UserError> {
-    let deadline_ms = u64::try_from(args.deadline.as_millis()).unwrap_or(u64::MAX);
-    let call = Call::Drain { node: args.node, deadline_ms };
-    let drained: Drained = context.client()?.call(call, args.deadline + MARGIN)?;
+    let deadline_ms = node_api::millis(args.deadline);
+    let call = call::Drain { node: args.node, deadline_ms };
+    let drained = context.client()?.call(call, args.deadline + MARGIN)?;
     context.out.document(&drained, drained_text, drained_rows)?;
     Ok(Exit::Done)
 }
 
 pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> {
-    let undrained: Undrained = context.call(Call::Undrain { node: args.node })?;
+    let undrained = context.call(call::Undrain { node: args.node })?;
     context.out.document(&undrained, undrained_text, |it| {
         Rows::pairs(vec![("node", it.node.clone()), ("drained", it.drained.to_string())])
     })?;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use node_api::error::{Exit, UserError};
 use node_api::events::{ClusterEvents, EventCursor, NodeEvent};
 use node_api::output::Format;
-use node_control::Call;
+use node_control::call;
 use node_observe::{format_event_line, rfc3339};
 use serde_json::{Map, Value, json};
 
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const NO_SOURCE: &str = "-";
 
 pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> {
-    let mut page: ClusterEvents = context.call(Call::ClusterEvents { cursor: EventCursor::default() })?;
+    let mut page: ClusterEvents = context.call(call::ClusterEvents { cursor: EventCursor::default() })?;
     if context.out.format == Format::Tsv {
         context.out.print("at\tsource\tkind\twhat\ttext")?;
     }
@@ -38,7 +38,7 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> 
         let mut is_connected = true;
         page = loop {
             std::thread::sleep(POLL_INTERVAL);
-            match context.call::<ClusterEvents>(Call::ClusterEvents { cursor: page.cursor.clone() }) {
+            match context.call(call::ClusterEvents { cursor: page.cursor.clone() }) {
                 Ok(next) => break next,
                 // The cursor stays valid while the local daemon restarts.
                 Err(error) if matches!(error.exit, Exit::Unreachable | Exit::TimedOut) => {

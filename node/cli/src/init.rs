@@ -4,7 +4,7 @@ use clap::Args;
 use node_api::Initialized;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -16,7 +16,7 @@ pub struct InitArgs {
 }
 
 pub fn execute(args: InitArgs, context: &Context) -> Result<Exit, UserError> {
-    let initialized: Initialized = context.call(Call::Init { name: args.name })?;
+    let initialized = context.call(call::Init { name: args.name })?;
     // The file that `pontoon setup` writes.
     let prepared = format!("{}/gateway.toml", super::setup::DEFAULT_DIR);
     let file = if std::path::Path::new(&prepared).exists() { prepared.as_str() } else { "gateway.toml" };

@@ -4,7 +4,7 @@ use clap::Args;
 use node_api::Initiated;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -15,7 +15,7 @@ pub struct InitiateArgs {
 }
 
 pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
-    let initiated: Initiated = context.call(Call::Initiate { connection: args.connection })?;
+    let initiated = context.call(call::Initiate { connection: args.connection })?;
     context.out.document(&initiated, text, rows)?;
     Ok(Exit::Done)
 }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows};
 use node_api::{JoinProgress, Joined, TokenCreated, Vote, variant_name};
-use node_control::Call;
+use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
 use super::{Context, duration};
@@ -68,8 +68,8 @@ pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, User
         Role::Voter => Vote::Voter,
         Role::Learner => Vote::Learner,
     };
-    let ttl_ms = u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX);
-    let created: TokenCreated = context.call(Call::CreateToken { ttl_ms, uses: args.uses, role })?;
+    let ttl_ms = node_api::millis(args.ttl);
+    let created = context.call(call::CreateToken { ttl_ms, uses: args.uses, role })?;
     // The token alone on stdout, for scripts.
     context.out.document(&created, |created| format!("{}\n", created.token), token_rows)?;
     if !context.global.quiet {
@@ -87,9 +87,9 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
     let started = Instant::now();
     let (mut advanced_at, mut reported_at, mut best) = (started, started, BestProgress::default());
     let mut client = context.client()?;
-    let call = Call::Join { address: args.address, token: args.token };
+    let call = call::Join { address: args.address, token: args.token };
     let (sender, answer) = mpsc::channel();
-    std::thread::spawn(move || sender.send(client.call::<Joined>(call, UNLIMITED)));
+    std::thread::spawn(move || sender.send(client.call(call, UNLIMITED)));
     let mut joined = None;
     loop {
         match joined {
@@ -98,7 +98,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         }
         // A daemon that cannot start its actors exits; its answer to the join has the reason.
         let reason = |error| answer.recv_timeout(REPORT_INTERVAL).ok().and_then(Result::err).unwrap_or(error);
-        let progress: JoinProgress = context.call(Call::JoinProgress).map_err(reason)?;
+        let progress = context.call(call::JoinProgress).map_err(reason)?;
         if let Some(joined) = joined.as_ref().filter(|_| progress.caught_up) {
             context.out.document(joined, joined_text, joined_rows)?;
             return Ok(Exit::Done);

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use node_api::Left;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_api::{Left, Status};
-use node_control::Call;
+use node_control::call;
 
 use super::{Context, duration};
 
@@ -26,9 +26,9 @@ pub struct LeaveArgs {
 }
 
 pub fn execute(args: LeaveArgs, context: &Context) -> Result<Exit, UserError> {
-    let deadline_ms = u64::try_from(args.deadline.as_millis()).unwrap_or(u64::MAX);
-    let call = Call::Leave { deadline_ms, accept_risk: args.accept_risk };
-    let left: Left = context.client()?.call(call, args.deadline + MARGIN)?;
+    let deadline_ms = node_api::millis(args.deadline);
+    let call = call::Leave { deadline_ms, accept_risk: args.accept_risk };
+    let left = context.client()?.call(call, args.deadline + MARGIN)?;
     if left.cluster.is_some() {
         wait_until_uninitialized(context)?;
     }
@@ -40,7 +40,7 @@ pub fn execute(args: LeaveArgs, context: &Context) -> Result<Exit, UserError> {
 fn wait_until_uninitialized(context: &Context) -> Result<(), UserError> {
     let started = Instant::now();
     loop {
-        let status = context.call::<Status>(Call::Status);
+        let status = context.call(call::Status);
         if status.as_ref().is_ok_and(|status| status.cluster.is_none()) {
             return Ok(());
         }

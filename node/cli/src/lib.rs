@@ -60,7 +60,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Output};
 use node_config::units::duration;
 use node_config::{NodeConfig, node_toml};
-use node_control::{Call, Client};
+use node_control::{Client, Request};
 use node_demo::DemoArgs;
 use node_demo::bench::BenchArgs;
 use node_observe::Observe;
@@ -214,8 +214,13 @@ impl Context {
     }
 
     /// Makes one call to the daemon, within the timeout.
-    pub fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, UserError> {
-        self.client()?.call(call, self.timeout())
+    pub fn call<R: Request>(&self, request: R) -> Result<R::Response, UserError> {
+        self.client()?.call(request, self.timeout())
+    }
+
+    /// Like `call`, with another default for `--timeout`.
+    pub fn slow_call<R: Request>(&self, request: R, default: Duration) -> Result<R::Response, UserError> {
+        self.client()?.call(request, self.global.timeout.unwrap_or(default))
     }
 
     pub fn client(&self) -> Result<Client, UserError> {

@@ -4,7 +4,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::log::{LevelChange, LogLevels};
 use node_api::output::Rows;
-use node_control::Call;
+use node_control::call;
 use node_observe::logging::parse_level;
 
 use super::Context;
@@ -25,7 +25,7 @@ pub fn execute(args: &LogArgs, context: &Context) -> Result<Exit, UserError> {
         Some("reset") => LevelChange::Reset,
         Some(level) => LevelChange::Set(parse_level(level)?),
     };
-    let levels: LogLevels = context.call(Call::Log { change, all: args.all })?;
+    let levels = context.call(call::Log { change, all: args.all })?;
     context.out.document(&levels, |levels| text(levels, args), rows)?;
     for missing in &levels.unanswered {
         context.out.warn(&format!("no result from {}: {}", missing.node, missing.why));

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, variant_name};
-use node_control::Call;
+use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
 use super::Context;
@@ -47,17 +47,17 @@ pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> 
     let limit = context.timeout().max(CHANGE_TIMEOUT);
     match args.command {
         Some(MembersCommand::Promote { node }) => {
-            let promoted: Promoted = context.client()?.call(Call::PromoteMember { node }, limit)?;
+            let promoted = context.client()?.call(call::PromoteMember { node }, limit)?;
             context.out.document(&promoted, promoted_text, promoted_rows)?;
         }
         Some(MembersCommand::Remove { node, accept_risk }) => {
-            let removed: Removed = context.client()?.call(Call::RemoveMember { node, accept_risk }, limit)?;
+            let removed = context.client()?.call(call::RemoveMember { node, accept_risk }, limit)?;
             context.out.document(&removed, removed_text, |it| {
                 Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
             })?;
         }
         None => {
-            let members: Members = context.call(Call::Members)?;
+            let members = context.call(call::Members)?;
             context.out.document(&members, text, rows)?;
         }
     }

@@ -12,8 +12,8 @@ use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows};
 use node_api::profile::{ClientKind, ProfileSettings, ProfileWritten};
 use node_config::read_bounded;
-use node_control::Call;
-use node_control::wire::{HexSecret, ProfileCall, ProfileReply};
+use node_control::call;
+use node_control::wire::{HexSecret, ProfileReply};
 use node_pki::files::{self, PUBLIC, SECRET};
 use node_profile::is_profile;
 
@@ -61,7 +61,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
     let path = destination(args, context.global.output)?;
     let ca = args.ca.as_deref().map(read_ca).transpose()?;
     let call = |password: Option<Secret>| -> Result<ProfileReply, UserError> {
-        let call = ProfileCall {
+        let call = call::Profile {
             user: args.user.clone(),
             client: args.client,
             connection: args.connection.clone(),
@@ -70,7 +70,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
             password: password.map(HexSecret),
             without_certificate: args.without_certificate,
         };
-        context.client()?.call(Call::Profile(call), context.global.timeout.unwrap_or(TIMEOUT))
+        context.slow_call(call, TIMEOUT)
     };
     let given = args.password_file.as_deref().map(|file| password::text_from_file(file, &context.out));
     let mut reply = call(given.transpose()?)?;

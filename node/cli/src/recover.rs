@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use node_api::Recovered;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_api::{Recovered, Status};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -23,8 +23,7 @@ pub struct RecoverArgs {
 
 pub fn execute(args: RecoverArgs, context: &Context) -> Result<Exit, UserError> {
     let timeout = context.global.timeout.unwrap_or(TIMEOUT);
-    let recovered: Recovered =
-        context.client()?.call(Call::Recover { accept_risk: args.accept_risk }, timeout)?;
+    let recovered = context.client()?.call(call::Recover { accept_risk: args.accept_risk }, timeout)?;
     // The operator must see which nodes to power off, even if the restart fails.
     let restarted = wait_until_alone(context, timeout);
     context.out.document(&recovered, text, rows)?;
@@ -35,7 +34,7 @@ pub fn execute(args: RecoverArgs, context: &Context) -> Result<Exit, UserError> 
 fn wait_until_alone(context: &Context, timeout: Duration) -> Result<(), UserError> {
     let started = Instant::now();
     while started.elapsed() < timeout {
-        let status = context.call::<Status>(Call::Status);
+        let status = context.call(call::Status);
         if status.is_ok_and(|status| status.nodes.len() == 1 && status.leader.is_some()) {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_api::{SaActionResult, SaRef, SaSelection, Terminated};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -35,14 +35,13 @@ pub struct TerminateArgs {
 
 pub fn terminate(args: TerminateArgs, context: &Context) -> Result<Exit, UserError> {
     if let Some(sa) = args.spi {
-        let acted: SaActionResult = context.call(Call::Terminate { sa })?;
+        let acted = context.call(call::Terminate { sa })?;
         context.out.document(&acted, terminated, rows)?;
         return Ok(Exit::Done);
     }
     let selection = args.peer.map(SaSelection::Peer).or(args.connection.map(SaSelection::Connection));
-    let call = Call::TerminateAll(selection.expect("the parser requires one of the arguments"));
-    let done: Terminated =
-        context.client()?.call(call, context.global.timeout.unwrap_or(TERMINATE_ALL_TIMEOUT))?;
+    let call = call::TerminateAll(selection.expect("the parser requires one of the arguments"));
+    let done = context.slow_call(call, TERMINATE_ALL_TIMEOUT)?;
     context.out.document(&done, all_terminated, |done| {
         Rows::pairs(vec![
             selected(done),
@@ -54,7 +53,7 @@ pub fn terminate(args: TerminateArgs, context: &Context) -> Result<Exit, UserErr
 }
 
 pub fn rekey(args: &SaArgs, context: &Context) -> Result<Exit, UserError> {
-    let acted: SaActionResult = context.call(Call::Rekey { sa: args.spi })?;
+    let acted = context.call(call::Rekey { sa: args.spi })?;
     context.out.document(&acted, rekeyed, rows)?;
     Ok(Exit::Done)
 }

@@ -8,7 +8,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_api::{MovedSegment, SegmentRow, Segments, variant_name};
 use node_config::units::{format_bytes, grouped};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -35,12 +35,12 @@ enum SegmentsCommand {
 
 pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, UserError> {
     if let Some(SegmentsCommand::Move { segment, node }) = args.command {
-        let moved: MovedSegment =
-            context.client()?.call(Call::MoveSegment { segment, node }, context.timeout() + MOVE_TIMEOUT)?;
+        let moved =
+            context.client()?.call(call::MoveSegment { segment, node }, context.timeout() + MOVE_TIMEOUT)?;
         context.out.document(&moved, moved_text, moved_rows)?;
         return Ok(Exit::Done);
     }
-    let segments: Segments = context.call(Call::Segments)?;
+    let segments = context.call(call::Segments)?;
     context.out.document(&segments, text, rows)?;
     Ok(Exit::Done)
 }

@@ -5,7 +5,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, variant_name};
 use node_config::units::grouped;
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -17,7 +17,7 @@ pub struct StatusArgs {
 }
 
 pub fn execute(args: &StatusArgs, context: &Context) -> Result<Exit, UserError> {
-    let status: Status = context.call(Call::Status)?;
+    let status = context.call(call::Status)?;
     context.out.document(&status, text, rows)?;
     Ok(if args.check && is_degraded(&status) { Exit::Degraded } else { Exit::Done })
 }

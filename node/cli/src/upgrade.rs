@@ -3,12 +3,12 @@
 use node_api::Upgraded;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
-    let upgraded: Upgraded = context.call(Call::Upgrade)?;
+    let upgraded = context.call(call::Upgrade)?;
     context.out.document(&upgraded, text, |it| {
         Rows::pairs(vec![("from", it.from.to_string()), ("to", it.to.to_string())])
     })?;

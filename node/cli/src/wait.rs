@@ -8,7 +8,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{Condition, Waited};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -31,11 +31,11 @@ pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, UserError> {
     let begun = Instant::now();
     loop {
         let left = limit.saturating_sub(begun.elapsed());
-        let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let call = Call::Wait { condition: args.condition, timeout_ms };
-        match context.client().and_then(|mut client| client.call::<Waited>(call, left + MARGIN)) {
+        let timeout_ms = node_api::millis(left);
+        let call = call::Wait { condition: args.condition, timeout_ms };
+        match context.client().and_then(|mut client| client.call(call, left + MARGIN)) {
             Ok(mut waited) => {
-                waited.waited_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+                waited.waited_ms = node_api::millis(begun.elapsed());
                 context.out.document(&waited, text, rows)?;
                 return Ok(Exit::Done);
             }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use node_api::Sas;
 use node_api::error::{Exit, UserError};
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, SasPage, Success, VERSION};
+use super::wire::{REPLY_LEN_MAX, Reply, ReplyBody, RequestLine, SasPage, VERSION};
+use crate::{Call, Request, call};
 
 #[derive(Debug)]
 pub struct Client {
@@ -30,17 +30,15 @@ impl Client {
     }
 
     /// Sends a request and waits up to `limit` for the reply.
-    pub fn call<T: DeserializeOwned>(&mut self, call: Call, limit: Duration) -> Result<T, UserError> {
+    pub fn call<R: Request>(&mut self, request: R, limit: Duration) -> Result<R::Response, UserError> {
         let deadline = Instant::now() + limit;
-        self.send(call)?;
+        self.send(request.into())?;
         let line = self.receive(Some(deadline))?;
-        if let Ok(Success { ok, .. }) = serde_json::from_slice(&line) {
-            return Ok(ok);
-        }
-        match self.decode(&line)? {
-            ReplyBody::Ok(value) => serde_json::from_value(value).map_err(|error| self.decode_error(&error)),
-            ReplyBody::Fault(user_error) => Err(user_error),
-            ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
+        match R::parse_reply(&line) {
+            Ok(response) => Ok(response),
+            Err(_) => {
+                R::parse_reply(&self.require_success(&line)?).map_err(|error| self.decode_error(&error))
+            }
         }
     }
 
@@ -56,10 +54,10 @@ impl Client {
         while let Some(first_segment) = next {
             let mut client = Client::connect(path)?;
             let SasPage { sas, next: following } =
-                match client.call(Call::SasPage { peer: peer.clone(), first_segment }, limit) {
+                match client.call(call::SasPage { peer: peer.clone(), first_segment }, limit) {
                     // A daemon of an older release does not know the call.
                     Err(error) if error.exit == Exit::Usage && first_segment == 0 => {
-                        return each(client.call(Call::Sas { peer }, limit)?);
+                        return each(client.call(call::Sas { peer }, limit)?);
                     }
                     page => page?,
                 };
@@ -93,7 +91,7 @@ impl Client {
     }
 
     fn send(&mut self, call: Call) -> Result<(), UserError> {
-        let line = serde_json::to_vec(&Request { v: VERSION, call });
+        let line = serde_json::to_vec(&RequestLine { v: VERSION, call });
         let mut line = line.map_err(|error| UserError::failed("cannot serialize the request").why(error))?;
         line.push(b'\n');
         // The request may contain configuration secrets.
@@ -120,6 +118,15 @@ impl Client {
                 }
                 Err(error) => return Err(self.connection_error(&error)),
             }
+        }
+    }
+
+    /// Returns the error that a reply reports, or else the reply without the fields that a later release has added.
+    fn require_success(&self, line: &[u8]) -> Result<Vec<u8>, UserError> {
+        match self.decode(line)? {
+            success @ ReplyBody::Ok(_) => Ok(success.to_line()),
+            ReplyBody::Fault(user_error) => Err(user_error),
+            ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
         }
     }
 

@@ -12,11 +12,47 @@ use raft_base::blocking::run_blocking;
 use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
-use super::radius_restrictions;
+use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
+use crate::{Handle, call};
 
 /// How long a read waits for a majority to confirm that this node is up to date.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The replicated revisions, and the nodes that enforce them.
+pub trait ConfigStore: Backend {
+    /// Waits until this node has applied everything committed before the call. Fails without a quorum.
+    fn catch_up(&self) -> impl Future<Output = ControlResult<()>> + Send;
+    /// Returns the cluster version that this node has applied.
+    fn cluster_version(&self) -> ControlResult<u32>;
+    /// Returns the source of a revision, or of the newest for `None`. Fails with `NotFound` if it does not exist.
+    fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource>;
+    /// Returns the effect of a policy on established tunnels, and any settings that live nodes cannot enforce.
+    fn config_preview(
+        &self,
+        new: Arc<Gateway>,
+    ) -> impl Future<Output = ControlResult<api::ConfigPreview>> + Send;
+    /// Replicates a source that has been compiled without an error, and returns when all live nodes enforce it.
+    /// `compiled` is the result, which saves this node a second compilation.
+    fn config_apply(
+        &self,
+        source: GatewaySource,
+        compiled: Option<Gateway>,
+        comment: Option<String>,
+        if_revision: Option<u64>,
+    ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
+    /// Returns the members that are not known to check RADIUS restrictions.
+    fn restriction_support(&self) -> impl Future<Output = ControlResult<Support>> + Send;
+    /// Returns the values of this node's timing profile.
+    fn timing(&self) -> api::Timing;
+}
+
+/// A revision with its source, as the backend returns it. The control server redacts it before sending.
+#[derive(Clone, Debug)]
+pub struct ConfigSource {
+    pub about: api::ConfigRevision,
+    pub source: GatewaySource,
+}
 
 /// Runs CPU-bound work off the async runtime.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ControlResult<T> {
@@ -25,81 +61,97 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 
 /// Returns whether a majority confirms in time that this node is up to date. Reads are answered either way, so that a
 /// node in the minority can still be diagnosed.
-pub(super) async fn is_confirmed<B: Backend>(backend: &B) -> bool {
+pub async fn is_confirmed<B: ConfigStore>(backend: &B) -> bool {
     matches!(timeout(CONFIRM_TIMEOUT, backend.catch_up()).await, Ok(Ok(())))
 }
 
-/// Returns the cluster version, which determines the dialect of new revisions.
-pub(super) async fn cluster_version<B: Backend>(backend: &B) -> ControlResult<u32> {
-    // `pontoon upgrade` may just have returned on another node.
-    if Dialect::of_cluster_version(backend.cluster_version()?) < Dialect::LATEST {
-        is_confirmed(backend).await;
-    }
-    backend.cluster_version()
-}
-
-/// Returns the current revision with its secrets, and records that they have left the daemon.
-pub(super) async fn export<B: Backend>(backend: &B) -> ControlResult<ExportContent> {
-    let confirmed = is_confirmed(backend).await;
-    let found = backend.config_source(None).await?;
-    let revision = found.about.revision;
-    backend.emit(Event::ConfigExported { revision });
-    Ok(ExportContent { revision, confirmed, source: found.source.into() })
-}
-
-pub(super) async fn show<B: Backend>(backend: &B, revision: Option<u64>) -> ControlResult<api::ConfigShown> {
-    let (key, timing) = (backend.fingerprint_key(), backend.timing());
-    let confirmed = is_confirmed(backend).await;
-    match backend.config_source(revision).await {
-        Ok(found) => {
-            blocking(move || api::ConfigShown {
-                current: Some(found.about),
-                confirmed,
-                toml: found.source.redacted(&key),
-                files: found.source.files_shown(&key),
-                timing,
-            })
-            .await
+impl<B: ConfigStore> Handle<call::ClusterVersion> for B {
+    async fn handle(&self, _: call::ClusterVersion) -> ControlResult<u32> {
+        // `pontoon upgrade` may just have returned on another node.
+        if Dialect::of_cluster_version(self.cluster_version()?) < Dialect::LATEST {
+            is_confirmed(self).await;
         }
-        Err(user_error) if revision.is_none() && user_error.exit == Exit::NotFound => {
-            Ok(api::ConfigShown { current: None, confirmed, toml: String::new(), files: Vec::new(), timing })
+        self.cluster_version()
+    }
+}
+
+impl<B: ConfigStore> Handle<call::ConfigExport> for B {
+    async fn handle(&self, _: call::ConfigExport) -> ControlResult<ExportContent> {
+        let confirmed = is_confirmed(self).await;
+        let found = self.config_source(None)?;
+        let revision = found.about.revision;
+        self.observe().emit(Event::ConfigExported { revision });
+        Ok(ExportContent { revision, confirmed, source: found.source.into() })
+    }
+}
+
+impl<B: ConfigStore> Handle<call::ConfigShow> for B {
+    async fn handle(&self, call: call::ConfigShow) -> ControlResult<api::ConfigShown> {
+        let call::ConfigShow { revision } = call;
+        let (key, timing) = (self.fingerprint_key(), self.timing());
+        let confirmed = is_confirmed(self).await;
+        match self.config_source(revision) {
+            Ok(found) => {
+                blocking(move || api::ConfigShown {
+                    current: Some(found.about),
+                    confirmed,
+                    toml: found.source.redacted(&key),
+                    files: found.source.files_shown(&key),
+                    timing,
+                })
+                .await
+            }
+            Err(user_error) if revision.is_none() && user_error.exit == Exit::NotFound => {
+                Ok(api::ConfigShown {
+                    current: None,
+                    confirmed,
+                    toml: String::new(),
+                    files: Vec::new(),
+                    timing,
+                })
+            }
+            Err(user_error) => Err(user_error),
         }
-        Err(user_error) => Err(user_error),
     }
 }
 
-pub(super) async fn diff<B: Backend>(backend: &B, source: GatewaySource) -> ControlResult<api::ConfigDiff> {
-    let Change { previous, changes, gateway, .. } = Change::new(backend, source).await?;
-    let api::ConfigPreview { impact, conflicts } = backend.config_preview(gateway).await?;
-    Ok(api::ConfigDiff { revision: previous, changes, impact: Some(impact), conflicts })
-}
-
-pub(super) async fn apply<B: Backend>(
-    backend: &B,
-    mut source: GatewaySource,
-    comment: Option<String>,
-    if_revision: Option<u64>,
-) -> ControlResult<api::ConfigApplied> {
-    let caught_up = backend.catch_up().await;
-    radius_restrictions::mark(&mut source);
-    let change = Change::new(backend, source.clone()).await?;
-    caught_up?;
-    radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
-    let previous = change.previous;
-    if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
-        return Err(UserError::failed(format!(
-            "the current revision is {previous}, not {wanted}; nothing was changed"
-        ))
-        .why("another configuration was applied in the meantime")
-        .hint("pontoon config diff FILE"));
+impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
+    async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
+        let Change { previous, changes, gateway, .. } = Change::new(self, source.into()).await?;
+        let api::ConfigPreview { impact, conflicts } = self.config_preview(gateway).await?;
+        Ok(api::ConfigDiff { revision: previous, changes, impact: Some(impact), conflicts })
     }
-    change.commit(backend, |gateway| backend.config_apply(source, gateway, comment, Some(previous))).await
 }
 
-pub(super) async fn rollback<B: Backend>(backend: &B, revision: u64) -> ControlResult<api::ConfigApplied> {
-    backend.catch_up().await?;
-    let target = backend.config_source(Some(revision)).await?;
-    Change::new(backend, target.source).await?.commit(backend, |_| backend.config_rollback(revision)).await
+impl<B: ConfigStore> Handle<call::ConfigApply> for B {
+    async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
+        let call::ConfigApply { source, comment, if_revision } = call;
+        let mut source = GatewaySource::from(source);
+        let caught_up = self.catch_up().await;
+        radius_restrictions::mark(&mut source);
+        let change = Change::new(self, source.clone()).await?;
+        caught_up?;
+        radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
+        let previous = change.previous;
+        if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
+            return Err(UserError::failed(format!(
+                "the current revision is {previous}, not {wanted}; nothing was changed"
+            ))
+            .why("another configuration was applied in the meantime")
+            .hint("pontoon config diff FILE"));
+        }
+        change.commit(self, |gateway| self.config_apply(source, gateway, comment, Some(previous))).await
+    }
+}
+
+impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
+    async fn handle(&self, call: call::ConfigRollback) -> ControlResult<api::ConfigApplied> {
+        let call::ConfigRollback { revision } = call;
+        self.catch_up().await?;
+        let target = self.config_source(Some(revision))?;
+        let change = Change::new(self, target.source.clone()).await?;
+        change.commit(self, |_| self.config_apply(target.source, None, None, None)).await
+    }
 }
 
 /// A valid source, compared with the current revision.
@@ -113,8 +165,8 @@ struct Change {
 
 impl Change {
     /// The CLI has already validated `source`, but the daemon does not trust clients with what it replicates.
-    async fn new<B: Backend>(backend: &B, source: GatewaySource) -> ControlResult<Change> {
-        let (previous, current) = match backend.config_source(None).await {
+    async fn new<B: ConfigStore>(backend: &B, source: GatewaySource) -> ControlResult<Change> {
+        let (previous, current) = match backend.config_source(None) {
             Ok(current) => (current.about.revision, Arc::new(current.source)),
             Err(user_error) if user_error.exit == Exit::NotFound => (0, Arc::default()),
             Err(user_error) => return Err(user_error),
@@ -133,7 +185,7 @@ impl Change {
     }
 
     /// Runs `commit` with the new policy if every live node can enforce the change.
-    async fn commit<B: Backend, F: Future<Output = ControlResult<api::ConfigRevision>>>(
+    async fn commit<B: ConfigStore, F: Future<Output = ControlResult<api::ConfigRevision>>>(
         self,
         backend: &B,
         commit: impl FnOnce(Option<Gateway>) -> F,

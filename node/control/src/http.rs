@@ -15,12 +15,12 @@ use axum::routing::get;
 use node_api as api;
 use node_api::Severity;
 use node_api::error::StartError;
-use node_observe::{Observe, rfc3339};
+use node_observe::rfc3339;
 use tokio::net::TcpListener;
 
 use super::console::{Access, Console};
 use super::http_connections;
-use crate::{Backend, Ready};
+use crate::{Backend, Ready, call};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The status page loads only its style sheet, the console's icon and `FORWARD`.
@@ -37,9 +37,8 @@ pub struct Http {
     requested: SocketAddr,
 }
 
-struct HttpState<B> {
-    observe: Observe,
-    backend: Arc<B>,
+struct HttpState {
+    backend: Arc<dyn Backend>,
     access: Access,
 }
 
@@ -56,30 +55,31 @@ impl Http {
     }
 
     /// Serves until the future is dropped.
-    pub async fn serve<B: Backend>(self, observe: Observe, backend: Arc<B>) {
+    pub async fn serve(self, backend: Arc<dyn Backend>) {
+        let observe = backend.observe().clone();
         let access = Access::new(self.requested, backend.console_settings().token_file);
         let console = Console::new(backend.clone(), access.clone());
-        let site = Arc::new(HttpState { observe: observe.clone(), backend, access });
+        let site = Arc::new(HttpState { backend, access });
         let router = Router::new()
-            .route("/metrics", get(metrics::<B>))
-            .route("/healthz", get(healthz::<B>))
-            .route("/readyz", get(readyz::<B>))
-            .route("/", get(page::<B>))
+            .route("/metrics", get(metrics))
+            .route("/healthz", get(healthz))
+            .route("/readyz", get(readyz))
+            .route("/", get(page))
             .with_state(site)
             .merge(console.router());
         tokio::join!(http_connections::serve(self.listener, router, observe), console.record_history());
     }
 }
 
-async fn metrics<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> Response {
-    match site.observe.metrics().encode() {
+async fn metrics(State(site): State<Arc<HttpState>>) -> Response {
+    match site.backend.observe().metrics().encode() {
         Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-async fn healthz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
-    let health = site.observe.health();
+async fn healthz(State(site): State<Arc<HttpState>>) -> (StatusCode, String) {
+    let health = site.backend.observe().health();
     let critical = health.iter().any(|health| health.severity == Severity::Critical);
     let code = if critical { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let mut text = if critical { "critical\n".to_owned() } else { "ok\n".to_owned() };
@@ -89,19 +89,19 @@ async fn healthz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCo
     (code, text)
 }
 
-async fn readyz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
+async fn readyz(State(site): State<Arc<HttpState>>) -> (StatusCode, String) {
     match site.backend.ready().await {
         Ready::Yes => (StatusCode::OK, "ready\n".to_owned()),
         Ready::No(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
 }
 
-async fn page<B: Backend>(State(site): State<Arc<HttpState<B>>>, headers: HeaderMap) -> Response {
-    let status = match site.backend.status().await {
+async fn page(State(site): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
+    let status = match site.backend.call(call::Status).await {
         Ok(status) => status,
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.what).into_response(),
     };
-    let past = site.backend.events().past();
+    let past = site.backend.observe().events().past();
     let events: Vec<String> = past
         .iter()
         .rev()
@@ -185,7 +185,7 @@ mod tests {
         let http = Http::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let address = http.address().unwrap();
         let backend = Arc::new(fake);
-        let server = tokio::spawn(http.serve(observe.clone(), backend.clone()));
+        let server = tokio::spawn(http.serve(backend.clone()));
 
         let metrics = get(address, "/metrics").await;
         assert!(

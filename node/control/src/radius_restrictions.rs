@@ -12,8 +12,8 @@ use node_api::error::UserError;
 use node_config::source::RESTRICTIONS_MARKER;
 use node_config::{GatewaySource, examine};
 
-use crate::config::blocking;
-use crate::{Backend, ControlResult};
+use crate::ControlResult;
+use crate::config::{ConfigStore, blocking};
 
 /// The members that are not known to reject restrictions and to read `ignore_attributes`, by name.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub fn unmark_if_unused(source: &mut GatewaySource, gateway: &Gateway) {
 /// Returns the notices for the administrator before `next` replaces the current revision.
 ///
 /// Fails if `next` uses `ignore_attributes` while a member may run a release that cannot read that key.
-pub async fn review<B: Backend>(
+pub async fn review<B: ConfigStore>(
     backend: &B,
     current: Arc<GatewaySource>,
     next: &Gateway,

@@ -7,16 +7,14 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use crypto::Secret;
-use node_api as api;
 use node_api::error::{StartError, UserError};
 use node_observe::systemd;
 use raft_base::blocking::run_blocking;
 use raft_state::BACKUP_LEN_MAX;
-use serde::Serialize;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -25,9 +23,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
-use super::config;
-use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, Success, VERSION};
+use super::wire::{
+    HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, RequestLine, VERSION, success_line,
+};
 use crate::accept::accept;
+use crate::{Call, Handle, Request, Response, call};
 
 /// Maximum number of concurrent connections, including those that follow events.
 const CONNECTIONS_MAX: usize = 64;
@@ -61,7 +61,7 @@ impl Server {
     }
 
     /// Serves until the future is dropped. Notifies systemd of readiness, since the node now accepts commands.
-    pub async fn serve<B: Backend>(self, backend: Arc<B>) {
+    pub async fn serve(self, backend: Arc<dyn Backend>) {
         systemd::notify("READY=1");
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
@@ -102,7 +102,7 @@ pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
     }
 }
 
-async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
+async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     let mut backup_parts: Vec<Secret> = Vec::new();
@@ -117,30 +117,23 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
         };
         let done = match parse(&line) {
             Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
-            Ok(Call::Sas { peer }) => all_sas(backend, peer.as_deref(), &mut write).await,
-            Ok(Call::ConfigDiff { source }) => {
-                send_large(&mut write, config::diff(backend, source.into()).await).await
-            }
-            Ok(Call::ConfigApply { source, comment, if_revision }) => {
-                send_large(&mut write, config::apply(backend, source.into(), comment, if_revision).await)
-                    .await
-            }
-            Ok(Call::ConfigRollback { revision }) => {
-                send_large(&mut write, config::rollback(backend, revision).await).await
-            }
-            Ok(Call::SasPage { peer, first_segment }) => {
-                send_large(&mut write, backend.sas(peer.as_deref(), first_segment).await).await
-            }
+            Ok(Call::Sas { peer }) => all_sas(backend, peer, &mut write).await,
+            Ok(
+                call @ (Call::ConfigDiff { .. }
+                | Call::ConfigApply { .. }
+                | Call::ConfigRollback { .. }
+                | Call::SasPage { .. }),
+            ) => send_large(&mut write, backend.execute(call).await).await,
             Ok(call @ Call::Wait { .. }) => {
                 tokio::select! {
-                    answer = execute_call(backend, call) => send_result(&mut write, answer).await,
+                    answer = backend.execute(call) => send_result(&mut write, answer).await,
                     () = wait_for_disconnect(&mut read) => return,
                 }
             }
-            Ok(call @ Call::Leave { .. }) => {
-                let answer = execute_call(backend, call).await;
-                let left = answer.as_ref().is_ok_and(|left| !left["cluster"].is_null());
-                let sent = send_result(&mut write, answer).await;
+            Ok(Call::Leave { deadline_ms, accept_risk }) => {
+                let answer = backend.call(call::Leave { deadline_ms, accept_risk }).await;
+                let left = answer.as_ref().is_ok_and(|left| left.cluster.is_some());
+                let sent = send_result(&mut write, answer.map(call::Leave::erase)).await;
                 // Restart only after replying, because the restart closes this connection.
                 if left {
                     backend.restart_after_leave();
@@ -148,7 +141,7 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
                 sent
             }
             Ok(call @ Call::Recover { .. }) => {
-                let answer = execute_call(backend, call).await;
+                let answer = backend.execute(call).await;
                 let recovered = answer.is_ok();
                 let sent = send_result(&mut write, answer).await;
                 if recovered {
@@ -169,9 +162,9 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
             Ok(Call::Restore) => {
                 let content = backup_parts.iter().map(Secret::as_bytes).collect::<Vec<_>>().concat();
                 backup_parts.clear();
-                send_result(&mut write, value(backend.restore(Secret::from(content)).await)).await
+                send_result(&mut write, backend.restore(content.into()).await.map(call::Restore::erase)).await
             }
-            Ok(call) => send_result(&mut write, execute_call(backend, call).await).await,
+            Ok(call) => send_result(&mut write, backend.execute(call).await).await,
             Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
         };
         if done.is_err() {
@@ -179,6 +172,18 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
         }
     }
 }
+
+/// Rejects calls that need a connection when they are dispatched without one. `serve_connection` executes them.
+macro_rules! connection_only {
+    ($($request:ty),+) => {$(
+        impl<B: Backend> Handle<$request> for B {
+            async fn handle(&self, _: $request) -> ControlResult<<$request as Request>::Response> {
+                Err(UserError::usage("this call is available only on the control socket"))
+            }
+        }
+    )+};
+}
+connection_only!(call::Events, call::Sas, call::RestorePart, call::Restore);
 
 /// Reads a line without its newline, or `None` at the end of the stream. It may contain secrets, so it is wiped on
 /// drop.
@@ -218,7 +223,7 @@ fn parse(line: &Secret) -> Result<Call, UserError> {
         .why("the CLI and the daemon are different releases")
         .hint("systemctl restart pontoon   (to run the installed release)"));
     }
-    serde_json::from_slice::<Request>(line.as_bytes())
+    serde_json::from_slice::<RequestLine>(line.as_bytes())
         .map(|request| request.call)
         .map_err(|error| UserError::usage("invalid request").why(without_values(&error)))
 }
@@ -234,91 +239,11 @@ fn without_values(error: &serde_json::Error) -> String {
     format!("{kind}, at byte {}", error.column())
 }
 
-/// Executes a call and returns the reply document.
-pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<Value> {
-    match call {
-        Call::Status => value(backend.status().await),
-        Call::Console => value(super::console::link(backend).await),
-        Call::Members => value(backend.members().await),
-        Call::Segments => value(backend.segments().await),
-        Call::ClusterEvents { cursor } => value(Ok(backend.cluster_events(cursor).await)),
-        Call::Log { change, all } => value(backend.log_level(change, all).await),
-        Call::Capture(poll) => value(backend.capture(poll).await),
-        Call::Sessions { query } => value(backend.sessions(query).await),
-        Call::Init { name } => value(backend.init(name).await),
-        Call::CreateToken { ttl_ms, uses, role } => {
-            value(backend.create_token(Duration::from_millis(ttl_ms), uses, role).await)
-        }
-        Call::Join { address, token } => value(backend.join(address, token).await),
-        Call::JoinProgress => value(backend.join_progress().await),
-        Call::Leave { deadline_ms, accept_risk } => {
-            value(backend.leave(Duration::from_millis(deadline_ms), accept_risk).await)
-        }
-        Call::PromoteMember { node } => value(backend.promote_member(node).await),
-        Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
-        Call::ClusterVersion => value(config::cluster_version(backend).await),
-        Call::ConfigShow { revision } => value(config::show(backend, revision).await),
-        Call::Profile(call) => value(backend.profile(call).await),
-        Call::Pki(call) => value(backend.pki(call).await),
-        Call::ConfigExport => value(config::export(backend).await),
-        Call::ConfigHistory => {
-            value(backend.config_history().await.map(|revisions| api::ConfigHistory { revisions }))
-        }
-        Call::Terminate { sa } => value(backend.terminate(sa).await),
-        Call::TerminateAll(selection) => value(backend.terminate_all(selection).await),
-        Call::User(call) => backend.user(call).await,
-        Call::Rekey { sa } => value(backend.rekey(sa).await),
-        Call::Initiate { connection } => value(backend.initiate(connection).await),
-        Call::Attempts { peer } => value(backend.attempts(peer).await),
-        Call::Drain { node, deadline_ms } => {
-            value(backend.drain(node, Duration::from_millis(deadline_ms)).await)
-        }
-        Call::Undrain { node } => value(backend.undrain(node).await),
-        Call::Upgrade => value(backend.upgrade().await),
-        Call::MoveSegment { segment, node } => value(backend.move_segment(segment, node).await),
-        Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
-        Call::Recover { accept_risk } => value(backend.recover(accept_risk).await),
-        Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
-        // These span several lines or have large replies, so `serve_connection` handles them.
-        Call::Events { .. }
-        | Call::Sas { .. }
-        | Call::SasPage { .. }
-        | Call::ConfigDiff { .. }
-        | Call::ConfigApply { .. }
-        | Call::ConfigRollback { .. }
-        | Call::RestorePart { .. }
-        | Call::Restore => Ok(Value::Null),
-    }
-}
-
-async fn wait<B: Backend>(
-    backend: &B,
-    condition: api::Condition,
-    timeout_ms: u64,
-) -> ControlResult<api::Waited> {
-    let started = Instant::now();
-    match timeout(Duration::from_millis(timeout_ms), backend.wait(condition)).await {
-        Ok(result) => {
-            result?;
-            let waited_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            Ok(api::Waited { condition, waited_ms })
-        }
-        Err(_) => {
-            let user_error = UserError::timed_out(format!("not {} yet", condition.name()));
-            let needs_ready = matches!(condition, api::Condition::Ready | api::Condition::Serving);
-            Err(match backend.ready().await {
-                super::Ready::No(reason) if needs_ready => user_error.why(reason),
-                _ => user_error,
-            }
-            .hint("pontoon status"))
-        }
-    }
-}
-
 /// Sends all IKE SAs as one reply, with only one page in memory. A failure after the first page closes the connection,
 /// so that the client cannot take a part for the whole.
-async fn all_sas<B: Backend>(backend: &B, peer: Option<&str>, write: &mut OwnedWriteHalf) -> io::Result<()> {
-    let mut page = match backend.sas(peer, 0).await {
+async fn all_sas(backend: &dyn Backend, peer: Option<String>, write: &mut OwnedWriteHalf) -> io::Result<()> {
+    let page_at = |first_segment| backend.call(call::SasPage { peer: peer.clone(), first_segment });
+    let mut page = match page_at(0).await {
         Ok(page) => page,
         Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
     };
@@ -330,21 +255,20 @@ async fn all_sas<B: Backend>(backend: &B, peer: Option<&str>, write: &mut OwnedW
         }
         let Some(next) = page.next else { break };
         send_octets(write, &std::mem::take(&mut text)).await?;
-        page =
-            backend.sas(peer, next).await.map_err(|user_error| io::Error::other(user_error.to_string()))?;
+        page = page_at(next).await.map_err(|user_error| io::Error::other(user_error.to_string()))?;
     }
     text.extend_from_slice(b"]}}\n");
     send_octets(write, &text).await
 }
 
 /// Sends past events and, with `follow`, new ones until either side disconnects.
-async fn events<B: Backend>(
-    backend: &B,
+async fn events(
+    backend: &dyn Backend,
     follow: bool,
     read: &mut BufReader<OwnedReadHalf>,
     write: &mut OwnedWriteHalf,
 ) -> io::Result<()> {
-    let mut follower = backend.events().follow();
+    let mut follower = backend.observe().events().follow();
     for stamped in std::mem::take(&mut follower.past) {
         send(write, ReplyBody::Event(stamped.to_json())).await?;
     }
@@ -377,27 +301,19 @@ async fn wait_for_disconnect(read: &mut BufReader<OwnedReadHalf>) {
     }
 }
 
-fn value<T: Serialize>(answer: ControlResult<T>) -> ControlResult<Value> {
-    serde_json::to_value(answer?).map_err(|error| UserError::failed("cannot serialize the reply").why(error))
-}
-
-async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Value>) -> io::Result<()> {
-    send(write, answer.map_or_else(ReplyBody::Fault, ReplyBody::Ok)).await
+async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Response>) -> io::Result<()> {
+    send_octets(write, &reply_line(answer)).await
 }
 
 /// Like `send_result`, for a document that may have hundreds of thousands of items.
-async fn send_large<T: Serialize + Send + 'static>(
-    write: &mut OwnedWriteHalf,
-    answer: ControlResult<T>,
-) -> io::Result<()> {
-    let ok = match answer {
-        Ok(ok) => ok,
-        Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
-    };
-    let line = run_blocking(move || serde_json::to_vec(&Success { v: VERSION, ok })).await;
-    let mut line = line.map_err(io::Error::other)??;
-    line.push(b'\n');
-    send_octets(write, &line).await
+async fn send_large(write: &mut OwnedWriteHalf, answer: ControlResult<Response>) -> io::Result<()> {
+    send_octets(write, &run_blocking(move || reply_line(answer)).await?).await
+}
+
+fn reply_line(answer: ControlResult<Response>) -> Vec<u8> {
+    let failed = |error| UserError::failed("cannot serialize the reply").why(error);
+    let line = answer.and_then(|response| success_line(&response).map_err(failed));
+    line.unwrap_or_else(|user_error| ReplyBody::Fault(user_error).to_line())
 }
 
 async fn send(write: &mut OwnedWriteHalf, body: ReplyBody) -> io::Result<()> {

@@ -9,18 +9,18 @@ use crypto::Secret;
 use node_api as api;
 use node_api::error::{Exit, StartError, UserError};
 use node_config::{GatewaySource, Timing};
-use node_observe::{Event, Events, Observe};
+use node_observe::{Event, Observe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::backend::{Backend, ControlResult, Ready};
-use super::wire::{Call, REQUEST_LEN_MAX};
-use super::{Client, Server};
-use crate::ConfigSource;
+use super::wire::REQUEST_LEN_MAX;
+use super::{Call, Client, Request, Server, call};
 use crate::radius_restrictions::Support;
 
 mod documents;
 mod fake;
 mod limits;
+mod released;
 mod restore;
 mod sas;
 
@@ -50,10 +50,7 @@ impl Daemon {
         tokio::task::spawn_blocking(move || work(Client::connect(&path).unwrap())).await.unwrap()
     }
 
-    async fn call<T: serde::de::DeserializeOwned + Send + 'static>(
-        &self,
-        call: Call,
-    ) -> Result<T, UserError> {
+    async fn call<R: Request>(&self, call: R) -> Result<R::Response, UserError> {
         self.with_client(move |mut client| client.call(call, Duration::from_secs(5))).await
     }
 
@@ -89,109 +86,88 @@ fn source(toml: &str, psk: &str) -> super::wire::WireSource {
 #[tokio::test]
 async fn read_calls_round_trip() {
     let daemon = Daemon::start().await;
-    assert_eq!(daemon.call::<api::Status>(Call::Status).await.unwrap(), status());
-    assert_eq!(daemon.call::<api::Members>(Call::Members).await.unwrap(), members());
-    assert_eq!(daemon.call::<api::Segments>(Call::Segments).await.unwrap(), segments());
+    assert_eq!(daemon.call(call::Status).await.unwrap(), status());
+    assert_eq!(daemon.call(call::Members).await.unwrap(), members());
+    assert_eq!(daemon.call(call::Segments).await.unwrap(), segments());
 }
 
 #[tokio::test]
-async fn segments_are_drained_and_moved() {
+async fn arguments_reach_the_backend() {
     let daemon = Daemon::start().await;
-    let drain = |node: Option<&str>| Call::Drain { node: node.map(str::to_owned), deadline_ms: 1_500 };
-    let late = daemon.call::<api::Drained>(drain(None)).await.unwrap_err();
-    assert_eq!((late.exit, late.why.as_deref()), (Exit::TimedOut, Some("1500 ms are over")));
-    let long = daemon.call::<api::Drained>(Call::Drain { node: None, deadline_ms: u64::MAX }).await;
-    assert_eq!(long.unwrap_err().why, Some(format!("{} ms are over", u64::MAX)));
-    let unknown = daemon.call::<api::Drained>(drain(Some("edge-9"))).await.unwrap_err();
-    assert_eq!(unknown.exit, Exit::NotFound);
-    let upgraded: api::Upgraded = daemon.call(Call::Upgrade).await.unwrap();
-    assert_eq!((upgraded.from, upgraded.to), (1, 2));
-    let undrained: api::Undrained = daemon.call(Call::Undrain { node: None }).await.unwrap();
-    assert!(undrained.drained);
-    let moved: api::MovedSegment =
-        daemon.call(Call::MoveSegment { segment: 7, node: "edge-2".into() }).await.unwrap();
-    assert_eq!((moved.segment, moved.to.as_str()), (7, "edge-2"));
+    let drain = daemon.call(call::Drain { node: None, deadline_ms: u64::MAX }).await;
+    assert_eq!(drain.unwrap_err().what, format!("Drain {{ node: None, deadline_ms: {} }}", u64::MAX));
+    assert_eq!(daemon.call(call::Upgrade).await.unwrap_err().what, "Upgrade");
+    let nested = daemon.call(call::ShowUser { name: "anna".into() }).await;
+    assert_eq!(nested.unwrap_err().what, r#"User(ShowUser { name: "anna" })"#);
 }
 
 #[tokio::test]
 async fn daemon_error_reaches_client_unchanged() {
     let daemon = Daemon::start().await;
-    let error = daemon
-        .call::<api::SaActionResult>(Call::Terminate { sa: "0011223344556677".parse().unwrap() })
-        .await
-        .unwrap_err();
+    let error = daemon.call(call::Terminate { sa: "0011223344556677".parse().unwrap() }).await.unwrap_err();
     assert_eq!(error, UserError::not_found("there is no SA 0011223344556677").hint("pontoon sas"));
-    let acted =
-        daemon.call::<api::SaActionResult>(Call::Rekey { sa: "1f8801d3".parse().unwrap() }).await.unwrap();
+    let acted = daemon.call(call::Rekey { sa: "1f8801d3".parse().unwrap() }).await.unwrap();
     assert_eq!(acted.index, 918_240);
-    let again = daemon.call::<api::Initialized>(Call::Init { name: "lyon".into() }).await.unwrap();
-    assert!(!again.created);
-    assert_eq!(
-        daemon.call::<api::Initialized>(Call::Init { name: "nice".into() }).await.unwrap_err().exit,
-        Exit::Failed
-    );
 }
 
 #[tokio::test]
 async fn config_is_applied_shown_diffed_and_rolled_back() {
     let daemon = Daemon::start().await;
-    let show = |revision| Call::ConfigShow { revision };
+    let show = |revision| call::ConfigShow { revision };
     let apply =
-        |source, if_revision| Call::ConfigApply { source, comment: Some("first".into()), if_revision };
+        |source, if_revision| call::ConfigApply { source, comment: Some("first".into()), if_revision };
 
-    let empty: api::ConfigShown = daemon.call(show(None)).await.unwrap();
+    let empty = daemon.call(show(None)).await.unwrap();
     assert_eq!((empty.current, empty.timing.heartbeat_ms), (None, 25));
 
-    let broken = daemon.call::<api::ConfigApplied>(apply(source("version = 2", ""), None)).await.unwrap_err();
+    let broken = daemon.call(apply(source("version = 2", ""), None)).await.unwrap_err();
     assert_eq!(broken.exit, Exit::Usage);
 
-    let first: api::ConfigApplied =
-        daemon.call(apply(source(CONFIG, "a secret of decent length"), None)).await.unwrap();
+    let first = daemon.call(apply(source(CONFIG, "a secret of decent length"), None)).await.unwrap();
     assert_eq!((first.revision.revision, first.previous), (1, 0));
     assert!(
         first.changes.iter().any(|change| change.key == "secrets.branch1.psk.file" && change.old.is_none())
     );
 
-    let stale = daemon.call::<api::ConfigApplied>(apply(source(CONFIG, "x"), Some(9))).await.unwrap_err();
+    let stale = daemon.call(apply(source(CONFIG, "x"), Some(9))).await.unwrap_err();
     assert_eq!(stale.what, "the current revision is 1, not 9; nothing was changed");
 
     let newer = CONFIG.replace("10.20.0.0/16", "10.21.0.0/16");
-    let diff: api::ConfigDiff =
-        daemon.call(Call::ConfigDiff { source: source(&newer, "a secret of decent length") }).await.unwrap();
+    let diff =
+        daemon.call(call::ConfigDiff { source: source(&newer, "a secret of decent length") }).await.unwrap();
     assert_eq!(diff.revision, 1);
     let keys: Vec<_> = diff.changes.iter().map(|change| change.key.as_str()).collect();
     assert_eq!(keys, ["connections.branch.children.lan.remote_ts"]);
 
-    let _: api::ConfigApplied =
-        daemon.call(apply(source(&newer, "another secret of decent length"), Some(1))).await.unwrap();
-    let back: api::ConfigApplied = daemon.call(Call::ConfigRollback { revision: 1 }).await.unwrap();
+    let _ = daemon.call(apply(source(&newer, "another secret of decent length"), Some(1))).await.unwrap();
+    let back = daemon.call(call::ConfigRollback { revision: 1 }).await.unwrap();
     assert_eq!(
         (back.revision.revision, back.previous, back.revision.rollback_of, back.changes.len()),
         (3, 2, Some(1), 2)
     );
 
-    let shown: api::ConfigShown = daemon.call(show(None)).await.unwrap();
+    let shown = daemon.call(show(None)).await.unwrap();
     assert_eq!(shown.toml, CONFIG);
     assert_eq!((shown.files[0].name.as_str(), shown.files[0].octets), ("b.psk", 25));
     let all = serde_json::to_string(&shown).unwrap();
     assert!(!all.contains("decent"), "{all}");
-    assert_eq!(daemon.call::<api::ConfigShown>(show(Some(9))).await.unwrap_err().exit, Exit::NotFound);
-    let history: api::ConfigHistory = daemon.call(Call::ConfigHistory).await.unwrap();
+    assert_eq!(daemon.call(show(Some(9))).await.unwrap_err().exit, Exit::NotFound);
+    let history = daemon.call(call::ConfigHistory).await.unwrap();
     assert_eq!(history.revisions.iter().map(|known| known.revision).collect::<Vec<_>>(), [3, 2, 1]);
 }
 
 #[tokio::test]
 async fn wait_returns_on_condition_or_timeout() {
     let daemon = Daemon::start().await;
-    let wait = |condition, timeout_ms| Call::Wait { condition, timeout_ms };
-    assert!(daemon.call::<api::Waited>(wait(api::Condition::Quorum, 5_000)).await.is_ok());
+    let wait = |condition, timeout_ms| call::Wait { condition, timeout_ms };
+    assert!(daemon.call(wait(api::Condition::Quorum, 5_000)).await.is_ok());
     daemon.backend.set_ready(Ready::No("no leader".into()));
-    let error = daemon.call::<api::Waited>(wait(api::Condition::Ready, 50)).await.unwrap_err();
+    let error = daemon.call(wait(api::Condition::Ready, 50)).await.unwrap_err();
     assert_eq!((error.exit, error.why.as_deref()), (Exit::TimedOut, Some("no leader")));
     // The daemon does not reply at all.
     let slow = daemon.with_client(|mut client| {
-        let call = Call::Wait { condition: api::Condition::Drained, timeout_ms: u64::MAX };
-        client.call::<api::Waited>(call, Duration::from_millis(50))
+        let call = call::Wait { condition: api::Condition::Drained, timeout_ms: u64::MAX };
+        client.call(call, Duration::from_millis(50))
     });
     assert_eq!(slow.await.unwrap_err().exit, Exit::TimedOut);
 }

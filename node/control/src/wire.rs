@@ -13,11 +13,13 @@
 use std::collections::BTreeMap;
 
 use crypto::Secret;
+use node_api::IkeSa;
 use node_api::error::UserError;
-use node_api::{Condition, IkeSa, SaRef, Vote};
 use node_config::GatewaySource;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+
+use crate::{Call, Response};
 
 /// The protocol version. The daemon rejects requests with any other.
 pub const VERSION: u32 = 1;
@@ -30,56 +32,9 @@ pub const REPLY_LEN_MAX: usize = 1 << 30;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Request {
+pub struct RequestLine {
     pub v: u32,
     pub call: Call,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Call {
-    Status,
-    Console,
-    Members,
-    Segments,
-    Sas { peer: Option<String> },
-    SasPage { peer: Option<String>, first_segment: u8 },
-    Sessions { query: node_api::sessions::SessionQuery },
-    Events { follow: bool },
-    ClusterEvents { cursor: node_api::events::EventCursor },
-    Log { change: node_api::log::LevelChange, all: bool },
-    Capture(node_api::capture::CapturePoll),
-    Init { name: String },
-    CreateToken { ttl_ms: u64, uses: u32, role: Vote },
-    Join { address: String, token: String },
-    JoinProgress,
-    Leave { deadline_ms: u64, accept_risk: Vec<String> },
-    PromoteMember { node: String },
-    RemoveMember { node: String, accept_risk: Vec<String> },
-    ClusterVersion,
-    ConfigShow { revision: Option<u64> },
-    ConfigDiff { source: WireSource },
-    ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> },
-    ConfigExport,
-    ConfigHistory,
-    ConfigRollback { revision: u64 },
-    Pki(PkiCall),
-    Profile(ProfileCall),
-    Terminate { sa: SaRef },
-    TerminateAll(node_api::SaSelection),
-    User(super::users::UserCall),
-    Rekey { sa: SaRef },
-    Initiate { connection: String },
-    Attempts { peer: Option<String> },
-    Drain { node: Option<String>, deadline_ms: u64 },
-    Undrain { node: Option<String> },
-    Upgrade,
-    MoveSegment { segment: u8, node: String },
-    Wait { condition: Condition, timeout_ms: u64 },
-    Backup { accept_risk: Vec<String> },
-    RestorePart { content: HexSecret },
-    Restore,
-    Recover { accept_risk: Vec<String> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -98,11 +53,19 @@ pub enum ReplyBody {
 }
 
 /// A `Reply` with `ReplyBody::Ok`, whose document is not converted to a `Value`. That takes seconds for a large one.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Success<T> {
     pub v: u32,
     pub ok: T,
+}
+
+/// Serializes a `Success` as one line, including the newline.
+pub(crate) fn success_line(response: &Response) -> serde_json::Result<Vec<u8>> {
+    let mut line = format!(r#"{{"v":{VERSION},"ok":"#).into_bytes();
+    response.write_json(&mut line)?;
+    line.extend_from_slice(b"}\n");
+    Ok(line)
 }
 
 impl ReplyBody {
@@ -141,20 +104,6 @@ pub struct ExportContent {
     pub source: WireSource,
 }
 
-/// The arguments of `pontoon profile`; see `profile::Request`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ProfileCall {
-    pub user: String,
-    pub client: node_api::profile::ClientKind,
-    pub connection: Option<String>,
-    pub server: Option<String>,
-    /// PEM.
-    pub ca: Option<HexSecret>,
-    pub password: Option<HexSecret>,
-    pub without_certificate: bool,
-}
-
 /// The reply to `Call::Profile`; see `profile::Written`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ProfileReply {
@@ -173,33 +122,32 @@ pub struct BackupContent {
     pub confirmed: bool,
 }
 
-/// The calls of `pontoon pki`.
+/// The reply to `call::ListUsers`.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum PkiCall {
-    /// With `confirmed`, the reply includes every committed change, and needs a quorum.
-    List {
-        name: Option<String>,
-        confirmed: bool,
-    },
-    Issue {
-        request: node_api::CertificateRequest,
-    },
-    /// Adds records, and takes over their revocations.
-    Record {
-        certificates: Vec<node_api::CertificateRecord>,
-    },
+pub struct UsersPage {
+    pub users: Vec<node_api::User>,
+    /// The value of `after` for the next page, if there is one.
+    pub next: Option<String>,
 }
 
+/// The reply to `call::ListCertificates`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ListReply {
+    pub listed: node_api::ClusterCertificates,
+}
+
+/// The reply to `call::IssueCertificate`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PkiReply {
-    Listed(node_api::ClusterCertificates),
+pub enum IssueReply {
     /// `pem` has the certificate, the CA's certificates and the key; see `crypto::container::Contents::open`.
-    Issued {
-        record: node_api::CertificateRecord,
-        pem: HexSecret,
-    },
+    Issued { record: node_api::CertificateRecord, pem: HexSecret },
+}
+
+/// The reply to `call::RecordCertificates`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordReply {
     Recorded,
 }
 
@@ -241,7 +189,7 @@ mod tests {
 
     #[test]
     fn calls_serialize_to_documented_format() {
-        let line = |call: Call| serde_json::to_string(&Request { v: VERSION, call }).unwrap();
+        let line = |call: Call| serde_json::to_string(&RequestLine { v: VERSION, call }).unwrap();
         assert_eq!(line(Call::Status), r#"{"v":1,"call":"status"}"#);
         assert_eq!(line(Call::Sas { peer: Some("a".into()) }), r#"{"v":1,"call":{"sas":{"peer":"a"}}}"#);
         let sa = "00112233aabbccdd".parse().unwrap();
@@ -250,8 +198,8 @@ mod tests {
 
     #[test]
     fn success_is_a_reply_and_no_fault_is_a_success() {
-        let line = serde_json::to_string(&Success { v: VERSION, ok: [1] }).unwrap() + "\n";
-        assert_eq!(line.as_bytes(), ReplyBody::Ok(serde_json::json!([1])).to_line());
+        let line = success_line(&(Box::new([1]) as Response)).unwrap();
+        assert_eq!(line, ReplyBody::Ok(serde_json::json!([1])).to_line());
         let fault = ReplyBody::Fault(UserError::failed("no")).to_line();
         assert!(serde_json::from_slice::<Success<Option<u8>>>(&fault).is_err());
     }

@@ -11,8 +11,7 @@ use node_api as api;
 use node_api::Condition;
 use node_api::error::{Exit, StartError, UserError};
 use node_config::{GatewaySource, Timing};
-use node_control::{Call, Client};
-use serde::de::DeserializeOwned;
+use node_control::{Client, Request, call};
 use serde_json::{Map, Value};
 use tokio::process::Command;
 
@@ -97,7 +96,7 @@ impl Gateway {
         }
         let (first, others) =
             self.nodes.split_first().ok_or_else(|| UserError::failed("the demo has no nodes"))?;
-        first.call::<api::Initialized>(Call::Init { name: "demo".into() }).await?;
+        first.call(call::Init { name: "demo".into() }).await?;
         let to = format!("{}:7400", NodeAddresses::of(0).link);
         for node in others {
             let token = first.run_cli(&["token", "create"]).await?;
@@ -105,9 +104,7 @@ impl Gateway {
         }
         let loaded = GatewaySource::load(&self.dir.join("gateway.toml"))?;
         let source = loaded.source.into();
-        first
-            .call::<api::ConfigApplied>(Call::ConfigApply { source, comment: None, if_revision: None })
-            .await?;
+        first.call(call::ConfigApply { source, comment: None, if_revision: None }).await?;
         self.wait_ready().await
     }
 
@@ -121,11 +118,11 @@ impl Gateway {
         for node in self.alive() {
             node.wait_reachable().await?;
             let timeout_ms = RESPONSE_TIMEOUT.as_millis() as u64;
-            node.call::<api::Waited>(Call::Wait { condition: Condition::Ready, timeout_ms }).await?;
+            node.call(call::Wait { condition: Condition::Ready, timeout_ms }).await?;
         }
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
-            let segments = self.any()?.call::<api::Segments>(Call::Segments).await?.segments;
+            let segments = self.any()?.call(call::Segments).await?.segments;
             let alive = |owner: &String| self.alive().any(|node| node.name() == owner);
             if segments.iter().all(|row| row.owner.as_ref().is_some_and(alive)) {
                 return Ok(());
@@ -138,7 +135,7 @@ impl Gateway {
     }
 
     pub async fn node_infos(&self) -> Result<Vec<NodeInfo>, UserError> {
-        let status = self.any()?.call::<api::Status>(Call::Status).await?;
+        let status = self.any()?.call(call::Status).await?;
         let of = |(index, node): (u8, &Node)| NodeInfo {
             name: node.name().to_owned(),
             addresses: NodeAddresses::of(index),
@@ -153,12 +150,12 @@ impl Gateway {
     }
 
     pub async fn leader(&self) -> Result<String, UserError> {
-        let status = self.any()?.call::<api::Status>(Call::Status).await?;
+        let status = self.any()?.call(call::Status).await?;
         status.leader.ok_or_else(|| UserError::no_quorum("the cluster has no leader"))
     }
 
     pub async fn sas(&self) -> Result<Vec<api::IkeSa>, UserError> {
-        self.any()?.call::<api::Sas>(Call::Sas { peer: None }).await.map(|document| document.sas)
+        self.any()?.call(call::Sas { peer: None }).await.map(|document| document.sas)
     }
 
     /// Returns the name of the node that owns the only tunnel.
@@ -174,7 +171,7 @@ impl Gateway {
         loop {
             let mut reported = Vec::new();
             for node in self.alive() {
-                let status = node.call::<api::Status>(Call::Status).await?;
+                let status = node.call(call::Status).await?;
                 let own = status.nodes.into_iter().find(|other| other.name == node.name());
                 let state = own.and_then(|own| Some((own.applied?, own.digest?)));
                 reported.extend(state.map(|(applied, digest)| (node.name().to_owned(), applied, digest)));
@@ -296,7 +293,7 @@ impl Node {
     async fn wait_reachable(&self) -> Result<(), UserError> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
-            match self.call::<api::Status>(Call::Status).await {
+            match self.call(call::Status).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.exit != Exit::Unreachable => return Err(error),
                 Err(error) if Instant::now() >= deadline => return Err(self.with_log_tail(error)),
@@ -305,7 +302,7 @@ impl Node {
         }
     }
 
-    async fn call<T: DeserializeOwned + Send + 'static>(&self, call: Call) -> Result<T, UserError> {
+    async fn call<R: Request>(&self, call: R) -> Result<R::Response, UserError> {
         let socket = self.socket.clone();
         blocking(move || Client::connect(&socket)?.call(call, RESPONSE_TIMEOUT)).await
     }

@@ -4,10 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
 
 use crypto::Secret;
-use node_api::{UserAction, UserChanged};
-use node_control::users::{UserCall, UserRequest};
+use node_api::UserAction;
 use node_control::wire::HexSecret;
-use node_control::{Call, Client};
+use node_control::{Client, call};
 use testbed_net::population::Population;
 use testbed_net::world::pontoon::program;
 
@@ -305,14 +304,14 @@ fn many_users(env: &TestEnv) -> Result {
     let add_all = |prefix: &str, count: usize| -> Result {
         let mut client = Client::connect(&socket).context("the control socket")?;
         for number in 0..count {
-            let request = UserRequest {
+            let request = call::ChangeUser {
                 action: UserAction::Add,
                 name: format!("{prefix}-{number}"),
                 password_hash: Some(HexSecret(Secret::from([7; 16]))),
                 addresses: None,
                 accept_risk: Vec::new(),
             };
-            client.call::<UserChanged>(Call::User(UserCall::Change(request)), TIMEOUT).context(prefix)?;
+            client.call(request, TIMEOUT).context(prefix)?;
         }
         Ok(())
     };

@@ -11,7 +11,7 @@ use crypto::Secret;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{BackedUp, BackupInfo, Initialized, Restored};
-use node_control::Call;
+use node_control::call;
 use node_control::wire::{BackupContent, HexSecret, RESTORE_PART_LEN};
 use node_observe::rfc3339;
 use raft_state::{Backup, BackupError};
@@ -45,9 +45,8 @@ pub struct RestoreArgs {
 pub fn backup(args: BackupArgs, context: &Context) -> Result<Exit, UserError> {
     let passphrase = file::read_passphrase(&args.passphrase_file)?;
     file::check_replaceable(&args.file)?;
-    let call = Call::Backup { accept_risk: args.accept_risk };
-    let BackupContent { content: HexSecret(content), confirmed } =
-        context.client()?.call(call, context.global.timeout.unwrap_or(TIMEOUT))?;
+    let call = call::Backup { accept_risk: args.accept_risk };
+    let BackupContent { content: HexSecret(content), confirmed } = context.slow_call(call, TIMEOUT)?;
     let backup = describe(&content)?;
     let bytes = file::write(&args.file, &content, passphrase, file::WORK_FACTOR)?;
     let done = BackedUp { file: args.file.display().to_string(), bytes, confirmed, backup };
@@ -64,9 +63,9 @@ pub fn restore(args: &RestoreArgs, context: &Context) -> Result<Exit, UserError>
     let backup = describe(&content)?;
     let (mut client, timeout) = (context.client()?, context.global.timeout.unwrap_or(TIMEOUT));
     for part in content.as_bytes().chunks(RESTORE_PART_LEN) {
-        client.call::<()>(Call::RestorePart { content: HexSecret(Secret::from_slice(part)) }, timeout)?;
+        client.call(call::RestorePart { content: HexSecret(Secret::from_slice(part)) }, timeout)?;
     }
-    let Initialized { cluster, node, id, .. } = client.call(Call::Restore, timeout)?;
+    let Initialized { cluster, node, id, .. } = client.call(call::Restore, timeout)?;
     context.out.document(&Restored { cluster, node, id, backup }, restored_text, |done| {
         rows([("node", done.node.clone()), ("id", id.to_string())], &done.backup)
     })?;

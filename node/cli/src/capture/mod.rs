@@ -14,7 +14,7 @@ use node_api::capture::{Capture, CapturePoll, CaptureSummary, Captured};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
 use node_config::units::duration;
-use node_control::Call;
+use node_control::call;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -57,7 +57,7 @@ pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError>
     let capture = Capture { id: OsRng.u64(), peer: args.peer.clone(), keys: args.keys };
     let poll = |recording: &Recording, stop: bool| {
         let poll = CapturePoll { capture: capture.clone(), stop, received: recording.received.clone() };
-        context.call::<Captured>(Call::Capture(poll))
+        context.call(call::Capture(poll))
     };
     let mut recording = Recording::create(&args.write, args.keys, args.count)?;
     let first = match poll(&recording, false).and_then(require_a_node) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use node_api::ConfigExported;
 use node_api::error::UserError;
 use node_api::output::Rows;
-use node_control::Call;
+use node_control::call;
 use node_control::wire::ExportContent;
 
 use super::directory;
@@ -16,8 +16,7 @@ use crate::Context;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn export(dir: &Path, context: &Context) -> Result<(), UserError> {
-    let ExportContent { revision, confirmed, source } =
-        context.client()?.call(Call::ConfigExport, context.global.timeout.unwrap_or(TIMEOUT))?;
+    let ExportContent { revision, confirmed, source } = context.slow_call(call::ConfigExport, TIMEOUT)?;
     let (main, files) = directory::write(&source.into(), dir)?;
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
     context.out.document(&done, text, |done| {

@@ -15,8 +15,8 @@ use std::time::Duration;
 use crypto::container::Contents;
 use node_api::error::{Exit, UserError};
 use node_api::{CertificateRequest, ClusterCertificates};
-use node_control::Call;
-use node_control::wire::{HexSecret, PkiCall, PkiReply};
+use node_control::call;
+use node_control::wire::{HexSecret, IssueReply};
 use node_pki::directory::Directory;
 use node_pki::{Issued, record};
 use raft_state::IssuedCertificate;
@@ -135,14 +135,12 @@ impl Store {
         if let Backing::Directory(directory) = &mut self.backing {
             return directory.issue(request, now_s());
         }
-        let PkiReply::Issued { record, pem: HexSecret(pem) } =
-            call(PkiCall::Issue { request: request.clone() }, context)?
-        else {
-            return Err(unexpected_reply());
-        };
+        let IssueReply::Issued { record, pem: HexSecret(pem) } =
+            context.slow_call(call::IssueCertificate { request: request.clone() }, TIMEOUT)?;
         Ok(Issued {
             record: record::from_json(&record).map_err(UserError::failed)?,
-            contents: Contents::open(pem.as_bytes(), None).map_err(|why| unexpected_reply().why(why))?,
+            contents: Contents::open(pem.as_bytes(), None)
+                .map_err(|why| UserError::failed("the daemon sent an unexpected reply").why(why))?,
         })
     }
 
@@ -151,8 +149,8 @@ impl Store {
         match &mut self.backing {
             Backing::Directory(directory) => directory.revoke(revoked, now_s()),
             Backing::Cluster { .. } => {
-                call(PkiCall::Record { certificates: revoked.iter().map(record::to_json).collect() }, context)
-                    .map(drop)
+                let certificates = revoked.iter().map(record::to_json).collect();
+                context.slow_call(call::RecordCertificates { certificates }, TIMEOUT).map(drop)
             }
         }
     }
@@ -169,24 +167,15 @@ pub fn import(records: &[IssuedCertificate], context: &Context) -> Result<(), Us
         .filter(|it| is_revoked.get(it.serial.as_str()).is_none_or(|known| !known && it.revoked_at.is_some()))
         .collect();
     if !certificates.is_empty() {
-        call(PkiCall::Record { certificates }, context)?;
+        context.slow_call(call::RecordCertificates { certificates }, TIMEOUT)?;
     }
     Ok(())
 }
 
 fn list(name: Option<&str>, confirmed: bool, context: &Context) -> Result<ClusterCertificates, UserError> {
-    match call(PkiCall::List { name: name.map(str::to_owned), confirmed }, context)? {
-        PkiReply::Listed(listed) => Ok(listed),
-        _ => Err(unexpected_reply()),
-    }
-}
-
-fn call(call: PkiCall, context: &Context) -> Result<PkiReply, UserError> {
-    context.client()?.call(Call::Pki(call), context.global.timeout.unwrap_or(TIMEOUT))
-}
-
-fn unexpected_reply() -> UserError {
-    UserError::failed("the daemon sent an unexpected reply")
+    Ok(context
+        .slow_call(call::ListCertificates { name: name.map(str::to_owned), confirmed }, TIMEOUT)?
+        .listed)
 }
 
 impl fmt::Display for Source {

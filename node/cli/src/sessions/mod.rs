@@ -10,7 +10,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, or_dash};
 use node_api::sessions::{Session, SessionQuery, Sessions, SessionsPage};
 use node_config::units::{format_bytes, format_duration};
-use node_control::Call;
+use node_control::call;
 
 use super::Context;
 
@@ -46,7 +46,7 @@ fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
     let mut query = SessionQuery { peer, address, during_ms: at, limit, before: None };
     let (mut all, mut seen) = (Sessions::default(), HashSet::new());
     loop {
-        let SessionsPage { found, next } = context.call(Call::Sessions { query: query.clone() })?;
+        let SessionsPage { found, next } = context.call(call::Sessions { query: query.clone() })?;
         all.sessions.extend(found.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
         add_new(&mut all.gaps, found.gaps);
         add_new(&mut all.unanswered, found.unanswered);

@@ -12,10 +12,11 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::UserName;
 use node_api::error::{Exit, UserError};
-use node_api::{User, UserAction, UserChanged, Users};
-use node_control::Call;
-use node_control::users::{CLOSE_TUNNEL, UserCall, UserRequest, UsersPage};
+use node_api::{UserAction, UserChanged, Users};
+use node_control::call;
+use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::HexSecret;
+use node_control::wire::UsersPage;
 pub(super) use text::unanswered;
 
 use super::Context;
@@ -70,15 +71,13 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
     let changed = match command {
         UserCommand::Add(args) => set(UserAction::Add, args, false, context)?,
         UserCommand::Passwd(args) => set(UserAction::Update, args.change, args.no_address, context)?,
-        UserCommand::Remove(NameArgs { name }) => {
-            context.call(Call::User(UserCall::Change(UserRequest {
-                action: UserAction::Remove,
-                name: name.to_string(),
-                password_hash: None,
-                addresses: None,
-                accept_risk: Vec::new(),
-            })))?
-        }
+        UserCommand::Remove(NameArgs { name }) => context.call(call::ChangeUser {
+            action: UserAction::Remove,
+            name: name.to_string(),
+            password_hash: None,
+            addresses: None,
+            accept_risk: Vec::new(),
+        })?,
         UserCommand::List => return list(context),
     };
     context.out.document(&changed, text::changed, text::changed_rows)?;
@@ -102,14 +101,10 @@ fn set(
         (None, None) => Some(ask(action, &name, context)?),
     };
     let password_hash = hash.map(|hash| HexSecret(Secret::from_slice(hash.as_bytes())));
-    let request = UserRequest { action, name: name.to_string(), password_hash, addresses, accept_risk };
-    let changed = context.call::<UserChanged>(Call::User(UserCall::Change(request))).map_err(|error| {
-        match error.exit == Exit::TimedOut && generate {
-            true => {
-                error.hint("pontoon user passwd NAME --generate   (the generated password was not printed)")
-            }
-            false => error,
-        }
+    let request = call::ChangeUser { action, name: name.to_string(), password_hash, addresses, accept_risk };
+    let changed = context.call(request).map_err(|error| match error.exit == Exit::TimedOut && generate {
+        true => error.hint("pontoon user passwd NAME --generate   (the generated password was not printed)"),
+        false => error,
     })?;
     Ok(UserChanged { password: generated, ..changed })
 }
@@ -121,7 +116,7 @@ fn ask(action: UserAction, name: &UserName, context: &Context) -> Result<Passwor
             .hint("add --password-file FILE, or --password-file - to read it from stdin")
             .hint("add --generate to print a random password"));
     }
-    match (action, context.call::<User>(Call::User(UserCall::Show { name: name.to_string() }))) {
+    match (action, context.call(call::ShowUser { name: name.to_string() })) {
         (UserAction::Add, Ok(_)) => Err(UserError::failed(format!("the user {name} already exists"))
             .hint(format!("pontoon user passwd {}", text::quoted(name.as_str())))),
         (_, Err(error)) if action != UserAction::Add || error.exit != Exit::NotFound => Err(error),
@@ -132,8 +127,7 @@ fn ask(action: UserAction, name: &UserName, context: &Context) -> Result<Passwor
 fn list(context: &Context) -> Result<Exit, UserError> {
     let (mut client, mut all, mut after) = (context.client()?, Users::default(), None);
     loop {
-        let UsersPage { users, next } =
-            client.call(Call::User(UserCall::List { after }), context.timeout())?;
+        let UsersPage { users, next } = client.call(call::ListUsers { after }, context.timeout())?;
         all.users.extend(users);
         if next.is_none() {
             break;

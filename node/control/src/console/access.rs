@@ -15,7 +15,7 @@ use node_api as api;
 use node_api::error::{UserError, describe_io_error};
 use tokio::io::AsyncReadExt as _;
 
-use crate::{Backend, ControlResult};
+use crate::{Backend, ControlResult, Handle, call};
 
 /// Bounds on the number of characters of a token in a file.
 const TOKEN_LEN_MIN: usize = 20;
@@ -70,8 +70,14 @@ impl Access {
     }
 }
 
+impl<B: Backend> Handle<call::Console> for B {
+    async fn handle(&self, _: call::Console) -> ControlResult<api::ConsoleLink> {
+        link(self).await
+    }
+}
+
 /// Returns the URL and the token of this node's console.
-pub async fn link<B: Backend>(backend: &B) -> ControlResult<api::ConsoleLink> {
+pub async fn link(backend: &dyn Backend) -> ControlResult<api::ConsoleLink> {
     let settings = backend.console_settings();
     let mut address = settings.listen.ok_or_else(|| {
         UserError::failed("this node has no console")

@@ -34,14 +34,16 @@ use serde::Serialize;
 
 use self::cache::Cached;
 use self::history::History;
-use super::{Backend, ControlResult};
+use super::{Backend, BoxFuture, ControlResult, call};
 
 /// The part of `Backend` that only the console uses.
 pub trait ConsoleBackend {
     fn console_settings(&self) -> Settings;
     /// Returns the state of the cluster without reading any SA. Waits for a silent node for a bounded time.
-    fn console_snapshot(&self) -> impl Future<Output = ControlResult<api::Snapshot>> + Send;
-    fn tunnels(&self, query: TunnelQuery) -> impl Future<Output = ControlResult<api::Tunnels>> + Send;
+    fn console_snapshot(&self) -> BoxFuture<'_, ControlResult<api::Snapshot>>;
+    /// Returns the use of each pool and connection in the whole cluster. It visits no SA.
+    fn usage(&self) -> BoxFuture<'_, ControlResult<api::usage::Usage>>;
+    fn tunnels(&self, query: TunnelQuery) -> BoxFuture<'_, ControlResult<api::Tunnels>>;
 }
 
 /// The settings of `node.toml` that concern the console.
@@ -56,8 +58,8 @@ pub struct Settings {
 }
 
 /// The state that all requests share.
-pub(super) struct Console<B> {
-    backend: Arc<B>,
+pub(super) struct Console {
+    backend: Arc<dyn Backend>,
     access: Access,
     history: History,
     snapshot: Cached<api::Snapshot>,
@@ -65,8 +67,8 @@ pub(super) struct Console<B> {
     attempts: Cached<api::diagnose::Attempts>,
 }
 
-impl<B: Backend> Console<B> {
-    pub fn new(backend: Arc<B>, access: Access) -> Arc<Console<B>> {
+impl Console {
+    pub fn new(backend: Arc<dyn Backend>, access: Access) -> Arc<Console> {
         Arc::new(Console {
             backend,
             access,
@@ -79,13 +81,13 @@ impl<B: Backend> Console<B> {
 
     pub fn router(self: &Arc<Self>) -> Router {
         Router::new()
-            .route("/console/api/snapshot", get(snapshot::<B>))
-            .route("/console/api/history", get(samples::<B>))
-            .route("/console/api/usage", get(usage::<B>))
-            .route("/console/api/attempts", get(attempts::<B>))
-            .route("/console/api/events", get(events::<B>))
-            .route("/console/api/tunnels", get(tunnels::<B>))
-            .route_layer(middleware::from_fn_with_state(self.clone(), guard::<B>))
+            .route("/console/api/snapshot", get(snapshot))
+            .route("/console/api/history", get(samples))
+            .route("/console/api/usage", get(usage))
+            .route("/console/api/attempts", get(attempts))
+            .route("/console/api/events", get(events))
+            .route("/console/api/tunnels", get(tunnels))
+            .route_layer(middleware::from_fn_with_state(self.clone(), guard))
             // Relative, like all URLs of the page, so that a reverse proxy may add a prefix.
             .route("/console", get(|| async { Redirect::temporary("console/") }))
             .route("/console/", get(assets::serve))
@@ -104,7 +106,7 @@ impl<B: Backend> Console<B> {
     }
 }
 
-async fn guard<B: Backend>(State(console): State<Arc<Console<B>>>, request: Request, next: Next) -> Response {
+async fn guard(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
     let admitted = console.access.admits(request.headers(), &console.backend.fingerprint_key()).await;
     match admitted {
         Ok(true) => next.run(request).await,
@@ -120,31 +122,31 @@ async fn guard<B: Backend>(State(console): State<Arc<Console<B>>>, request: Requ
     }
 }
 
-async fn snapshot<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+async fn snapshot(State(console): State<Arc<Console>>) -> Response {
     document(console.snapshot.get(console.backend.console_snapshot()).await.as_deref())
 }
 
-async fn samples<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+async fn samples(State(console): State<Arc<Console>>) -> Response {
     document(Ok(&console.history.samples()))
 }
 
-async fn usage<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
+async fn usage(State(console): State<Arc<Console>>) -> Response {
     document(console.usage.get(console.backend.usage()).await.as_deref())
 }
 
-async fn attempts<B: Backend>(State(console): State<Arc<Console<B>>>) -> Response {
-    document(console.attempts.get(console.backend.attempts(None)).await.as_deref())
+async fn attempts(State(console): State<Arc<Console>>) -> Response {
+    document(console.attempts.get(console.backend.call(call::Attempts { peer: None })).await.as_deref())
 }
 
-async fn events<B: Backend>(State(console): State<Arc<Console<B>>>, uri: Uri) -> Response {
+async fn events(State(console): State<Arc<Console>>, uri: Uri) -> Response {
     let cursor = uri.query().unwrap_or("cursor=").strip_prefix("cursor=").and_then(|text| text.parse().ok());
     match cursor {
-        Some(cursor) => document(Ok(&console.backend.cluster_events(cursor).await)),
+        Some(cursor) => document(console.backend.call(call::ClusterEvents { cursor }).await.as_ref()),
         None => failure(&UserError::usage("the only parameter is the cursor of an earlier response")),
     }
 }
 
-async fn tunnels<B: Backend>(State(console): State<Arc<Console<B>>>, uri: Uri) -> Response {
+async fn tunnels(State(console): State<Arc<Console>>, uri: Uri) -> Response {
     match TunnelQuery::parse(uri.query().unwrap_or_default()) {
         Ok(query) => document(console.backend.tunnels(query).await.as_ref()),
         Err(error) => failure(&error),

@@ -17,19 +17,25 @@ impl ConsoleBackend for Fake {
         Settings { node: "edge-1".into(), listen, advertise, token_file: None }
     }
 
-    async fn console_snapshot(&self) -> ControlResult<api::Snapshot> {
-        Ok(api::Snapshot {
-            headline: api::headline(&status()),
-            status: status(),
-            members: members().members,
-            segments: segments().segments,
-            health: Vec::new(),
-            sample: sample(0),
+    fn console_snapshot(&self) -> BoxFuture<'_, ControlResult<api::Snapshot>> {
+        Box::pin(async move {
+            Ok(api::Snapshot {
+                headline: api::headline(&status()),
+                status: status(),
+                members: members().members,
+                segments: segments().segments,
+                health: Vec::new(),
+                sample: sample(0),
+            })
         })
     }
 
-    async fn tunnels(&self, _: TunnelQuery) -> ControlResult<api::Tunnels> {
-        Ok(api::Tunnels { matching: 1, sas: vec![sa()], uncounted: Vec::new() })
+    fn usage(&self) -> BoxFuture<'_, ControlResult<api::usage::Usage>> {
+        Box::pin(async { Ok(Default::default()) })
+    }
+
+    fn tunnels(&self, _: TunnelQuery) -> BoxFuture<'_, ControlResult<api::Tunnels>> {
+        Box::pin(async move { Ok(api::Tunnels { matching: 1, sas: vec![sa()], uncounted: Vec::new() }) })
     }
 }
 

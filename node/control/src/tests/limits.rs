@@ -35,7 +35,7 @@ async fn malformed_request_gets_error_reply() {
     // Two pipelined requests get two replies.
     let two = daemon.raw(b"{\"v\":1,\"call\":\"members\"}\n{\"v\":1,\"call\":\"nothing\"}\n").await;
     assert_eq!(two.lines().count(), 2, "{two}");
-    assert_eq!(daemon.call::<api::Status>(Call::Status).await.unwrap().node, "edge-1");
+    assert_eq!(daemon.call(call::Status).await.unwrap().node, "edge-1");
 }
 
 #[tokio::test]
@@ -44,7 +44,7 @@ async fn oversized_request_is_rejected() {
     let answer = daemon.raw(&vec![b'x'; REQUEST_LEN_MAX + (1 << 16)]).await;
     // Unread input may reset the connection and lose the reply. The daemon must keep running either way.
     assert!(answer.is_empty() || answer.contains("the request exceeds"), "{answer:.200}");
-    assert!(daemon.call::<api::Status>(Call::Status).await.is_ok());
+    assert!(daemon.call(call::Status).await.is_ok());
 }
 
 #[tokio::test]

@@ -25,9 +25,9 @@ async fn client_reads_all_pages() {
 #[tokio::test]
 async fn call_without_pages_gets_one_reply() {
     let daemon = Daemon::start().await;
-    let sas = |peer: Option<&str>| Call::Sas { peer: peer.map(str::to_owned) };
-    assert_eq!(daemon.call::<api::Sas>(sas(None)).await.unwrap().sas, [sa(), sa()]);
-    assert_eq!(daemon.call::<api::Sas>(sas(Some("bob"))).await.unwrap().sas, []);
+    let sas = |peer: Option<&str>| call::Sas { peer: peer.map(str::to_owned) };
+    assert_eq!(daemon.call(sas(None)).await.unwrap().sas, [sa(), sa()]);
+    assert_eq!(daemon.call(sas(Some("bob"))).await.unwrap().sas, []);
 }
 
 #[test]

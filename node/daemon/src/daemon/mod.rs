@@ -340,7 +340,7 @@ impl Daemon {
         self.spawn("control", control.serve(self.clone()));
         if let Some(address) = self.config.http {
             let http = Http::bind(address).await.map_err(|error| error.user_error())?;
-            self.spawn("http", http.serve(self.observe.clone(), self.clone()));
+            self.spawn("http", http.serve(self.clone()));
         }
         Ok(())
     }

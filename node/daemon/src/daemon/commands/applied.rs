@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use node_api::Unanswered;
 use node_api::error::UserError;
-use node_control::{Backend as _, ControlResult};
+use node_control::ControlResult;
+use node_control::config::ConfigStore as _;
 use raft::Cluster;
 use tokio::time::{Instant, sleep};
 

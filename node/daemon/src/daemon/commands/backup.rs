@@ -6,8 +6,8 @@ use std::time::Duration;
 use crypto::Secret;
 use node_api as api;
 use node_api::error::UserError;
-use node_control::ControlResult;
 use node_control::wire::{BackupContent, HexSecret};
+use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
 use raft::blocking::run_blocking;
 use raft::state::Backup;
@@ -20,9 +20,8 @@ const STALE_BACKUP: &str = "stale-backup";
 /// Time that a backup waits for a majority.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Daemon {
-    /// Encodes the state at one log index, which includes every change that was committed before the call.
-    pub async fn back_up(&self, accept_risk: &[String]) -> ControlResult<BackupContent> {
+impl Handle<call::Backup> for Daemon {
+    async fn handle(&self, call::Backup { accept_risk }: call::Backup) -> ControlResult<BackupContent> {
         let cluster = self.member()?;
         let confirmed = matches!(tokio::time::timeout(CONFIRM_TIMEOUT, cluster.barrier()).await, Ok(Ok(())));
         if !confirmed && !accept_risk.iter().any(|risk| risk == STALE_BACKUP) {
@@ -39,7 +38,9 @@ impl Daemon {
         tracing::info!(confirmed, "backup taken");
         Ok(BackupContent { content: HexSecret(content), confirmed })
     }
+}
 
+impl Daemon {
     /// Founds a cluster on an encoded backup, with this node as its first member.
     pub async fn restore_backup(&self, content: Secret) -> ControlResult<api::Initialized> {
         let backup = Backup::decode(content.as_bytes()).map_err(|error| {

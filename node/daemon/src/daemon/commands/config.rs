@@ -15,17 +15,19 @@ use ipsec::policy::Gateway;
 use ipsec::record::Phase;
 use ipsec::types::Millis;
 use node_api::error::{Exit, UserError};
-use node_api::{ConfigImpact, ConfigPreview, ConfigRevision, SaRef};
+use node_api::{ConfigHistory, ConfigImpact, ConfigPreview, ConfigRevision, SaRef, Timing};
 use node_config::GatewaySource;
 use node_config::active::conflicts;
 use node_config::active::conflicts::Conflict;
-use node_control::config::blocking;
-use node_control::{Backend, ControlResult};
+use node_config::active::source_of;
+use node_control::config::{ConfigSource, ConfigStore, blocking};
+use node_control::radius_restrictions::Support;
+use node_control::{ControlResult, Handle, call};
 use node_observe::{Event, rfc3339};
-use raft::Cluster;
 use raft::state::{Configuration, Configure, Effect, NodeId, State};
+use raft::{Cluster, ProposeError};
 
-use crate::cluster::propose::propose;
+use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::daemon::Daemon;
@@ -41,14 +43,61 @@ const ENFORCE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_TERMINATIONS_MAX: usize = 16;
 
-impl Daemon {
-    /// Commits `source` as a new revision and waits until every live node enforces it.
-    pub(crate) async fn configure(
+impl Handle<call::ConfigHistory> for Daemon {
+    async fn handle(&self, _: call::ConfigHistory) -> ControlResult<ConfigHistory> {
+        let state = self.member()?.state();
+        Ok(ConfigHistory { revisions: state.history().rev().map(|it| revision_info(&state, it)).collect() })
+    }
+}
+
+impl ConfigStore for Daemon {
+    async fn catch_up(&self) -> ControlResult<()> {
+        self.member()?.barrier().await.map_err(|error| match error {
+            ProposeError::Unknown => UserError::no_quorum("no response from a majority; nothing was changed")
+                .hint("pontoon status"),
+            other => proposal_error(other),
+        })
+    }
+
+    fn cluster_version(&self) -> ControlResult<u32> {
+        Ok(self.member()?.state().cluster().map_or(1, |cluster| cluster.version))
+    }
+
+    fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource> {
+        let state = self.member()?.state();
+        let configuration = match revision {
+            None => state.configuration(),
+            Some(revision) => state.revision(revision),
+        };
+        let configuration = configuration.ok_or_else(|| match revision {
+            None => UserError::not_found("no gateway configuration has been applied yet")
+                .hint("pontoon config apply gateway.toml"),
+            Some(revision) => UserError::not_found(format!("there is no revision {revision}"))
+                .hint("pontoon config history"),
+        })?;
+        Ok(ConfigSource { about: revision_info(&state, configuration), source: source_of(configuration) })
+    }
+
+    async fn config_preview(&self, new: Arc<Gateway>) -> ControlResult<ConfigPreview> {
+        let cluster = self.member()?;
+        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
+        let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
+        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
+        blocking(move || ConfigPreview {
+            impact: impact(&state, &old, &new, utc),
+            conflicts: new_conflicts(&state, &nodes, &old, &new),
+        })
+        .await
+    }
+
+    async fn config_apply(
         &self,
         source: GatewaySource,
+        compiled: Option<Gateway>,
         comment: Option<String>,
         if_revision: Option<u64>,
     ) -> ControlResult<ConfigRevision> {
+        let _offer = compiled.map(|gateway| self.gateway.offer(source.clone(), gateway));
         let cluster = self.member()?;
         let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
@@ -96,19 +145,16 @@ impl Daemon {
         Ok(about)
     }
 
-    /// Reports what applying `new` would do, without changing anything.
-    pub(crate) async fn preview(&self, new: Arc<Gateway>) -> ControlResult<ConfigPreview> {
-        let cluster = self.member()?;
-        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
-        let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
-        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
-        blocking(move || ConfigPreview {
-            impact: impact(&state, &old, &new, utc),
-            conflicts: new_conflicts(&state, &nodes, &old, &new),
-        })
-        .await
+    async fn restriction_support(&self) -> ControlResult<Support> {
+        Ok(self.overview(StatsRequest::default()).await?.restriction_support())
     }
 
+    fn timing(&self) -> Timing {
+        self.config.timing.to_api()
+    }
+}
+
+impl Daemon {
     /// Waits until every live node enforces `revision`, which was committed at log index `index`.
     async fn confirm(
         &self,
@@ -183,7 +229,7 @@ impl Daemon {
             }
         }
         let mut remaining = revoked.len();
-        let requests = futures_util::stream::iter(revoked).map(|sa| self.terminate(sa));
+        let requests = futures_util::stream::iter(revoked).map(|sa| self.handle(call::Terminate { sa }));
         let ended = requests
             .buffer_unordered(CONCURRENT_TERMINATIONS_MAX)
             .take_until(tokio::time::sleep(TERMINATE_TIMEOUT));
@@ -195,7 +241,7 @@ impl Daemon {
     }
 }
 
-pub(super) fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {
+fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {
     let same = |older: &&Arc<Configuration>| {
         older.revision < configuration.revision
             && older.toml == configuration.toml

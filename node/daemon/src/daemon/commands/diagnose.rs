@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use node_api::diagnose::{Attempts, MissingNode};
 use node_api::error::UserError;
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use raft::state::NodeId;
 use raft::transport::LinkError;
 use tokio::task::JoinSet;
@@ -16,20 +16,8 @@ use crate::proto::{AttemptsRequest, AttemptsResponse};
 /// Time to wait for each node.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Daemon {
-    /// Registers the handler that returns this node's attempts.
-    pub fn serve_attempts(&self) {
-        let (observe, name) = (self.observe.clone(), self.config.name.clone());
-        self.rpc.register(Method::Attempts, move |_, request: AttemptsRequest| {
-            let attempts = observe.attempts().list(&name, request.peer.as_deref());
-            // Serialization cannot fail: the document has only string keys and plain values.
-            std::future::ready(AttemptsResponse {
-                attempts: serde_json::to_vec(&attempts).unwrap_or_default(),
-            })
-        });
-    }
-
-    pub(super) async fn gather_attempts(&self, peer: Option<String>) -> ControlResult<Attempts> {
+impl Handle<call::Attempts> for Daemon {
+    async fn handle(&self, call::Attempts { peer }: call::Attempts) -> ControlResult<Attempts> {
         let state = self.member()?.state();
         let mut calls = JoinSet::new();
         for member in state.members().iter().filter(|member| !member.witness) {
@@ -42,6 +30,20 @@ impl Daemon {
         let mut all = Attempts::merge(peer, parts);
         all.missing_nodes.sort_by(|a, b| a.node.cmp(&b.node));
         Ok(all)
+    }
+}
+
+impl Daemon {
+    /// Registers the handler that returns this node's attempts.
+    pub fn serve_attempts(&self) {
+        let (observe, name) = (self.observe.clone(), self.config.name.clone());
+        self.rpc.register(Method::Attempts, move |_, request: AttemptsRequest| {
+            let attempts = observe.attempts().list(&name, request.peer.as_deref());
+            // Serialization cannot fail: the document has only string keys and plain values.
+            std::future::ready(AttemptsResponse {
+                attempts: serde_json::to_vec(&attempts).unwrap_or_default(),
+            })
+        });
     }
 }
 

@@ -4,6 +4,7 @@
 //! so no node keeps state for a reader, and a poll that finds nothing costs a few bytes per node.
 
 use node_api::events::{ClusterEvents, EventCursor, EventGap, EventPosition, NodeEvent};
+use node_control::{ControlResult, Handle, call};
 use node_observe::Events;
 use serde_json::{Map, Value};
 
@@ -17,6 +18,22 @@ const RESPONSE_LEN_MAX: usize = 2 << 20;
 /// Stands for this node in a cursor while it is not a member.
 const NO_NODE_ID: u64 = 0;
 
+impl Handle<call::ClusterEvents> for Daemon {
+    async fn handle(&self, call: call::ClusterEvents) -> ControlResult<ClusterEvents> {
+        let call::ClusterEvents { cursor } = call;
+        let members = self.all_members();
+        if members.is_empty() {
+            let own = respond(self.observe.events(), request_for(&cursor, NO_NODE_ID));
+            return Ok(merge(cursor, vec![(NO_NODE_ID, self.config.name.clone(), own)]));
+        }
+        let (responses, unanswered) = self
+            .fan_out::<_, EventsResponse>(members, Method::Events, |member| request_for(&cursor, member.id.0))
+            .await;
+        let responses = responses.into_iter().map(|(member, response)| (member.id.0, member.name, response));
+        Ok(ClusterEvents { unanswered, ..merge(cursor, responses.collect()) })
+    }
+}
+
 impl Daemon {
     /// Registers the handler that returns this node's events.
     pub(in crate::daemon) fn serve_events(&self) {
@@ -24,19 +41,6 @@ impl Daemon {
         self.rpc.register(Method::Events, move |_, request: EventsRequest| {
             std::future::ready(respond(observe.events(), request))
         });
-    }
-
-    pub(super) async fn gather_events(&self, cursor: EventCursor) -> ClusterEvents {
-        let members = self.all_members();
-        if members.is_empty() {
-            let own = respond(self.observe.events(), request_for(&cursor, NO_NODE_ID));
-            return merge(cursor, vec![(NO_NODE_ID, self.config.name.clone(), own)]);
-        }
-        let (responses, unanswered) = self
-            .fan_out::<_, EventsResponse>(members, Method::Events, |member| request_for(&cursor, member.id.0))
-            .await;
-        let responses = responses.into_iter().map(|(member, response)| (member.id.0, member.name, response));
-        ClusterEvents { unanswered, ..merge(cursor, responses.collect()) }
     }
 }
 

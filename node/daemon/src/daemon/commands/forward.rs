@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use ipsec::types::Segment;
 use node_api::error::UserError;
-use node_control::{Call, ControlResult, execute_call};
+use node_control::{Backend as _, Call, ControlResult, Request};
 use raft::state::NodeId;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::cluster::rpc::Method;
@@ -22,17 +21,15 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Daemon {
     /// Executes a command on `owner`.
-    pub async fn forward<T: DeserializeOwned>(&self, owner: NodeId, call: Call) -> ControlResult<T> {
+    pub async fn forward<R: Request>(&self, owner: NodeId, request: R) -> ControlResult<R::Response> {
         let failed = |why: String| {
             UserError::failed("the owning node did not execute the command").why(why).hint("pontoon sas")
         };
-        let call = serde_json::to_vec(&call).map_err(|error| failed(error.to_string()))?;
+        let call = serde_json::to_vec::<Call>(&request.into()).map_err(|error| failed(error.to_string()))?;
         let response: Result<ForwardResponse, _> =
             self.rpc.call(owner, Method::Command, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
         let answer = response.map_err(|error| failed(error.to_string()))?.result;
-        let answer: ControlResult<T> =
-            serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
-        answer
+        serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?
     }
 
     /// Registers the handler for commands forwarded by other nodes.
@@ -62,7 +59,9 @@ impl Daemon {
         if !serves {
             return Err(UserError::failed(format!("the owner of {what} has just changed")).hint("try again"));
         }
-        execute_call(self, call).await
+        let (response, mut json) = (self.execute(call).await?, Vec::new());
+        let document = response.write_json(&mut json).and_then(|()| serde_json::from_slice(&json));
+        document.map_err(|error| UserError::failed("cannot serialize the reply").why(error))
     }
 }
 

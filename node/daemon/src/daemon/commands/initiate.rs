@@ -6,7 +6,7 @@ use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
 use node_api as api;
 use node_api::error::UserError;
-use node_control::{Call, ControlResult};
+use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
 use raft::state::State;
 use tokio::sync::oneshot;
@@ -16,9 +16,8 @@ use crate::daemon::commands::name_of;
 use crate::segment::Message;
 use crate::segment::view::sas_of;
 
-impl Daemon {
-    /// Initiates a connection, and waits until it is established or the first attempt fails.
-    pub async fn initiate_connection(&self, connection: String) -> ControlResult<api::Initiated> {
+impl Handle<call::Initiate> for Daemon {
+    async fn handle(&self, call::Initiate { connection }: call::Initiate) -> ControlResult<api::Initiated> {
         let cluster = self.member()?;
         let peer = self.remote_identity(&connection)?;
         let (segment, state) = (Segment::of_connection(&connection), cluster.state());
@@ -30,7 +29,7 @@ impl Daemon {
                 ))
                 .hint("pontoon segments"));
             };
-            return self.forward(owner, Call::Initiate { connection }).await;
+            return self.forward(owner, call::Initiate { connection }).await;
         };
         let was_up = established_sa(&state, &connection, peer.as_ref()).is_some();
         let mut events = self.observe.events().follow();
@@ -76,7 +75,9 @@ impl Daemon {
             }
         }
     }
+}
 
+impl Daemon {
     fn remote_identity(&self, connection: &str) -> ControlResult<Option<Identity>> {
         let gateway = self.gateway.load();
         let known = gateway.connection(connection).ok_or_else(|| {

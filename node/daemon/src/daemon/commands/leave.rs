@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use node_api as api;
 use node_api::error::{Exit, UserError};
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use node_datapath::DatapathHandle;
 use node_observe::Observe;
 use raft::state::{Command, Draining, NodeId, Refusal, Suffrage};
@@ -49,11 +49,12 @@ pub struct LeaveContext {
     pub replication: ReplicationMonitor,
 }
 
-impl Daemon {
-    /// Removes this node from its cluster. The caller must send the reply and then call `restart_after_leave`.
-    pub async fn leave_cluster(&self, timeout: Duration, accept_risk: &[String]) -> ControlResult<api::Left> {
+impl Handle<call::Leave> for Daemon {
+    async fn handle(&self, call: call::Leave) -> ControlResult<api::Left> {
+        let call::Leave { deadline_ms, accept_risk } = call;
+        let timeout = Duration::from_millis(deadline_ms);
         match self.cluster() {
-            Some(cluster) => self.leave_context(&cluster).leave(timeout, accept_risk).await,
+            Some(cluster) => self.leave_context(&cluster).leave(timeout, &accept_risk).await,
             None => Ok(api::Left { node: self.config.name.clone(), cluster: None, voters: 0, spare: 0 }),
         }
     }

@@ -1,23 +1,15 @@
 //! Shows and changes the log level of this node or of all nodes. The level is not replicated and not stored.
 
 use node_api::log::{LevelChange, LogLevel, LogLevels};
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use node_observe::logging::{self, Log};
 use node_observe::{AdminEvent, Event, Observe};
 
 use crate::cluster::rpc::Method;
 use crate::daemon::Daemon;
 
-impl Daemon {
-    /// Registers the handler with which other nodes change this node's level.
-    pub(in crate::daemon) fn serve_log_level(&self) {
-        let (observe, name) = (self.observe.clone(), self.config.name.clone());
-        self.serve_documents(Method::Log, move |change: LevelChange, via: String| {
-            std::future::ready(apply(&observe, &name, change, via))
-        });
-    }
-
-    pub(super) async fn change_log_level(&self, change: LevelChange, all: bool) -> ControlResult<LogLevels> {
+impl Handle<call::Log> for Daemon {
+    async fn handle(&self, call::Log { change, all }: call::Log) -> ControlResult<LogLevels> {
         let (name, members) = (&self.config.name, self.all_members());
         if !all || members.is_empty() {
             let nodes = vec![apply(&self.observe, name, change, name.clone())?];
@@ -26,6 +18,16 @@ impl Daemon {
         let (levels, unanswered) =
             self.fan_out_documents::<LevelChange, LogLevel>(members, Method::Log, |_| change.clone()).await;
         Ok(LogLevels { nodes: levels.into_iter().map(|(_, level)| level).collect(), unanswered })
+    }
+}
+
+impl Daemon {
+    /// Registers the handler with which other nodes change this node's level.
+    pub(in crate::daemon) fn serve_log_level(&self) {
+        let (observe, name) = (self.observe.clone(), self.config.name.clone());
+        self.serve_documents(Method::Log, move |change: LevelChange, via: String| {
+            std::future::ready(apply(&observe, &name, change, via))
+        });
     }
 }
 

@@ -13,7 +13,7 @@ use ipsec::types::Millis;
 use node_api as api;
 use node_api::Vote;
 use node_api::error::{Exit, UserError};
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use node_observe::rfc3339;
 use raft::Cluster;
 use raft::join::{Applicant, JoinError, JoinToken, RefusalKind};
@@ -46,14 +46,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub const LOSE_QUORUM: &str = "lose-quorum";
 const NODE_IS_UP: &str = "node-is-up";
 
-impl Daemon {
-    pub async fn create_token(
-        &self,
-        ttl: Duration,
-        uses: u32,
-        role: Vote,
-    ) -> ControlResult<api::TokenCreated> {
-        if ttl > TOKEN_TTL_MAX || ttl.is_zero() {
+impl Handle<call::Init> for Daemon {
+    async fn handle(&self, call::Init { name }: call::Init) -> ControlResult<api::Initialized> {
+        let (cluster, created) = self.init_cluster(&name).await?;
+        let node = cluster.node();
+        Ok(api::Initialized { cluster: name, node: self.config.name.clone(), id: node.0, created })
+    }
+}
+
+impl Handle<call::CreateToken> for Daemon {
+    async fn handle(&self, call: call::CreateToken) -> ControlResult<api::TokenCreated> {
+        let call::CreateToken { ttl_ms, uses, role } = call;
+        if Duration::from_millis(ttl_ms) > TOKEN_TTL_MAX || ttl_ms == 0 {
             return Err(UserError::usage("a token's lifetime must be greater than zero and at most 30 days"));
         }
         if uses == 0 {
@@ -62,7 +66,7 @@ impl Daemon {
         let cluster = self.member()?;
         let token = JoinToken::generate(cluster.ca_fingerprint());
         let at = self.clock.utc();
-        let expires_at = at.after(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        let expires_at = at.after(ttl_ms);
         let (id, proof) = (token.id, token.proof());
         let role = match role {
             Vote::Voter => Suffrage::Voter,
@@ -79,8 +83,10 @@ impl Daemon {
             address: self.config.advertise.first().to_string(),
         })
     }
+}
 
-    pub async fn join_cluster(&self, address: String, token: String) -> ControlResult<api::Joined> {
+impl Handle<call::Join> for Daemon {
+    async fn handle(&self, call::Join { address, token }: call::Join) -> ControlResult<api::Joined> {
         let token: JoinToken = token.parse().map_err(|error| {
             UserError::usage(format!("{error}")).hint("pontoon token create   (on a member)")
         })?;
@@ -126,21 +132,11 @@ impl Daemon {
         self.activate_member(cluster).await?;
         Ok(api::Joined { cluster: name, node: self.config.name.clone(), id: node.0, joined: true })
     }
+}
 
-    fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {
-        let name = cluster.identity().cluster_name.clone();
-        if cluster.ca_fingerprint() != token.ca_fingerprint {
-            return Err(UserError::failed(format!("this node is already a member of the cluster {name}"))
-                .why("the token is for a different cluster")
-                .hint("pontoon status"));
-        }
-        let (node, id) = (self.config.name.clone(), cluster.node().0);
-        Ok(api::Joined { cluster: name, node, id, joined: false })
-    }
-
-    /// Returns this node's progress in joining the cluster.
-    pub fn join_progress(&self) -> api::JoinProgress {
-        let Some(cluster) = self.cluster() else { return api::JoinProgress::default() };
+impl Handle<call::JoinProgress> for Daemon {
+    async fn handle(&self, _: call::JoinProgress) -> ControlResult<api::JoinProgress> {
+        let Some(cluster) = self.cluster() else { return Ok(api::JoinProgress::default()) };
         let (state, raft) = (cluster.state(), cluster.status());
         let me = state.members().get(cluster.node());
         let caught_up = me.is_some_and(|me| match me.suffrage {
@@ -148,7 +144,7 @@ impl Daemon {
             Suffrage::Learner => raft.learners.contains(&me.id) && raft.applied == raft.committed,
         });
         let vote = me.map(|me| if raft.voters.contains(&me.id) { Vote::Voter } else { Vote::Learner });
-        api::JoinProgress {
+        Ok(api::JoinProgress {
             applied: raft.applied,
             vote,
             caught_up: caught_up && raft.leader.is_some() && cluster.is_started(),
@@ -156,11 +152,13 @@ impl Daemon {
             snapshot: cluster
                 .snapshot_progress()
                 .map(|it| api::SnapshotProgress { received_bytes: it.received, total_bytes: it.total }),
-        }
+        })
     }
+}
 
-    /// Makes a learner a voter, and waits until it votes. Idempotent.
-    pub async fn promote_member(&self, node: String) -> ControlResult<api::Promoted> {
+impl Handle<call::PromoteMember> for Daemon {
+    async fn handle(&self, call: call::PromoteMember) -> ControlResult<api::Promoted> {
+        let call::PromoteMember { node } = call;
         let cluster = self.member()?;
         let Member { id, name, suffrage, .. } = self.find_node(&cluster, Some(&node))?;
         let promoted = suffrage == Suffrage::Learner;
@@ -186,8 +184,11 @@ impl Daemon {
         let api::Quorum { voters, spare, .. } = self.overview(StatsRequest::default()).await?.quorum();
         Ok(api::Promoted { node: name, id: id.0, promoted, voters, spare })
     }
+}
 
-    pub async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> ControlResult<api::Removed> {
+impl Handle<call::RemoveMember> for Daemon {
+    async fn handle(&self, call: call::RemoveMember) -> ControlResult<api::Removed> {
+        let call::RemoveMember { node, accept_risk } = call;
         let accepts = |risk: &str| accept_risk.iter().any(|it| it == risk);
         let cluster = self.member()?;
         let member = match self.find_node(&cluster, Some(&node)) {
@@ -231,6 +232,19 @@ impl Daemon {
         }
         propose(&cluster, Command::RemoveMember { node: member.id }).await?;
         wait_until_removed(&cluster, member.id, member.name).await
+    }
+}
+
+impl Daemon {
+    fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {
+        let name = cluster.identity().cluster_name.clone();
+        if cluster.ca_fingerprint() != token.ca_fingerprint {
+            return Err(UserError::failed(format!("this node is already a member of the cluster {name}"))
+                .why("the token is for a different cluster")
+                .hint("pontoon status"));
+        }
+        let (node, id) = (self.config.name.clone(), cluster.node().0);
+        Ok(api::Joined { cluster: name, node, id, joined: false })
     }
 }
 

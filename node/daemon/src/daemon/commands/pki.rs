@@ -3,8 +3,9 @@
 use crypto::certificate::IssuerId;
 use node_api::error::UserError;
 use node_api::{CertificateRequest, ClusterCertificates};
-use node_control::wire::{HexSecret, PkiCall, PkiReply};
-use node_control::{Backend as _, ControlResult};
+use node_control::config::ConfigStore as _;
+use node_control::wire::{HexSecret, IssueReply, ListReply, RecordReply};
+use node_control::{ControlResult, Handle, call};
 use node_pki::{Authority, Issued, record};
 use raft::ProposeError;
 use raft::blocking::run_blocking;
@@ -14,24 +15,46 @@ use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal};
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
 
-impl Daemon {
-    pub async fn pki_call(&self, call: PkiCall) -> ControlResult<PkiReply> {
-        match call {
-            PkiCall::List { name, confirmed } => {
-                Ok(PkiReply::Listed(self.certificates(name, confirmed).await?))
-            }
-            PkiCall::Issue { request } => {
-                let Issued { record, contents } = self.issue_certificate(request).await?;
-                Ok(PkiReply::Issued { record: record::to_json(&record), pem: HexSecret(contents.to_pem()) })
-            }
-            PkiCall::Record { certificates } => {
-                let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
-                self.record_certificates(&records.map_err(UserError::usage)?).await?;
-                Ok(PkiReply::Recorded)
-            }
+impl Handle<call::ListCertificates> for Daemon {
+    async fn handle(&self, call: call::ListCertificates) -> ControlResult<ListReply> {
+        let call::ListCertificates { name, confirmed } = call;
+        let Some(cluster) = self.cluster() else { return Ok(ListReply::default()) };
+        if confirmed {
+            self.catch_up_with_configuration().await?;
         }
+        let (state, gateway) = (cluster.state(), self.gateway.selected());
+        let is_wanted =
+            |it: &&IssuedCertificate| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name));
+        let mut records: Vec<&IssuedCertificate> = state.certificates().iter().filter(is_wanted).collect();
+        records.sort_by_key(|record| record.issued_at);
+        let ca = gateway.issuing_ca.as_deref();
+        let listed = ClusterCertificates {
+            authority: ca.map(|ca| ca.authority.clone()),
+            issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
+            certificates: records.into_iter().map(record::to_json).collect(),
+        };
+        Ok(ListReply { listed })
     }
+}
 
+impl Handle<call::IssueCertificate> for Daemon {
+    async fn handle(&self, call: call::IssueCertificate) -> ControlResult<IssueReply> {
+        let call::IssueCertificate { request } = call;
+        let Issued { record, contents } = self.issue_certificate(request).await?;
+        Ok(IssueReply::Issued { record: record::to_json(&record), pem: HexSecret(contents.to_pem()) })
+    }
+}
+
+impl Handle<call::RecordCertificates> for Daemon {
+    async fn handle(&self, call: call::RecordCertificates) -> ControlResult<RecordReply> {
+        let call::RecordCertificates { certificates } = call;
+        let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
+        self.record_certificates(&records.map_err(UserError::usage)?).await?;
+        Ok(RecordReply::Recorded)
+    }
+}
+
+impl Daemon {
     /// Issues a certificate from the authority that has a `key`. Returns it only once its record is committed, so that every
     /// certificate can be revoked. Fails with `NotFound` if there is none.
     pub async fn issue_certificate(&self, request: CertificateRequest) -> ControlResult<Issued> {
@@ -53,29 +76,6 @@ impl Daemon {
             issued.map_err(|error| UserError::failed("cannot issue the certificate").why(error))??;
         self.record_certificates(std::slice::from_ref(&issued.record)).await?;
         Ok(issued)
-    }
-
-    /// Lists the certificates, or those of one name. A node without a cluster has none.
-    async fn certificates(
-        &self,
-        name: Option<String>,
-        confirmed: bool,
-    ) -> ControlResult<ClusterCertificates> {
-        let Some(cluster) = self.cluster() else { return Ok(ClusterCertificates::default()) };
-        if confirmed {
-            self.catch_up_with_configuration().await?;
-        }
-        let (state, gateway) = (cluster.state(), self.gateway.selected());
-        let is_wanted =
-            |it: &&IssuedCertificate| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name));
-        let mut records: Vec<&IssuedCertificate> = state.certificates().iter().filter(is_wanted).collect();
-        records.sort_by_key(|record| record.issued_at);
-        let ca = gateway.issuing_ca.as_deref();
-        Ok(ClusterCertificates {
-            authority: ca.map(|ca| ca.authority.clone()),
-            issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
-            certificates: records.into_iter().map(record::to_json).collect(),
-        })
     }
 
     async fn record_certificates(&self, records: &[IssuedCertificate]) -> ControlResult<()> {

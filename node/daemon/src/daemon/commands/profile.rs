@@ -1,30 +1,26 @@
 //! `pontoon profile` in the daemon: derives the profile, and issues the certificate that it needs.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crypto::certificate::Certificate;
 use ipsec::policy::{Gateway, UserName};
 use node_api::CertificateKind;
 use node_api::error::UserError;
-use node_control::config::blocking;
-use node_control::wire::{HexSecret, ProfileCall, ProfileReply};
-use node_control::{Backend as _, ControlResult};
+use node_control::config::{blocking, is_confirmed};
+use node_control::wire::{HexSecret, ProfileReply};
+use node_control::{ControlResult, Handle, call};
 use node_profile::{Profile, Request, Sources, Written};
 use raft::state::State;
 
 use crate::daemon::Daemon;
 
-/// How long to wait for a majority to confirm that this node has the newest configuration and users.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The extended key usage of the certificates that the cluster issues to users.
 const CLIENT_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
 
-impl Daemon {
-    pub(super) async fn write_profile(&self, call: ProfileCall) -> ControlResult<ProfileReply> {
+impl Handle<call::Profile> for Daemon {
+    async fn handle(&self, call: call::Profile) -> ControlResult<ProfileReply> {
         let (cluster, request) = (self.member()?, request(call)?);
-        let is_confirmed = matches!(tokio::time::timeout(CONFIRM_TIMEOUT, self.catch_up()).await, Ok(Ok(())));
+        let is_confirmed = is_confirmed(self).await;
         let state = cluster.state();
         self.gateway.clone().follow_off_runtime(state.clone()).await;
         let (gateway, user) = (self.gateway.selected(), request.user.clone());
@@ -46,7 +42,9 @@ impl Daemon {
         let (key, passphrase) = (key.map(HexSecret), passphrase.map(HexSecret));
         Ok(ProfileReply { settings, content: HexSecret(content), key, passphrase })
     }
+}
 
+impl Daemon {
     /// A connection may have rules that a certificate of the cluster's CA does not meet, such as a key type.
     fn check_accepted(
         &self,
@@ -67,8 +65,8 @@ impl Daemon {
     }
 }
 
-fn request(call: ProfileCall) -> ControlResult<Request> {
-    let ProfileCall { user, client, connection, server, ca, password, without_certificate } = call;
+fn request(call: call::Profile) -> ControlResult<Request> {
+    let call::Profile { user, client, connection, server, ca, password, without_certificate } = call;
     let ca = ca.map(|HexSecret(pem)| Certificate::from_pem(pem.as_bytes())).transpose();
     let ca = ca.map_err(|_| UserError::usage("--ca contains no readable certificate"))?.unwrap_or_default();
     Ok(Request {

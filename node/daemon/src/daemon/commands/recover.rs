@@ -13,7 +13,7 @@ use std::time::Duration;
 use ipsec::types::Millis;
 use node_api as api;
 use node_api::error::{Exit, UserError};
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use raft::Successor;
 use raft::state::{NewMember, NodeId};
 
@@ -27,9 +27,8 @@ use crate::daemon::Daemon;
 const OBSERVATION: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Daemon {
-    /// Commits this node to a new cluster. The caller must send the reply and then call `restart_after_recover`.
-    pub async fn recover_cluster(&self, accept_risk: &[String]) -> ControlResult<api::Recovered> {
+impl Handle<call::Recover> for Daemon {
+    async fn handle(&self, call::Recover { accept_risk }: call::Recover) -> ControlResult<api::Recovered> {
         let cluster = self.member()?;
         if self.config.is_witness() {
             return Err(UserError::failed("a witness cannot become a cluster of one")
@@ -42,7 +41,7 @@ impl Daemon {
                 .hint("wait for it; if it cannot finish, restart the daemon")
         })?;
         let context = self.leave_context(&cluster);
-        recover(&context, self.member_info(), self.clock.utc(), accept_risk).await.map(|(report, _)| report)
+        recover(&context, self.member_info(), self.clock.utc(), &accept_risk).await.map(|(report, _)| report)
     }
 }
 

@@ -7,7 +7,7 @@ use ipsec::record::{ChildPhase, IkeRecord, Phase};
 use ipsec::types::ChildSpi;
 use node_api::error::UserError;
 use node_api::{self as api, SaRef};
-use node_control::{Call, ControlResult};
+use node_control::{ControlResult, Handle, call};
 use raft::Applied;
 use raft::state::{NodeId, State, Touched};
 use tokio::sync::oneshot;
@@ -16,13 +16,13 @@ use super::{POLL_INTERVAL, name_of};
 use crate::daemon::Daemon;
 use crate::segment::Message;
 
-impl Daemon {
-    pub(super) async fn terminate_sa(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
+impl Handle<call::Terminate> for Daemon {
+    async fn handle(&self, call::Terminate { sa }: call::Terminate) -> ControlResult<api::SaActionResult> {
         let cluster = self.member()?;
         loop {
             let record = match self.send_to_owner(sa, terminate_command).await? {
                 Dispatched::Local(record) => record,
-                Dispatched::Remote(owner) => return self.forward(owner, Call::Terminate { sa }).await,
+                Dispatched::Remote(owner) => return self.forward(owner, call::Terminate { sa }).await,
             };
             // The command is lost if the owner fails or migrates the segment; it is then sent again.
             let epoch = cluster.state().segment(record.segment()).epoch;
@@ -36,14 +36,18 @@ impl Daemon {
             }
         }
     }
+}
 
-    pub(super) async fn rekey_sa(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
+impl Handle<call::Rekey> for Daemon {
+    async fn handle(&self, call::Rekey { sa }: call::Rekey) -> ControlResult<api::SaActionResult> {
         match self.send_and_await_commit(sa, rekey_command).await? {
             Dispatched::Local(acted) => Ok(acted),
-            Dispatched::Remote(owner) => self.forward(owner, Call::Rekey { sa }).await,
+            Dispatched::Remote(owner) => self.forward(owner, call::Rekey { sa }).await,
         }
     }
+}
 
+impl Daemon {
     /// Returns whether the actor of the SA's segment runs on this node.
     pub fn serves(&self, sa: SaRef) -> bool {
         let Some(cluster) = self.cluster() else { return false };

@@ -11,8 +11,8 @@ use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Side};
 use ipsec::types::{ChildSpi, Millis, Segment};
 use node_api as api;
 use node_config::words;
-use node_control::ControlResult;
 use node_control::wire::SasPage;
+use node_control::{ControlResult, Handle, call};
 use raft::state::{NodeId, State};
 
 use super::name_of;
@@ -22,9 +22,9 @@ use crate::daemon::Daemon;
 /// A page ends with the segment that brings it to this many IKE SAs. Building it takes a few milliseconds.
 const PAGE_SAS: u64 = 1_000;
 
-impl Daemon {
-    /// Returns the page that starts at `first`, with only the peers whose identity contains `peer`.
-    pub(super) async fn list_sas(&self, peer: Option<&str>, first: u8) -> ControlResult<SasPage> {
+impl Handle<call::SasPage> for Daemon {
+    async fn handle(&self, call: call::SasPage) -> ControlResult<SasPage> {
+        let call::SasPage { peer, first_segment: first } = call;
         let cluster = self.member()?;
         let state = cluster.state();
         let last = last_of_page(first, |segment| state.sas().count([segment]).ike);
@@ -42,8 +42,8 @@ impl Daemon {
         }
         let page = Page { state: cluster.state(), gateway: self.gateway.load().clone(), counters };
         let records = segments().flat_map(|segment| page.state.records_of(segment));
-        let records =
-            records.filter(|record| peer.is_none_or(|peer| record.peer_id.to_string().contains(peer)));
+        let records = records
+            .filter(|record| peer.as_ref().is_none_or(|peer| record.peer_id.to_string().contains(peer)));
         let now = self.clock.utc();
         Ok(SasPage {
             sas: records.map(|record| page.ike_sa(record, now)).collect(),

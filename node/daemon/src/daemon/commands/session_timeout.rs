@@ -10,7 +10,7 @@ use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
 use node_api::SaRef;
 use node_api::error::UserError;
-use node_control::{Backend as _, ControlResult};
+use node_control::{ControlResult, Handle as _, call};
 use raft::Cluster;
 use raft::state::State;
 use tokio::time::timeout;
@@ -37,7 +37,7 @@ impl Sessions for Daemon {
     }
 
     async fn disconnect(&self, spi: Spi) -> ControlResult<()> {
-        let ended = timeout(COMMIT_TIMEOUT, self.terminate(SaRef::Ike(spi))).await;
+        let ended = timeout(COMMIT_TIMEOUT, self.handle(call::Terminate { sa: SaRef::Ike(spi) })).await;
         ended.unwrap_or_else(|_| Err(timeout_error())).map(drop)
     }
 

@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use ipsec::types::{Millis, Spi};
 use node_api::Unanswered;
 use node_api::error::UserError;
-use node_api::sessions::{Period, Session, SessionQuery, Sessions, SessionsPage};
-use node_control::ControlResult;
+use node_api::sessions::{Period, Session, Sessions, SessionsPage};
+use node_control::{ControlResult, Handle, call};
 use node_observe::rfc3339;
 use raft::state::Member;
 use tokio::sync::oneshot;
@@ -30,21 +30,8 @@ const METERS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The last millisecond that RFC 3339 can express.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-impl Daemon {
-    /// Starts this member's history, and registers the handler of queries.
-    pub(in crate::daemon) fn start_history(&self, context: &NodeContext) {
-        self.history.start(&self.config, &context.cluster, &self.rpc, &self.clock, &self.observe);
-        if !self.config.is_witness() {
-            let metering = metering::run(context.clone(), self.mailboxes.clone());
-            actor::spawn_critical("metering", self.stop.subscribe(), metering);
-        }
-        let (history, mailboxes) = (self.history.clone(), self.mailboxes.clone());
-        self.rpc.register(Method::Sessions, move |_, request| {
-            respond(history.clone(), mailboxes.clone(), request)
-        });
-    }
-
-    pub(super) async fn find_sessions(&self, query: SessionQuery) -> ControlResult<SessionsPage> {
+impl Handle<call::Sessions> for Daemon {
+    async fn handle(&self, call::Sessions { query }: call::Sessions) -> ControlResult<SessionsPage> {
         self.member()?;
         let (from, to) = query.during_ms.unwrap_or((0, u64::MAX));
         let request = SessionsRequest {
@@ -94,6 +81,21 @@ impl Daemon {
             copying: copying.map(|(member, _)| member.name.clone()).collect(),
         };
         Ok(SessionsPage { found, next })
+    }
+}
+
+impl Daemon {
+    /// Starts this member's history, and registers the handler of queries.
+    pub(in crate::daemon) fn start_history(&self, context: &NodeContext) {
+        self.history.start(&self.config, &context.cluster, &self.rpc, &self.clock, &self.observe);
+        if !self.config.is_witness() {
+            let metering = metering::run(context.clone(), self.mailboxes.clone());
+            actor::spawn_critical("metering", self.stop.subscribe(), metering);
+        }
+        let (history, mailboxes) = (self.history.clone(), self.mailboxes.clone());
+        self.rpc.register(Method::Sessions, move |_, request| {
+            respond(history.clone(), mailboxes.clone(), request)
+        });
     }
 
     /// Returns the answers of those members that have a usable history, and why the others gave none.

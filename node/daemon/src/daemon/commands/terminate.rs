@@ -8,7 +8,7 @@ use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
 use node_api::error::UserError;
 use node_api::{SaSelection, Terminated};
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use raft::Cluster;
 use raft::blocking::run_blocking;
 use raft::state::{Command, Effect, Selection, State, Terminate};
@@ -24,8 +24,8 @@ const BATCH_SAS: usize = 256;
 /// so that they do not pile up before the commits of other tunnels.
 const PACE_TIMEOUT: Duration = Duration::from_millis(100);
 
-impl Daemon {
-    pub(super) async fn terminate_selected(&self, selection: SaSelection) -> ControlResult<Terminated> {
+impl Handle<call::TerminateAll> for Daemon {
+    async fn handle(&self, call::TerminateAll(selection): call::TerminateAll) -> ControlResult<Terminated> {
         let cluster = self.upgraded_cluster("terminate by peer or connection").await?;
         let (state, wanted) = (cluster.state(), selection.clone());
         let entries = run_blocking(move || entries(&state, &wanted)).await;

@@ -10,17 +10,16 @@
 
 use node_api as api;
 use node_api::error::UserError;
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use raft::state::Command;
 
-use crate::cluster::propose::propose;
+use crate::cluster::propose::{proposal_error, propose};
 use crate::daemon::Daemon;
 
-impl Daemon {
-    /// Raises the cluster version. Idempotent. Fails if only some members support a later version than the current one.
-    pub async fn upgrade_cluster(&self) -> ControlResult<api::Upgraded> {
+impl Handle<call::Upgrade> for Daemon {
+    async fn handle(&self, _: call::Upgrade) -> ControlResult<api::Upgraded> {
         let cluster = self.member()?;
-        cluster.barrier().await.map_err(crate::daemon::commands::proposal_error)?;
+        cluster.barrier().await.map_err(proposal_error)?;
         let state = cluster.state();
         let from = state.cluster().map_or(0, |cluster| cluster.version);
         let to = state.members().max_common_version().unwrap_or(from);

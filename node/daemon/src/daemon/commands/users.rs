@@ -8,36 +8,44 @@ use ipsec::policy::{Auth, Connection, Gateway, ManagedUser, UserName};
 use ipsec::types::Millis;
 use node_api as api;
 use node_api::error::{Exit, UserError};
-use node_control::ControlResult;
-use node_control::users::{CLOSE_TUNNEL, UserCall, UserRequest, UsersPage};
+use node_control::call::CLOSE_TUNNEL;
+use node_control::wire::UsersPage;
+use node_control::{ControlResult, Handle, call};
 use node_observe::{Event, rfc3339};
 use raft::ProposeError;
 use raft::state::limits::USERS_MAX;
 use raft::state::{ChangeUser, Command, Effect, Refusal, State, UserAction};
-use serde_json::{Value, json};
 
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
 
-/// Users in one reply to `UserCall::List`.
+/// Users in one reply to `call::ListUsers`.
 const PAGE_USERS: usize = 1_000;
 
-impl Daemon {
-    pub(super) async fn user_call(&self, call: UserCall) -> ControlResult<Value> {
+impl Handle<call::ListUsers> for Daemon {
+    async fn handle(&self, call::ListUsers { after }: call::ListUsers) -> ControlResult<UsersPage> {
         let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
-        Ok(match call {
-            UserCall::List { after } => json!(page(&state, &gateway, after)),
-            UserCall::Show { name } => {
-                let name = parse_name(&name)?;
-                let user = state.users().get(&name).ok_or_else(|| unknown_user(&name))?;
-                json!(describe(user, &state, &PasswordConnections::of(&gateway)))
-            }
-            UserCall::Change(request) => json!(self.change_user(request).await?),
-        })
+        let connections = PasswordConnections::of(&gateway);
+        let following = state.users().after(after.map(UserName::from_stored)).take(PAGE_USERS);
+        let users: Vec<api::User> = following.map(|user| describe(user, &state, &connections)).collect();
+        let next = users.get(PAGE_USERS - 1).map(|last| last.name.clone());
+        Ok(UsersPage { users, next })
     }
+}
 
-    async fn change_user(&self, request: UserRequest) -> ControlResult<api::UserChanged> {
-        let UserRequest { action, name, password_hash, addresses, accept_risk } = request;
+impl Handle<call::ShowUser> for Daemon {
+    async fn handle(&self, call::ShowUser { name }: call::ShowUser) -> ControlResult<api::User> {
+        let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
+        let name = parse_name(&name)?;
+        let user = state.users().get(&name).ok_or_else(|| unknown_user(&name))?;
+        Ok(describe(user, &state, &PasswordConnections::of(&gateway)))
+    }
+}
+
+impl Handle<call::ChangeUser> for Daemon {
+    async fn handle(&self, call: call::ChangeUser) -> ControlResult<api::UserChanged> {
+        let call::ChangeUser { action, name, password_hash, addresses, accept_risk } = call;
+        self.member()?;
         let name = parse_name(&name)?;
         let bad_hash = || UserError::usage("the request has no valid password hash");
         let password =
@@ -166,14 +174,6 @@ impl<'a> PasswordConnections<'a> {
         }
         notices
     }
-}
-
-fn page(state: &State, gateway: &Gateway, after: Option<String>) -> UsersPage {
-    let connections = PasswordConnections::of(gateway);
-    let following = state.users().after(after.map(UserName::from_stored)).take(PAGE_USERS);
-    let users: Vec<api::User> = following.map(|user| describe(user, state, &connections)).collect();
-    let next = users.get(PAGE_USERS - 1).map(|last| last.name.clone());
-    UsersPage { users, next }
 }
 
 fn describe(user: &ManagedUser, state: &State, connections: &PasswordConnections<'_>) -> api::User {

@@ -26,9 +26,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use ipsec::record::IkeRecord;
 use ipsec::types::{ChildSpi, Spi};
-use node_api::capture::{Batch, CapturePoll, Captured, NodePoll};
+use node_api::capture::{Batch, Captured, NodePoll};
 use node_api::error::UserError;
-use node_control::ControlResult;
+use node_control::{ControlResult, Handle, call};
 use node_datapath::DatapathHandle;
 use node_datapath::tap::Records;
 use node_observe::Observe;
@@ -55,6 +55,22 @@ struct Sessions {
     running: Mutex<HashMap<u64, mpsc::Sender<Poll>>>,
 }
 
+impl Handle<call::Capture> for Daemon {
+    async fn handle(&self, call::Capture(poll): call::Capture) -> ControlResult<Captured> {
+        self.member()?;
+        let mut gateways = self.all_members();
+        gateways.retain(|member| !member.witness);
+        let (batches, unanswered) = self
+            .fan_out_documents::<NodePoll, Batch>(gateways, Method::Capture, |member| NodePoll {
+                capture: poll.capture.clone(),
+                stop: poll.stop,
+                received: poll.received.get(&member.name).copied(),
+            })
+            .await;
+        Ok(Captured { batches: batches.into_iter().collect(), unanswered })
+    }
+}
+
 impl Daemon {
     /// Registers the handler of a gateway's polls.
     pub(in crate::daemon) fn serve_captures(&self) {
@@ -69,20 +85,6 @@ impl Daemon {
             let sessions = sessions.clone();
             async move { sessions.poll(poll, via).await }
         });
-    }
-
-    pub(super) async fn poll_capture(&self, poll: CapturePoll) -> ControlResult<Captured> {
-        self.member()?;
-        let mut gateways = self.all_members();
-        gateways.retain(|member| !member.witness);
-        let (batches, unanswered) = self
-            .fan_out_documents::<NodePoll, Batch>(gateways, Method::Capture, |member| NodePoll {
-                capture: poll.capture.clone(),
-                stop: poll.stop,
-                received: poll.received.get(&member.name).copied(),
-            })
-            .await;
-        Ok(Captured { batches: batches.into_iter().collect(), unanswered })
     }
 }
 

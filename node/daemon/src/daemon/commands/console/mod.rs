@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use ipsec::types::ChildSpi;
 use node_api as api;
 use node_api::error::UserError;
-use node_control::ControlResult;
 use node_control::console::{ConsoleBackend, Settings, TunnelQuery};
+use node_control::{BoxFuture, ControlResult};
 use raft::blocking::run_blocking;
 use raft::state::NodeId;
 use tokio::sync::Mutex;
@@ -39,7 +39,21 @@ impl ConsoleBackend for Daemon {
         }
     }
 
-    async fn console_snapshot(&self) -> ControlResult<api::Snapshot> {
+    fn console_snapshot(&self) -> BoxFuture<'_, ControlResult<api::Snapshot>> {
+        Box::pin(self.gather_snapshot())
+    }
+
+    fn usage(&self) -> BoxFuture<'_, ControlResult<api::usage::Usage>> {
+        Box::pin(self.gather_usage())
+    }
+
+    fn tunnels(&self, query: TunnelQuery) -> BoxFuture<'_, ControlResult<api::Tunnels>> {
+        Box::pin(self.find_tunnels(query))
+    }
+}
+
+impl Daemon {
+    async fn gather_snapshot(&self) -> ControlResult<api::Snapshot> {
         let Some(cluster) = self.cluster() else {
             let status = self.status_from(None);
             let health = api::NodeHealth { node: status.node.clone(), codes: Some(status.health.clone()) };
@@ -87,7 +101,7 @@ impl ConsoleBackend for Daemon {
         })
     }
 
-    async fn tunnels(&self, query: TunnelQuery) -> ControlResult<api::Tunnels> {
+    async fn find_tunnels(&self, query: TunnelQuery) -> ControlResult<api::Tunnels> {
         let state = self.member()?.state();
         let (matching, records) = match query {
             TunnelQuery::Search(wanted) => {
@@ -124,9 +138,7 @@ impl ConsoleBackend for Daemon {
         let sas = records.iter().map(|record| page.ike_sa(record, now)).collect();
         Ok(api::Tunnels { matching: matching as u64, sas, uncounted })
     }
-}
 
-impl Daemon {
     /// Registers the handler that reports this node's health and counters to the consoles of all nodes.
     pub(crate) fn serve_console(&self) {
         let (worker, observe) = (self.worker.clone(), self.observe.clone());

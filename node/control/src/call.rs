@@ -1,0 +1,147 @@
+//! Every call of the control API, with its arguments and its response.
+//!
+//! To add one, add a row here and implement `Handle` for it in the daemon. `Client::call` then takes the row's struct
+//! and returns its response. Released names and fields are stable.
+//!
+//! Reads are answered from this node's state and never wait for a quorum. Changes return once committed, or with a
+//! `UserError` whose exit code gives the outcome: `NoQuorum` (nothing happened), `TimedOut` (unknown, or still in
+//! progress), `NotFound`, `Usage` or `Dangerous`.
+
+use std::net::IpAddr;
+
+use node_api as api;
+
+use crate::route::calls;
+use crate::wire::{self, HexSecret, WireSource};
+
+/// The value of `--accept-risk` that lets a fixed address be taken from the peer that has leased it.
+pub const CLOSE_TUNNEL: &str = "close-tunnel";
+
+calls! {
+    /// Any request.
+    pub enum Call with User(UserCall), Pki(PkiCall) {
+        /// Returns the cluster overview. Before `Init`, its `cluster` is `None`.
+        Status -> api::Status;
+        /// Returns the URL and the token of this node's web console.
+        Console -> api::ConsoleLink;
+        Members -> api::Members;
+        Segments -> api::Segments;
+        /// Returns a page of the IKE SAs of the whole cluster, optionally only of peers whose identity contains `peer`.
+        SasPage { peer: Option<String>, first_segment: u8 } -> wire::SasPage;
+        /// Returns all pages of `SasPage` in one reply.
+        Sas { peer: Option<String> } -> api::Sas;
+        /// Returns a page of the session history of all gateways.
+        Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage;
+        /// Returns the recent attempts of `peer` on all nodes, or the failed attempts of all peers.
+        Attempts { peer: Option<String> } -> api::diagnose::Attempts;
+        /// Sends this node's events before the response; see `Client::events`.
+        Events { follow: bool } -> ();
+        /// Returns the events of all nodes that follow `cursor`; for the default cursor, all that the nodes still have.
+        /// A dead node delays the result by 100 ms at most.
+        ClusterEvents { cursor: api::events::EventCursor } -> api::events::ClusterEvents;
+        /// Shows or changes the log level of this node, or of all nodes.
+        Log { change: api::log::LevelChange, all: bool } -> api::log::LogLevels;
+        /// Starts, continues or stops a packet capture on all gateways, and returns their new packets.
+        Capture(poll: api::capture::CapturePoll) -> api::capture::Captured;
+        /// Returns once the condition holds.
+        Wait { condition: api::Condition, timeout_ms: u64 } -> api::Waited;
+
+        /// Creates a cluster with this node as its first member. Repeating the name is a no-op; another is rejected.
+        Init { name: String } -> api::Initialized;
+        /// Creates a token that admits `uses` nodes within `ttl_ms`.
+        CreateToken { ttl_ms: u64, uses: u32, role: api::Vote } -> api::TokenCreated;
+        /// Joins the token's cluster through the member at `address`. Returns once this node is running as a member.
+        Join { address: String, token: String } -> api::Joined;
+        JoinProgress -> api::JoinProgress;
+        /// Removes this node from its cluster. After the reply, the daemon restarts in the uninitialized state.
+        Leave { deadline_ms: u64, accept_risk: Vec<String> } -> api::Left;
+        /// Makes a learner a voter. Returns once it votes. Idempotent.
+        PromoteMember { node: String } -> api::Promoted;
+        /// Removes a member that is permanently gone.
+        RemoveMember { node: String, accept_risk: Vec<String> } -> api::Removed;
+        /// Moves all segments off `node`, by default this one. Returns once it owns none and the new owners have
+        /// applied the change. After the deadline, the drain continues in the background.
+        Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained;
+        /// Makes a drained node eligible to own segments again.
+        Undrain { node: Option<String> } -> api::Undrained;
+        /// Moves one segment to a node without packet loss.
+        MoveSegment { segment: u8, node: String } -> api::MovedSegment;
+        /// Raises the cluster version to the highest that all nodes support. Idempotent. Fails if only some members
+        /// support a later version than the current one.
+        Upgrade -> api::Upgraded;
+
+        /// Returns the cluster version, which determines the dialect of new revisions.
+        ClusterVersion -> u32;
+        /// Returns a revision, by default the newest, with fingerprints in place of its secrets.
+        ConfigShow { revision: Option<u64> } -> api::ConfigShown;
+        ConfigDiff { source: WireSource } -> api::ConfigDiff;
+        /// Commits a new revision. Returns when all live nodes enforce it.
+        ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> } -> api::ConfigApplied;
+        /// Returns the current revision with its secrets, and records that they have left the daemon.
+        ConfigExport -> wire::ExportContent;
+        ConfigHistory -> api::ConfigHistory;
+        /// Makes the content of `revision` the newest revision.
+        ConfigRollback { revision: u64 } -> api::ConfigApplied;
+        /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM.
+        Profile {
+            user: String,
+            client: api::profile::ClientKind,
+            connection: Option<String>,
+            server: Option<String>,
+            ca: Option<HexSecret>,
+            password: Option<HexSecret>,
+            without_certificate: bool,
+        } -> wire::ProfileReply;
+
+        /// Deletes one SA. Returns when the delete is committed.
+        Terminate { sa: api::SaRef } -> api::SaActionResult;
+        /// Closes the IKE SAs of a peer or a connection. Fails with `NotFound` if there is none.
+        TerminateAll(selection: api::SaSelection) -> api::Terminated;
+        /// Starts the rekey of one SA. Returns when the request is committed.
+        Rekey { sa: api::SaRef } -> api::SaActionResult;
+        /// Initiates a connection. Returns when it is up or the first attempt has failed.
+        Initiate { connection: String } -> api::Initiated;
+
+        /// Copies the state at one log index, which includes every change that was committed before the call. Fails
+        /// without a quorum, unless the risk is accepted.
+        Backup { accept_risk: Vec<String> } -> wire::BackupContent;
+        /// Appends to the backup that `Restore` on the same connection uses.
+        RestorePart { content: HexSecret } -> ();
+        /// Creates a cluster from a backup, with this node as its first member.
+        Restore -> api::Initialized;
+        /// Commits this node to a new cluster of one, if no majority of its cluster is reachable. After the reply, the
+        /// daemon restarts in the new cluster.
+        Recover { accept_risk: Vec<String> } -> api::Recovered;
+    }
+}
+
+calls! {
+    /// The calls of `pontoon user`.
+    pub enum UserCall {
+        /// Returns the page that follows the name `after`, or the first one.
+        ListUsers as "list" { after: Option<String> } -> wire::UsersPage;
+        /// Returns one user, or fails with `NotFound`.
+        ShowUser as "show" { name: String } -> api::User;
+        /// Adds, updates or removes a user. Only the NT hash of the password reaches the daemon. `None` keeps the
+        /// password, or the fixed addresses.
+        ChangeUser as "change" {
+            action: api::UserAction,
+            name: String,
+            password_hash: Option<HexSecret>,
+            addresses: Option<Vec<IpAddr>>,
+            accept_risk: Vec<String>,
+        } -> api::UserChanged;
+    }
+}
+
+calls! {
+    /// The calls of `pontoon pki`.
+    pub enum PkiCall {
+        /// Lists the certificates, or those of one name. A node without a cluster has none. With `confirmed`, the reply
+        /// includes every committed change, and needs a quorum.
+        ListCertificates as "list" { name: Option<String>, confirmed: bool } -> wire::ListReply;
+        IssueCertificate as "issue" { request: api::CertificateRequest } -> wire::IssueReply;
+        /// Adds records, and takes over their revocations.
+        RecordCertificates as "record" { certificates: Vec<api::CertificateRecord> } -> wire::RecordReply;
+    }
+}

@@ -1,0 +1,85 @@
+//! Evaluates the conditions of `/readyz` and `pontoon wait`.
+
+use ipsec::types::Segment;
+use node_api as api;
+use node_control::Ready;
+use raft::state::Draining;
+
+use super::POLL_INTERVAL;
+use crate::cluster::drain;
+use crate::cluster::stats::StatsRequest;
+use crate::daemon::Daemon;
+
+impl Daemon {
+    pub(super) async fn wait_until(&self, condition: api::Condition) {
+        loop {
+            let holds = match condition {
+                api::Condition::Ready => self.readiness().await == Ready::Yes,
+                api::Condition::Serving => {
+                    let is_undrained = self.cluster().is_some_and(|cluster| {
+                        cluster
+                            .state()
+                            .members()
+                            .get(cluster.node())
+                            .is_some_and(|me| me.draining == Draining::No)
+                    });
+                    is_undrained && self.readiness().await == Ready::Yes
+                }
+                api::Condition::Quorum => match self.overview(StatsRequest::default()).await {
+                    Ok(overview) => overview.leader().is_some(),
+                    Err(_) => false,
+                },
+                api::Condition::Drained => match self.cluster() {
+                    Some(cluster) => {
+                        drain::until_drained(&cluster, &self.rpc, cluster.node()).await;
+                        true
+                    }
+                    None => false,
+                },
+            };
+            if holds {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn readiness(&self) -> Ready {
+        let Some(cluster) = self.cluster() else { return Ready::No("not a member of a cluster".into()) };
+        if self.is_stopping() {
+            return Ready::No("the node is stopping".into());
+        }
+        let (state, raft) = (cluster.state(), cluster.status());
+        if raft.leader.is_none() {
+            return Ready::No("no leader is known".into());
+        }
+        if raft.applied < raft.committed {
+            return Ready::No("not caught up with the log yet".into());
+        }
+        if !cluster.is_started() {
+            return Ready::No("the node has not finished starting".into());
+        }
+        let owned = state.segments().owned_by(cluster.node()).count();
+        if self.mailboxes.served() < owned {
+            return Ready::No(format!("{} of {owned} segments are served", self.mailboxes.served()));
+        }
+        // A node that owns no segments, because it has just joined or is drained, is ready too.
+        if Segment::all().any(|segment| state.segment(segment).owner.is_none()) {
+            return Ready::No("some segments have no owner yet".into());
+        }
+        if !self.gateway.is_recent(&state) || self.gateway.is_unusable() {
+            return Ready::No("the configuration is not active yet".into());
+        }
+        if !self.steering_up() && !self.config.is_witness() {
+            return Ready::No("the service addresses are not up yet".into());
+        }
+        if let Some(reason) = self.observe.unready() {
+            return Ready::No(reason);
+        }
+        // Checked last, because it queries the other nodes: an isolated leader still considers itself the leader.
+        match self.overview(StatsRequest::default()).await {
+            Ok(overview) if overview.leader().is_some() => Ready::Yes,
+            _ => Ready::No("no response from a majority".into()),
+        }
+    }
+}
