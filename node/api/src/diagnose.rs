@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::Unanswered;
+
 /// Maximum attempts in one document from peers with a verified address.
 pub const LISTED_MAX: usize = 100;
 /// Maximum attempts in one document from unverified addresses, so that a flood cannot hide the others.
@@ -21,7 +23,7 @@ pub struct Attempts {
     /// Refused packets from unverified addresses that were only counted, since the nodes started.
     pub unrecorded: u64,
     /// The nodes whose attempts are missing.
-    pub missing_nodes: Vec<MissingNode>,
+    pub missing_nodes: Vec<Unanswered>,
 }
 
 /// One attempt, or `count` equal ones. Text from the peer has no control characters, and ends in `…` if it was cut.
@@ -56,12 +58,6 @@ pub struct Attempt {
     pub accepted: Option<String>,
     /// The change that would fix it.
     pub fix: Option<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct MissingNode {
-    pub node: String,
-    pub why: String,
 }
 
 impl Attempts {

@@ -137,16 +137,6 @@ pub enum StartError {
     AddressNotLocal {
         address: SocketAddr,
     },
-    /// The named device does not exist.
-    NoDevice {
-        device: String,
-        section: &'static str,
-    },
-    /// The device has no node-specific address in the subnet of the service address.
-    NoOwnAddress {
-        device: String,
-        subnet: String,
-    },
     DiskFull {
         path: PathBuf,
     },
@@ -156,11 +146,6 @@ pub enum StartError {
     },
     /// The contents of the data directory are corrupt or unreadable.
     DataDirDamaged {
-        path: PathBuf,
-        detail: String,
-    },
-    /// The storage key is missing, or is not the key that sealed the data directory.
-    StorageKey {
         path: PathBuf,
         detail: String,
     },
@@ -277,15 +262,6 @@ impl StartError {
                 .why("no device of this host has that address")
                 .hint(format!("ip address add {}/24 dev DEVICE", address.ip()))
                 .hint("correct the address in node.toml"),
-            StartError::NoDevice { section, .. } => user_error
-                .why(format!("it is configured under [{section}] in node.toml"))
-                .hint("ip link   (lists the devices of this host)"),
-            StartError::NoOwnAddress { device, subnet } => user_error
-                .why(
-                    "without one, the kernel would use the service address as the source of ARP and ND \
-                     requests",
-                )
-                .hint(format!("assign {device} an address in {subnet} other than the service address")),
             StartError::DiskFull { path } => user_error
                 .why("changes must be on disk before they are acknowledged, so the node cannot continue")
                 .hint(format!(
@@ -300,9 +276,6 @@ impl StartError {
                 "keep a copy of {} for analysis, empty it, and rejoin the cluster as a new node",
                 path.display()
             )),
-            StartError::StorageKey { path, detail } => user_error
-                .why(detail)
-                .hint(format!("restore this data directory's original key as {}", path.display())),
             StartError::AlreadyRunning { .. } => {
                 user_error.hint("pontoon status").hint("choose another [control] socket in node.toml")
             }
@@ -333,16 +306,11 @@ impl fmt::Display for StartError {
             }
             StartError::PortInUse { address, protocol } => write!(f, "{protocol} port {address} is in use"),
             StartError::AddressNotLocal { address } => write!(f, "cannot listen on {address}"),
-            StartError::NoDevice { device, .. } => write!(f, "device {device} does not exist"),
-            StartError::NoOwnAddress { device, subnet } => {
-                write!(f, "this node has no address of its own on {device} in {subnet}")
-            }
             StartError::DiskFull { path } => write!(f, "no space left on the disk of {}", path.display()),
             StartError::DataDirInUse { path } => write!(f, "the data directory {} is in use", path.display()),
             StartError::DataDirDamaged { path, .. } => {
                 write!(f, "the data directory {} is damaged", path.display())
             }
-            StartError::StorageKey { path, .. } => write!(f, "cannot use the storage key {}", path.display()),
             StartError::AlreadyRunning { socket } => {
                 write!(f, "pontoon is already running on {}", socket.display())
             }

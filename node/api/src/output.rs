@@ -7,6 +7,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::Document;
 use crate::error::{Exit, UserError};
@@ -34,6 +35,25 @@ pub struct Output {
 pub struct Rows {
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
+}
+
+/// Builds `Rows` whose columns are named after the fields that they show, formatted by `cell`.
+///
+/// `rows!(it => node, id)` has one row, and `rows!(for it in &list => node, id)` has one for each item. A column that
+/// is not a field is written as `name = value`. `for it, extra in pairs` also binds `extra` for such values.
+#[macro_export]
+macro_rules! rows {
+    (for $item:ident $(, $extra:ident)? in $items:expr => $($column:ident $(= $value:expr)?),+ $(,)?) => {{
+        let mut rows = $crate::output::Rows::new(&[$(stringify!($column)),+]);
+        #[allow(unused_parens)]
+        for ($item $(, $extra)?) in $items {
+            rows.push(vec![$($crate::rows!(@cell $item.$column $(= $value)?)),+]);
+        }
+        rows
+    }};
+    ($item:ident => $($columns:tt)+) => { $crate::rows!(for $item in [$item] => $($columns)+) };
+    (@cell $item:ident.$column:ident) => { $crate::output::cell(&$item.$column) };
+    (@cell $item:ident.$column:ident = $value:expr) => { $crate::output::cell(&$value) };
 }
 
 impl Output {
@@ -163,6 +183,35 @@ pub fn json<T: Serialize>(body: &T) -> Result<String, UserError> {
         .map_err(|error| UserError::failed("cannot serialize the result as JSON").why(error))
 }
 
+/// Formats a value as in JSON, but text without quotes, a list with commas, and `None` or an empty list as a dash.
+pub fn cell<T: Serialize>(value: &T) -> String {
+    json_cell(serde_json::to_value(value).unwrap_or_default())
+}
+
+fn json_cell(value: Value) -> String {
+    match value {
+        Value::String(text) => text,
+        Value::Array(items) if !items.is_empty() => {
+            items.into_iter().map(json_cell).collect::<Vec<_>>().join(",")
+        }
+        Value::Array(_) | Value::Null => "-".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// Quotes a word for a POSIX shell, if necessary.
+pub fn shell_quoted(word: &str) -> String {
+    match word.chars().all(|c| c.is_alphanumeric() || "/@._-+".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Formats a count with a noun that has a regular plural.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats a value, or a dash for `None`.
 pub fn or_dash<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "-".to_owned(), T::to_string)
@@ -171,6 +220,14 @@ pub fn or_dash<T: ToString>(value: &Option<T>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn columns_are_named_after_fields() {
+        let left = crate::Left { node: "a \"b\"".into(), cluster: None, voters: 2, spare: 0 };
+        let rows =
+            rows!(left => node, cluster, voters, vote = crate::Vote::Voter, two = [1, 2], none = [0; 0]);
+        assert_eq!(rows.tsv(), "node\tcluster\tvoters\tvote\ttwo\tnone\na \"b\"\t-\t2\tvoter\t1,2\t-\n");
+    }
 
     #[test]
     fn rows_render_as_table_and_tsv() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_api::variant_name;
+use node_api::{rows, variant_name};
 use node_config::{GatewaySource, Report};
 use serde::Serialize;
 
@@ -121,16 +121,7 @@ pub fn checked(kind: Kind, report: &Report) -> CheckReport {
 }
 
 fn rows(checked: &CheckReport) -> Rows {
-    let mut rows = Rows::new(&["level", "code", "line", "column", "text", "help"]);
-    for found in &checked.diagnostics {
-        rows.push(vec![
-            found.level.clone(),
-            found.code.clone(),
-            found.line.to_string(),
-            found.column.to_string(),
-            found.text.clone(),
-            found.help.clone().unwrap_or_default(),
-        ]);
-    }
-    rows
+    rows!(for it in &checked.diagnostics =>
+        level, code, line, column, text, help = it.help.as_deref().unwrap_or_default()
+    )
 }

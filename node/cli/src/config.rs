@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
+use node_api::output::{Rows, counted, or_dash};
 use node_api::{
-    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown, rows,
 };
 use node_config::GatewaySource;
 use node_control::call;
@@ -180,7 +180,7 @@ pub fn diff_text(diff: &ConfigDiff) -> String {
     };
     let refused: String = diff.conflicts.iter().map(|text| format!("cannot be enforced {text}\n")).collect();
     let impact = impact_text(diff.impact);
-    format!("{}{}: {against}\n{impact}{refused}", changes(&diff.changes), counted(diff.changes.len()))
+    format!("{}{}: {against}\n{impact}{refused}", changes(&diff.changes), change_count(diff.changes.len()))
 }
 
 pub fn applied_text(applied: &ConfigApplied) -> String {
@@ -199,7 +199,7 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
     format!(
         "{}{more}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
         changes(listed),
-        counted(applied.changes.len()),
+        change_count(applied.changes.len()),
         revision.revision,
         impact_text(applied.impact)
     )
@@ -207,10 +207,9 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
 
 fn impact_text(impact: Option<ConfigImpact>) -> String {
     let Some(impact) = impact else { return String::new() };
-    let count = |n: u64, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     let children = match impact.children_ended {
         0 => String::new(),
-        n => format!(" and {} of other tunnels", count(n, "Child SA")),
+        n => format!(" and {} of other tunnels", counted(n, "Child SA")),
     };
     let fixed = match impact.fixed_addresses_lost {
         0 => String::new(),
@@ -218,8 +217,8 @@ fn impact_text(impact: Option<ConfigImpact>) -> String {
     };
     format!(
         "closes {}{children}; keeps {} authenticated with a replaced secret\n{fixed}",
-        count(impact.tunnels_ended, "tunnel"),
-        count(impact.tunnels_with_replaced_secret, "tunnel")
+        counted(impact.tunnels_ended, "tunnel"),
+        counted(impact.tunnels_with_replaced_secret, "tunnel")
     )
 }
 
@@ -259,40 +258,23 @@ fn changes(changes: &[ConfigChange]) -> String {
         .collect()
 }
 
-fn counted(changes: usize) -> String {
+fn change_count(changes: usize) -> String {
     match changes {
         0 => "no change".to_owned(),
-        1 => "1 change".to_owned(),
-        n => format!("{n} changes"),
+        n => counted(n as u64, "change"),
     }
 }
 
 fn change_rows(changes: &[ConfigChange]) -> Rows {
-    let mut rows = Rows::new(&["key", "old", "new"]);
-    for change in changes {
-        rows.push(vec![change.key.clone(), or_dash(&change.old), or_dash(&change.new)]);
-    }
-    rows
+    rows!(for it in changes => key, old, new)
 }
 
 fn history_rows(revisions: &[ConfigRevision]) -> Rows {
-    let mut rows = Rows::new(&["revision", "applied_at", "node", "rollback_of", "comment"]);
-    for about in revisions {
-        rows.push(vec![
-            about.revision.to_string(),
-            about.applied_at.clone(),
-            about.node.clone(),
-            or_dash(&about.rollback_of),
-            about.comment.clone().unwrap_or_default(),
-        ]);
-    }
-    rows
+    rows!(for it in revisions =>
+        revision, applied_at, node, rollback_of, comment = it.comment.as_deref().unwrap_or_default()
+    )
 }
 
 fn show_rows(shown: &ConfigShown) -> Rows {
-    let mut rows = Rows::new(&["file", "octets", "fingerprint"]);
-    for file in &shown.files {
-        rows.push(vec![file.name.clone(), file.octets.to_string(), file.fingerprint.clone()]);
-    }
-    rows
+    rows!(for it in &shown.files => file = it.name, octets, fingerprint)
 }

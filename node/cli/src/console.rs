@@ -1,16 +1,15 @@
 //! `pontoon console`: prints the URL of this node's web console, with the token if it requires one.
 
-use node_api::ConsoleLink;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows};
+use node_api::output::Format;
+use node_api::{ConsoleLink, rows};
 use node_control::call;
 
 use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let link = context.call(call::Console)?;
-    let rows = |it: &ConsoleLink| Rows::pairs(vec![("url", it.url.clone()), ("token", it.token.clone())]);
-    context.out.document(&link, |it| it.url.clone(), rows)?;
+    context.out.document(&link, |it| it.url.clone(), |it| rows!(it => url, token))?;
     // On stderr, so that a script can pass the URL to a browser.
     if context.out.format == Format::Table && !context.out.quiet {
         context.out.warn(&advice(&link));

@@ -5,6 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 use node_api::diagnose::{Attempt, Attempts};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
+use node_api::rows;
 use node_control::call;
 
 use super::Context;
@@ -103,30 +104,10 @@ fn table(found: &Attempts) -> Rows {
 }
 
 fn rows(found: &Attempts) -> Rows {
-    let mut rows = Rows::new(&[
-        "at",
-        "first_at",
-        "count",
-        "node",
-        "peer_id",
-        "peer_address",
-        "connection",
-        "initiator",
-        "cause",
-        "why",
-        "notify",
-        "offered",
-        "accepted",
-        "fix",
-    ]);
-    for it in &found.attempts {
-        let mut row = vec![it.at.clone(), it.first_at.clone(), it.count.to_string(), it.node.clone()];
-        row.extend([or_dash(&it.peer_id), or_dash(&it.peer_address), or_dash(&it.connection)]);
-        row.extend([it.initiator.clone(), or_dash(&it.cause), it.why.clone()]);
-        row.extend([&it.notify, &it.offered, &it.accepted, &it.fix].map(or_dash));
-        rows.push(row);
-    }
-    rows
+    rows!(for it in &found.attempts =>
+        at, first_at, count, node, peer_id, peer_address, connection, initiator, cause, why, notify, offered,
+        accepted, fix
+    )
 }
 
 fn result(attempt: &Attempt) -> String {

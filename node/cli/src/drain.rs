@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
-use node_api::{Drained, Undrained};
+use node_api::{Drained, Undrained, rows};
 use node_config::units::grouped;
 use node_control::call;
 
@@ -33,15 +32,17 @@ pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, UserError> {
     let deadline_ms = node_api::millis(args.deadline);
     let call = call::Drain { node: args.node, deadline_ms };
     let drained = context.client()?.call(call, args.deadline + MARGIN)?;
-    context.out.document(&drained, drained_text, drained_rows)?;
+    context.out.document(
+        &drained,
+        drained_text,
+        |it| rows!(it => node, segments, took_ms, safe_to_stop, spare_without),
+    )?;
     Ok(Exit::Done)
 }
 
 pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> {
     let undrained = context.call(call::Undrain { node: args.node })?;
-    context.out.document(&undrained, undrained_text, |it| {
-        Rows::pairs(vec![("node", it.node.clone()), ("drained", it.drained.to_string())])
-    })?;
+    context.out.document(&undrained, undrained_text, |it| rows!(it => node, drained))?;
     Ok(Exit::Done)
 }
 
@@ -64,16 +65,6 @@ pub fn drained_text(drained: &Drained) -> String {
         "{moved}; {}\n{node} owns no segments and still votes. {after}.\nundo:  pontoon undrain {node}\n",
         shares.join(", ")
     )
-}
-
-fn drained_rows(drained: &Drained) -> Rows {
-    Rows::pairs(vec![
-        ("node", drained.node.clone()),
-        ("segments", drained.segments.to_string()),
-        ("took_ms", drained.took_ms.to_string()),
-        ("safe_to_stop", drained.safe_to_stop.to_string()),
-        ("spare_without", drained.spare_without.to_string()),
-    ])
 }
 
 pub fn undrained_text(undrained: &Undrained) -> String {

@@ -1,9 +1,8 @@
 //! `pontoon init`: creates a cluster with this node as its first member.
 
 use clap::Args;
-use node_api::Initialized;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
+use node_api::{Initialized, rows};
 use node_control::call;
 
 use super::Context;
@@ -23,14 +22,7 @@ pub fn execute(args: InitArgs, context: &Context) -> Result<Exit, UserError> {
     context.out.document(
         &initialized,
         |initialized| text(initialized, file),
-        |initialized| {
-            Rows::pairs(vec![
-                ("cluster", initialized.cluster.clone()),
-                ("node", initialized.node.clone()),
-                ("id", initialized.id.to_string()),
-                ("created", initialized.created.to_string()),
-            ])
-        },
+        |it| rows!(it => cluster, node, id, created),
     )?;
     Ok(Exit::Done)
 }

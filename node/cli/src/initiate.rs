@@ -1,9 +1,9 @@
 //! `pontoon initiate`: starts a connection with the gateway as the initiator.
 
 use clap::Args;
-use node_api::Initiated;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
+use node_api::output::Rows;
+use node_api::{Initiated, rows};
 use node_control::call;
 
 use super::Context;
@@ -28,12 +28,6 @@ pub fn text(initiated: &Initiated) -> String {
     }
 }
 
-fn rows(initiated: &Initiated) -> Rows {
-    Rows::pairs(vec![
-        ("connection", initiated.connection.clone()),
-        ("peer_id", initiated.peer_id.clone()),
-        ("spi", initiated.spi.to_string()),
-        ("owner", or_dash(&initiated.owner)),
-        ("initiated", initiated.initiated.to_string()),
-    ])
+fn rows(it: &Initiated) -> Rows {
+    rows!(it => connection, peer_id, spi = it.spi.to_string(), owner, initiated)
 }

@@ -4,10 +4,10 @@ use std::io::IsTerminal;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows};
-use node_api::{JoinProgress, Joined, TokenCreated, Vote, variant_name};
+use node_api::output::Format;
+use node_api::{JoinProgress, Joined, TokenCreated, Vote, rows};
 use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
@@ -40,14 +40,8 @@ pub struct TokenArgs {
     #[arg(long, default_value_t = 1)]
     pub uses: u32,
     /// Role of the nodes that join with the token
-    #[arg(long, value_enum, default_value_t = Role::Voter)]
-    pub role: Role,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Role {
-    Voter,
-    Learner,
+    #[arg(long, value_enum, default_value_t = Vote::Voter)]
+    pub role: Vote,
 }
 
 #[derive(Debug, Args)]
@@ -64,14 +58,14 @@ pub struct JoinArgs {
 }
 
 pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, UserError> {
-    let role = match args.role {
-        Role::Voter => Vote::Voter,
-        Role::Learner => Vote::Learner,
-    };
     let ttl_ms = node_api::millis(args.ttl);
-    let created = context.call(call::CreateToken { ttl_ms, uses: args.uses, role })?;
+    let created = context.call(call::CreateToken { ttl_ms, uses: args.uses, role: args.role })?;
     // The token alone on stdout, for scripts.
-    context.out.document(&created, |created| format!("{}\n", created.token), token_rows)?;
+    context.out.document(
+        &created,
+        |created| format!("{}\n", created.token),
+        |it| rows!(it => token, uses, role, expires_at, address),
+    )?;
     if !context.global.quiet {
         let TokenCreated { expires_at, address, token, .. } = &created;
         context.out.warn(&format!(
@@ -100,7 +94,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         let reason = |error| answer.recv_timeout(REPORT_INTERVAL).ok().and_then(Result::err).unwrap_or(error);
         let progress = context.call(call::JoinProgress).map_err(reason)?;
         if let Some(joined) = joined.as_ref().filter(|_| progress.caught_up) {
-            context.out.document(joined, joined_text, joined_rows)?;
+            context.out.document(joined, joined_text, |it| rows!(it => cluster, node, id, joined))?;
             return Ok(Exit::Done);
         }
         if best.update(&progress) {
@@ -160,25 +154,6 @@ pub fn joined_text(joined: &Joined) -> String {
         ),
         false => format!("{node} is already a member of the cluster {cluster} (id {id})\n"),
     }
-}
-
-fn joined_rows(joined: &Joined) -> Rows {
-    Rows::pairs(vec![
-        ("cluster", joined.cluster.clone()),
-        ("node", joined.node.clone()),
-        ("id", joined.id.to_string()),
-        ("joined", joined.joined.to_string()),
-    ])
-}
-
-fn token_rows(created: &TokenCreated) -> Rows {
-    Rows::pairs(vec![
-        ("token", created.token.clone()),
-        ("uses", created.uses.to_string()),
-        ("role", variant_name(&created.role)),
-        ("expires_at", created.expires_at.clone()),
-        ("address", created.address.clone()),
-    ])
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! `pontoon leave`: removes this node from its cluster without packet loss. The daemon then waits for a `join`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
-use node_api::Left;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
+use node_api::{Left, rows};
 use node_control::call;
 
 use super::{Context, duration};
@@ -13,7 +13,6 @@ use super::{Context, duration};
 /// Extra time allowed for the reply after the deadline.
 const MARGIN: Duration = Duration::from_secs(5);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
@@ -29,30 +28,12 @@ pub fn execute(args: LeaveArgs, context: &Context) -> Result<Exit, UserError> {
     let deadline_ms = node_api::millis(args.deadline);
     let call = call::Leave { deadline_ms, accept_risk: args.accept_risk };
     let left = context.client()?.call(call, args.deadline + MARGIN)?;
-    if left.cluster.is_some() {
-        wait_until_uninitialized(context)?;
+    if left.cluster.is_some() && !context.await_status(RESTART_TIMEOUT, |status| status.cluster.is_none()) {
+        let what = "this node has left the cluster, but its daemon has not confirmed the reset yet";
+        return Err(UserError::timed_out(what).hint("pontoon status").hint("check the daemon's log"));
     }
     context.out.document(&left, left_text, left_rows)?;
     Ok(Exit::Done)
-}
-
-/// Waits for the daemon to restart uninitialized. Its socket is briefly unavailable meanwhile.
-fn wait_until_uninitialized(context: &Context) -> Result<(), UserError> {
-    let started = Instant::now();
-    loop {
-        let status = context.call(call::Status);
-        if status.as_ref().is_ok_and(|status| status.cluster.is_none()) {
-            return Ok(());
-        }
-        if started.elapsed() > RESTART_TIMEOUT {
-            return Err(UserError::timed_out(
-                "this node has left the cluster, but its daemon has not confirmed the reset yet",
-            )
-            .hint("pontoon status")
-            .hint("check the daemon's log"));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 pub fn left_text(left: &Left) -> String {
@@ -73,11 +54,6 @@ pub fn left_text(left: &Left) -> String {
     )
 }
 
-fn left_rows(left: &Left) -> Rows {
-    Rows::pairs(vec![
-        ("node", left.node.clone()),
-        ("cluster", left.cluster.clone().unwrap_or_default()),
-        ("voters", left.voters.to_string()),
-        ("spare", left.spare.to_string()),
-    ])
+fn left_rows(it: &Left) -> Rows {
+    rows!(it => node, cluster = it.cluster.as_deref().unwrap_or_default(), voters, spare)
 }

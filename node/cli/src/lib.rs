@@ -53,14 +53,15 @@ mod wait;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
+use node_api::Status;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Output};
 use node_config::units::duration;
 use node_config::{NodeConfig, node_toml};
-use node_control::{Client, Request};
+use node_control::{Client, Request, call};
 use node_demo::DemoArgs;
 use node_demo::bench::BenchArgs;
 use node_observe::Observe;
@@ -221,6 +222,20 @@ impl Context {
     /// Like `call`, with another default for `--timeout`.
     pub fn slow_call<R: Request>(&self, request: R, default: Duration) -> Result<R::Response, UserError> {
         self.client()?.call(request, self.global.timeout.unwrap_or(default))
+    }
+
+    /// Polls the status of a daemon that is restarting, and whose socket is briefly unavailable. Returns whether
+    /// `holds` became true within `limit`.
+    pub fn await_status(&self, limit: Duration, holds: fn(Status) -> bool) -> bool {
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+        let started = Instant::now();
+        while !self.call(call::Status).is_ok_and(holds) {
+            if started.elapsed() > limit {
+                return false;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        true
     }
 
     pub fn client(&self) -> Result<Client, UserError> {

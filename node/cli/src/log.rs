@@ -4,6 +4,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::log::{LevelChange, LogLevels};
 use node_api::output::Rows;
+use node_api::rows;
 use node_control::call;
 use node_observe::logging::parse_level;
 
@@ -34,11 +35,7 @@ pub fn execute(args: &LogArgs, context: &Context) -> Result<Exit, UserError> {
 }
 
 fn rows(levels: &LogLevels) -> Rows {
-    let mut rows = Rows::new(&["node", "level", "previous", "initial"]);
-    for it in &levels.nodes {
-        rows.push(vec![it.node.clone(), it.level.clone(), it.previous.clone(), it.initial.clone()]);
-    }
-    rows
+    rows!(for it in &levels.nodes => node, level, previous, initial)
 }
 
 fn text(levels: &LogLevels, args: &LogArgs) -> String {

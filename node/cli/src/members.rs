@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, variant_name};
+use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, rows, variant_name};
 use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
@@ -48,13 +48,15 @@ pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> 
     match args.command {
         Some(MembersCommand::Promote { node }) => {
             let promoted = context.client()?.call(call::PromoteMember { node }, limit)?;
-            context.out.document(&promoted, promoted_text, promoted_rows)?;
+            context.out.document(
+                &promoted,
+                promoted_text,
+                |it| rows!(it => node, id, promoted, voters, spare),
+            )?;
         }
         Some(MembersCommand::Remove { node, accept_risk }) => {
             let removed = context.client()?.call(call::RemoveMember { node, accept_risk }, limit)?;
-            context.out.document(&removed, removed_text, |it| {
-                Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
-            })?;
+            context.out.document(&removed, removed_text, |it| rows!(it => node, id))?;
         }
         None => {
             let members = context.call(call::Members)?;
@@ -77,16 +79,6 @@ fn promoted_text(result: &Promoted) -> String {
         }
         false => format!("{node} is already a voter; nothing was done\n"),
     }
-}
-
-fn promoted_rows(result: &Promoted) -> Rows {
-    Rows::pairs(vec![
-        ("node", result.node.clone()),
-        ("id", result.id.to_string()),
-        ("promoted", result.promoted.to_string()),
-        ("voters", result.voters.to_string()),
-        ("spare", result.spare.to_string()),
-    ])
 }
 
 pub fn removed_text(removed: &Removed) -> String {
@@ -124,7 +116,20 @@ pub fn text(members: &Members) -> String {
             }
             _ => "-".to_owned(),
         };
-        table.push([leading_cells(member), vec![behind, digest, or_dash(&member.version)]].concat());
+        table.push(vec![
+            member.name.clone(),
+            member.id.to_string(),
+            member.address.clone(),
+            variant_name(&member.state),
+            variant_name(&member.vote),
+            variant_name(&member.role),
+            or_dash(&member.term),
+            or_dash(&member.committed),
+            or_dash(&member.applied),
+            behind,
+            digest,
+            or_dash(&member.version),
+        ]);
     }
     let notes: String = members.members.iter().filter_map(replication_note).collect();
     let witnesses = members.members.iter().filter(|member| member.witness);
@@ -141,21 +146,6 @@ fn paths_note(member: &Member) -> Option<String> {
     };
     let paths: Vec<String> = member.paths.iter().map(describe).collect();
     (paths.len() > 1).then(|| format!("paths to {}: {}\n", member.name, paths.join(", ")))
-}
-
-/// Returns the cells that the table and the TSV output have in common.
-fn leading_cells(member: &Member) -> Vec<String> {
-    vec![
-        member.name.clone(),
-        member.id.to_string(),
-        member.address.clone(),
-        variant_name(&member.state),
-        variant_name(&member.vote),
-        variant_name(&member.role),
-        or_dash(&member.term),
-        or_dash(&member.committed),
-        or_dash(&member.applied),
-    ]
 }
 
 fn replication_note(member: &Member) -> Option<String> {
@@ -187,21 +177,7 @@ fn summary(members: &Members) -> String {
 }
 
 fn rows(members: &Members) -> Rows {
-    let mut rows = Rows::new(&[
-        "name",
-        "id",
-        "address",
-        "state",
-        "vote",
-        "role",
-        "term",
-        "committed",
-        "applied",
-        "digest",
-        "version",
-    ]);
-    for member in &members.members {
-        rows.push([leading_cells(member), vec![or_dash(&member.digest), or_dash(&member.version)]].concat());
-    }
-    rows
+    rows!(for it in &members.members =>
+        name, id, address, state, vote, role, term, committed, applied, digest, version
+    )
 }

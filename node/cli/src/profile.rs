@@ -11,6 +11,7 @@ use crypto::container::Contents;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows};
 use node_api::profile::{ClientKind, ProfileSettings, ProfileWritten};
+use node_api::rows;
 use node_config::read_bounded;
 use node_control::call;
 use node_control::wire::{HexSecret, ProfileReply};
@@ -206,15 +207,11 @@ fn text(done: &ProfileWritten) -> String {
     lines.join("\n")
 }
 
-fn rows(done: &ProfileWritten) -> Rows {
-    let ProfileWritten { file, key_file, passphrase, settings } = done;
-    Rows::pairs(vec![
-        ("file", file.clone()),
-        ("user", settings.user.clone()),
-        ("connection", settings.connection.clone()),
-        ("server", settings.server.clone()),
-        ("serial", settings.serial.clone().unwrap_or_default()),
-        ("key_file", key_file.clone().unwrap_or_default()),
-        ("passphrase", passphrase.clone().unwrap_or_default()),
-    ])
+fn rows(it: &ProfileWritten) -> Rows {
+    rows!(it =>
+        file, user = it.settings.user, connection = it.settings.connection, server = it.settings.server,
+        serial = it.settings.serial.as_deref().unwrap_or_default(),
+        key_file = it.key_file.as_deref().unwrap_or_default(),
+        passphrase = it.passphrase.as_deref().unwrap_or_default()
+    )
 }

@@ -1,18 +1,17 @@
 //! `pontoon recover`: makes this node a cluster of one, after the majority of its cluster is lost for good.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
-use node_api::Recovered;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
+use node_api::{Recovered, rows};
 use node_control::call;
 
 use super::Context;
 
 /// The default time limit of the reply, and of the restart after it. Both read the whole state.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -25,20 +24,11 @@ pub fn execute(args: RecoverArgs, context: &Context) -> Result<Exit, UserError> 
     let timeout = context.global.timeout.unwrap_or(TIMEOUT);
     let recovered = context.client()?.call(call::Recover { accept_risk: args.accept_risk }, timeout)?;
     // The operator must see which nodes to power off, even if the restart fails.
-    let restarted = wait_until_alone(context, timeout);
+    let restarted =
+        context.await_status(timeout, |status| status.nodes.len() == 1 && status.leader.is_some());
     context.out.document(&recovered, text, rows)?;
-    restarted.map(|()| Exit::Done)
-}
-
-/// Waits until the daemon has restarted as the leader of the new cluster. Its socket is briefly unavailable meanwhile.
-fn wait_until_alone(context: &Context, timeout: Duration) -> Result<(), UserError> {
-    let started = Instant::now();
-    while started.elapsed() < timeout {
-        let status = context.call(call::Status);
-        if status.is_ok_and(|status| status.nodes.len() == 1 && status.leader.is_some()) {
-            return Ok(());
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    if restarted {
+        return Ok(Exit::Done);
     }
     Err(UserError::timed_out("the new cluster is on disk, but the daemon has not started it yet")
         .why("any start of the daemon completes the recovery")
@@ -64,15 +54,9 @@ fn text(recovered: &Recovered) -> String {
     )
 }
 
-fn rows(recovered: &Recovered) -> Rows {
-    let former: Vec<&str> = recovered.former_members.iter().map(|member| member.name.as_str()).collect();
-    Rows::pairs(vec![
-        ("cluster", recovered.cluster.clone()),
-        ("cluster_id", recovered.cluster_id.clone()),
-        ("node", recovered.node.clone()),
-        ("last_index", recovered.last_index.to_string()),
-        ("config_revision", recovered.config_revision.to_string()),
-        ("ike_sas", recovered.ike_sas.to_string()),
-        ("former_members", former.join(",")),
-    ])
+fn rows(it: &Recovered) -> Rows {
+    let former: Vec<&str> = it.former_members.iter().map(|member| member.name.as_str()).collect();
+    rows!(it =>
+        cluster, cluster_id, node, last_index, config_revision, ike_sas, former_members = former.join(",")
+    )
 }

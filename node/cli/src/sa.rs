@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
-use node_api::{SaActionResult, SaRef, SaSelection, Terminated};
+use node_api::output::{Rows, counted};
+use node_api::{SaActionResult, SaRef, SaSelection, Terminated, rows};
 use node_control::call;
 
 use super::Context;
@@ -65,8 +65,8 @@ pub fn terminated(acted: &SaActionResult) -> String {
 fn all_terminated(done: &Terminated) -> String {
     let ((kind, name), closed) = (selected(done), done.closed);
     format!(
-        "closed {closed} IKE SA{} of the {kind} {name:?}\n{}undo:  none; peers may connect again\n",
-        if closed == 1 { "" } else { "s" },
+        "closed {} of the {kind} {name:?}\n{}undo:  none; peers may connect again\n",
+        counted(closed, "IKE SA"),
         super::user::unanswered(&done.unanswered)
     )
 }
@@ -91,12 +91,6 @@ fn about(acted: &SaActionResult) -> String {
     format!("{kind} {spi} of {peer_id} (connection {connection}), committed at {index}")
 }
 
-fn rows(acted: &SaActionResult) -> Rows {
-    Rows::pairs(vec![
-        ("spi", acted.spi.to_string()),
-        ("connection", acted.connection.clone()),
-        ("peer_id", acted.peer_id.clone()),
-        ("owner", or_dash(&acted.owner)),
-        ("index", acted.index.to_string()),
-    ])
+fn rows(it: &SaActionResult) -> Rows {
+    rows!(it => spi, connection, peer_id, owner, index)
 }

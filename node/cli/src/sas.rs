@@ -3,7 +3,7 @@
 use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, json, or_dash};
-use node_api::{ChildSa, Encap, IkeSa, Sas, Side, variant_name};
+use node_api::{ChildSa, Encap, IkeSa, Sas, Side, rows, variant_name};
 use node_config::units::{format_bytes, format_duration, grouped};
 use node_control::Client;
 
@@ -189,69 +189,24 @@ fn rekey(seconds: Option<i64>) -> String {
 
 /// Returns one row per Child SA. An IKE SA without any gets one row with dashes.
 fn rows(sas: &Sas) -> Rows {
-    const CHILD_COLUMNS: usize = 11;
-    let mut rows = Rows::new(&[
-        "spi_i",
-        "spi_r",
-        "connection",
-        "peer_id",
-        "peer_address",
-        "segment",
-        "owner",
-        "epoch",
-        "state",
-        "suite",
-        "age_s",
-        "child",
-        "spi_in",
-        "spi_out",
-        "child_suite",
-        "child_state",
-        "packets_in",
-        "packets_out",
-        "bytes_in",
-        "bytes_out",
-        "next_number",
-        "reserved",
-        "initiator",
-    ]);
-    for sa in &sas.sas {
-        let ike = vec![
-            sa.spi_i.to_string(),
-            sa.spi_r.to_string(),
-            sa.connection.clone(),
-            sa.peer_id.clone(),
-            sa.peer_address.to_string(),
-            sa.segment.to_string(),
-            or_dash(&sa.owner),
-            sa.epoch.to_string(),
-            variant_name(&sa.state),
-            sa.suite.clone(),
-            sa.age_s.to_string(),
-        ];
-        if sa.children.is_empty() {
-            let none = std::iter::repeat_n("-".to_owned(), CHILD_COLUMNS);
-            rows.push(ike.into_iter().chain(none).chain([variant_name(&sa.initiator)]).collect());
-            continue;
-        }
-        for child in &sa.children {
-            let columns: [String; CHILD_COLUMNS] = [
-                child.name.clone(),
-                child.spi_in.to_string(),
-                child.spi_out.to_string(),
-                child.suite.clone(),
-                variant_name(&child.state),
-                child.packets_in.to_string(),
-                child.packets_out.to_string(),
-                child.bytes_in.to_string(),
-                child.bytes_out.to_string(),
-                child.next_number.to_string(),
-                child.reserved.to_string(),
-            ];
-            rows.push(ike.iter().cloned().chain(columns).chain([variant_name(&sa.initiator)]).collect());
-        }
-    }
-    rows
+    let lines =
+        sas.sas.iter().flat_map(|sa| (0..sa.children.len().max(1)).map(move |at| (sa, sa.children.get(at))));
+    rows!(for sa, child in lines =>
+        spi_i = sa.spi_i.to_string(), spi_r = sa.spi_r.to_string(), connection, peer_id, peer_address,
+        segment, owner, epoch, state, suite, age_s,
+        child = child.map(|it| &it.name),
+        spi_in = child.map(|it| it.spi_in.to_string()),
+        spi_out = child.map(|it| it.spi_out.to_string()),
+        child_suite = child.map(|it| &it.suite),
+        child_state = child.map(|it| it.state),
+        packets_in = child.map(|it| it.packets_in),
+        packets_out = child.map(|it| it.packets_out),
+        bytes_in = child.map(|it| it.bytes_in),
+        bytes_out = child.map(|it| it.bytes_out),
+        next_number = child.map(|it| it.next_number),
+        reserved = child.map(|it| it.reserved),
+        initiator,
+    )
 }
 
 #[cfg(test)]
@@ -260,6 +215,17 @@ mod tests {
 
     use super::*;
     use crate::documents::sa;
+
+    #[test]
+    fn tsv_has_a_row_for_an_ike_sa_without_children() {
+        let tsv =
+            rows(&Sas { sas: vec![sa(), IkeSa { children: Vec::new(), ..sa() }] }).tsv().replace('\t', " ");
+        let ike = "4c1f09aa31c7b5e2 1f4c0a9be2d35511 staff anna@example.org 198.51.100.7:4500 31 edge-1 15 \
+                   established aes256gcm16-prfsha256-x25519 7860";
+        let child = "net 1f8801d3 c0de77a1 aes256gcm16-esn established 1204332 11930007 1200000000 \
+                     14800000000 11930008 12582912";
+        assert!(tsv.ends_with(&format!("\n{ike} {child} peer\n{ike} {}peer\n", "- ".repeat(11))), "{tsv}");
+    }
 
     #[test]
     fn pages_render_like_one_document() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_api::{MovedSegment, SegmentRow, Segments, variant_name};
+use node_api::{MovedSegment, SegmentRow, Segments, rows, variant_name};
 use node_config::units::{format_bytes, grouped};
 use node_control::call;
 
@@ -37,7 +37,7 @@ pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, UserError>
     if let Some(SegmentsCommand::Move { segment, node }) = args.command {
         let moved =
             context.client()?.call(call::MoveSegment { segment, node }, context.timeout() + MOVE_TIMEOUT)?;
-        context.out.document(&moved, moved_text, moved_rows)?;
+        context.out.document(&moved, moved_text, |it| rows!(it => segment, from, to, took_ms))?;
         return Ok(Exit::Done);
     }
     let segments = context.call(call::Segments)?;
@@ -54,15 +54,6 @@ pub fn moved_text(moved: &MovedSegment) -> String {
         ),
         None => format!("segment {segment} moved to {to} in {took_ms} ms\n"),
     }
-}
-
-fn moved_rows(moved: &MovedSegment) -> Rows {
-    Rows::pairs(vec![
-        ("segment", moved.segment.to_string()),
-        ("from", or_dash(&moved.from)),
-        ("to", moved.to.clone()),
-        ("took_ms", moved.took_ms.to_string()),
-    ])
 }
 
 pub fn text(segments: &Segments) -> String {
@@ -91,27 +82,7 @@ pub fn text(segments: &Segments) -> String {
 }
 
 fn rows(segments: &Segments) -> Rows {
-    let mut rows = Rows::new(&[
-        "segment",
-        "owner",
-        "standby",
-        "epoch",
-        "state",
-        "ike_sas",
-        "bytes_per_s",
-        "packets_per_s",
-    ]);
-    for row in &segments.segments {
-        rows.push(vec![
-            row.segment.to_string(),
-            or_dash(&row.owner),
-            or_dash(&row.standby),
-            row.epoch.to_string(),
-            variant_name(&row.state),
-            row.ike_sas.to_string(),
-            or_dash(&row.bytes_per_s),
-            or_dash(&row.packets_per_s),
-        ]);
-    }
-    rows
+    rows!(for it in &segments.segments =>
+        segment, owner, standby, epoch, state, ike_sas, bytes_per_s, packets_per_s
+    )
 }

@@ -2,8 +2,8 @@
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
-use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, variant_name};
+use node_api::output::Rows;
+use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, rows, variant_name};
 use node_config::units::grouped;
 use node_control::call;
 
@@ -140,20 +140,5 @@ fn health(status: &Status) -> String {
 }
 
 fn rows(status: &Status) -> Rows {
-    let mut rows =
-        Rows::new(&["name", "id", "role", "state", "segments", "ike_sas", "child_sas", "applied", "digest"]);
-    for node in &status.nodes {
-        rows.push(vec![
-            node.name.clone(),
-            node.id.to_string(),
-            variant_name(&node.role),
-            variant_name(&node.state),
-            node.segments.to_string(),
-            node.ike_sas.to_string(),
-            node.child_sas.to_string(),
-            or_dash(&node.applied),
-            or_dash(&node.digest),
-        ]);
-    }
-    rows
+    rows!(for it in &status.nodes => name, id, role, state, segments, ike_sas, child_sas, applied, digest)
 }

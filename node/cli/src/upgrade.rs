@@ -1,17 +1,14 @@
 //! `pontoon upgrade`: finishes a rolling upgrade. Until then, any node can return to the previous version.
 
-use node_api::Upgraded;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
+use node_api::{Upgraded, rows};
 use node_control::call;
 
 use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let upgraded = context.call(call::Upgrade)?;
-    context.out.document(&upgraded, text, |it| {
-        Rows::pairs(vec![("from", it.from.to_string()), ("to", it.to.to_string())])
-    })?;
+    context.out.document(&upgraded, text, |it| rows!(it => from, to))?;
     Ok(Exit::Done)
 }
 

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
-use node_api::{Condition, Waited};
+use node_api::{Condition, Waited, rows};
 use node_control::call;
 
 use super::Context;
@@ -36,7 +35,7 @@ pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, UserError> {
         match context.client().and_then(|mut client| client.call(call, left + MARGIN)) {
             Ok(mut waited) => {
                 waited.waited_ms = node_api::millis(begun.elapsed());
-                context.out.document(&waited, text, rows)?;
+                context.out.document(&waited, text, |it| rows!(it => condition, waited_ms))?;
                 return Ok(Exit::Done);
             }
             Err(error) if error.exit == Exit::Unreachable && begun.elapsed() + RETRY_INTERVAL < limit => {
@@ -49,11 +48,4 @@ pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, UserError> {
 
 pub fn text(waited: &Waited) -> String {
     format!("{} after {:.1} s\n", waited.condition.name(), waited.waited_ms as f64 / 1e3)
-}
-
-fn rows(waited: &Waited) -> Rows {
-    Rows::pairs(vec![
-        ("condition", waited.condition.name().to_owned()),
-        ("waited_ms", waited.waited_ms.to_string()),
-    ])
 }

@@ -12,7 +12,7 @@ use crypto::rng::{OsRng, Rng};
 use futures_util::future::select_all;
 use node_api::capture::{Capture, CapturePoll, CaptureSummary, Captured};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
+use node_api::output::{Rows, or_dash, shell_quoted};
 use node_config::units::duration;
 use node_control::call;
 use tokio::runtime::{Builder, Runtime};
@@ -164,20 +164,12 @@ fn text(summary: &CaptureSummary) -> String {
         text +=
             &format!("note:  Wireshark 4.0 cannot decrypt {algorithm}; these keys are written as comments\n");
     }
-    let file = quoted(file);
-    match summary.keys_directory.as_deref().map(quoted) {
+    let file = shell_quoted(file);
+    match summary.keys_directory.as_deref().map(shell_quoted) {
         Some(keys) => format!(
             "{text}open:  WIRESHARK_CONFIG_DIR={keys} wireshark -r {file}   (or tshark)\n\
              undo:  rm -r -- {keys}   (the keys also allow forging packets until the SAs are rekeyed)\n"
         ),
         None => format!("{text}open:  wireshark -r {file}\n"),
-    }
-}
-
-/// Quotes a path for a shell, if it needs that.
-fn quoted(path: &str) -> String {
-    match path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
-        true => path.to_owned(),
-        false => format!("'{}'", path.replace('\'', r"'\''")),
     }
 }

@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use node_api::ConfigExported;
 use node_api::error::UserError;
-use node_api::output::Rows;
+use node_api::{ConfigExported, rows};
 use node_control::call;
 use node_control::wire::ExportContent;
 
@@ -19,14 +18,7 @@ pub fn export(dir: &Path, context: &Context) -> Result<(), UserError> {
     let ExportContent { revision, confirmed, source } = context.slow_call(call::ConfigExport, TIMEOUT)?;
     let (main, files) = directory::write(&source.into(), dir)?;
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
-    context.out.document(&done, text, |done| {
-        Rows::pairs(vec![
-            ("revision", revision.to_string()),
-            ("confirmed", confirmed.to_string()),
-            ("file", done.file.clone()),
-            ("files", done.files.len().to_string()),
-        ])
-    })
+    context.out.document(&done, text, |it| rows!(it => revision, confirmed, file, files = it.files.len()))
 }
 
 fn text(done: &ConfigExported) -> String {

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use node_api::ConfigImported;
 use node_api::error::UserError;
-use node_api::output::Rows;
+use node_api::{ConfigImported, rows};
 use node_config::diagnostic::Code;
 use node_config::{Diagnostic, GatewaySource, Loaded, Report, ipsec_conf, read_text, swanctl};
 
@@ -48,14 +47,11 @@ pub fn import(path: &Path, dir: &Path, context: &Context) -> Result<(), UserErro
     let (main, files) = directory::write(&source, dir)?;
     let gaps = listed(&report, true);
     let done = ConfigImported { file: main.display().to_string(), files, gaps, warnings: report.warnings() };
-    context.out.document(&done, text, |done| {
-        Rows::pairs(vec![
-            ("file", done.file.clone()),
-            ("files", done.files.len().to_string()),
-            ("gaps", done.gaps.len().to_string()),
-            ("warnings", done.warnings.to_string()),
-        ])
-    })
+    context.out.document(
+        &done,
+        text,
+        |it| rows!(it => file, files = it.files.len(), gaps = it.gaps.len(), warnings),
+    )
 }
 
 fn text(done: &ConfigImported) -> String {

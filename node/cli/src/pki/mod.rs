@@ -9,8 +9,8 @@ use clap::{Args, Subcommand};
 use crypto::certificate::name_text;
 use crypto::rng::{OsRng, Rng as _};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
-use node_api::{CertificateKind, CertificateRecord, CertificateRequest, variant_name};
+use node_api::output::Rows;
+use node_api::{CertificateKind, CertificateRecord, CertificateRequest, rows, variant_name};
 use node_io::clock::{Clock as _, SystemClock};
 use node_pki::directory::{CERTIFICATE, CRL, Directory, KEY};
 use node_pki::{CA_DAYS, DAYS, check_request, record};
@@ -189,15 +189,7 @@ fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Resul
             dir.display()
         )
     };
-    context.out.document(&created, text, |it| {
-        Rows::pairs(vec![
-            ("subject", it.subject.clone()),
-            ("certificate", it.certificate.clone()),
-            ("key", it.key.clone()),
-            ("crl", it.crl.clone()),
-            ("expires_at", it.expires_at.clone()),
-        ])
-    })
+    context.out.document(&created, text, |it| rows!(it => subject, certificate, key, crl, expires_at))
 }
 
 fn issue(
@@ -294,16 +286,8 @@ fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
 }
 
 fn rows(listed: &Listed) -> Rows {
-    let mut rows = Rows::new(&["name", "kind", "serial", "state", "expires_at", "revoked_at"]);
-    for Entry { record, state } in &listed.certificates {
-        rows.push(vec![
-            record.name.clone(),
-            variant_name(&record.kind),
-            record.serial.clone(),
-            (*state).to_owned(),
-            record.expires_at.clone(),
-            or_dash(&record.revoked_at),
-        ]);
-    }
-    rows
+    rows!(for it in &listed.certificates =>
+        name = it.record.name, kind = it.record.kind, serial = it.record.serial, state,
+        expires_at = it.record.expires_at, revoked_at = it.record.revoked_at
+    )
 }

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows, or_dash};
+use node_api::output::{Format, Rows, cell, or_dash};
+use node_api::rows;
 use node_api::sessions::{Session, SessionQuery, Sessions, SessionsPage};
 use node_config::units::{format_bytes, format_duration};
 use node_control::call;
@@ -84,13 +85,13 @@ fn table(found: &Sessions) -> String {
         table.push(vec![
             session.peer_id.clone(),
             session.connection.clone(),
-            list(&session.inner_addresses),
-            list(session.outer_addresses.iter().map(|address| address.ip())) + omitted,
+            cell(&session.inner_addresses),
+            cell(&session.outer_addresses.iter().map(|it| it.ip()).collect::<Vec<_>>()) + omitted,
             latest(&session.start, session.start_exact),
             session.end.as_ref().map_or("open".to_owned(), |end| latest(end, session.end_exact)),
             format_duration(session.duration_s),
             or_dash(&bytes),
-            list(&session.nodes),
+            cell(&session.nodes),
             or_dash(&session.reason),
         ]);
     }
@@ -104,48 +105,10 @@ fn has_lower_bound(session: &Session) -> bool {
 }
 
 fn rows(found: &Sessions) -> Rows {
-    let mut rows = Rows::new(&[
-        "id",
-        "peer_id",
-        "connection",
-        "inner_addresses",
-        "outer_addresses",
-        "start",
-        "start_exact",
-        "end",
-        "end_exact",
-        "duration_s",
-        "reason",
-        "bytes_in",
-        "bytes_out",
-        "bytes_exact",
-        "nodes",
-    ]);
-    for session in &found.sessions {
-        rows.push(vec![
-            session.id.clone(),
-            session.peer_id.clone(),
-            session.connection.clone(),
-            list(&session.inner_addresses),
-            list(&session.outer_addresses),
-            session.start.clone(),
-            session.start_exact.to_string(),
-            or_dash(&session.end),
-            session.end_exact.to_string(),
-            session.duration_s.to_string(),
-            or_dash(&session.reason),
-            or_dash(&session.bytes_in),
-            or_dash(&session.bytes_out),
-            session.bytes_exact.to_string(),
-            list(&session.nodes),
-        ]);
-    }
-    rows
-}
-
-fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    if items.is_empty() { "-".to_owned() } else { items.join(",") }
+    rows!(for it in &found.sessions =>
+        id, peer_id, connection, inner_addresses, outer_addresses, start, start_exact, end, end_exact,
+        duration_s, reason, bytes_in, bytes_out, bytes_exact, nodes
+    )
 }
 
 /// Returns what the list may lack.

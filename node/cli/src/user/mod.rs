@@ -12,6 +12,7 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::UserName;
 use node_api::error::{Exit, UserError};
+use node_api::output::shell_quoted;
 use node_api::{UserAction, UserChanged, Users};
 use node_control::call;
 use node_control::call::CLOSE_TUNNEL;
@@ -118,7 +119,7 @@ fn ask(action: UserAction, name: &UserName, context: &Context) -> Result<Passwor
     }
     match (action, context.call(call::ShowUser { name: name.to_string() })) {
         (UserAction::Add, Ok(_)) => Err(UserError::failed(format!("the user {name} already exists"))
-            .hint(format!("pontoon user passwd {}", text::quoted(name.as_str())))),
+            .hint(format!("pontoon user passwd {}", shell_quoted(name.as_str())))),
         (_, Err(error)) if action != UserAction::Add || error.exit != Exit::NotFound => Err(error),
         _ => password::from_terminal(&context.out),
     }

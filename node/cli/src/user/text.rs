@@ -2,34 +2,34 @@
 
 use std::net::IpAddr;
 
-use node_api::output::Rows;
-use node_api::{Unanswered, User, UserAction, UserChanged, Users, variant_name};
+use node_api::output::{Rows, counted, shell_quoted};
+use node_api::{Unanswered, User, UserAction, UserChanged, Users, rows};
 
 pub fn changed(changed: &UserChanged) -> String {
     let UserChanged { action, user, password_changed, previous_addresses, closed, .. } = changed;
-    let (name, argument) = (&user.name, quoted(&user.name));
+    let (name, argument) = (&user.name, shell_quoted(&user.name));
     let is_moved = user.addresses != *previous_addresses;
     let mut lines = vec![match action {
         UserAction::Add => format!("added the user {name}"),
         UserAction::Update if *password_changed => format!("changed the password of {name}"),
         UserAction::Update => format!("kept the password of {name}"),
-        UserAction::Remove => format!("removed the user {name} and closed {}", tunnels(*closed)),
+        UserAction::Remove => format!("removed the user {name} and closed {}", counted(*closed, "tunnel")),
     }];
     lines
         .extend(changed.password.iter().map(|password| format!("password:  {password}   (not shown again)")));
     if *action != UserAction::Remove {
         if !user.addresses.is_empty() {
-            lines.push(format!("fixed address:  {}", joined(&user.addresses, ", ")));
+            lines.push(format!("fixed address:  {}", joined(&user.addresses)));
         } else if is_moved {
             lines.push("fixed address:  none".to_owned());
         }
         if *closed > 0 {
-            lines.push(format!("closed {} that used the address", tunnels(*closed)));
+            lines.push(format!("closed {} that used the address", counted(*closed, "tunnel")));
         }
         if user.tunnels > 0 {
             lines.push(format!(
                 "note:  the change applies from the next login; to close the user's {} now:  pontoon terminate --peer {argument}",
-                tunnels(user.tunnels)
+                counted(user.tunnels, "tunnel")
             ));
         }
     }
@@ -51,16 +51,11 @@ pub fn changed(changed: &UserChanged) -> String {
     format!("{}\n{}undo:  {undo}\n", lines.join("\n"), unanswered(&changed.unanswered))
 }
 
-pub fn changed_rows(changed: &UserChanged) -> Rows {
-    Rows::pairs(vec![
-        ("action", variant_name(&changed.action)),
-        ("name", changed.user.name.clone()),
-        ("addresses", joined(&changed.user.addresses, ",")),
-        ("tunnels", changed.user.tunnels.to_string()),
-        ("closed", changed.closed.to_string()),
-        ("index", changed.index.to_string()),
-        ("password", changed.password.clone().unwrap_or_else(|| "-".to_owned())),
-    ])
+pub fn changed_rows(it: &UserChanged) -> Rows {
+    rows!(it =>
+        action, name = it.user.name, addresses = it.user.addresses, tunnels = it.user.tunnels, closed, index,
+        password
+    )
 }
 
 pub fn list(all: &Users) -> String {
@@ -71,11 +66,11 @@ pub fn list(all: &Users) -> String {
     for User { name, addresses, unusable_addresses, tunnels, password_set_at, .. } in &all.users {
         let unusable = match unusable_addresses.is_empty() {
             true => String::new(),
-            false => format!(" (in no pool: {})", joined(unusable_addresses, ", ")),
+            false => format!(" (in no pool: {})", joined(unusable_addresses)),
         };
         table.push(vec![
             name.clone(),
-            joined(addresses, ", ") + &unusable,
+            joined(addresses) + &unusable,
             tunnels.to_string(),
             password_set_at.clone(),
         ]);
@@ -84,19 +79,7 @@ pub fn list(all: &Users) -> String {
 }
 
 pub fn list_rows(all: &Users) -> Rows {
-    let mut rows =
-        Rows::new(&["name", "addresses", "unusable_addresses", "tunnels", "added_at", "password_set_at"]);
-    for user in &all.users {
-        rows.push(vec![
-            user.name.clone(),
-            joined(&user.addresses, ","),
-            joined(&user.unusable_addresses, ","),
-            user.tunnels.to_string(),
-            user.added_at.clone(),
-            user.password_set_at.clone(),
-        ]);
-    }
-    rows
+    rows!(for it in &all.users => name, addresses, unusable_addresses, tunnels, added_at, password_set_at)
 }
 
 /// Returns one line for each node that has not confirmed a change.
@@ -109,22 +92,10 @@ pub fn unanswered(nodes: &[Unanswered]) -> String {
     nodes.iter().map(line).collect()
 }
 
-/// Quotes a name for a POSIX shell, if necessary.
-pub fn quoted(name: &str) -> String {
-    match name.chars().all(|c| c.is_alphanumeric() || "@._-+".contains(c)) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
-    }
-}
-
-fn tunnels(count: u64) -> String {
-    format!("{count} tunnel{}", if count == 1 { "" } else { "s" })
-}
-
-fn joined(addresses: &[IpAddr], separator: &str) -> String {
+fn joined(addresses: &[IpAddr]) -> String {
     match addresses {
         [] => "-".to_owned(),
-        _ => addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(separator),
+        _ => addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", "),
     }
 }
 

@@ -23,10 +23,11 @@ use node_config::active::source_of;
 use node_control::config::{ConfigSource, ConfigStore, blocking};
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
-use node_observe::{Event, rfc3339};
+use node_observe::Event;
 use raft::state::{Configuration, Configure, Effect, NodeId, State};
 use raft::{Cluster, ProposeError};
 
+use super::timestamp;
 use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
@@ -249,7 +250,7 @@ fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision
     };
     ConfigRevision {
         revision: configuration.revision,
-        applied_at: rfc3339(std::time::UNIX_EPOCH + Duration::from_millis(configuration.at.0)),
+        applied_at: timestamp(configuration.at.0),
         node: configuration.by.clone(),
         comment: (!configuration.comment.is_empty()).then(|| configuration.comment.clone()),
         rollback_of: state.history().find(same).map(|older| older.revision),

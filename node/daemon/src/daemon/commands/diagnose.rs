@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use node_api::diagnose::{Attempts, MissingNode};
-use node_api::error::UserError;
+use futures_util::future::join_all;
+use node_api::Unanswered;
+use node_api::diagnose::Attempts;
 use node_control::{ControlResult, Handle, call};
-use raft::state::NodeId;
+use raft::state::{Member, NodeId};
 use raft::transport::LinkError;
-use tokio::task::JoinSet;
 
 use crate::cluster::rpc::{Method, Rpc};
 use crate::daemon::Daemon;
@@ -18,18 +18,10 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle<call::Attempts> for Daemon {
     async fn handle(&self, call::Attempts { peer }: call::Attempts) -> ControlResult<Attempts> {
-        let state = self.member()?.state();
-        let mut calls = JoinSet::new();
-        for member in state.members().iter().filter(|member| !member.witness) {
-            calls.spawn(attempts_of(self.rpc.clone(), member.id, member.name.clone(), peer.clone()));
-        }
-        let mut parts = Vec::new();
-        while let Some(part) = calls.join_next().await {
-            parts.push(part.map_err(|error| UserError::failed("cannot gather the attempts").why(error))?);
-        }
-        let mut all = Attempts::merge(peer, parts);
-        all.missing_nodes.sort_by(|a, b| a.node.cmp(&b.node));
-        Ok(all)
+        self.member()?;
+        let ask = |member: Member| attempts_of(&self.rpc, member.id, member.name, peer.clone());
+        let parts = join_all(self.all_gateways().into_iter().map(ask)).await;
+        Ok(Attempts::merge(peer, parts))
     }
 }
 
@@ -48,7 +40,7 @@ impl Daemon {
 }
 
 /// Returns the attempts of one node, or an empty list that names the node as missing.
-async fn attempts_of(rpc: Rpc, id: NodeId, node: String, peer: Option<String>) -> Attempts {
+async fn attempts_of(rpc: &Rpc, id: NodeId, node: String, peer: Option<String>) -> Attempts {
     let request = AttemptsRequest { peer };
     let why = match rpc.call::<AttemptsResponse>(id, Method::Attempts, &request, GATHER_TIMEOUT).await {
         Ok(response) => match serde_json::from_slice(&response.attempts) {
@@ -58,5 +50,5 @@ async fn attempts_of(rpc: Rpc, id: NodeId, node: String, peer: Option<String>) -
         Err(LinkError::Failed(_)) => "it runs an older release, or is starting or stopping",
         Err(LinkError::Unreachable(_) | LinkError::TimedOut) => "it is unreachable",
     };
-    Attempts { missing_nodes: vec![MissingNode { node, why: why.to_owned() }], ..Attempts::default() }
+    Attempts { missing_nodes: vec![Unanswered { node, why: why.to_owned() }], ..Attempts::default() }
 }

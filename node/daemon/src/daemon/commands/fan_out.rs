@@ -35,6 +35,11 @@ impl Daemon {
         members
     }
 
+    /// Like `all_members`, without the witnesses.
+    pub(super) fn all_gateways(&self) -> Vec<Member> {
+        self.all_members().into_iter().filter(|member| !member.witness).collect()
+    }
+
     /// Calls `method` on each of `members`, which may include this node. Returns the responses in the same order, and
     /// the members that gave none.
     pub(super) async fn fan_out<Q: Message, A: Message + Default>(

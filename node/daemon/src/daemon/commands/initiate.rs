@@ -11,6 +11,7 @@ use node_observe::Event;
 use raft::state::State;
 use tokio::sync::oneshot;
 
+use super::remote_owner;
 use crate::daemon::Daemon;
 use crate::daemon::commands::name_of;
 use crate::segment::Message;
@@ -22,13 +23,7 @@ impl Handle<call::Initiate> for Daemon {
         let peer = self.remote_identity(&connection)?;
         let (segment, state) = (Segment::of_connection(&connection), cluster.state());
         let Some(mailbox) = self.mailboxes.get(segment) else {
-            let owner = state.segment(segment).owner.map(|owner| owner.node);
-            let Some(owner) = owner.filter(|owner| *owner != cluster.node()) else {
-                return Err(UserError::no_quorum(format!(
-                    "segment {segment} is not currently served by any node"
-                ))
-                .hint("pontoon segments"));
-            };
+            let owner = remote_owner(&state, segment, cluster.node())?;
             return self.forward(owner, call::Initiate { connection }).await;
         };
         let was_up = established_sa(&state, &connection, peer.as_ref()).is_some();

@@ -7,19 +7,18 @@
 //! An interrupted join resumes when the command is repeated, and the node keeps its identity in the cluster.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use ipsec::types::Millis;
 use node_api as api;
 use node_api::Vote;
 use node_api::error::{Exit, UserError};
 use node_control::{ControlResult, Handle, call};
-use node_observe::rfc3339;
 use raft::Cluster;
 use raft::join::{Applicant, JoinError, JoinToken, RefusalKind};
 use raft::state::{Command, CreateToken, Member, NodeId, State, Suffrage};
 use raft::store::Peer;
 
+use super::timestamp;
 use crate::cluster::drain::owned;
 use crate::cluster::propose::{propose, propose_idempotent};
 use crate::cluster::stats::StatsRequest;
@@ -68,18 +67,18 @@ impl Handle<call::CreateToken> for Daemon {
         let at = self.clock.utc();
         let expires_at = at.after(ttl_ms);
         let (id, proof) = (token.id, token.proof());
-        let role = match role {
+        let suffrage = match role {
             Vote::Voter => Suffrage::Voter,
             Vote::Learner => Suffrage::Learner,
         };
-        propose(&cluster, Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at }))
-            .await?;
-        tracing::info!(token = %id, uses, expires_at = format_time(expires_at), "join token created");
+        let create = CreateToken { id, proof, role: suffrage, uses, expires_at, at };
+        propose(&cluster, Command::CreateToken(create)).await?;
+        tracing::info!(token = %id, uses, expires_at = timestamp(expires_at.0), "join token created");
         Ok(api::TokenCreated {
             token: token.reveal(),
             uses,
-            role: vote(role),
-            expires_at: format_time(expires_at),
+            role,
+            expires_at: timestamp(expires_at.0),
             address: self.config.advertise.first().to_string(),
         })
     }
@@ -286,17 +285,6 @@ async fn wait_until_removed(cluster: &Cluster, id: NodeId, node: String) -> Cont
             .hint(format!("pontoon members remove {node}   (again, to wait for completion)"))
     })?;
     Ok(api::Removed { node, id: id.0 })
-}
-
-fn format_time(at: Millis) -> String {
-    rfc3339(UNIX_EPOCH + Duration::from_millis(at.0))
-}
-
-fn vote(suffrage: Suffrage) -> Vote {
-    match suffrage {
-        Suffrage::Voter => Vote::Voter,
-        Suffrage::Learner => Vote::Learner,
-    }
 }
 
 fn join_error(error: &JoinError, witness: bool) -> UserError {

@@ -29,10 +29,11 @@ pub mod upgrade;
 mod usage;
 mod users;
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::Secret;
 use crypto::prf::Prf;
+use ipsec::types::Segment;
 use node_api as api;
 use node_api::error::UserError;
 use node_control::{Backend, BoxFuture, Call, ControlResult, Dispatch as _, Handle, Ready, Response, call};
@@ -185,4 +186,21 @@ fn last_handover(events: &Events) -> Option<api::Handover> {
 
 pub fn name_of(state: &State, id: NodeId) -> Option<String> {
     state.members().get(id).map(|member| member.name.clone())
+}
+
+/// Returns the owner of a segment whose actor does not run on this node. Fails if no other node owns it.
+fn remote_owner(state: &State, segment: Segment, this_node: NodeId) -> ControlResult<NodeId> {
+    let owner = state.segment(segment).owner.map(|owner| owner.node);
+    owner.filter(|owner| *owner != this_node).ok_or_else(|| unserved_error(segment))
+}
+
+fn unserved_error(segment: Segment) -> UserError {
+    UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
+        .hint("pontoon segments")
+}
+
+/// Formats Unix milliseconds as in RFC 3339, up to the last time that it can express.
+fn timestamp(unix_ms: u64) -> String {
+    const TIME_MS_MAX: u64 = 253_402_300_799_999;
+    rfc3339(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
 }

@@ -12,7 +12,7 @@ use raft::Applied;
 use raft::state::{NodeId, State, Touched};
 use tokio::sync::oneshot;
 
-use super::{POLL_INTERVAL, name_of};
+use super::{POLL_INTERVAL, name_of, remote_owner};
 use crate::daemon::Daemon;
 use crate::segment::Message;
 
@@ -95,13 +95,7 @@ impl Daemon {
                 UserError::not_found(format!("no SA {sa}")).hint("pontoon sas   (lists them)")
             })?;
             let Some(mailbox) = self.mailboxes.get(record.segment()) else {
-                let owner = state.segment(record.segment()).owner.map(|owner| owner.node);
-                let elsewhere = owner.filter(|owner| *owner != cluster.node()).map(Dispatched::Remote);
-                return elsewhere.ok_or_else(|| {
-                    let segment = record.segment();
-                    UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
-                        .hint("pontoon segments")
-                });
+                return remote_owner(&state, record.segment(), cluster.node()).map(Dispatched::Remote);
             };
             let (answer, accepted) = oneshot::channel();
             mailbox.send(Message::Command(command(&record, child), Some(answer))).await;

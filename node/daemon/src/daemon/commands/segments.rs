@@ -8,7 +8,7 @@ use node_api::error::UserError;
 use node_control::{ControlResult, Handle, call};
 use raft::state::{Cause, Command, Draining};
 
-use super::name_of;
+use super::{name_of, unserved_error};
 use crate::cluster::drain;
 use crate::cluster::propose::{proposal_error, propose_idempotent};
 use crate::cluster::stats::StatsRequest;
@@ -52,10 +52,7 @@ impl Handle<call::MoveSegment> for Daemon {
         let to = self.find_node(&cluster, Some(&node))?;
         let (started, segment, state) = (Instant::now(), Segment(segment), cluster.state());
         let grant = state.segment(segment);
-        let owner = grant.owner.filter(|_| grant.state.is_served()).ok_or_else(|| {
-            UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
-                .hint("pontoon segments")
-        })?;
+        let owner = grant.owner.filter(|_| grant.state.is_served()).ok_or_else(|| unserved_error(segment))?;
         if to.witness || !cluster.status().voters.contains(&to.id) {
             let why = if to.witness { "a witness: only gateways" } else { "not a voter: only voters" };
             return Err(

@@ -15,6 +15,7 @@ use raft::Cluster;
 use raft::state::State;
 use tokio::time::timeout;
 
+use super::POLL_INTERVAL;
 use crate::cluster::rpc::Method;
 use crate::daemon::Daemon;
 use crate::daemon::commands::sa::Dispatched;
@@ -23,7 +24,6 @@ use crate::radius::dynamic::Sessions;
 
 /// Maximum time that a server waits for its response. An accepted disconnect still completes afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Sessions for Daemon {
     fn find(&self, filter: &SessionFilter, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipsec::types::{Millis, Spi};
@@ -10,10 +10,10 @@ use node_api::Unanswered;
 use node_api::error::UserError;
 use node_api::sessions::{Period, Session, Sessions, SessionsPage};
 use node_control::{ControlResult, Handle, call};
-use node_observe::rfc3339;
 use raft::state::Member;
 use tokio::sync::oneshot;
 
+use super::timestamp;
 use crate::cluster::rpc::Method;
 use crate::daemon::Daemon;
 use crate::daemon::tasks::metering;
@@ -26,9 +26,6 @@ use crate::segment::{Message, NodeContext};
 
 /// Time that a query waits for the present counters of open sessions.
 const METERS_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The last millisecond that RFC 3339 can express.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 impl Handle<call::Sessions> for Daemon {
     async fn handle(&self, call::Sessions { query }: call::Sessions) -> ControlResult<SessionsPage> {
@@ -43,8 +40,7 @@ impl Handle<call::Sessions> for Daemon {
             before: query.before.map(|(start, id)| SessionPosition { start, id }),
             spis: Vec::new(),
         };
-        let gateways = self.all_members().into_iter().filter(|member| !member.witness).collect();
-        let (answers, unanswered) = self.ask(gateways, &request).await;
+        let (answers, unanswered) = self.ask(self.all_gateways(), &request).await;
         if answers.is_empty() {
             let reasons: Vec<String> =
                 unanswered.iter().map(|it| format!("{}: {}", it.node, it.why)).collect();
@@ -181,10 +177,6 @@ fn describe(record: SessionRecord, now: Millis) -> Session {
 
 fn period(from: u64, to: u64) -> Period {
     Period { from: (from > 0).then(|| timestamp(from)), to: timestamp(to) }
-}
-
-fn timestamp(unix_ms: u64) -> String {
-    rfc3339(SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
 }
 
 #[cfg(test)]

@@ -1,21 +1,20 @@
 //! `pontoon user` in the daemon: validates a change against the active configuration, commits it, and lists the users.
 
 use std::net::IpAddr;
-use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::{Auth, Connection, Gateway, ManagedUser, UserName};
-use ipsec::types::Millis;
 use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::UsersPage;
 use node_control::{ControlResult, Handle, call};
-use node_observe::{Event, rfc3339};
+use node_observe::Event;
 use raft::ProposeError;
 use raft::state::limits::USERS_MAX;
 use raft::state::{ChangeUser, Command, Effect, Refusal, State, UserAction};
 
+use super::timestamp;
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
 
@@ -177,15 +176,14 @@ impl<'a> PasswordConnections<'a> {
 }
 
 fn describe(user: &ManagedUser, state: &State, connections: &PasswordConnections<'_>) -> api::User {
-    let time = |at: Millis| rfc3339(UNIX_EPOCH + Duration::from_millis(at.0));
     let unusable = user.addresses.iter().copied().filter(|&address| !connections.lease(&user.name, address));
     api::User {
         name: user.name.to_string(),
         addresses: user.addresses.clone(),
         unusable_addresses: unusable.collect(),
         tunnels: state.records_of_user(&user.name).len() as u64,
-        added_at: time(user.added_at),
-        password_set_at: time(user.password_set_at),
+        added_at: timestamp(user.added_at.0),
+        password_set_at: timestamp(user.password_set_at.0),
     }
 }
 

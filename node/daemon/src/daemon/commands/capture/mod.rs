@@ -58,8 +58,7 @@ struct Sessions {
 impl Handle<call::Capture> for Daemon {
     async fn handle(&self, call::Capture(poll): call::Capture) -> ControlResult<Captured> {
         self.member()?;
-        let mut gateways = self.all_members();
-        gateways.retain(|member| !member.witness);
+        let gateways = self.all_gateways();
         let (batches, unanswered) = self
             .fan_out_documents::<NodePoll, Batch>(gateways, Method::Capture, |member| NodePoll {
                 capture: poll.capture.clone(),
