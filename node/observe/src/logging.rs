@@ -115,7 +115,8 @@ fn directives(level: &str) -> String {
 fn in_current_crate(directive: &str) -> String {
     let Some(path) = directive.strip_prefix("node::") else { return directive.to_owned() };
     match path.split([':', '=', '[']).next().unwrap_or_default() {
-        "cluster" | "crl" | "daemon" | "failover" | "history" | "radius" | "runtime" | "segment" => {
+        "crl" => format!("node_daemon::{}", path.replacen("crl", "revocation", 1)),
+        "cluster" | "daemon" | "failover" | "history" | "radius" | "runtime" | "segment" => {
             format!("node_daemon::{path}")
         }
         _ => format!("node_{path}"),

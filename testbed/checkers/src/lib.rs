@@ -14,6 +14,7 @@
 //! A checker takes packets or views and returns the violations. An empty capture has no violations either, so every
 //! checker also counts the items that it checked.
 
+pub mod content;
 pub mod history;
 pub mod i10_equal;
 pub mod i11_unauthenticated;

@@ -102,6 +102,7 @@ fn in_background(run: &Run, full: bool) {
     run.step("format", || quietly(&mut cargo::command(&["fmt", "--all", "--check"])));
     run.step("deny", deny::policy);
     run.step("console types", console_types);
+    run.step("manual", manual);
     if full {
         run.step("advisories", deny::advisories);
     }
@@ -118,6 +119,12 @@ fn console_types() -> Result {
     exec::require("tsc")?;
     let arguments = ["--checkJs", "--strict", "--noEmit", "--project", "node/control/src/console"];
     exec::run(Command::new("tsc").args(arguments).current_dir(root())).map(drop)
+}
+
+/// Builds the manual in `target/book`. Skipped without mdBook.
+fn manual() -> Result {
+    exec::require("mdbook")?;
+    exec::run(Command::new("mdbook").args(["build", "docs"]).current_dir(root())).map(drop)
 }
 
 fn cover() -> Result {

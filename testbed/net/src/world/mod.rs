@@ -16,7 +16,6 @@ pub mod account;
 pub mod capture;
 pub mod clock;
 pub mod cluster;
-pub mod content;
 pub mod disk;
 pub mod echo;
 pub mod fabric;
@@ -50,13 +49,13 @@ use capture::Capture;
 use http::Server;
 use pontoon::{Build, Machine};
 use site::Site;
+pub use testbed_checkers::content;
+pub use testbed_support::eventually;
 use testbed_support::netns::{self, Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 use testbed_support::{ensure, exec, sandbox};
 
 use crate::charon::{Charon, Settings};
-
-pub use testbed_support::eventually;
 
 /// The client's address, or the NAT's outer address if there is one.
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 10);
