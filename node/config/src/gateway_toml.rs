@@ -194,18 +194,18 @@ impl<'a> Compiler<'a> {
         self.dialect >= Dialect::V2
     }
 
-    /// Reports a reference to a table of `section` that is not among the `known` ones.
+    /// Reports a reference to a table of `section` that is not among the `known` ones. `fix` is the hint
+    /// if no name is similar.
     fn undefined<'k>(
         &self,
         section: [&str; 2],
         name: &Located<String>,
         known: impl Iterator<Item = &'k str>,
+        fix: &str,
     ) {
         let text = format!("{} is not defined", self.notes.table(section, &name.value));
         let help = nearest(&name.value, known).map(|near| format!("did you mean {near:?}?"));
-        self.notes
-            .error(Code::Reference, &name.span, text)
-            .help(help.as_deref().unwrap_or("define it, or remove the key"));
+        self.notes.error(Code::Reference, &name.span, text).help(help.as_deref().unwrap_or(fix));
     }
 
     fn connection(

@@ -202,7 +202,7 @@ impl<'a> Compiler<'a> {
             ));
         };
         let Some(named) = trust.named.iter().find(|named| named.name == at.value) else {
-            self.undefined(SECTION, &at, trust.named.iter().map(|named| named.name.as_str()));
+            self.undefined(SECTION, &at, trust.named.iter().map(|named| named.name.as_str()), "define it");
             return None;
         };
         let mut own = TrustStore::with_revocations(trust.revocations.clone());

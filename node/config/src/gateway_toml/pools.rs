@@ -72,7 +72,8 @@ impl<'a> Compiler<'a> {
         let (mut names, mut seen) = (Vec::new(), BTreeSet::new());
         for name in given {
             if !defined.contains(name.value.as_str()) {
-                self.undefined(["pools", "pool"], &name, defined.iter().copied());
+                let fix = "define the pool, or remove the pool key";
+                self.undefined(["pools", "pool"], &name, defined.iter().copied(), fix);
             } else if seen.insert(name.value.clone()) {
                 names.push(name.value);
             }

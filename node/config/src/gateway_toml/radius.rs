@@ -88,7 +88,7 @@ impl<'a> Compiler<'a> {
         };
         let known = all.iter().find(|radius| radius.name == name.value);
         if known.is_none() {
-            self.undefined(["radius"; 2], &name, all.iter().map(|radius| radius.name.as_str()));
+            self.undefined(["radius"; 2], &name, all.iter().map(|radius| radius.name.as_str()), "define it");
         }
         known.cloned()
     }
