@@ -9,7 +9,7 @@ use super::{Source, assert_none, sources};
 
 /// The top-level modules of the crates that have several layers. A module may import only those before it.
 const ORDERS: [(&str, &str); 2] = [
-    ("node/daemon", "proto runtime cluster failover radius history segment crl daemon"),
+    ("node/daemon", "proto runtime cluster failover radius history segment revocation daemon"),
     (
         "raft",
         "raft_base state proto metrics progress pki store types transport continuity adapter cluster join",
