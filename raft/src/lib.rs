@@ -1,14 +1,11 @@
-//! The replicated state, its Raft log, and the links between nodes.
+//! The Raft log of the replicated state, and the links between nodes. `state` is the crate in `raft/state`.
 //!
-//! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
+//! Each module may import only those listed above it; `testbed/tests/repository/tidy/imports.rs` enforces the order.
 //!
 //! ```text
 //!   proto       the protobuf messages, generated from `proto/*.proto`
-//!   blocking    runs blocking work without stalling the runtime
 //!   metrics     latency histograms of commits and flushes
-//!   timing      Raft's timing profiles
 //!   progress    this node's progress in starting and catching up
-//!   state       the replicated state: pure and deterministic, without openraft, tokio or clocks
 //!   pki         the cluster CA and node certificates
 //!   store       data on disk: log, votes, snapshots, identity, storage key
 //!   types       plain types shared by transport, adapter and cluster

@@ -8,7 +8,7 @@ use testbed_support::summary::summarise;
 use testbed_support::{cargo, ensure};
 
 use crate::suite::{Mode, Suite};
-use crate::tiers;
+use crate::{package, tiers};
 
 const OLD_NAMES: &str = include_str!("../scenarios/old-names.txt");
 
@@ -21,6 +21,9 @@ pub struct Options {
     /// Run at full size, which takes hours instead of minutes
     #[arg(long)]
     full: bool,
+    /// Test a release build of pontoon, as the full tier does for the scenarios that check times
+    #[arg(long)]
+    release: bool,
     /// Run this many in parallel, apart from those that need the whole machine
     #[arg(long, short, default_value = "1")]
     jobs: NonZeroUsize,
@@ -43,9 +46,13 @@ pub fn run(options: &Options) -> Result<bool> {
             options.names.is_empty() || options.names.iter().any(|prefix| selects(prefix, &test.name))
         })
         .partition(|test| tiers::is_exclusive(test));
-    let variable = options.full.then_some(("NEXTEST_PROFILE", "full-size"));
-    let mut items = suite.run(&parallel, Mode { jobs: options.jobs.get(), variable, verbose: true })?;
-    items.extend(suite.run(&exclusive, Mode { jobs: 1, variable, verbose: true })?);
+    let program =
+        options.release.then(package::release_program).transpose()?.map(|path| path.display().to_string());
+    let size = options.full.then_some(("NEXTEST_PROFILE", "full-size"));
+    let variables =
+        &Vec::from_iter(size.into_iter().chain(program.as_deref().map(|path| ("PONTOON_PROGRAM", path))));
+    let mut items = suite.run(&parallel, Mode { jobs: options.jobs.get(), variables, verbose: true })?;
+    items.extend(suite.run(&exclusive, Mode { jobs: 1, variables, verbose: true })?);
     Ok(summarise(&items))
 }
 

@@ -40,10 +40,10 @@ pub struct Test {
 
 /// How a group of tests runs.
 #[derive(Clone, Copy, Debug)]
-pub struct Mode {
+pub struct Mode<'a> {
     pub jobs: usize,
-    /// An environment variable and its value.
-    pub variable: Option<(&'static str, &'static str)>,
+    /// Environment variables and their values.
+    pub variables: &'a [(&'a str, &'a str)],
     /// Also prints the output of the tests that pass.
     pub verbose: bool,
 }
@@ -98,8 +98,11 @@ impl Test {
     }
 
     fn run(&self, mode: Mode) -> Result<Item> {
-        let output =
-            self.command().args(["--exact", &self.name, "--nocapture"]).envs(mode.variable).output()?;
+        let output = self
+            .command()
+            .args(["--exact", &self.name, "--nocapture"])
+            .envs(mode.variables.iter().copied())
+            .output()?;
         let passed = output.status.success();
         let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         let shown = if passed && !mode.verbose { "" } else { &text };
@@ -151,7 +154,7 @@ fn run_with_nextest(dir: &Path, tests: &[&Test], mode: Mode) -> Result<Vec<Item>
     }
     command.args(["--success-output", if mode.verbose { "immediate" } else { "never" }]);
     command.args(["--", "--exact"]).args(tests.iter().map(|test| &test.name));
-    let status = command.envs(mode.variable).status().context("cargo nextest")?;
+    let status = command.envs(mode.variables.iter().copied()).status().context("cargo nextest")?;
     let path = dir.join("default/junit.xml");
     let text =
         fs::read_to_string(&path).context(format!("nextest ended with {status} and left no report"))?;

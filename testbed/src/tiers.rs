@@ -7,8 +7,8 @@ use testbed_support::outcome::Result;
 
 use crate::suite::Test;
 
-/// The number of tests or scenarios that run in parallel. Most of them wait for timers, peers or the disk.
-pub const JOBS: usize = 4;
+/// The number of tests or scenarios that run in parallel. Four scenarios overload two cores.
+pub const JOBS: usize = 3;
 
 /// Name prefixes of the quick tier's scenarios. Their results must not depend on the speed of the host.
 const QUICK: &[&str] = &["smoke::", "monitoring::alerts", "rekey::pfs_group"];
@@ -17,12 +17,15 @@ const QUICK: &[&str] = &["smoke::", "monitoring::alerts", "rekey::pfs_group"];
 const EXCLUSIVE: &[&str] = &[
     "chaos::",
     "config::large",
+    "crash_in_exchange::five_nodes",
     "drain::",
     "failover",
     "interop::",
     "load::",
     "membership::",
+    "nat::rebinding",
     "paths::silence",
+    "replay::five_nodes",
     "upgrade::",
     "witness::distant",
 ];

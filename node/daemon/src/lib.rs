@@ -1,5 +1,4 @@
-//! The node: actors around the IKE engine and the replicated log, the datapath, sockets, configuration, and the
-//! `pontoon` command line.
+//! The running node: actors around the IKE engine and the replicated log, and their wiring.
 //!
 //! ```text
 //!   daemon ─ member ─┬─ supervisor ── segment actors (one per owned segment) ── ipsec::ike
@@ -11,33 +10,7 @@
 //!   control, observe: interfaces for administrators and scripts
 //! ```
 //!
-//! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
-//!
-//! ```text
-//!   proto     the protobuf messages, generated from `proto/*.proto`
-//!   error     user-facing errors and exit codes
-//!   runtime   tokio runtimes, actors, mailboxes
-//!   io        sockets, TUN, netlink, offloads; all unsafe code
-//!   api       the JSON documents of the control API
-//!   output    printing of results and errors
-//!   pki       the CA for gateway and user certificates
-//!   config    parsing, validation, the active configuration
-//!   observe   events, metrics, health codes
-//!   profile   configuration files for VPN clients
-//!   datapath  the packet worker threads and the lease that they check
-//!   control   the control socket, the HTTP server and the web console
-//!   cluster   RPC and datagrams between nodes, cluster time, drain
-//!   steering  service addresses, ARP and ND, routes, the kernel filter
-//!   failover  heartbeats, failure detection, fencing, takeover, placement
-//!   radius    the RADIUS client and dynamic authorization
-//!   history   the session history, in sled
-//!   segment   one IKE actor per owned segment; dispatch, supervision, migration
-//!   crl       download and distribution of CRLs
-//!   daemon    start-up and wiring, background `tasks`, administrative `commands`
-//!   demo      `pontoon demo`
-//!   bench     `pontoon bench`
-//!   cli       the command line, one file per command
-//! ```
+//! `docs/internals/architecture.md` lists the modules in import order.
 //!
 //! | actor | mailbox | when full | on exit |
 //! |---|---|---|---|

@@ -73,7 +73,7 @@ pub(crate) async fn end(context: &NodeContext, stop: &watch::Sender<bool>) {
 }
 
 pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
-    for _ in 0..2_000 {
+    for _ in 0..12_000 {
         if holds() {
             return;
         }

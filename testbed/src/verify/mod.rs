@@ -22,9 +22,9 @@ use testbed_support::{cargo, ensure, exec, root};
 use self::run::{Run, Shard};
 use crate::suite::{Mode, Suite, Test};
 use crate::tiers::{self, is_exclusive, is_quick};
-use crate::{compose, mutants, spec};
+use crate::{compose, mutants, package, spec};
 
-const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variable: None, verbose: false };
+const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variables: &[], verbose: false };
 
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
@@ -48,19 +48,18 @@ pub fn verify(options: Options) -> Result<bool> {
     // The download overlaps with the build. If it fails, the step that needs it reports why.
     let images = std::thread::spawn(compose::prepare);
     let suite = run.prepare("build", || {
-        let suite = Suite::build(&["--tests", "--test", "scenarios"])?;
-        cargo::run(&mut cargo::workspace("build", &["--tests", "--bin", "sim"]))?;
+        let suite = Suite::build(&["--tests", "--test", "scenarios", "--bin", "sim"])?;
         tiers::check_lists(&suite.tests).map(|()| suite)
     });
     let _ = images.join();
     let Some(suite) = suite else { return run.finish() };
-    let with = |name, value| Mode { variable: Some((name, value)), ..PARALLEL };
+    let with = |variables: &'static [_]| Mode { variables, ..PARALLEL };
     let is_quick_scenario = |test: &Test| test.is_scenario() && is_quick(test);
     std::thread::scope(|scope| {
         scope.spawn(|| in_background(&run, options.full));
         run.tests("tests", &suite, PARALLEL, |test| !test.is_scenario() && is_quick(test));
         let is_upgrade = |test: &Test| test.program == "raft::it" && test.name.starts_with("upgrade::");
-        run.tests("next version", &suite, with("PONTOON_NEXT_VERSION", "1"), is_upgrade);
+        run.tests("next version", &suite, with(&[("PONTOON_NEXT_VERSION", "1")]), is_upgrade);
         run.step("spec", cover);
         run.tests("quick scenarios", &suite, PARALLEL, is_quick_scenario);
         run.step("compose", || {
@@ -69,8 +68,8 @@ pub fn verify(options: Options) -> Result<bool> {
         });
         if options.full {
             run.step("mutants", || mutants::run(&suite));
-            run.tests("with one worker", &suite, with("PONTOON_WORKERS", "1"), is_quick_scenario);
-            run.tests("with four workers", &suite, with("PONTOON_WORKERS", "4"), is_quick_scenario);
+            run.tests("with one worker", &suite, with(&[("PONTOON_WORKERS", "1")]), is_quick_scenario);
+            run.tests("with four workers", &suite, with(&[("PONTOON_WORKERS", "4")]), is_quick_scenario);
         }
     });
     if options.full {
@@ -78,7 +77,11 @@ pub fn verify(options: Options) -> Result<bool> {
             run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
         }
         run.tests("scenarios", &suite, PARALLEL, |test| !is_quick(test) && !is_exclusive(test));
-        run.tests("real-time tests", &suite, Mode { jobs: 1, ..PARALLEL }, is_exclusive);
+        // The bounds on outages and loss apply to the binary that users run.
+        if let Some(program) = run.prepare("release build", package::release_program) {
+            let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
+            run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
+        }
     }
     run.finish()
 }

@@ -65,7 +65,7 @@ impl Run {
 
     /// Runs the tests that `belongs` accepts.
     pub fn tests(&self, name: &'static str, suite: &Suite, mode: Mode, belongs: impl Fn(&Test) -> bool) {
-        let label = |id: String| if mode.variable.is_some() { format!("{id} ({name})") } else { id };
+        let label = |id: String| if mode.variables.is_empty() { id } else { format!("{id} ({name})") };
         let all = suite.tests.iter().filter(|test| belongs(test)).enumerate();
         let (skipped, chosen): (Vec<_>, Vec<_>) = all
             .filter_map(|(index, test)| self.selects(index, &label(test.id())).then_some(test))
@@ -103,8 +103,10 @@ impl Run {
     }
 
     fn selects(&self, index: usize, name: &str) -> bool {
-        // After a failed build, nothing has run.
-        let has_failed = self.failed.contains(name) || self.failed.contains("build");
+        // After a failed build, the tests that need it have not run.
+        let has_failed = self.failed.contains(name)
+            || self.failed.contains("build")
+            || self.failed.contains("release build");
         self.options.shard.contains(index) && (has_failed || !self.options.failed)
     }
 

@@ -132,7 +132,11 @@ impl Pontoon {
     }
 
     fn run(&mut self) -> Result {
-        let program = if let Build::Released(release) = self.build { release.program()? } else { program()? };
+        let program = match self.build {
+            Build::Current => program()?,
+            Build::Next | Build::Tiny => built_program()?,
+            Build::Released(release) => release.program()?,
+        };
         let mut command = match self.machine.witness {
             true => unprivileged::command(&self.machine.namespace, &program, &self.machine.dir)?,
             false => self.machine.namespace.command(&program),
@@ -492,11 +496,13 @@ pub fn measure(program: PathBuf) -> Result {
     MEASURED.set(program).map_err(|_| "the program to measure is already set".into())
 }
 
-/// Returns the program given to `measure`, or else the `pontoon` built beside this program.
+/// Returns the program given to `measure` or in `PONTOON_PROGRAM`, or else the `pontoon` built beside this program.
 pub fn program() -> Result<PathBuf> {
-    if let Some(measured) = MEASURED.get() {
-        return Ok(measured.clone());
-    }
+    let named = MEASURED.get().cloned().or_else(|| std::env::var_os("PONTOON_PROGRAM").map(PathBuf::from));
+    named.map_or_else(built_program, Ok)
+}
+
+fn built_program() -> Result<PathBuf> {
     let own = exec::own_program()?;
     let folder = own.parent().context("the testbed program has no parent directory")?;
     let candidates = [folder.join("pontoon"), folder.join("../pontoon")];

@@ -30,6 +30,7 @@ use testbed_checkers::s24_no_crash;
 use testbed_support::ensure;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result, Stop};
+use testbed_support::parallel::parallel_map;
 
 use super::capture::{Capture, SnapLen};
 use super::fabric::{Fabric, Net, Port};
@@ -370,10 +371,12 @@ impl Cluster {
     // --------------------------------------------------------------------------------------------- waiting
 
     pub fn wait_ready(&mut self) -> Result {
-        for edge in self.present() {
-            self.nodes[edge.0].wait_ready_again().context(edge)?;
-        }
-        Ok(())
+        // All at once, because some callers measure this time, and starting the commands in turn would add to it.
+        let present = self.present();
+        let nodes = (0..).map(Edge).zip(&mut self.nodes).filter(|(edge, _)| present.contains(edge));
+        parallel_map(present.len(), nodes, |(edge, node)| node.wait_ready_again().context(edge))
+            .into_iter()
+            .collect()
     }
 
     /// Waits until present nodes serve every segment and all have the same state. Times out if the state keeps
