@@ -48,7 +48,7 @@ pub fn verify(options: Options) -> Result<bool> {
     // The download overlaps with the build. If it fails, the step that needs it reports why.
     let images = std::thread::spawn(compose::prepare);
     let suite = run.prepare("build", || {
-        let suite = Suite::build(&["--tests", "--test", "scenarios", "--bin", "sim"])?;
+        let suite = Suite::build(&["--tests", "--bin", "sim"])?;
         tiers::check_lists(&suite.tests).map(|()| suite)
     });
     let _ = images.join();
