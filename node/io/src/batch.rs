@@ -116,7 +116,7 @@ impl RecvBatch {
     /// Returns the datagram list and the arena, to iterate over the list while modifying payloads in place:
     ///
     /// ```
-    /// # let mut batch = crate::RecvBatch::new();
+    /// # let mut batch = node_io::RecvBatch::new();
     /// let (datagrams, arena) = batch.parts();
     /// for datagram in datagrams {
     ///     let octets: &mut [u8] = &mut arena[datagram.range()];
@@ -227,7 +227,7 @@ impl Run {
 /// Datagrams to send in one call. Write each into the buffer returned by `slot`, then `commit` it:
 ///
 /// ```
-/// # use crate::{SendBatch, Route};
+/// # use node_io::{SendBatch, Route};
 /// # let mut batch = SendBatch::new();
 /// let route = Route { peer: ([192, 0, 2, 1], 4500).into(), tos: 0 };
 /// if let Some(slot) = batch.slot(1_400) {
