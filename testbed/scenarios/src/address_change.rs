@@ -3,23 +3,14 @@
 use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "address_change::one_node",
-        description: "the manual's procedure moves the leader, then a follower, to new addresses; the tunnel stays",
-        run: by_the_manual,
-    },
-    Scenario {
-        name: "address_change::majority",
-        description: "the leader crashes and returns at a new address while another voter is down",
-        run: needed_for_majority,
-    },
-    Scenario {
-        name: "address_change::unreachable",
-        description: "a node that the others cannot reach says so, although it reaches them",
-        run: unreachable,
-    },
-];
+scenarios! {
+    /// the manual's procedure moves the leader, then a follower, to new addresses; the tunnel stays
+    "address_change::one_node" => by_the_manual,
+    /// the leader crashes and returns at a new address while another voter is down
+    "address_change::majority" => needed_for_majority,
+    /// a node that the others cannot reach says so, although it reaches them
+    "address_change::unreachable" => unreachable,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -9,11 +9,10 @@ use testbed_support::root;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "monitoring::alerts",
-    description: "promtool accepts alerts.yml; each health code fires an alert of its severity, a dead node too",
-    run: alerts,
-}];
+scenarios! {
+    /// promtool accepts alerts.yml; each health code fires an alert of its severity, a dead node too
+    "monitoring::alerts" => alerts,
+}
 
 fn alerts(env: &TestEnv) -> Result {
     exec::require("promtool")?;

@@ -10,23 +10,14 @@ use testbed_net::keys;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "baseline::strongswan_pair",
-        description: "strongSwan to strongSwan carries IPv4 and IPv6",
-        run: pair,
-    },
-    Scenario {
-        name: "baseline::independent_checks",
-        description: "checkers and tshark accept strongSwan, and detect a flipped bit",
-        run: oracles,
-    },
-    Scenario {
-        name: "baseline::strongswan_many",
-        description: "50 tunnels, and two clients behind a NAT",
-        run: many,
-    },
-];
+scenarios! {
+    /// strongSwan to strongSwan carries IPv4 and IPv6
+    "baseline::strongswan_pair" => pair,
+    /// checkers and tshark accept strongSwan, and detect a flipped bit
+    "baseline::independent_checks" => oracles,
+    /// 50 tunnels, and two clients behind a NAT
+    "baseline::strongswan_many" => many,
+}
 
 struct Pair {
     client: Charon,

@@ -13,11 +13,10 @@ use testbed_support::exec::Daemon;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "troubleshooting::capture",
-    description: "one peer's packets and keys, across rekeys, a move and a crash; tshark decrypts them",
-    run: capture,
-}];
+scenarios! {
+    /// one peer's packets and keys, across rekeys, a move and a crash; tshark decrypts them
+    "troubleshooting::capture" => capture,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BOB: &str = "bob";

@@ -3,18 +3,12 @@
 use super::spare_voters::{member_row, padded_gateway, wait_spare};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "catch_up::slow_snapshot",
-        description: "a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)",
-        run: slow_snapshot,
-    },
-    Scenario {
-        name: "catch_up::slow_append",
-        description: "a log entry of 1 MB reaches a voter at 600 kbit/s (tc)",
-        run: slow_append,
-    },
-];
+scenarios! {
+    /// a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)
+    "catch_up::slow_snapshot" => slow_snapshot,
+    /// a log entry of 1 MB reaches a voter at 600 kbit/s (tc)
+    "catch_up::slow_append" => slow_append,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Bytes in one revision of the configuration, just below the limit.

@@ -6,28 +6,16 @@ use testbed_net::charon::Signatures;
 use super::certificates::connect;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "certificates::algorithms",
-        description: "a P-521 key from PKCS #12, ECP-521, AES-192, and SHA-1 by name",
-        run: algorithms,
-    },
-    Scenario {
-        name: "connect::legacy_algorithms",
-        description: "AES-XCBC, AES-CMAC, AES-CTR and AES-CCM in IKE and ESP, with rekeys",
-        run: aes_modes,
-    },
-    Scenario {
-        name: "certificates::constraints",
-        description: "key strength and signature constraints admit the same clients as strongSwan",
-        run: constraints,
-    },
-    Scenario {
-        name: "certificates::pinned",
-        description: "pinned certificates, with and without a CA; new rules close a tunnel",
-        run: pinned,
-    },
-];
+scenarios! {
+    /// a P-521 key from PKCS #12, ECP-521, AES-192, and SHA-1 by name
+    "certificates::algorithms" => algorithms,
+    /// AES-XCBC, AES-CMAC, AES-CTR and AES-CCM in IKE and ESP, with rekeys
+    "connect::legacy_algorithms" => aes_modes,
+    /// key strength and signature constraints admit the same clients as strongSwan
+    "certificates::constraints" => constraints,
+    /// pinned certificates, with and without a CA; new rules close a tunnel
+    "certificates::pinned" => pinned,
+}
 
 const REFUSED: &str = "received AUTHENTICATION_FAILED";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,23 +5,14 @@ use testbed_net::charon::Signatures;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "certificates::connect",
-        description: "RSA, ECDSA and Ed25519 on both sides, in fragments",
-        run: keys,
-    },
-    Scenario {
-        name: "certificates::signatures",
-        description: "authentication methods 1, 9 and 10 on both sides, and RSA-PSS",
-        run: signatures,
-    },
-    Scenario {
-        name: "certificates::untrusted",
-        description: "a wrong CA, an expired certificate, a mismatched identity",
-        run: invalid_certificates,
-    },
-];
+scenarios! {
+    /// RSA, ECDSA and Ed25519 on both sides, in fragments
+    "certificates::connect" => keys,
+    /// authentication methods 1, 9 and 10 on both sides, and RSA-PSS
+    "certificates::signatures" => signatures,
+    /// a wrong CA, an expired certificate, a mismatched identity
+    "certificates::untrusted" => invalid_certificates,
+}
 
 /// Returns settings with fragments that fit any IPv4 path, so that a certificate needs several.
 fn small_fragments() -> Settings {

@@ -3,48 +3,24 @@
 use crate::chaos::{self, Load, Nemesis, Plan};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "chaos::partitions",
-        description: "five nodes, every partition shape: the majority serves, the minority stops",
-        run: partitions,
-    },
-    Scenario {
-        name: "chaos::faults",
-        description: "five nodes: killed, suspended, wiped, removed, CPU-starved, and on bad networks",
-        run: faults,
-    },
-    Scenario {
-        name: "chaos::disks",
-        description: "five nodes: the leader's disk is slow, others fail and are full (strace)",
-        run: disks,
-    },
-    Scenario {
-        name: "chaos::clocks",
-        description: "five nodes: clocks hours ahead and behind (libfaketime)",
-        run: clocks,
-    },
-    Scenario {
-        name: "chaos::tiny_blocks",
-        description: "five nodes that keep exhausting their sequence number blocks; a new node starts from a snapshot",
-        run: tiny,
-    },
-    Scenario {
-        name: "chaos::restored",
-        description: "three nodes: one, then two, start on older copies of their disks; the same SAs continue",
-        run: restored,
-    },
-    Scenario {
-        name: "chaos::paths",
-        description: "three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over",
-        run: paths,
-    },
-    Scenario {
-        name: "chaos::witness",
-        description: "two gateways and a witness: partitions and a crash",
-        run: witness,
-    },
-];
+scenarios! {
+    /// five nodes, every partition shape: the majority serves, the minority stops
+    "chaos::partitions" => partitions,
+    /// five nodes: killed, suspended, wiped, removed, CPU-starved, and on bad networks
+    "chaos::faults" => faults,
+    /// five nodes: the leader's disk is slow, others fail and are full (strace)
+    "chaos::disks" => disks,
+    /// five nodes: clocks hours ahead and behind (libfaketime)
+    "chaos::clocks" => clocks,
+    /// five nodes that keep exhausting their sequence number blocks; a new node starts from a snapshot
+    "chaos::tiny_blocks" => tiny,
+    /// three nodes: one, then two, start on older copies of their disks; the same SAs continue
+    "chaos::restored" => restored,
+    /// three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over
+    "chaos::paths" => paths,
+    /// two gateways and a witness: partitions and a crash
+    "chaos::witness" => witness,
+}
 
 const NODES: usize = 5;
 

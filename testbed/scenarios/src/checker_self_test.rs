@@ -18,11 +18,10 @@ use testbed_net::world::{echo, unauthenticated};
 use crate::chaos::GRACE_US;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "checkers::injected_faults",
-    description: "each checker detects a violation injected into a passing run",
-    run: injected_violations,
-}];
+scenarios! {
+    /// each checker detects a violation injected into a passing run
+    "checkers::injected_faults" => injected_violations,
+}
 
 const US: IpAddr = IpAddr::V4(SERVICE);
 

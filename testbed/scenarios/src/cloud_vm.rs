@@ -14,18 +14,12 @@ use testbed_support::{netns, root};
 use super::external_steering::set_next_hops;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "cloud::vm",
-        description: "the manual's VM with one address, behind a 1:1 NAT: connect, kill, restart, stop",
-        run: single_vm,
-    },
-    Scenario {
-        name: "cloud::cluster",
-        description: "every node has the service address on `lo`: takeover and stop",
-        run: cluster,
-    },
-];
+scenarios! {
+    /// the manual's VM with one address, behind a 1:1 NAT: connect, kill, restart, stop
+    "cloud::vm" => single_vm,
+    /// every node has the service address on `lo`: takeover and stop
+    "cloud::cluster" => cluster,
+}
 
 const VM: &str = "10.0.0.5";
 const TIMEOUT: Duration = Duration::from_secs(30);

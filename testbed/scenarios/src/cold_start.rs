@@ -4,11 +4,10 @@ use testbed_net::population::Population;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "restore::reboot_handovers",
-    description: "after three nodes reboot, a drain and a crash overtake the responses to the rekeys: no loss",
-    run: handovers,
-}];
+scenarios! {
+    /// after three nodes reboot, a drain and a crash overtake the responses to the rekeys: no loss
+    "restore::reboot_handovers" => handovers,
+}
 
 const TUNNELS: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(60);

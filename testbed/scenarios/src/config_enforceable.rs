@@ -6,23 +6,14 @@ use testbed_net::world::pontoon::CliOutput;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "config::refused",
-        description: "check, apply and rollback refuse what any live node cannot enforce, with the reason",
-        run: refused,
-    },
-    Scenario {
-        name: "config::last_enforceable",
-        description: "a node that cannot enforce a committed revision serves the one before, also after a restart",
-        run: last_enforceable,
-    },
-    Scenario {
-        name: "config::selectors",
-        description: "the last of 255 local_ts entries is reached, also after a rekey",
-        run: selectors,
-    },
-];
+scenarios! {
+    /// check, apply and rollback refuse what any live node cannot enforce, with the reason
+    "config::refused" => refused,
+    /// a node that cannot enforce a committed revision serves the one before, also after a restart
+    "config::last_enforceable" => last_enforceable,
+    /// the last of 255 local_ts entries is reached, also after a rekey
+    "config::selectors" => selectors,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

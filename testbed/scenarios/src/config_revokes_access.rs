@@ -5,23 +5,14 @@ use testbed_net::charon::Ppk;
 use super::config_enforceable::run_on_file;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "config::revoked",
-        description: "each way to withdraw access ends that tunnel only; replacing a secret, proposal or certificate ends none",
-        run: revoked,
-    },
-    Scenario {
-        name: "config::revoked_takeover",
-        description: "access that is withdrawn while the owner hangs ends on the node that takes over",
-        run: takeover,
-    },
-    Scenario {
-        name: "config::revoked_shared",
-        description: "a removed key ends its tunnel although a wildcard key or another PPK remains",
-        run: shared,
-    },
-];
+scenarios! {
+    /// each way to withdraw access ends that tunnel only; replacing a secret, proposal or certificate ends none
+    "config::revoked" => revoked,
+    /// access that is withdrawn while the owner hangs ends on the node that takes over
+    "config::revoked_takeover" => takeover,
+    /// a removed key ends its tunnel although a wildcard key or another PPK remains
+    "config::revoked_shared" => shared,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const BYSTANDER: &str = "keeper";

@@ -4,18 +4,12 @@ use std::fmt::Write as _;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "config::large_configuration",
-        description: "100,000 users and 10,000 connections are applied under traffic: no loss, no handover",
-        run: |env| large(env, "large.toml", &large_toml()),
-    },
-    Scenario {
-        name: "config::large_swanctl",
-        description: "the same configuration as a swanctl.conf",
-        run: |env| large(env, "swanctl.conf", &large_swanctl()),
-    },
-];
+scenarios! {
+    /// 100,000 users and 10,000 connections are applied under traffic: no loss, no handover
+    "config::large_configuration" => |env| large(env, "large.toml", &large_toml()),
+    /// the same configuration as a swanctl.conf
+    "config::large_swanctl" => |env| large(env, "swanctl.conf", &large_swanctl()),
+}
 
 const USERS: usize = 100_000;
 const CONNECTIONS: usize = 10_000;

@@ -8,28 +8,16 @@ use testbed_net::fixtures::single_node::{ESP, IKE};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "connect::gcm",
-        description: "connect, ping, 256 MiB down and up, AES-GCM",
-        run: connect,
-    },
-    Scenario {
-        name: "connect::chacha",
-        description: "connect, ping and transfer with ChaCha20-Poly1305 and Curve25519",
-        run: connect_chacha,
-    },
-    Scenario {
-        name: "connect::concurrent",
-        description: "the first packets after connecting arrive, twenty times",
-        run: at_once,
-    },
-    Scenario {
-        name: "connect::suites",
-        description: "every pair of IKE cipher, PRF, group, ESP suite and family",
-        run: suites,
-    },
-];
+scenarios! {
+    /// connect, ping, 256 MiB down and up, AES-GCM
+    "connect::gcm" => connect,
+    /// connect, ping and transfer with ChaCha20-Poly1305 and Curve25519
+    "connect::chacha" => connect_chacha,
+    /// the first packets after connecting arrive, twenty times
+    "connect::concurrent" => at_once,
+    /// every pair of IKE cipher, PRF, group, ESP suite and family
+    "connect::suites" => suites,
+}
 
 fn connect(env: &TestEnv) -> Result {
     large_transfer(env, IKE, ESP)

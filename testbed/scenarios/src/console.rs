@@ -7,18 +7,12 @@ use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "console::views",
-        description: "the console shows tunnels, refusals and a failover, needs a token off loopback, and marks stale data",
-        run: console,
-    },
-    Scenario {
-        name: "console::many_tunnels",
-        description: "the console pages and searches a large tunnel list, and its polls repeat no search",
-        run: many_tunnels,
-    },
-];
+scenarios! {
+    /// the console shows tunnels, refusals and a failover, needs a token off loopback, and marks stale data
+    "console::views" => console,
+    /// the console pages and searches a large tunnel list, and its polls repeat no search
+    "console::many_tunnels" => many_tunnels,
+}
 
 /// Identities that would create elements if the page parsed them. strongSwan reads a name with `=` as a DN.
 const MARKUP: &str = "<b><img>&amp;</b>@example.org";

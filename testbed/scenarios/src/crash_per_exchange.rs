@@ -25,43 +25,22 @@ use testbed_net::fixtures::cluster::{of_client, views};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "crash_in_exchange::connect",
-        description: "kills during IKE_SA_INIT and IKE_AUTH",
-        run: connect,
-    },
-    Scenario {
-        name: "crash_in_exchange::connect_certificate",
-        description: "kills during a fragmented IKE_AUTH with certificates",
-        run: connect_certificate,
-    },
-    Scenario {
-        name: "crash_in_exchange::rekey",
-        description: "kills during IKE SA and Child SA rekeys, from both sides",
-        run: rekey,
-    },
-    Scenario {
-        name: "crash_in_exchange::delete",
-        description: "kills during deletes, from both sides",
-        run: delete,
-    },
-    Scenario {
-        name: "crash_in_exchange::dpd_by_peer",
-        description: "kills during liveness checks by the client",
-        run: liveness,
-    },
-    Scenario {
-        name: "crash_in_exchange::dpd_by_gateway",
-        description: "kills during liveness checks by the gateway",
-        run: liveness_by_gateway,
-    },
-    Scenario {
-        name: "crash_in_exchange::five_nodes",
-        description: "kills during exchanges, with five nodes",
-        run: five_nodes,
-    },
-];
+scenarios! {
+    /// kills during IKE_SA_INIT and IKE_AUTH
+    "crash_in_exchange::connect" => connect,
+    /// kills during a fragmented IKE_AUTH with certificates
+    "crash_in_exchange::connect_certificate" => connect_certificate,
+    /// kills during IKE SA and Child SA rekeys, from both sides
+    "crash_in_exchange::rekey" => rekey,
+    /// kills during deletes, from both sides
+    "crash_in_exchange::delete" => delete,
+    /// kills during liveness checks by the client
+    "crash_in_exchange::dpd_by_peer" => liveness,
+    /// kills during liveness checks by the gateway
+    "crash_in_exchange::dpd_by_gateway" => liveness_by_gateway,
+    /// kills during exchanges, with five nodes
+    "crash_in_exchange::five_nodes" => five_nodes,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Exchange {

@@ -8,18 +8,12 @@ use std::collections::HashSet;
 use super::wire_checks::check_capture;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "restart::kill",
-        description: "kill -9 during a download, immediate restart",
-        run: kill_once,
-    },
-    Scenario {
-        name: "restart::kill_quickly",
-        description: "kill -9 four times, each 300 ms after the start",
-        run: kill_quickly,
-    },
-];
+scenarios! {
+    /// kill -9 during a download, immediate restart
+    "restart::kill" => kill_once,
+    /// kill -9 four times, each 300 ms after the start
+    "restart::kill_quickly" => kill_quickly,
+}
 
 const BYTES: u64 = 256 * MIB;
 

@@ -6,23 +6,14 @@ use testbed_net::world::http::Server;
 use super::certificate_rules::with_remote;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "crl::revoked",
-        description: "a fetched CRL: revoked clients lose their tunnels and cannot reconnect, also after a kill",
-        run: revoked,
-    },
-    Scenario {
-        name: "crl::distribution_point",
-        description: "the CRL that a certificate names: rejection at the first attempt, sharing, a kill, a restart",
-        run: distribution_point,
-    },
-    Scenario {
-        name: "crl::ldap",
-        description: "a CRL from OpenLDAP rejects a revoked client and admits another",
-        run: ldap,
-    },
-];
+scenarios! {
+    /// a fetched CRL: revoked clients lose their tunnels and cannot reconnect, also after a kill
+    "crl::revoked" => revoked,
+    /// the CRL that a certificate names: rejection at the first attempt, sharing, a kill, a restart
+    "crl::distribution_point" => distribution_point,
+    /// a CRL from OpenLDAP rejects a revoked client and admits another
+    "crl::ldap" => ldap,
+}
 
 const BOB: &str = "bob";
 const PORT: u16 = 8080;

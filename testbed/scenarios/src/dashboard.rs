@@ -10,11 +10,10 @@ use testbed_support::root;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "monitoring::dashboard",
-    description: "Prometheus scrapes a cluster through a move and a failover; all dashboard queries are right",
-    run: dashboard,
-}];
+scenarios! {
+    /// Prometheus scrapes a cluster through a move and a failover; all dashboard queries are right
+    "monitoring::dashboard" => dashboard,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -11,11 +11,10 @@ use testbed_net::world::echo;
 use super::failover_replay::{esp_of_client, replay_all};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "delete::stays_deleted",
-    description: "a deleted SA stays deleted after a kill of each node and a replay",
-    run: deleted,
-}];
+scenarios! {
+    /// a deleted SA stays deleted after a kill of each node and a replay
+    "delete::stays_deleted" => deleted,
+}
 
 const BOB: &str = "bob";
 

@@ -6,11 +6,10 @@ use testbed_net::world::flood::Flood;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "troubleshooting::diagnose",
-    description: "any node names the true cause for each kind of misconfigured client, also after a flood",
-    run: diagnose,
-}];
+scenarios! {
+    /// any node names the true cause for each kind of misconfigured client, also after a flood
+    "troubleshooting::diagnose" => diagnose,
+}
 
 const PASSWORD: &str = "through the looking-glass";
 /// Longer than the life of a half-open SA.

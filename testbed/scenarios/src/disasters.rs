@@ -8,33 +8,18 @@ use testbed_net::world::capture::Capture;
 use super::runbook::Runbook;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "disasters::one_node",
-        description: "runbook: a new machine replaces a lost one",
-        run: one_node,
-    },
-    Scenario {
-        name: "disasters::one_disk",
-        description: "runbook: a node with a damaged disk joins again",
-        run: one_disk,
-    },
-    Scenario {
-        name: "disasters::majority",
-        description: "runbook: a survivor that is behind recovers; the old nodes stop and join again",
-        run: majority,
-    },
-    Scenario {
-        name: "disasters::chaos_recover",
-        description: "a partitioned node recovers while the others keep serving, and is killed meanwhile",
-        run: |env| crate::chaos::recover::run(env, env.choose(3, 5), 4),
-    },
-    Scenario {
-        name: "disasters::everything",
-        description: "runbook: all disks are lost; bad backups change nothing, and a good one restores the cluster",
-        run: everything,
-    },
-];
+scenarios! {
+    /// runbook: a new machine replaces a lost one
+    "disasters::one_node" => one_node,
+    /// runbook: a node with a damaged disk joins again
+    "disasters::one_disk" => one_disk,
+    /// runbook: a survivor that is behind recovers; the old nodes stop and join again
+    "disasters::majority" => majority,
+    /// a partitioned node recovers while the others keep serving, and is killed meanwhile
+    "disasters::chaos_recover" => |env| crate::chaos::recover::run(env, env.choose(3, 5), 4),
+    /// runbook: all disks are lost; bad backups change nothing, and a good one restores the cluster
+    "disasters::everything" => everything,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -6,11 +6,10 @@ use std::process::Command;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "restart::disk_full",
-    description: "no space for the log: the node exits with a clear error, and the same SAs resume",
-    run: disk_full,
-}];
+scenarios! {
+    /// no space for the log: the node exits with a clear error, and the same SAs resume
+    "restart::disk_full" => disk_full,
+}
 
 /// Large enough for a log, small enough to fill.
 const DISK: &str = "size=8m";

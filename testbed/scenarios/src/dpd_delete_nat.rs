@@ -2,55 +2,30 @@
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "dpd::by_peer", description: "liveness checks by the client", run: liveness_by_client },
-    Scenario {
-        name: "dpd::by_gateway",
-        description: "liveness checks by the gateway; a dead client's SA is deleted",
-        run: liveness_by_gateway,
-    },
-    Scenario {
-        name: "delete::by_either_side",
-        description: "deletes by the client and by the gateway",
-        run: delete,
-    },
-    Scenario {
-        name: "connect::same_address",
-        description: "a reconnecting client gets its previous inner address",
-        run: same_address,
-    },
-    Scenario { name: "nat::two_clients", description: "two clients behind one NAT", run: behind_nat },
-    Scenario {
-        name: "rejected::wrong_psk",
-        description: "a wrong secret: AUTHENTICATION_FAILED",
-        run: wrong_psk,
-    },
-    Scenario {
-        name: "rejected::wrong_identity",
-        description: "an unknown identity: AUTHENTICATION_FAILED",
-        run: wrong_identity,
-    },
-    Scenario {
-        name: "rejected::no_ike_proposal",
-        description: "no common IKE suite: NO_PROPOSAL_CHOSEN",
-        run: no_ike_proposal,
-    },
-    Scenario {
-        name: "rejected::no_esp_proposal",
-        description: "no common ESP suite: NO_PROPOSAL_CHOSEN",
-        run: no_esp_proposal,
-    },
-    Scenario {
-        name: "rejected::foreign_network",
-        description: "selectors outside the configured networks: TS_UNACCEPTABLE",
-        run: foreign_network,
-    },
-    Scenario {
-        name: "rejected::empty_pool",
-        description: "no address left: INTERNAL_ADDRESS_FAILURE",
-        run: empty_pool,
-    },
-];
+scenarios! {
+    /// liveness checks by the client
+    "dpd::by_peer" => liveness_by_client,
+    /// liveness checks by the gateway; a dead client's SA is deleted
+    "dpd::by_gateway" => liveness_by_gateway,
+    /// deletes by the client and by the gateway
+    "delete::by_either_side" => delete,
+    /// a reconnecting client gets its previous inner address
+    "connect::same_address" => same_address,
+    /// two clients behind one NAT
+    "nat::two_clients" => behind_nat,
+    /// a wrong secret: AUTHENTICATION_FAILED
+    "rejected::wrong_psk" => wrong_psk,
+    /// an unknown identity: AUTHENTICATION_FAILED
+    "rejected::wrong_identity" => wrong_identity,
+    /// no common IKE suite: NO_PROPOSAL_CHOSEN
+    "rejected::no_ike_proposal" => no_ike_proposal,
+    /// no common ESP suite: NO_PROPOSAL_CHOSEN
+    "rejected::no_esp_proposal" => no_esp_proposal,
+    /// selectors outside the configured networks: TS_UNACCEPTABLE
+    "rejected::foreign_network" => foreign_network,
+    /// no address left: INTERNAL_ADDRESS_FAILURE
+    "rejected::empty_pool" => empty_pool,
+}
 
 fn liveness_by_client(env: &TestEnv) -> Result {
     let gateway = Gateway::default();

@@ -2,23 +2,14 @@
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "drain::announce",
-        description: "repeated drains under load: 0 lost, 0 duplicated",
-        run: drain,
-    },
-    Scenario {
-        name: "drain::move_segment",
-        description: "one segment moved back and forth under load: 0 lost, 0 duplicated",
-        run: move_segment,
-    },
-    Scenario {
-        name: "drain::shared_mac",
-        description: "drains with steering by a shared MAC: 0 lost, 0 duplicated",
-        run: drain_shared_mac,
-    },
-];
+scenarios! {
+    /// repeated drains under load: 0 lost, 0 duplicated
+    "drain::announce" => drain,
+    /// one segment moved back and forth under load: 0 lost, 0 duplicated
+    "drain::move_segment" => move_segment,
+    /// drains with steering by a shared MAC: 0 lost, 0 duplicated
+    "drain::shared_mac" => drain_shared_mac,
+}
 
 /// Number of concurrent probe streams.
 const STREAMS: usize = 4;

@@ -4,18 +4,12 @@ use super::certificates;
 use super::crash_per_exchange::node_of_new_client;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "eap::mschapv2",
-        description: "EAP-MSCHAPv2: a valid password, a wrong one, an unknown user",
-        run: passwords,
-    },
-    Scenario {
-        name: "eap::mschapv2_kill",
-        description: "the owner is killed between two IKE_AUTH messages of EAP-MSCHAPv2",
-        run: kill,
-    },
-];
+scenarios! {
+    /// EAP-MSCHAPv2: a valid password, a wrong one, an unknown user
+    "eap::mschapv2" => passwords,
+    /// the owner is killed between two IKE_AUTH messages of EAP-MSCHAPv2
+    "eap::mschapv2_kill" => kill,
+}
 
 pub(super) const PASSWORD: &str = "through the looking-glass";
 /// Time allowed for all of the client's retransmissions.

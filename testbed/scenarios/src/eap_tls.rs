@@ -8,18 +8,12 @@ use super::certificates::unacceptable;
 use super::eap_mschapv2::{kill_after, settings};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "eap::tls",
-        description: "EAP-TLS: rekeys, owners killed during and after the handshake, invalid certificates",
-        run: certificates,
-    },
-    Scenario {
-        name: "eap::only",
-        description: "EAP-TLS alone authenticates both sides",
-        run: eap_only_authentication,
-    },
-];
+scenarios! {
+    /// EAP-TLS: rekeys, owners killed during and after the handshake, invalid certificates
+    "eap::tls" => certificates,
+    /// EAP-TLS alone authenticates both sides
+    "eap::only" => eap_only_authentication,
+}
 
 /// The name that the client expects of the TLS server, which is the gateway itself.
 const GATEWAY: &str = "gw";

@@ -17,23 +17,14 @@ use testbed_support::{netns, root};
 use super::cloud_vm::manual_example;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "ecmp::failures",
-        description: "BIRD announces a node only while it is ready: silence, kill, loss of quorum",
-        run: failures,
-    },
-    Scenario {
-        name: "ecmp::maintenance",
-        description: "BIRD withdraws a node that is drained, stopped or hung",
-        run: maintenance,
-    },
-    Scenario {
-        name: "ecmp::firewall",
-        description: "`ct state invalid drop` on nodes in different subnets, with the manual's exemption",
-        run: firewall,
-    },
-];
+scenarios! {
+    /// BIRD announces a node only while it is ready: silence, kill, loss of quorum
+    "ecmp::failures" => failures,
+    /// BIRD withdraws a node that is drained, stopped or hung
+    "ecmp::maintenance" => maintenance,
+    /// `ct state invalid drop` on nodes in different subnets, with the manual's exemption
+    "ecmp::firewall" => firewall,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);

@@ -6,11 +6,10 @@ use testbed_support::exec::{Daemon, tail};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "monitoring::events_and_log",
-    description: "events of all nodes through restarts, each once; log levels at run time; a quiet debug level",
-    run: events_and_log,
-}];
+scenarios! {
+    /// events of all nodes through restarts, each once; log levels at run time; a quiet debug level
+    "monitoring::events_and_log" => events_and_log,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

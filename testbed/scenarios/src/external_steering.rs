@@ -5,11 +5,10 @@ use testbed_net::world::spray;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "steering::external",
-    description: "each packet routed to a random node: connect, rekey, kill, drain",
-    run: sprayed,
-}];
+scenarios! {
+    /// each packet routed to a random node: connect, rekey, kill, drain
+    "steering::external" => sprayed,
+}
 
 const BYTES: u64 = 16 * MIB;
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);

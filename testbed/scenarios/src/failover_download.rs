@@ -9,58 +9,28 @@ use testbed_support::outcome::Context as _;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "failover::owner_killed",
-        description: "kill -9 of the tunnel's owner during a download",
-        run: owner_killed,
-    },
-    Scenario {
-        name: "failover::leader_killed",
-        description: "kill -9 of a leader that owns the tunnel",
-        run: leader_killed,
-    },
-    Scenario {
-        name: "failover::other_leader_killed",
-        description: "kill -9 of a leader that does not own the tunnel",
-        run: other_leader_killed,
-    },
-    Scenario {
-        name: "failover::cut_off",
-        description: "all links of the owner go down, then up again",
-        run: cut_off,
-    },
-    Scenario {
-        name: "failover::interface_down",
-        description: "only the owner's outer link goes down, then up again",
-        run: interface_down,
-    },
-    Scenario {
-        name: "failover::stopped",
-        description: "the owner's process is suspended, then resumed",
-        run: stopped,
-    },
-    Scenario {
-        name: "failover::drained",
-        description: "the owner is drained during a download without packet loss",
-        run: drained,
-    },
-    Scenario {
-        name: "failover::five_nodes",
-        description: "kill -9 of the owner among five nodes",
-        run: five_nodes,
-    },
-    Scenario {
-        name: "failover::seven_nodes",
-        description: "kill -9 of the owner among seven nodes",
-        run: seven_nodes,
-    },
-    Scenario {
-        name: "failover::shared_mac",
-        description: "kill -9 of the owner, steering by a shared MAC",
-        run: shared_mac,
-    },
-];
+scenarios! {
+    /// kill -9 of the tunnel's owner during a download
+    "failover::owner_killed" => owner_killed,
+    /// kill -9 of a leader that owns the tunnel
+    "failover::leader_killed" => leader_killed,
+    /// kill -9 of a leader that does not own the tunnel
+    "failover::other_leader_killed" => other_leader_killed,
+    /// all links of the owner go down, then up again
+    "failover::cut_off" => cut_off,
+    /// only the owner's outer link goes down, then up again
+    "failover::interface_down" => interface_down,
+    /// the owner's process is suspended, then resumed
+    "failover::stopped" => stopped,
+    /// the owner is drained during a download without packet loss
+    "failover::drained" => drained,
+    /// kill -9 of the owner among five nodes
+    "failover::five_nodes" => five_nodes,
+    /// kill -9 of the owner among seven nodes
+    "failover::seven_nodes" => seven_nodes,
+    /// kill -9 of the owner, steering by a shared MAC
+    "failover::shared_mac" => shared_mac,
+}
 
 /// Download size, chosen to take at least two seconds on the test machines.
 const BYTES: u64 = 96 * MIB;

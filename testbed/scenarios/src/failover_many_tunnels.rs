@@ -8,28 +8,16 @@ use testbed_net::fixtures::tunnels::Tunnels;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "failover_many::random_kills",
-        description: "many tunnels with traffic while random nodes are killed and restarted",
-        run: random_kills,
-    },
-    Scenario {
-        name: "failover_many::five_nodes",
-        description: "random kills and restarts with five nodes",
-        run: five_nodes,
-    },
-    Scenario {
-        name: "failover_many::same_node_again",
-        description: "kill -9 and restart within 300 ms: fresh incarnation, epoch and block",
-        run: same_node_again,
-    },
-    Scenario {
-        name: "failover_many::one_user",
-        description: "many devices of one user connect at once: each gets its own address without delay",
-        run: one_user,
-    },
-];
+scenarios! {
+    /// many tunnels with traffic while random nodes are killed and restarted
+    "failover_many::random_kills" => random_kills,
+    /// random kills and restarts with five nodes
+    "failover_many::five_nodes" => five_nodes,
+    /// kill -9 and restart within 300 ms: fresh incarnation, epoch and block
+    "failover_many::same_node_again" => same_node_again,
+    /// many devices of one user connect at once: each gets its own address without delay
+    "failover_many::one_user" => one_user,
+}
 
 /// Probe interval in each tunnel.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,28 +12,16 @@ use testbed_checkers::pcap;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "replay::bounded",
-        description: "a replay after a crash stays within the bound",
-        run: bounded,
-    },
-    Scenario {
-        name: "replay::strict",
-        description: "no replayed packet is accepted after a crash",
-        run: strict,
-    },
-    Scenario {
-        name: "replay::drained",
-        description: "no replayed packet is accepted after a planned move",
-        run: drained,
-    },
-    Scenario {
-        name: "replay::five_nodes",
-        description: "a replay after a crash, with five nodes",
-        run: five_nodes,
-    },
-];
+scenarios! {
+    /// a replay after a crash stays within the bound
+    "replay::bounded" => bounded,
+    /// no replayed packet is accepted after a crash
+    "replay::strict" => strict,
+    /// no replayed packet is accepted after a planned move
+    "replay::drained" => drained,
+    /// a replay after a crash, with five nodes
+    "replay::five_nodes" => five_nodes,
+}
 
 /// Probe interval before the crash.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);

@@ -8,23 +8,14 @@ use super::external_steering::set_next_hops;
 use super::forwarding::separate_owner_from_holder;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "firewall::announce",
-        description: "`ct state invalid drop`, then a default-drop policy: before and after a takeover",
-        run: |env| firewalls(env, "announce"),
-    },
-    Scenario {
-        name: "firewall::shared_mac",
-        description: "the same firewalls with steering by a shared MAC",
-        run: |env| firewalls(env, "shared-mac"),
-    },
-    Scenario {
-        name: "firewall::external",
-        description: "the same firewalls with routers that send only to other nodes than the owner",
-        run: |env| firewalls(env, "external"),
-    },
-];
+scenarios! {
+    /// `ct state invalid drop`, then a default-drop policy: before and after a takeover
+    "firewall::announce" => |env| firewalls(env, "announce"),
+    /// the same firewalls with steering by a shared MAC
+    "firewall::shared_mac" => |env| firewalls(env, "shared-mac"),
+    /// the same firewalls with routers that send only to other nodes than the owner
+    "firewall::external" => |env| firewalls(env, "external"),
+}
 
 const DROP_INVALID: &str = "policy accept; ct state invalid drop;";
 

@@ -11,28 +11,16 @@ use testbed_support::now_us;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "forwarding::in_kernel",
-        description: "the owner does not hold the address: nothing is relayed, also after drains and takeovers",
-        run: forward,
-    },
-    Scenario {
-        name: "forwarding::mixed",
-        description: "an aggregate with SPIs of three nodes, and a fragmented packet, reach their owners",
-        run: mixed,
-    },
-    Scenario {
-        name: "forwarding::paused",
-        description: "the holder is paused: its kernel stops forwarding within a lease time",
-        run: paused,
-    },
-    Scenario {
-        name: "forwarding::fallback",
-        description: "probes are blocked, then the table is refused: the relay serves, with a notice",
-        run: fallback,
-    },
-];
+scenarios! {
+    /// the owner does not hold the address: nothing is relayed, also after drains and takeovers
+    "forwarding::in_kernel" => forward,
+    /// an aggregate with SPIs of three nodes, and a fragmented packet, reach their owners
+    "forwarding::mixed" => mixed,
+    /// the holder is paused: its kernel stops forwarding within a lease time
+    "forwarding::paused" => paused,
+    /// probes are blocked, then the table is refused: the relay serves, with a notice
+    "forwarding::fallback" => fallback,
+}
 
 const RELAYED: &str = "pontoon_esp_relayed_packets_total";
 const FORWARDED: &str = "pontoon_kernel_forwarded_packets_total";

@@ -14,28 +14,16 @@ use super::external_steering::set_next_hops;
 use super::firewall::check_responds;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "full_tunnel::announce",
-        description: "connections through NAT on the next hop survive a drain and a takeover",
-        run: |env| full_tunnel(env, "announce"),
-    },
-    Scenario {
-        name: "full_tunnel::shared_mac",
-        description: "the same with steering by a shared MAC",
-        run: |env| full_tunnel(env, "shared-mac"),
-    },
-    Scenario {
-        name: "full_tunnel::external",
-        description: "the same with routers that spread packets over the nodes",
-        run: |env| full_tunnel(env, "external"),
-    },
-    Scenario {
-        name: "full_tunnel::doctor_nat",
-        description: "doctor warns of source NAT in nftables and both kinds of iptables",
-        run: doctor,
-    },
-];
+scenarios! {
+    /// connections through NAT on the next hop survive a drain and a takeover
+    "full_tunnel::announce" => |env| full_tunnel(env, "announce"),
+    /// the same with steering by a shared MAC
+    "full_tunnel::shared_mac" => |env| full_tunnel(env, "shared-mac"),
+    /// the same with routers that spread packets over the nodes
+    "full_tunnel::external" => |env| full_tunnel(env, "external"),
+    /// doctor warns of source NAT in nftables and both kinds of iptables
+    "full_tunnel::doctor_nat" => doctor,
+}
 
 const WEB_SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,33 +10,18 @@ use testbed_net::world::monitor::Monitor;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "health::certificates",
-        description: "the gateway certificate and a CA certificate near their expiry, expire, and are renewed",
-        run: certificates,
-    },
-    Scenario {
-        name: "health::pool",
-        description: "a pool becomes nearly full, full, and free again",
-        run: pool,
-    },
-    Scenario {
-        name: "health::gauges",
-        description: "each node counts only the SAs of its own segments",
-        run: gauges,
-    },
-    Scenario {
-        name: "health::half_open",
-        description: "a flood of IKE_SA_INIT raises half-open-flood",
-        run: half_open,
-    },
-    Scenario {
-        name: "health::readiness",
-        description: "a full disk and a lost link fail /healthz, /readyz and `status --check` alike",
-        run: readiness,
-    },
-];
+scenarios! {
+    /// the gateway certificate and a CA certificate near their expiry, expire, and are renewed
+    "health::certificates" => certificates,
+    /// a pool becomes nearly full, full, and free again
+    "health::pool" => pool,
+    /// each node counts only the SAs of its own segments
+    "health::gauges" => gauges,
+    /// a flood of IKE_SA_INIT raises half-open-flood
+    "health::half_open" => half_open,
+    /// a full disk and a lost link fail /healthz, /readyz and `status --check` alike
+    "health::readiness" => readiness,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -11,33 +11,18 @@ use super::host_reconcile::{TIMEOUT, wait_healthy, wait_unhealthy, wait_warning}
 use super::wire_checks::send_probes;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "host::ranges",
-        description: "address ranges in remote_ts are routed and guarded",
-        run: ranges,
-    },
-    Scenario {
-        name: "host::repair",
-        description: "removed routes and a changed guard are restored",
-        run: repair,
-    },
-    Scenario {
-        name: "host::networkd",
-        description: "systemd-networkd removes the blackholes, also after a crash",
-        run: networkd,
-    },
-    Scenario {
-        name: "host::other_routes",
-        description: "routes of other programs inside a tunnel network",
-        run: other_routes,
-    },
-    Scenario {
-        name: "host::calico",
-        description: "routes with protocol 80 stay; old blackholes and `leave` clean up",
-        run: calico,
-    },
-];
+scenarios! {
+    /// address ranges in remote_ts are routed and guarded
+    "host::ranges" => ranges,
+    /// removed routes and a changed guard are restored
+    "host::repair" => repair,
+    /// systemd-networkd removes the blackholes, also after a crash
+    "host::networkd" => networkd,
+    /// routes of other programs inside a tunnel network
+    "host::other_routes" => other_routes,
+    /// routes with protocol 80 stay; old blackholes and `leave` clean up
+    "host::calico" => calico,
+}
 
 const GUARD: &str = "inet pontoon_guard";
 const IN_POOLS: [&str; 2] = ["10.99.0.77", "fd00:99::77"];

@@ -8,28 +8,16 @@ use testbed_net::world::{INSIDE, INSIDE6, NODE};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "host_reconcile::announce",
-        description: "devices, MAC, TUN, addresses and routes change",
-        run: |env| repairs(env, "announce"),
-    },
-    Scenario {
-        name: "host_reconcile::shared_mac",
-        description: "host changes in mode shared-mac",
-        run: |env| repairs(env, "shared-mac"),
-    },
-    Scenario {
-        name: "host_reconcile::external",
-        description: "host changes in mode external",
-        run: |env| repairs(env, "external"),
-    },
-    Scenario {
-        name: "host_reconcile::hand_over",
-        description: "a node that cannot forward gives up its segments and the address",
-        run: hand_over,
-    },
-];
+scenarios! {
+    /// devices, MAC, TUN, addresses and routes change
+    "host_reconcile::announce" => |env| repairs(env, "announce"),
+    /// host changes in mode shared-mac
+    "host_reconcile::shared_mac" => |env| repairs(env, "shared-mac"),
+    /// host changes in mode external
+    "host_reconcile::external" => |env| repairs(env, "external"),
+    /// a node that cannot forward gives up its segments and the address
+    "host_reconcile::hand_over" => hand_over,
+}
 
 /// Well below the 30 s or more after which a neighbour cache would recover on its own.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,23 +8,14 @@ use testbed_support::exec::Daemon;
 use super::host_reconcile::{TIMEOUT, wait_healthy, wait_traffic, wait_warning};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "host::sysctl_file",
-        description: "kernel defaults and the shipped sysctl file give a correct cluster",
-        run: sysctl_file,
-    },
-    Scenario {
-        name: "host::capability",
-        description: "CAP_NET_BIND_SERVICE is missing: harmless, then reported",
-        run: capability,
-    },
-    Scenario {
-        name: "host::mld",
-        description: "an IPv6 service address behind a snooping bridge with a querier",
-        run: mld,
-    },
-];
+scenarios! {
+    /// kernel defaults and the shipped sysctl file give a correct cluster
+    "host::sysctl_file" => sysctl_file,
+    /// CAP_NET_BIND_SERVICE is missing: harmless, then reported
+    "host::capability" => capability,
+    /// an IPv6 service address behind a snooping bridge with a querier
+    "host::mld" => mld,
+}
 
 const KERNEL_DEFAULTS: [&str; 4] = [
     "net.ipv4.ip_forward",

@@ -9,11 +9,10 @@ use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "monitoring::idle_http_clients",
-    description: "idle HTTP connections are bounded and closed; the listeners recover from EMFILE",
-    run: idle_connections,
-}];
+scenarios! {
+    /// idle HTTP connections are bounded and closed; the listeners recover from EMFILE
+    "monitoring::idle_http_clients" => idle_connections,
+}
 
 const DESCRIPTORS: usize = 256;
 const CONNECTIONS: usize = 300;

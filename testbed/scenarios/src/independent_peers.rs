@@ -7,28 +7,16 @@ use testbed_net::world::content;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "interop::strongswan",
-        description: "strongSwan on the kernel's ESP: protocol 50, ESN, failover, rekey",
-        run: strongswan,
-    },
-    Scenario {
-        name: "interop::libreswan",
-        description: "a Libreswan client: protocol 50, ESN, failover, a MOBIKE move",
-        run: libreswan,
-    },
-    Scenario {
-        name: "interop::libreswan_subnets",
-        description: "Libreswan narrows our child to one pair of networks; the gateway requests the others",
-        run: libreswan_subnets,
-    },
-    Scenario {
-        name: "interop::openiked",
-        description: "an OpenIKED client `from dynamic`: protocol 50, failover, an IKE SA rekey",
-        run: openiked,
-    },
-];
+scenarios! {
+    /// strongSwan on the kernel's ESP: protocol 50, ESN, failover, rekey
+    "interop::strongswan" => strongswan,
+    /// a Libreswan client: protocol 50, ESN, failover, a MOBIKE move
+    "interop::libreswan" => libreswan,
+    /// Libreswan narrows our child to one pair of networks; the gateway requests the others
+    "interop::libreswan_subnets" => libreswan_subnets,
+    /// an OpenIKED client `from dynamic`: protocol 50, failover, an IKE SA rekey
+    "interop::openiked" => openiked,
+}
 
 /// Allows for emulation on a busy host, and for the 75 s during which the gateway retransmits a request.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -5,11 +5,10 @@ use testbed_net::world::flood::Flood;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "load::init_flood",
-    description: "10,000 spoofed IKE_SA_INIT a second for ten seconds",
-    run: flood,
-}];
+scenarios! {
+    /// 10,000 spoofed IKE_SA_INIT a second for ten seconds
+    "load::init_flood" => flood,
+}
 
 fn flood(env: &TestEnv) -> Result {
     let connected = Connected::new(env)?;

@@ -15,38 +15,20 @@ use testbed_net::world::switch::Impairment;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "initiator::start_psk",
-        description: "a permanent tunnel: the peer closes it, goes down and returns",
-        run: always,
-    },
-    Scenario {
-        name: "initiator::start_certificate",
-        description: "initiator with certificates and fragmentation; an untrusted responder is rejected",
-        run: by_certificate,
-    },
-    Scenario {
-        name: "initiator::start_trap",
-        description: "a packet triggers the tunnel and is not lost",
-        run: trap,
-    },
-    Scenario {
-        name: "initiator::start_both",
-        description: "both sides initiate at once: one tunnel remains",
-        run: both,
-    },
-    Scenario {
-        name: "initiator::start_crossed",
-        description: "both sides initiate with an 80 ms round trip: two IKE SAs come up, one tunnel remains",
-        run: crossed,
-    },
-    Scenario {
-        name: "initiator::start_kill",
-        description: "the owner is killed during and after IKE_AUTH: the same tunnel continues",
-        run: kill,
-    },
-];
+scenarios! {
+    /// a permanent tunnel: the peer closes it, goes down and returns
+    "initiator::start_psk" => always,
+    /// initiator with certificates and fragmentation; an untrusted responder is rejected
+    "initiator::start_certificate" => by_certificate,
+    /// a packet triggers the tunnel and is not lost
+    "initiator::start_trap" => trap,
+    /// both sides initiate at once: one tunnel remains
+    "initiator::start_both" => both,
+    /// both sides initiate with an 80 ms round trip: two IKE SAs come up, one tunnel remains
+    "initiator::start_crossed" => crossed,
+    /// the owner is killed during and after IKE_AUTH: the same tunnel continues
+    "initiator::start_kill" => kill,
+}
 
 pub(super) const BRANCH: &str = "branch";
 const SITE: &str = "10.20.0.0/24";

@@ -6,11 +6,10 @@ use testbed_net::fixtures::single_node::{ESP, IKE};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "config::ipsec_conf",
-    description: "strongSwan connects to a cluster configured from an ipsec.conf; export, import and apply change nothing",
-    run,
-}];
+scenarios! {
+    /// strongSwan connects to a cluster configured from an ipsec.conf; export, import and apply change nothing
+    "config::ipsec_conf" => run,
+}
 
 fn conf() -> String {
     format!(

@@ -5,11 +5,10 @@ use raft::join::JoinToken;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "membership::join_refusals",
-    description: "bad token, wrong cluster, removed member: the join is refused and both sides log it",
-    run: join_refusals,
-}];
+scenarios! {
+    /// bad token, wrong cluster, removed member: the join is refused and both sides log it
+    "membership::join_refusals" => join_refusals,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TTL: &str = "1s";

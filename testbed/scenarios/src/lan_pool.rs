@@ -8,23 +8,14 @@ use testbed_net::world::spray;
 use super::external_steering::set_next_hops;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "lan_pool::announce",
-        description: "ARP and ND for leased addresses only, through a move, a rekey and a takeover",
-        run: |env| lan_pool(env, "announce"),
-    },
-    Scenario {
-        name: "lan_pool::shared_mac",
-        description: "the same with steering by a shared MAC",
-        run: |env| lan_pool(env, "shared-mac"),
-    },
-    Scenario {
-        name: "lan_pool::external",
-        description: "the same with a router on the outside",
-        run: |env| lan_pool(env, "external"),
-    },
-];
+scenarios! {
+    /// ARP and ND for leased addresses only, through a move, a rekey and a takeover
+    "lan_pool::announce" => |env| lan_pool(env, "announce"),
+    /// the same with steering by a shared MAC
+    "lan_pool::shared_mac" => |env| lan_pool(env, "shared-mac"),
+    /// the same with a router on the outside
+    "lan_pool::external" => |env| lan_pool(env, "external"),
+}
 
 const POOLS: [&str; 2] = ["10.10.0.129-10.10.0.200", "fd00:10::100/120"];
 const BOB: &str = "bob";

@@ -3,6 +3,14 @@
 //! A scenario is a script: set up, act, check. Each builds its own network, so any can run alone: `cargo netns radius`
 //! runs all whose name starts with `radius`.
 
+/// Defines a module's `LIST` for [`all`]. An entry is its description as a doc comment, then `"name" => function,`.
+macro_rules! scenarios {
+    ($($(#[doc = $line:literal])+ $name:literal => $run:expr,)+) => {
+        pub(super) const LIST: &[crate::Scenario] =
+            &[$(crate::Scenario { name: $name, description: concat!($($line),+).trim_ascii(), run: $run }),+];
+    };
+}
+
 mod address_change;
 mod alerts;
 mod baseline;

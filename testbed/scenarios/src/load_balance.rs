@@ -7,11 +7,10 @@ use testbed_net::fixtures::tunnels::Tunnels;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "load::balance",
-    description: "six flows on one node are spread by load and then stay: 0 lost, 0 duplicated",
-    run: balance,
-}];
+scenarios! {
+    /// six flows on one node are spread by load and then stay: 0 lost, 0 duplicated
+    "load::balance" => balance,
+}
 
 /// Enough tunnels that one of three nodes has `FLOWS` of them in different segments.
 const TUNNELS: usize = 24;

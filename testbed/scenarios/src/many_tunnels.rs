@@ -4,11 +4,10 @@ use testbed_net::fixtures::tunnels::Tunnels;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "load::two_hundred_tunnels",
-    description: "200 tunnels at once, each with traffic",
-    run: two_hundred,
-}];
+scenarios! {
+    /// 200 tunnels at once, each with traffic
+    "load::two_hundred_tunnels" => two_hundred,
+}
 
 const TUNNELS: usize = 200;
 fn two_hundred(env: &TestEnv) -> Result {

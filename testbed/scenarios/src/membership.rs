@@ -6,48 +6,24 @@ use testbed_net::world::disk::{DiskFault, DiskFaultGuard};
 use crate::chaos;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "membership::grow_and_shrink",
-        description: "3, 5, 7, 3 nodes by join and leave under load: 0 lost, 0 duplicated",
-        run: grow_and_shrink,
-    },
-    Scenario {
-        name: "membership::rolling_restart",
-        description: "every node stopped and started under load: 0 lost, 0 duplicated",
-        run: rolling_restart,
-    },
-    Scenario {
-        name: "membership::leader_stops",
-        description: "a stopping leader waits for a new leader, even if the other disks are slow (strace)",
-        run: leader_stops,
-    },
-    Scenario {
-        name: "membership::drain_and_remove",
-        description: "a dead node is removed, the rest drained and undrained under load: 0 lost, 0 duplicated",
-        run: drain_and_remove,
-    },
-    Scenario {
-        name: "membership::leave_again",
-        description: "leave: refused if it would lose quorum, repeated after an interruption, run after a removal",
-        run: leave_again,
-    },
-    Scenario {
-        name: "membership::repeated_commands",
-        description: "join, drain, undrain, members remove: interrupted, repeated, refused when a precondition fails",
-        run: repeated_commands,
-    },
-    Scenario {
-        name: "membership::leave_beside_hung",
-        description: "leave completes while another node, leader or follower, is suspended",
-        run: leave_with_hung_node,
-    },
-    Scenario {
-        name: "membership::undrain_hung_leader",
-        description: "a command that was forwarded to a suspended leader is repeated with the next leader",
-        run: undrain_with_hung_leader,
-    },
-];
+scenarios! {
+    /// 3, 5, 7, 3 nodes by join and leave under load: 0 lost, 0 duplicated
+    "membership::grow_and_shrink" => grow_and_shrink,
+    /// every node stopped and started under load: 0 lost, 0 duplicated
+    "membership::rolling_restart" => rolling_restart,
+    /// a stopping leader waits for a new leader, even if the other disks are slow (strace)
+    "membership::leader_stops" => leader_stops,
+    /// a dead node is removed, the rest drained and undrained under load: 0 lost, 0 duplicated
+    "membership::drain_and_remove" => drain_and_remove,
+    /// leave: refused if it would lose quorum, repeated after an interruption, run after a removal
+    "membership::leave_again" => leave_again,
+    /// join, drain, undrain, members remove: interrupted, repeated, refused when a precondition fails
+    "membership::repeated_commands" => repeated_commands,
+    /// leave completes while another node, leader or follower, is suspended
+    "membership::leave_beside_hung" => leave_with_hung_node,
+    /// a command that was forwarded to a suspended leader is repeated with the next leader
+    "membership::undrain_hung_leader" => undrain_with_hung_leader,
+}
 
 /// Probe interval in each tunnel.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);

@@ -12,18 +12,12 @@ use testbed_net::charon::IkeSa;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "mobike::address_update",
-        description: "the client changes its address during a download, which continues",
-        run: roam,
-    },
-    Scenario {
-        name: "mobike::kill",
-        description: "the client changes its address, and the owner is killed within 50 ms",
-        run: kill,
-    },
-];
+scenarios! {
+    /// the client changes its address during a download, which continues
+    "mobike::address_update" => roam,
+    /// the client changes its address, and the owner is killed within 50 ms
+    "mobike::kill" => kill,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);

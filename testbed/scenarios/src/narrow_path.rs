@@ -10,28 +10,16 @@ use testbed_support::netns;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "narrow_path::pmtu_announce",
-        description: "downloads over a narrow path; the holder passes ICMP to the owner, also after a takeover",
-        run: |env| discovery(env, "announce"),
-    },
-    Scenario {
-        name: "narrow_path::pmtu_shared_mac",
-        description: "downloads over a narrow path with shared-mac steering",
-        run: |env| discovery(env, "shared-mac"),
-    },
-    Scenario {
-        name: "narrow_path::pmtu_external",
-        description: "downloads over a narrow path; the router sends ICMP to a node that is not the owner",
-        run: |env| discovery(env, "external"),
-    },
-    Scenario {
-        name: "narrow_path::mtu_clamp",
-        description: "a narrow path without ICMP: with mtu, TCP works in both directions and families",
-        run: clamping,
-    },
-];
+scenarios! {
+    /// downloads over a narrow path; the holder passes ICMP to the owner, also after a takeover
+    "narrow_path::pmtu_announce" => |env| discovery(env, "announce"),
+    /// downloads over a narrow path with shared-mac steering
+    "narrow_path::pmtu_shared_mac" => |env| discovery(env, "shared-mac"),
+    /// downloads over a narrow path; the router sends ICMP to a node that is not the owner
+    "narrow_path::pmtu_external" => |env| discovery(env, "external"),
+    /// a narrow path without ICMP: with mtu, TCP works in both directions and families
+    "narrow_path::mtu_clamp" => clamping,
+}
 
 /// The address of the peer behind the router.
 pub(super) const PEER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);

@@ -10,18 +10,12 @@ use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_esta
 use super::narrow_path::{PEER, add_chain, behind_router};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "nat::keepalive_responder",
-        description: "a responder behind a NAT sends keepalives, also after a takeover",
-        run: |env| keepalives(env, "none", "announce"),
-    },
-    Scenario {
-        name: "nat::keepalive_initiator",
-        description: "an initiator behind a NAT sends keepalives, also after a takeover",
-        run: |env| keepalives(env, "always", "shared-mac"),
-    },
-];
+scenarios! {
+    /// a responder behind a NAT sends keepalives, also after a takeover
+    "nat::keepalive_responder" => |env| keepalives(env, "none", "announce"),
+    /// an initiator behind a NAT sends keepalives, also after a takeover
+    "nat::keepalive_initiator" => |env| keepalives(env, "always", "shared-mac"),
+}
 
 /// The address at which the peer sees the gateway.
 const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);

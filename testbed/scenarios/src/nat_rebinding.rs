@@ -10,18 +10,12 @@ use testbed_net::world::{echo, nat};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "nat::rebinding",
-        description: "the client's NAT changes its port; the owner is killed after committing that",
-        run: rebinding,
-    },
-    Scenario {
-        name: "nat::rebinding_five_nodes",
-        description: "NAT rebinding with five nodes",
-        run: five_nodes,
-    },
-];
+scenarios! {
+    /// the client's NAT changes its port; the owner is killed after committing that
+    "nat::rebinding" => rebinding,
+    /// NAT rebinding with five nodes
+    "nat::rebinding_five_nodes" => five_nodes,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DOWNLINK_PORT: u16 = 5_005;

@@ -8,18 +8,12 @@ use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
 use super::certificate_rules::with_remote;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "ocsp::cluster",
-        description: "a revocation closes a tunnel after a kill and after a restart; nodes share statuses",
-        run: cluster,
-    },
-    Scenario {
-        name: "ocsp::certificate_urls",
-        description: "certificate_urls decides what is fetched; a CRL stands in for a failed responder",
-        run: certificate_urls,
-    },
-];
+scenarios! {
+    /// a revocation closes a tunnel after a kill and after a restart; nodes share statuses
+    "ocsp::cluster" => cluster,
+    /// certificate_urls decides what is fetched; a CRL stands in for a failed responder
+    "ocsp::certificate_urls" => certificate_urls,
+}
 
 const PORT: u16 = 8880;
 const CRL_PORT: u16 = 8080;

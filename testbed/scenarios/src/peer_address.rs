@@ -9,18 +9,12 @@ use testbed_support::sandbox;
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "peer_address::name_initiator",
-        description: "the gateway initiates to a name, and after a takeover to its new address",
-        run: initiator,
-    },
-    Scenario {
-        name: "peer_address::address_responder",
-        description: "networks, ranges, lists and names admit only their addresses",
-        run: responder,
-    },
-];
+scenarios! {
+    /// the gateway initiates to a name, and after a takeover to its new address
+    "peer_address::name_initiator" => initiator,
+    /// networks, ranges, lists and names admit only their addresses
+    "peer_address::address_responder" => responder,
+}
 
 const NAME: &str = "branch.test";
 const MOVED: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);

@@ -8,11 +8,10 @@ use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "certificates::peer_rules",
-    description: "charon and pontoon admit the same raw keys, CAs, policies, OCSP statuses and childless SAs",
-    run,
-}];
+scenarios! {
+    /// charon and pontoon admit the same raw keys, CAs, policies, OCSP statuses and childless SAs
+    "certificates::peer_rules" => run,
+}
 
 /// The ports of responders whose signer the CA has certified, is unknown, and is in x509ocsp. Nothing listens on the last.
 const PORTS: [u16; 4] = [8880, 8881, 8882, 8883];

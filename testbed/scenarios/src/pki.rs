@@ -3,11 +3,10 @@
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "certificates::built_in_ca",
-    description: "certificates are issued, renewed and revoked on any node, and revocations survive a restore",
-    run: life_cycle,
-}];
+scenarios! {
+    /// certificates are issued, renewed and revoked on any node, and revocations survive a restore
+    "certificates::built_in_ca" => life_cycle,
+}
 
 /// Below the 30 s after which every node rechecks its peers anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);

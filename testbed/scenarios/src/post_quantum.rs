@@ -9,28 +9,16 @@ use testbed_net::fixtures::single_node::{ESP, IKE};
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "post_quantum::ppk",
-        description: "post-quantum pre-shared keys: matching, different, missing",
-        run: ppk,
-    },
-    Scenario {
-        name: "post_quantum::ppk_start",
-        description: "post-quantum pre-shared keys with the gateway as initiator",
-        run: ppk_start,
-    },
-    Scenario {
-        name: "post_quantum::mlkem",
-        description: "ML-KEM-768 in IKE and Child SAs; rekeys by both sides; the owner is killed",
-        run: mlkem,
-    },
-    Scenario {
-        name: "post_quantum::mlkem_start",
-        description: "ML-KEM-768 with the gateway as initiator",
-        run: mlkem_start,
-    },
-];
+scenarios! {
+    /// post-quantum pre-shared keys: matching, different, missing
+    "post_quantum::ppk" => ppk,
+    /// post-quantum pre-shared keys with the gateway as initiator
+    "post_quantum::ppk_start" => ppk_start,
+    /// ML-KEM-768 in IKE and Child SAs; rekeys by both sides; the owner is killed
+    "post_quantum::mlkem" => mlkem,
+    /// ML-KEM-768 with the gateway as initiator
+    "post_quantum::mlkem_start" => mlkem_start,
+}
 
 const MLKEM: &str = "ke1_mlkem768";
 const TIMEOUT: Duration = Duration::from_secs(30);

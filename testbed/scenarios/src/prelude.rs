@@ -24,5 +24,4 @@ pub use testbed_support::netns::Netns;
 pub use testbed_support::outcome::{Context, Result};
 pub use testbed_support::{ensure, eventually, exec, wait_until};
 
-pub use crate::Scenario;
 pub use crate::steps::*;

@@ -7,18 +7,12 @@ use std::process::Command;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "profiles::swanctl",
-        description: "strongSwan connects with generated files: passwords, certificates, EAP-TLS, PSK and PPK",
-        run: swanctl,
-    },
-    Scenario {
-        name: "profiles::formats",
-        description: "Python and OpenSSL read the Apple and Android profiles; names survive their escaping",
-        run: formats,
-    },
-];
+scenarios! {
+    /// strongSwan connects with generated files: passwords, certificates, EAP-TLS, PSK and PPK
+    "profiles::swanctl" => swanctl,
+    /// Python and OpenSSL read the Apple and Android profiles; names survive their escaping
+    "profiles::formats" => formats,
+}
 
 /// A name and a password with the special characters of every format.
 const AWKWARD: &str = "o'b \"<&]]>\" #}{ $(x) `\u{2018}é\u{2019}, a=b";

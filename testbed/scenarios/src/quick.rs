@@ -8,44 +8,20 @@ use testbed_net::fixtures::cluster;
 use crate::chaos::{self, Load, Nemesis, Plan};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "smoke::connect",
-        description: "three nodes: connect, transfer, rekey, disconnect",
-        run: connect,
-    },
-    Scenario {
-        name: "smoke::failover",
-        description: "the owner, then the leader is killed: the same SAs continue",
-        run: failover,
-    },
-    Scenario {
-        name: "smoke::drain",
-        description: "the owner is drained, then stopped: the same SAs continue",
-        run: drain,
-    },
-    Scenario {
-        name: "smoke::join_leave",
-        description: "a node joins and the owner leaves: the same SAs continue",
-        run: join_leave,
-    },
-    Scenario {
-        name: "smoke::partition",
-        description: "five nodes: owner and leader in a minority, then a one-way cut; the majority serves",
-        run: partition,
-    },
-    Scenario {
-        name: "smoke::chaos",
-        description: "three nodes under load: seeded partitions and a crash, with all checkers",
-        run: |env| {
-            let faults = vec![Nemesis::OwnerAlone, Nemesis::Bridge, Nemesis::LeaderAlone, Nemesis::Killed];
-            chaos::run(
-                env,
-                &Plan { nodes: 3, seed: 1, faults, load: Load::Steady, witness: false, timed: false },
-            )
-        },
-    },
-];
+scenarios! {
+    /// three nodes: connect, transfer, rekey, disconnect
+    "smoke::connect" => connect,
+    /// the owner, then the leader is killed: the same SAs continue
+    "smoke::failover" => failover,
+    /// the owner is drained, then stopped: the same SAs continue
+    "smoke::drain" => drain,
+    /// a node joins and the owner leaves: the same SAs continue
+    "smoke::join_leave" => join_leave,
+    /// five nodes: owner and leader in a minority, then a one-way cut; the majority serves
+    "smoke::partition" => partition,
+    /// three nodes under load: seeded partitions and a crash, with all checkers
+    "smoke::chaos" => partitions,
+}
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const ALIVE_REPLIES: usize = 10;
@@ -185,4 +161,9 @@ fn wait_unhealthy(cluster: &Cluster, edge: Edge) -> Result {
         ensure!(code != Some(0), "`status --check` succeeds on {edge}, which has no majority");
         Ok(())
     })
+}
+
+fn partitions(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::OwnerAlone, Nemesis::Bridge, Nemesis::LeaderAlone, Nemesis::Killed];
+    chaos::run(env, &Plan { nodes: 3, seed: 1, faults, load: Load::Steady, witness: false, timed: false })
 }

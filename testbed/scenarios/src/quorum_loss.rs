@@ -2,23 +2,14 @@
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "quorum_loss::two_of_five",
-        description: "two of five nodes killed at once: no SA is lost",
-        run: two_of_five,
-    },
-    Scenario {
-        name: "quorum_loss::majority_lost",
-        description: "two of three killed: service stops and status reports it; the SAs resume with quorum",
-        run: majority_lost,
-    },
-    Scenario {
-        name: "quorum_loss::partition",
-        description: "a partitioned owner stops serving",
-        run: partition,
-    },
-];
+scenarios! {
+    /// two of five nodes killed at once: no SA is lost
+    "quorum_loss::two_of_five" => two_of_five,
+    /// two of three killed: service stops and status reports it; the SAs resume with quorum
+    "quorum_loss::majority_lost" => majority_lost,
+    /// a partitioned owner stops serving
+    "quorum_loss::partition" => partition,
+}
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,33 +9,18 @@ use testbed_net::world::radius::{AccountingRecord, FreeRadius, NAME};
 use super::eap_mschapv2::{PASSWORD, kill_after, settings};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "radius::login",
-        description: "FreeRADIUS users: a password, a certificate, a wrong password; the first server is down",
-        run: users,
-    },
-    Scenario {
-        name: "radius::kill",
-        description: "the owner is killed between two IKE_AUTH messages, and during a session",
-        run: kill,
-    },
-    Scenario {
-        name: "radius::disconnect",
-        description: "Disconnect and CoA requests, sent to nodes that do not own the session",
-        run: disconnect,
-    },
-    Scenario {
-        name: "radius::second_factor",
-        description: "FreeRADIUS accepts a user only after more than a minute",
-        run: second_factor,
-    },
-    Scenario {
-        name: "radius::groups",
-        description: "the Class attribute selects the connection; EAP-MD5 works only with keyless_eap",
-        run: groups,
-    },
-];
+scenarios! {
+    /// FreeRADIUS users: a password, a certificate, a wrong password; the first server is down
+    "radius::login" => users,
+    /// the owner is killed between two IKE_AUTH messages, and during a session
+    "radius::kill" => kill,
+    /// Disconnect and CoA requests, sent to nodes that do not own the session
+    "radius::disconnect" => disconnect,
+    /// FreeRADIUS accepts a user only after more than a minute
+    "radius::second_factor" => second_factor,
+    /// the Class attribute selects the connection; EAP-MD5 works only with keyless_eap
+    "radius::groups" => groups,
+}
 
 /// An unused address in the protected network.
 const DEAD: &str = "10.10.0.77";

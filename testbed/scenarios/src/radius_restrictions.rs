@@ -13,23 +13,14 @@ use super::radius::event_timestamp;
 use crate::prelude::*;
 use crate::standalone;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "radius::upgrade",
-        description: "a revision of the previous release only warns; the next apply rejects and reports it",
-        run: upgrade,
-    },
-    Scenario {
-        name: "radius::restrictions",
-        description: "a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored",
-        run: restrictions,
-    },
-    Scenario {
-        name: "radius::beside_first_release",
-        description: "a node of the first release reads a new revision; ignore_attributes waits for its upgrade",
-        run: beside_release,
-    },
-];
+scenarios! {
+    /// a revision of the previous release only warns; the next apply rejects and reports it
+    "radius::upgrade" => upgrade,
+    /// a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored
+    "radius::restrictions" => restrictions,
+    /// a node of the first release reads a new revision; ignore_attributes waits for its upgrade
+    "radius::beside_first_release" => beside_release,
+}
 
 /// The gateway machine's own address in the server's network.
 const NODE_INSIDE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 2);

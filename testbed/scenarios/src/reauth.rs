@@ -8,28 +8,16 @@ use testbed_net::charon::IkeSa;
 use super::initiator::{BRANCH, branch, psk_config, start_branch, wait_established};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "reauth::address_announce",
-        description: "make-before-break with unique = \"keep\" keeps the inner address across nodes",
-        run: |env| same_address(env, "announce"),
-    },
-    Scenario {
-        name: "reauth::address_shared_mac",
-        description: "the same with shared-mac steering",
-        run: |env| same_address(env, "shared-mac"),
-    },
-    Scenario {
-        name: "reauth::responder",
-        description: "a client follows AUTH_LIFETIME; TCP survives, also after a takeover",
-        run: responder,
-    },
-    Scenario {
-        name: "reauth::initiator",
-        description: "the gateway reauthenticates to a branch, before and after a takeover",
-        run: initiator,
-    },
-];
+scenarios! {
+    /// make-before-break with unique = "keep" keeps the inner address across nodes
+    "reauth::address_announce" => |env| same_address(env, "announce"),
+    /// the same with shared-mac steering
+    "reauth::address_shared_mac" => |env| same_address(env, "shared-mac"),
+    /// a client follows AUTH_LIFETIME; TCP survives, also after a takeover
+    "reauth::responder" => responder,
+    /// the gateway reauthenticates to a branch, before and after a takeover
+    "reauth::initiator" => initiator,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// With three nodes, the chance that all attempts stay on one node is below one in a million.

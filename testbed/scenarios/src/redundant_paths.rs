@@ -7,28 +7,16 @@ use testbed_net::world::cluster::paths::LinkPath;
 use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "paths::path_loss",
-        description: "each of two paths fails in turn: no takeover, no election, a warning, and a rekey commits",
-        run: |env| lose_each_path(env, ClusterSpec::relaxed()).map(drop),
-    },
-    Scenario {
-        name: "paths::silence",
-        description: "the same in profile lan: a relayed tunnel is silent for less than 100 ms",
-        run: silence,
-    },
-    Scenario {
-        name: "paths::restart",
-        description: "while the first path is down, a node joins, and one restarts without its first address",
-        run: restart,
-    },
-    Scenario {
-        name: "paths::refused",
-        description: "connections that one path refuses do not make a running node count as gone",
-        run: refused,
-    },
-];
+scenarios! {
+    /// each of two paths fails in turn: no takeover, no election, a warning, and a rekey commits
+    "paths::path_loss" => |env| lose_each_path(env, ClusterSpec::relaxed()).map(drop),
+    /// the same in profile lan: a relayed tunnel is silent for less than 100 ms
+    "paths::silence" => silence,
+    /// while the first path is down, a node joins, and one restarts without its first address
+    "paths::restart" => restart,
+    /// connections that one path refuses do not make a running node count as gone
+    "paths::refused" => refused,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SILENCE_MAX: Duration = Duration::from_millis(100);

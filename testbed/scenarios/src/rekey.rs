@@ -4,23 +4,14 @@
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "rekey::child",
-        description: "Child SA rekeys by the client and the gateway, under traffic",
-        run: child,
-    },
-    Scenario {
-        name: "rekey::ike",
-        description: "IKE SA rekeys by the client and the gateway, under traffic",
-        run: ike,
-    },
-    Scenario {
-        name: "rekey::two_hundred",
-        description: "200 rekeys leave no residue in SAs, memory or log",
-        run: two_hundred,
-    },
-];
+scenarios! {
+    /// Child SA rekeys by the client and the gateway, under traffic
+    "rekey::child" => child,
+    /// IKE SA rekeys by the client and the gateway, under traffic
+    "rekey::ike" => ike,
+    /// 200 rekeys leave no residue in SAs, memory or log
+    "rekey::two_hundred" => two_hundred,
+}
 
 /// Probe interval. `IN_FLIGHT` datagrams may be lost per rekey.
 const INTERVAL: Duration = Duration::from_millis(10);

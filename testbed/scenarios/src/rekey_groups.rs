@@ -3,18 +3,12 @@
 use super::rekey::{rekey_child_by_gateway, wait_single_sa_pair};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "rekey::pfs_group",
-        description: "the gateway rekeys a Child SA with a peer whose PFS group is not its IKE group",
-        run: other_group,
-    },
-    Scenario {
-        name: "rekey::refused",
-        description: "a rekey that the peer refuses is logged, and the Child SA stays",
-        run: refused,
-    },
-];
+scenarios! {
+    /// the gateway rekeys a Child SA with a peer whose PFS group is not its IKE group
+    "rekey::pfs_group" => other_group,
+    /// a rekey that the peer refuses is logged, and the Child SA stays
+    "rekey::refused" => refused,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const IKE: &str = "aes256gcm16-prfsha256-x25519";

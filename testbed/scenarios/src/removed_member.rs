@@ -9,11 +9,10 @@ use testbed_checkers::pcap;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "membership::removed_credentials",
-    description: "a running member is removed: no Raft link, RPC, heartbeat, relayed packet or join is accepted",
-    run: removed,
-}];
+scenarios! {
+    /// a running member is removed: no Raft link, RPC, heartbeat, relayed packet or join is accepted
+    "membership::removed_credentials" => removed,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const DROPPED: &str = "pontoon_esp_dropped_packets_total";

@@ -18,34 +18,20 @@ use testbed_support::outcome::Stop;
 use super::failover_replay::resend;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "restore::one_node", description: "a cluster of one is restored", run: one_node },
-    Scenario {
-        name: "restore::all_nodes",
-        description: "three nodes are restored to before liveness checks and a Child SA rekey",
-        run: all_nodes,
-    },
-    Scenario {
-        name: "restore::reboot_all_nodes",
-        description: "three nodes reboot: the SAs are rekeyed",
-        run: reboot,
-    },
-    Scenario {
-        name: "restore::restart_all_nodes",
-        description: "three processes restart: the SAs stay",
-        run: restart,
-    },
-    Scenario {
-        name: "restore::lost_ike_rekey",
-        description: "a restore loses a rekey of the IKE SA: the client's DPD reconnects",
-        run: lost_ike_rekey,
-    },
-    Scenario {
-        name: "restore::lost_reconnect",
-        description: "a restore loses a new IKE SA: a client without DPD reconnects at its next rekey",
-        run: lost_reconnect,
-    },
-];
+scenarios! {
+    /// a cluster of one is restored
+    "restore::one_node" => one_node,
+    /// three nodes are restored to before liveness checks and a Child SA rekey
+    "restore::all_nodes" => all_nodes,
+    /// three nodes reboot: the SAs are rekeyed
+    "restore::reboot_all_nodes" => reboot,
+    /// three processes restart: the SAs stay
+    "restore::restart_all_nodes" => restart,
+    /// a restore loses a rekey of the IKE SA: the client's DPD reconnects
+    "restore::lost_ike_rekey" => lost_ike_rekey,
+    /// a restore loses a new IKE SA: a client without DPD reconnects at its next rekey
+    "restore::lost_reconnect" => lost_reconnect,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a client that has to time out before it reconnects.

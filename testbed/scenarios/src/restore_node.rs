@@ -6,28 +6,16 @@ use testbed_support::released::Release;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "restore::one_restored",
-        description: "one node of three gets an older data_dir: it catches up, and the next failure costs no SA",
-        run: one_restored,
-    },
-    Scenario {
-        name: "restore::no_vote",
-        description: "a restored node does not elect a lagging one; the third returns and nothing is lost",
-        run: no_vote,
-    },
-    Scenario {
-        name: "restore::diverged",
-        description: "two nodes are restored behind a partition; the third discards its log when it returns",
-        run: diverged,
-    },
-    Scenario {
-        name: "restore::beside_first_release",
-        description: "a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity",
-        run: beside_release,
-    },
-];
+scenarios! {
+    /// one node of three gets an older data_dir: it catches up, and the next failure costs no SA
+    "restore::one_restored" => one_restored,
+    /// a restored node does not elect a lagging one; the third returns and nothing is lost
+    "restore::no_vote" => no_vote,
+    /// two nodes are restored behind a partition; the third discards its log when it returns
+    "restore::diverged" => diverged,
+    /// a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity
+    "restore::beside_first_release" => beside_release,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

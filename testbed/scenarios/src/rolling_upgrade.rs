@@ -12,23 +12,14 @@ use super::config_enforceable::run_on_file;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "upgrade::next_version",
-        description: "three nodes upgraded one by one under load, one also downgraded: 0 lost, 0 duplicated",
-        run: upgrade,
-    },
-    Scenario {
-        name: "upgrade::from_first_release",
-        description: "a cluster of the first release is upgraded node by node under load: 0 lost, 0 duplicated",
-        run: from_first_release,
-    },
-    Scenario {
-        name: "upgrade::from_last_release",
-        description: "nodes of the last release run beside current ones under load, and open their data again: 0 lost",
-        run: from_last_release,
-    },
-];
+scenarios! {
+    /// three nodes upgraded one by one under load, one also downgraded: 0 lost, 0 duplicated
+    "upgrade::next_version" => upgrade,
+    /// a cluster of the first release is upgraded node by node under load: 0 lost, 0 duplicated
+    "upgrade::from_first_release" => from_first_release,
+    /// nodes of the last release run beside current ones under load, and open their data again: 0 lost
+    "upgrade::from_last_release" => from_last_release,
+}
 
 const CURRENT: u64 = LATEST_VERSION as u64;
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -5,17 +5,20 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::prelude::*;
 
-const SITES: &str = "routes and priority; one remote_ts with two local_ts; connections from the nodes";
-const HOSTS: &str = "client to client, without a pool, host to host, and a peer inside its remote_ts";
-
-pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "routing::sites_announce", description: SITES, run: |env| sites(env, "announce") },
-    Scenario { name: "routing::sites_shared_mac", description: SITES, run: |env| sites(env, "shared-mac") },
-    Scenario { name: "routing::sites_external", description: SITES, run: |env| sites(env, "external") },
-    Scenario { name: "routing::hosts_announce", description: HOSTS, run: |env| hosts(env, "announce") },
-    Scenario { name: "routing::hosts_shared_mac", description: HOSTS, run: |env| hosts(env, "shared-mac") },
-    Scenario { name: "routing::hosts_external", description: HOSTS, run: |env| hosts(env, "external") },
-];
+scenarios! {
+    /// routes and priority; one remote_ts with two local_ts; connections from the nodes
+    "routing::sites_announce" => |env| sites(env, "announce"),
+    /// routes and priority; one remote_ts with two local_ts; connections from the nodes
+    "routing::sites_shared_mac" => |env| sites(env, "shared-mac"),
+    /// routes and priority; one remote_ts with two local_ts; connections from the nodes
+    "routing::sites_external" => |env| sites(env, "external"),
+    /// client to client, without a pool, host to host, and a peer inside its remote_ts
+    "routing::hosts_announce" => |env| hosts(env, "announce"),
+    /// client to client, without a pool, host to host, and a peer inside its remote_ts
+    "routing::hosts_shared_mac" => |env| hosts(env, "shared-mac"),
+    /// client to client, without a pool, host to host, and a peer inside its remote_ts
+    "routing::hosts_external" => |env| hosts(env, "external"),
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const ANY: &str = "0.0.0.0/0";

@@ -11,33 +11,18 @@ use testbed_net::world::http::Server;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "same_as_strongswan::connections",
-        description: "charon and pontoon choose the same connection, child and pool",
-        run: |env| compare(env, cases::connections),
-    },
-    Scenario {
-        name: "same_as_strongswan::secrets",
-        description: "charon and pontoon accept the same pre-shared keys and identity types",
-        run: |env| compare(env, cases::secrets),
-    },
-    Scenario {
-        name: "same_as_strongswan::certificates",
-        description: "charon and pontoon admit the same subjects, key strengths and unrevoked certificates",
-        run: |env| compare(env, cases::certificates),
-    },
-    Scenario {
-        name: "same_as_strongswan::users",
-        description: "charon and pontoon admit the same EAP users",
-        run: |env| compare(env, cases::users),
-    },
-    Scenario {
-        name: "same_as_strongswan::utf8",
-        description: "UTF-8 names log in with a gateway.toml, are listed, and survive a takeover",
-        run: utf8,
-    },
-];
+scenarios! {
+    /// charon and pontoon choose the same connection, child and pool
+    "same_as_strongswan::connections" => |env| compare(env, cases::connections),
+    /// charon and pontoon accept the same pre-shared keys and identity types
+    "same_as_strongswan::secrets" => |env| compare(env, cases::secrets),
+    /// charon and pontoon admit the same subjects, key strengths and unrevoked certificates
+    "same_as_strongswan::certificates" => |env| compare(env, cases::certificates),
+    /// charon and pontoon admit the same EAP users
+    "same_as_strongswan::users" => |env| compare(env, cases::users),
+    /// UTF-8 names log in with a gateway.toml, are listed, and survive a takeover
+    "same_as_strongswan::utf8" => utf8,
+}
 
 const CRL_PORT: u16 = 8080;
 const CRL_PATH: &str = "/test.crl";

@@ -4,18 +4,12 @@ use std::process::Command;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "sessions::history",
-        description: "two users have one address in turn; rekeys, a move and a kill; every node is replaced",
-        run: sessions,
-    },
-    Scenario {
-        name: "sessions::store",
-        description: "the history follows MOBIKE and survives a restart; a damaged or full store stops no tunnel",
-        run: store,
-    },
-];
+scenarios! {
+    /// two users have one address in turn; rekeys, a move and a kill; every node is replaced
+    "sessions::history" => sessions,
+    /// the history follows MOBIKE and survives a restart; a damaged or full store stops no tunnel
+    "sessions::store" => store,
+}
 
 const BOB: &str = "bob";
 const ADDRESS: &str = "10.99.0.7";

@@ -13,11 +13,10 @@ use testbed_net::world::site::Site;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "initiator::site_to_site",
-    description: "two clusters initiate to each other; the tunnel's owner is killed on each side in turn",
-    run: sites,
-}];
+scenarios! {
+    /// two clusters initiate to each other; the tunnel's owner is killed on each side in turn
+    "initiator::site_to_site" => sites,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Time within which one of two simultaneously initiated IKE SAs is deleted.

@@ -7,18 +7,12 @@ use testbed_net::world::pontoon::health_codes;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "spare_voters::stalled_disk",
-        description: "a voter whose disk hangs is not spare, on any node; steady commits raise nothing (strace)",
-        run: stalled_disk,
-    },
-    Scenario {
-        name: "spare_voters::mtu_black_hole",
-        description: "voters that get heartbeats but no entries are not spare; without a replicating majority it is critical",
-        run: mtu_black_hole,
-    },
-];
+scenarios! {
+    /// a voter whose disk hangs is not spare, on any node; steady commits raise nothing (strace)
+    "spare_voters::stalled_disk" => stalled_disk,
+    /// voters that get heartbeats but no entries are not spare; without a replicating majority it is critical
+    "spare_voters::mtu_black_hole" => mtu_black_hole,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longer than a voter may lag in profile `ci`.

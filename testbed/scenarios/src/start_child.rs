@@ -7,11 +7,10 @@ use ipsec::types::Segment;
 use super::initiator::{BRANCH, branch, psk_config, start_branch};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "initiator::start_child",
-    description: "one child is kept up, one starts with a packet after a takeover, one only by command",
-    run,
-}];
+scenarios! {
+    /// one child is kept up, one starts with a packet after a takeover, one only by command
+    "initiator::start_child" => run,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LAB: Ipv4Addr = Ipv4Addr::new(10, 20, 1, 1);

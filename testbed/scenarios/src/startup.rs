@@ -5,18 +5,12 @@ use std::os::unix::net::UnixDatagram;
 use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "startup::cold_start",
-        description: "after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped",
-        run: cold_start,
-    },
-    Scenario {
-        name: "startup::half_started",
-        description: "a joining node whose actors cannot start exits and gets no vote",
-        run: half_started,
-    },
-];
+scenarios! {
+    /// after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped
+    "startup::cold_start" => cold_start,
+    /// a joining node whose actors cannot start exits and gets no vote
+    "startup::half_started" => half_started,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longer than one minute, the longest timeout during start-up.

@@ -7,11 +7,10 @@ use testbed_net::world::INNER_DEVICE;
 use super::systemd_service::{boot, configure_and_connect};
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "systemd::late_address",
-    description: "systemd retries until the node's address is up, and keeps the runtime directory over a stop",
-    run: late_address,
-}];
+scenarios! {
+    /// systemd retries until the node's address is up, and keeps the runtime directory over a stop
+    "systemd::late_address" => late_address,
+}
 
 const LATE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 3);
 

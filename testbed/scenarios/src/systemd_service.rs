@@ -9,18 +9,12 @@ use testbed_net::world::{INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, pont
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "systemd::notify",
-        description: "the service manager gets READY, WATCHDOG and STOPPING notifications",
-        run: service,
-    },
-    Scenario {
-        name: "systemd::packaged_unit",
-        description: "the unit file under systemd: a client connects, a hung daemon is replaced, a stop cleans up",
-        run: systemd,
-    },
-];
+scenarios! {
+    /// the service manager gets READY, WATCHDOG and STOPPING notifications
+    "systemd::notify" => service,
+    /// the unit file under systemd: a client connects, a hung daemon is replaced, a stop cleans up
+    "systemd::packaged_unit" => systemd,
+}
 
 /// A debug build on a busy machine is slow.
 const TIMEOUT: Duration = Duration::from_secs(30);

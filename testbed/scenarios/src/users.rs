@@ -13,28 +13,16 @@ use testbed_net::world::pontoon::program;
 use super::eap_mschapv2;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "users::commands",
-        description: "users are added, changed and removed; fixed addresses; configuration changes",
-        run: lifecycle,
-    },
-    Scenario {
-        name: "users::failures",
-        description: "a user is removed during EAP and as the owner dies; recover and restore keep the users",
-        run: failures,
-    },
-    Scenario {
-        name: "users::many_users",
-        description: "prints the time to add a user and to list all, with few users and with many",
-        run: many_users,
-    },
-    Scenario {
-        name: "users::terminate",
-        description: "terminate closes one peer, and then a connection with many tunnels, from any node",
-        run: terminate,
-    },
-];
+scenarios! {
+    /// users are added, changed and removed; fixed addresses; configuration changes
+    "users::commands" => lifecycle,
+    /// a user is removed during EAP and as the owner dies; recover and restore keep the users
+    "users::failures" => failures,
+    /// prints the time to add a user and to list all, with few users and with many
+    "users::many_users" => many_users,
+    /// terminate closes one peer, and then a connection with many tunnels, from any node
+    "users::terminate" => terminate,
+}
 
 const PASSWORD: &str = "grüner Tee am Nachmittag";
 const NEW_PASSWORD: &str = "a password typed at a terminal";

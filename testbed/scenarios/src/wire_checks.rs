@@ -15,33 +15,18 @@ use testbed_net::{keys, tshark};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "wire::tshark_gcm",
-        description: "tshark and the checkers on AES-GCM, with injected faults",
-        run: gcm,
-    },
-    Scenario {
-        name: "wire::tshark_cbc",
-        description: "tshark and the checkers on AES-CBC with HMAC",
-        run: cbc,
-    },
-    Scenario {
-        name: "wire::tshark_legacy",
-        description: "tshark and the checkers on the Windows defaults: SHA-1 and modp1024",
-        run: legacy,
-    },
-    Scenario {
-        name: "wire::same_bytes",
-        description: "a response retransmitted after a crash is byte-identical",
-        run: identical_response,
-    },
-    Scenario {
-        name: "wire::no_cleartext",
-        description: "nothing leaves in clear: no SA, a crash, a stop",
-        run: fails_closed,
-    },
-];
+scenarios! {
+    /// tshark and the checkers on AES-GCM, with injected faults
+    "wire::tshark_gcm" => gcm,
+    /// tshark and the checkers on AES-CBC with HMAC
+    "wire::tshark_cbc" => cbc,
+    /// tshark and the checkers on the Windows defaults: SHA-1 and modp1024
+    "wire::tshark_legacy" => legacy,
+    /// a response retransmitted after a crash is byte-identical
+    "wire::same_bytes" => identical_response,
+    /// nothing leaves in clear: no SA, a crash, a stop
+    "wire::no_cleartext" => fails_closed,
+}
 
 fn gcm(env: &TestEnv) -> Result {
     check_suite(env, "aes256gcm16-prfsha384-ecp384", "aes256gcm16", "aes128gcm16")

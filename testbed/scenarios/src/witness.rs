@@ -4,23 +4,14 @@ use testbed_net::world::{pontoon, unprivileged};
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "witness::failover",
-        description: "two gateways and an unprivileged witness: each node fails in turn, and the same SAs continue",
-        run: failover,
-    },
-    Scenario {
-        name: "witness::elected",
-        description: "a witness with the longest log is elected, and hands leadership to the gateway that returns",
-        run: elected,
-    },
-    Scenario {
-        name: "witness::commands",
-        description: "two voters, promotion, and each command with and on a witness; the last gateway stays",
-        run: commands,
-    },
-];
+scenarios! {
+    /// two gateways and an unprivileged witness: each node fails in turn, and the same SAs continue
+    "witness::failover" => failover,
+    /// a witness with the longest log is elected, and hands leadership to the gateway that returns
+    "witness::elected" => elected,
+    /// two voters, promotion, and each command with and on a witness; the last gateway stays
+    "witness::commands" => commands,
+}
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Exit code of a command that is refused as unsafe (docs/reference/commands.md).

@@ -4,11 +4,10 @@ use testbed_net::world::fault::Fault;
 
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "witness::distant",
-    description: "a witness 25 ms away: set-up is no slower, takeovers are bounded, the survivor keeps its lease",
-    run: distant,
-}];
+scenarios! {
+    /// a witness 25 ms away: set-up is no slower, takeovers are bounded, the survivor keeps its lease
+    "witness::distant" => distant,
+}
 
 const ROUND_TRIP: Duration = Duration::from_millis(25);
 const SETUPS: usize = 9;

@@ -3,23 +3,14 @@
 use super::external_steering::set_next_hops;
 use crate::prelude::*;
 
-pub(super) const LIST: &[Scenario] = &[
-    Scenario {
-        name: "workers::announce",
-        description: "nodes with 1, 4 and 3 workers: each drain is lossless, and a download survives a crash",
-        run: |env| moves(env, "announce"),
-    },
-    Scenario {
-        name: "workers::shared_mac",
-        description: "the same with a shared MAC address",
-        run: |env| moves(env, "shared-mac"),
-    },
-    Scenario {
-        name: "workers::relay",
-        description: "relayed packets are not fragmented, and pass a firewall that admits one source port",
-        run: relay,
-    },
-];
+scenarios! {
+    /// nodes with 1, 4 and 3 workers: each drain is lossless, and a download survives a crash
+    "workers::announce" => |env| moves(env, "announce"),
+    /// the same with a shared MAC address
+    "workers::shared_mac" => |env| moves(env, "shared-mac"),
+    /// relayed packets are not fragmented, and pass a firewall that admits one source port
+    "workers::relay" => relay,
+}
 
 const WORKERS: &[usize] = &[1, 4, 3];
 const JOB_BYTES: u64 = 4 * MIB;
