@@ -1,13 +1,7 @@
-//! SA keys for independent verification of captures (TV-5), and their sources.
+//! SA keys for independent verification of captures (TV-5).
 //!
-//! The main source is the client's log: charon prints every key at log level 4. So the gateway need not export its keys
-//! (I12), and the keys come from an independent implementation. A second source is a file with one line per SA
-//! direction:
-//!
-//! ```text
-//!   ike <spi_i> <spi_r> <suite> <sk_ei> <sk_er> <sk_ai or -> <sk_ar or ->
-//!   esp <spi> <suite> <encryption key with salt> <integrity key or ->
-//! ```
+//! The source is the client's log: charon prints every key at log level 4. So the gateway need not export its keys
+//! (I12), and the keys come from an independent implementation.
 //!
 //! All numbers in hex; suites as `crypto::cipher::Protection` prints them (`aes128gcm16`, `aes256-sha256`).
 
@@ -38,38 +32,6 @@ pub struct EspKeys {
 pub struct Keys {
     pub ike: Vec<IkeKeys>,
     pub esp: Vec<EspKeys>,
-}
-
-/// Reads the line format above.
-pub fn read(text: &str) -> Result<Keys> {
-    let mut keys = Keys::default();
-    for line in text.lines().filter(|line| !line.trim().is_empty()) {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let word = |at: usize| match words.get(at).copied() {
-            Some("-") => Ok(String::new()),
-            Some(word) => Ok(word.to_owned()),
-            None => Err(format!("too short: {line}")),
-        };
-        match words.first().copied() {
-            Some("ike") => keys.ike.push(IkeKeys {
-                spi_i: word(1)?,
-                spi_r: word(2)?,
-                suite: word(3)?,
-                sk_ei: word(4)?,
-                sk_er: word(5)?,
-                sk_ai: word(6)?,
-                sk_ar: word(7)?,
-            }),
-            Some("esp") => keys.esp.push(EspKeys {
-                spi: word(1)?,
-                suite: word(2)?,
-                encryption: word(3)?,
-                integrity: word(4)?,
-            }),
-            _ => return Err(format!("neither ike nor esp: {line}").into()),
-        }
-    }
-    Ok(keys)
 }
 
 /// Finds the keys in the log of a charon that initiated every exchange in it (`Settings::log_keys`).
@@ -232,15 +194,5 @@ mod tests {
         assert_eq!(all.len(), 4);
         assert_eq!(all[3], ("encryption responder key".to_owned(), vec![0xcc, 0xdd]));
         assert!(from_charon(&LOG.replace("49 98 BF", "49 98 ZZ"), &spis, "", "").is_err());
-    }
-
-    #[test]
-    fn keys_are_parsed_from_file() {
-        let keys = read("ike aa bb aes128gcm16 01 02 - -\nesp 00000100 aes128-sha256 03 04\n").unwrap();
-        assert_eq!(keys.ike[0].sk_ai, "");
-        assert_eq!(keys.esp[0].integrity, "04");
-        for bad in ["ike aa bb", "esp 1 2 3", "else"] {
-            assert!(read(bad).is_err(), "{bad}");
-        }
     }
 }

@@ -2,7 +2,6 @@
 
 use testbed_net::browser::Browser;
 use testbed_net::population::Population;
-use testbed_net::world::monitor::Monitor;
 use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
@@ -134,16 +133,16 @@ fn check_failover(browser: &mut Browser, cluster: &mut Cluster, owner: Edge) -> 
 
 /// Opens the console of `exposed`, which listens on all addresses, with the token that `other` prints.
 fn check_token_rule(browser: &mut Browser, cluster: &Cluster, exposed: Edge, other: Edge) -> Result<String> {
-    // `Monitor` sends no token, and a `Host` that is not a name of loopback.
+    // `get` sends no token, and a `Host` that is not a name of loopback.
     for edge in [exposed, other] {
-        let monitor = Monitor { node: cluster.node(edge), machine: cluster.machine(edge) };
+        let node = cluster.node(edge);
         for (path, expected) in
             [("/", 200), ("/metrics", 200), ("/console/api/snapshot", 401), ("/console/api/tunnels", 401)]
         {
-            let (code, body) = monitor.get(path)?;
+            let (code, body) = node.get(path)?;
             ensure!(code == expected, "{path} of {edge} returned {code}: {body}");
         }
-        let (_, page) = monitor.get("/")?;
+        let (_, page) = node.get("/")?;
         ensure!(page.contains("<td>edge-3</td>") && !page.contains("<script"), "the status page: {page}");
     }
     let token = cluster.node(other).json(&["console"])?["token"].as_str().context("no token")?.to_owned();

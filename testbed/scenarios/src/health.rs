@@ -6,7 +6,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, date_time_ymd};
 use testbed_net::world::flood::Flood;
-use testbed_net::world::monitor::Monitor;
 
 use crate::prelude::*;
 
@@ -31,8 +30,7 @@ fn certificates(env: &TestEnv) -> Result {
     let alice = root.issue(ALICE, &[ALICE], Key::P256);
     let connected =
         Connected::loaded(env, &gateway, &Settings::default(), |it| it.with_certificate(&alice, &root))?;
-    let Connected { client, node, world } = &connected;
-    let monitor = Monitor { node, machine: &world.gateway };
+    let Connected { client, node, .. } = &connected;
     let install = |lifetime_s: u64| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?;
         let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + lifetime_s);
@@ -44,21 +42,21 @@ fn certificates(env: &TestEnv) -> Result {
 
     install(86_400)?;
     for (code, subject) in [("certificate-expiring", "gateway"), ("ca-expiring", "staff")] {
-        let text = monitor.wait_raised(code, "warning")?;
+        let text = node.wait_raised(code, "warning")?;
         ensure!(text.contains(subject), "{code} does not name the certificate: {text}");
     }
 
     // `apply` refuses a certificate that has already expired.
     install(6)?;
-    monitor.wait_raised("certificate-expired", "critical")?;
-    monitor.wait_raised("ca-expired", "warning")?;
+    node.wait_raised("certificate-expired", "critical")?;
+    node.wait_raised("ca-expired", "warning")?;
     ensure!(client.initiate(ALICE).is_err(), "a client connected with expired certificates");
-    let (http, body) = monitor.get("/readyz")?;
+    let (http, body) = node.get("/readyz")?;
     ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
 
     node.apply(&certified_gateway(env, &root, Key::P256)?.toml())?;
     for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {
-        monitor.wait_cleared(code)?;
+        node.wait_cleared(code)?;
     }
     client.initiate(ALICE)?;
     connected.ping()
@@ -69,8 +67,7 @@ fn pool(env: &TestEnv) -> Result {
     let pools = ["10.99.0.0/29", "10.99.1.0/30", "10.99.2.0/30"].map(String::from).to_vec();
     let connected =
         Connected::with(env, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
-    let Connected { client, node, world } = &connected;
-    let monitor = Monitor { node, machine: &world.gateway };
+    let Connected { client, node, .. } = &connected;
     let connect = |number: u32| {
         let name = format!("user{number}");
         client.load(&Connection::client(&name))?;
@@ -78,15 +75,15 @@ fn pool(env: &TestEnv) -> Result {
     };
 
     (2..=9).try_for_each(connect)?;
-    let text = monitor.wait_raised("pool-nearly-full", "warning")?;
+    let text = node.wait_raised("pool-nearly-full", "warning")?;
     ensure!(text.contains("9 of 10"), "{text}");
     connect(10)?;
     ensure!(connect(11).is_err(), "an eleventh client got one of ten addresses");
-    monitor.wait_raised("pool-full", "warning")?;
+    node.wait_raised("pool-full", "warning")?;
 
     ["user9", "user10"].into_iter().try_for_each(|name| client.terminate(name))?;
-    monitor.wait_cleared("pool-full")?;
-    monitor.wait_cleared("pool-nearly-full")
+    node.wait_cleared("pool-full")?;
+    node.wait_cleared("pool-nearly-full")
 }
 
 fn gauges(env: &TestEnv) -> Result {
@@ -110,9 +107,7 @@ fn gauges(env: &TestEnv) -> Result {
     let owner = only_the_owner_counts(&fixture)?;
     fixture.cluster.kill(owner)?;
     let successor = only_the_owner_counts(&fixture)?;
-    let monitor =
-        Monitor { node: fixture.cluster.node(successor), machine: fixture.cluster.machine(successor) };
-    monitor.wait_raised("node-down", "warning").map(drop)
+    fixture.cluster.node(successor).wait_raised("node-down", "warning").map(drop)
 }
 
 fn half_open(env: &TestEnv) -> Result {
@@ -123,17 +118,16 @@ fn half_open(env: &TestEnv) -> Result {
     // Fifteen requests per segment, where four suffice.
     let flood = Flood { to: SERVICE, from: [203, 0], per_second: 500, duration: Duration::from_secs(8) };
     world.client.within(move || flood.run())??;
-    Monitor { node: &node, machine: &world.gateway }.wait_raised("half-open-flood", "warning").map(drop)
+    node.wait_raised("half-open-flood", "warning").map(drop)
 }
 
 fn readiness(env: &TestEnv) -> Result {
     let world = World::new(env)?;
     let data = world.mount_small_disk("size=16m")?;
     let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
-    let monitor = Monitor { node: &node, machine: &world.gateway };
     let readyz = |expected: u16| {
         eventually(TIMEOUT, || {
-            let (http, body) = monitor.get("/readyz")?;
+            let (http, body) = node.get("/readyz")?;
             ensure!(http == expected, "/readyz answers {http}, not {expected}: {body}");
             Ok(())
         })
@@ -141,7 +135,7 @@ fn readiness(env: &TestEnv) -> Result {
 
     // The far end, because taking the device itself down would also delete its IPv6 address.
     world.server.ip("link set eth0 down")?;
-    monitor.wait_raised("cut-off", "critical")?;
+    node.wait_raised("cut-off", "critical")?;
     readyz(503)?;
     world.server.ip("link set eth0 up")?;
     readyz(200)?;
@@ -151,10 +145,10 @@ fn readiness(env: &TestEnv) -> Result {
     let stats = rustix::fs::statvfs(&data).context("statvfs")?;
     let bytes = (stats.f_bavail * stats.f_frsize) as usize - (512 << 10);
     std::fs::File::create(&filler)?.write_all(&vec![0; bytes])?;
-    monitor.wait_raised("disk-full", "critical")?;
+    node.wait_raised("disk-full", "critical")?;
     readyz(503)?;
     std::fs::remove_file(&filler)?;
-    monitor.wait_cleared("disk-full")?;
+    node.wait_cleared("disk-full")?;
     readyz(200)?;
     node.stop()?;
     exec::run(Command::new("umount").arg(&data)).map(drop)

@@ -139,7 +139,7 @@ fn other_routes(env: &TestEnv) -> Result {
     gateway.ip(&format!("route add {occupant}"))?;
     // Whether `apply` reports success is not the subject here.
     let _ = node.apply(&site(&["10.20.0.0/16", "10.21.0.0/16", "10.22.0.0/16"]));
-    wait_unhealthy(gateway, &node, "cut-off", "10.21.0.0/16")?;
+    wait_unhealthy(&node, "cut-off", "10.21.0.0/16")?;
     ensure!(gateway.ip("route get 10.22.0.1")?.contains("pontoon0"), "10.22.0.0/16 is not routed");
     wire.expect_blocked(&["10.21.0.1"], "behind another program's route")?;
     gateway.ip(&format!("route del {occupant}"))?;

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use testbed_net::world::pontoon::{METRICS, Machine};
+use testbed_net::world::pontoon::Machine;
 use testbed_net::world::{INSIDE, INSIDE6, NODE};
 
 use crate::prelude::*;
@@ -71,7 +71,7 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
     };
     for (device, create) in [("eth0", create_outside as fn(&Netns) -> Result), ("eth1", create_inside)] {
         gateway.ip(&format!("link delete {device}"))?;
-        wait_unhealthy(gateway, &node, "cut-off", device)?;
+        wait_unhealthy(&node, "cut-off", device)?;
         create(gateway)?;
         recovers(&format!("{device} deleted and created again"))?;
         let arp_ignore = gateway.run("sysctl", &["-n", &format!("net.ipv4.conf.{device}.arp_ignore")])?;
@@ -118,7 +118,7 @@ fn hand_over(env: &TestEnv) -> Result {
         let start = Instant::now();
         switch(machine, holder, true)?;
         let outage = wait_traffic(&cluster.client)?;
-        wait_unhealthy(machine, node, code, text)?;
+        wait_unhealthy(node, code, text)?;
         eventually(TIMEOUT, || {
             let owned = cluster.placement()?.iter().filter(|place| place.owner == Some(holder)).count();
             ensure!(owned == 0, "{holder} cannot forward and owns {owned} segments");
@@ -134,7 +134,7 @@ fn hand_over(env: &TestEnv) -> Result {
             ensure!(!cached.contains(&mac(machine)?), "{holder} still holds the service address");
             Ok(())
         })?;
-        ensure!(http::get(machine, METRICS, "/readyz")?.0 != 200, "{holder} cannot forward and is ready");
+        ensure!(node.get("/readyz")?.0 != 200, "{holder} cannot forward and is ready");
         switch(machine, holder, false)?;
         wait_healthy(node)?;
         cluster.wait_balanced()?;
@@ -186,9 +186,9 @@ pub(super) fn wait_warning(node: &Pontoon, code: &str, text: &str) -> Result {
 }
 
 /// As `wait_warning`, and /healthz must fail.
-pub(super) fn wait_unhealthy(machine: &Netns, node: &Pontoon, code: &str, text: &str) -> Result {
+pub(super) fn wait_unhealthy(node: &Pontoon, code: &str, text: &str) -> Result {
     wait_warning(node, code, text)?;
-    let answer = http::get(machine, METRICS, "/healthz")?;
+    let answer = node.get("/healthz")?;
     ensure!(answer.0 == 503, "/healthz answers {answer:?}");
     Ok(())
 }

@@ -4,7 +4,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use testbed_net::world::monitor::Monitor;
 use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
@@ -21,7 +20,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn idle_connections(env: &TestEnv) -> Result {
     let connected = Connected::new(env)?;
     let Connected { node, world, .. } = &connected;
-    let monitor = Monitor { node, machine: &world.gateway };
     let address: SocketAddr = METRICS.parse().context(METRICS)?;
     let connect = |count: usize| -> Result<Vec<TcpStream>> {
         let one = move |_| TcpStream::connect_timeout(&address, TIMEOUT).context("connect");
@@ -33,7 +31,7 @@ fn idle_connections(env: &TestEnv) -> Result {
     // The newest connection starts a request and never finishes it.
     idle[CONNECTIONS - 1].write_all(b"GET /metrics HTTP/1.1\r\nHost:")?;
     node.cli_ok(&["status"]).context("the control socket beside idle HTTP connections")?;
-    let (http, body) = monitor.get("/healthz")?;
+    let (http, body) = node.get("/healthz")?;
     ensure!(http == 200, "/healthz answers {http}: {body}");
     ensure!(!node.log().contains("cannot accept"), "the node ran out of descriptors");
     connected.ping()?;
@@ -57,7 +55,7 @@ fn idle_connections(env: &TestEnv) -> Result {
     wait_until!(TIMEOUT, failures() >= 2, "the two listeners have not reported EMFILE")?;
     limit_descriptors(node, DESCRIPTORS)?;
     node.cli_ok(&["status"])?;
-    monitor.get("/healthz")?;
+    node.get("/healthz")?;
     ensure!(failures() == 2, "two listeners logged {} accept failures", failures());
     connected.ping()
 }

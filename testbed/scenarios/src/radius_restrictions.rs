@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 
 use raft::state::{Command, Configure};
 use raft::{Cluster, Opened};
-use testbed_net::world::monitor::Monitor;
 use testbed_net::world::radius::FreeRadius;
 use testbed_support::released::Release;
 
@@ -40,7 +39,6 @@ fn restrictions(env: &TestEnv) -> Result {
     let connected =
         Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     let Connected { client, node, world } = &connected;
-    let monitor = Monitor { node, machine: &world.gateway };
     let serve = |name: &str, grants: &[&str]| {
         FreeRadius::start(&world.server, &env.path(name), &root, (ALICE, PASSWORD), grants)
     };
@@ -51,10 +49,10 @@ fn restrictions(env: &TestEnv) -> Result {
         let _server = serve(name, &[grant])?;
         expect_rejection(&connected, name)?;
     }
-    monitor.wait_raised("radius-rejections", "warning")?;
+    node.wait_raised("radius-rejections", "warning")?;
 
     node.apply(&format!("{}ignore_attributes = [\"Filter-Id\"]\n", gateway.toml()))?;
-    monitor.wait_cleared("radius-rejections")?;
+    node.wait_cleared("radius-rejections")?;
     let offered =
         ["Service-Type = Framed-User", "Framed-Protocol = PPP", "Framed-Pool = \"clients\"", FILTER];
     let server = serve("ignored", &offered)?;
@@ -85,13 +83,12 @@ fn upgrade(env: &TestEnv) -> Result {
     store_as_previous_release(&connected.node)?;
     connected.node.restart_and_wait()?;
     let Connected { client, node, world } = &connected;
-    let monitor = Monitor { node, machine: &world.gateway };
     let _server =
         FreeRadius::start(&world.server, &env.path("freeradius"), &root, (ALICE, PASSWORD), &[FILTER])?;
     let expect_warning = || {
         client.initiate(ALICE)?;
         connected.ping()?;
-        let text = monitor.wait_raised("radius-unenforced", "warning")?;
+        let text = node.wait_raised("radius-unenforced", "warning")?;
         ensure!(text.contains("Filter-Id"), "{text}");
         client.terminate(ALICE)
     };
@@ -101,7 +98,7 @@ fn upgrade(env: &TestEnv) -> Result {
     let apply = || node.cli_ok(&["config", "apply", &file.to_string_lossy()]);
     let output = apply()?;
     ensure!(output.contains("a user is rejected"), "apply does not announce the rejection:\n{output}");
-    monitor.wait_cleared("radius-unenforced")?;
+    node.wait_cleared("radius-unenforced")?;
     expect_rejection(&connected, "Filter-Id")?;
     let output = apply()?;
     ensure!(!output.contains("note:"), "a second apply repeats the notice:\n{output}");

@@ -144,7 +144,7 @@ pub struct Ppk {
 }
 
 /// A connection for either side. It uses the pre-shared key unless certificates are set.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Connection {
     pub name: String,
     pub local_address: Option<IpAddr>,
@@ -192,31 +192,18 @@ impl Connection {
     pub fn client(name: &str) -> Connection {
         Connection {
             name: name.to_owned(),
-            local_address: None,
             remote_address: Some(SERVICE.into()),
             local_id: name.to_owned(),
             remote_id: "gw".to_owned(),
             psk: PSK.to_owned(),
-            own: None,
-            ca: None,
             signatures: "pubkey".to_owned(),
-            user: None,
             password_method: "eap-mschapv2",
-            server: None,
-            ppk: None,
-            eap_only: false,
-            remote_user: None,
             ike: "aes256gcm16-prfsha384-ecp384".to_owned(),
             esp: "aes128gcm16".to_owned(),
             vips: vec!["0.0.0.0", "::"],
-            pool: None,
             local_ts: vec!["dynamic".to_owned()],
             remote_ts: vec![NET.to_owned(), NET6.to_owned()],
-            dpd_seconds: 0,
-            rekey_seconds: 0,
-            mobike: false,
-            ikev1: false,
-            reconnects: false,
+            ..Connection::default()
         }
     }
 
@@ -271,37 +258,19 @@ impl Connection {
         self
     }
 
-    fn secret(&self) -> Section {
-        let owners: Vec<&str> = [self.local_id.as_str(), self.remote_id.as_str()]
-            .into_iter()
-            .filter(|id| *id != "%any")
-            .collect();
-        Section::new()
-            .with("id", format!("psk-{}", self.name))
-            .with("type", "IKE")
-            .with("data", &self.psk)
-            .with_list("owners", if self.remote_id == "%any" { Vec::new() } else { owners })
-    }
-
     /// Returns the vici commands and messages that load the connection's credentials.
     pub(super) fn credentials(&self) -> Vec<(&'static str, Section)> {
-        let mut all = vec![("load-shared", self.secret())];
+        let shared = |prefix: &str, kind: &str, data: &str, owners: Vec<&str>| {
+            let about = Section::new().with("id", format!("{prefix}-{}", self.name)).with("type", kind);
+            ("load-shared", about.with("data", data).with_list("owners", owners))
+        };
+        let mut owners = vec![self.local_id.as_str(), self.remote_id.as_str()];
+        owners.retain(|id| *id != "%any" && self.remote_id != "%any");
+        let mut all = vec![shared("psk", "IKE", &self.psk, owners)];
         for (name, password) in self.user.iter().chain(&self.remote_user) {
-            let secret = Section::new()
-                .with("id", format!("eap-{}", self.name))
-                .with("type", "EAP")
-                .with("data", password)
-                .with_list("owners", [name.as_str()]);
-            all.push(("load-shared", secret));
+            all.push(shared("eap", "EAP", password, vec![name]));
         }
-        if let Some(ppk) = &self.ppk {
-            let secret = Section::new()
-                .with("id", format!("ppk-{}", self.name))
-                .with("type", "ppk")
-                .with("data", &ppk.key)
-                .with_list("owners", [ppk.id.as_str()]);
-            all.push(("load-shared", secret));
-        }
+        all.extend(self.ppk.iter().map(|ppk| shared("ppk", "ppk", &ppk.key, vec![&ppk.id])));
         if let Some(own) = &self.own {
             all.push(("load-key", Section::new().with("type", "any").with("data", &own.key)));
             let intermediates = chain(own).skip(1);

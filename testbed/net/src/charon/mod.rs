@@ -16,6 +16,7 @@ mod conf;
 pub mod newer;
 pub mod vici;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,7 +35,6 @@ pub use conf::{Connection, Ppk, Settings, Signatures};
 pub struct Charon {
     daemon: Daemon,
     dir: PathBuf,
-    pid_namespace: String,
 }
 
 /// One IKE SA as charon lists it.
@@ -42,8 +42,6 @@ pub struct Charon {
 pub struct IkeSa {
     pub name: String,
     pub state: String,
-    /// charon's unique id of the SA, for `rekey_ike` and `terminate`.
-    pub id: String,
     pub spi_i: String,
     pub spi_r: String,
     pub initiator: bool,
@@ -55,7 +53,6 @@ pub struct IkeSa {
 pub struct ChildSa {
     pub name: String,
     pub state: String,
-    pub id: String,
     /// Hex, as on the wire.
     pub spi_in: String,
     pub spi_out: String,
@@ -69,19 +66,13 @@ impl Charon {
     /// Skips the test if strongSwan or its libipsec plugin is not installed.
     pub fn require() -> Result {
         exec::require("charon")?;
-        match PLUGIN_FOLDERS.iter().any(|folder| Path::new(folder).join(LIBIPSEC).is_file()) {
-            true => Ok(()),
-            false => Err(Stop::Skipped("strongSwan's plugin kernel-libipsec is not installed".into())),
-        }
+        require_plugin("kernel-libipsec")
     }
 
     /// Like `require`, and also needs the EAP-MSCHAPv2 plugin, which Debian has in libcharon-extauth-plugins.
     pub fn require_passwords() -> Result {
         Charon::require()?;
-        match PLUGIN_FOLDERS.iter().any(|folder| Path::new(folder).join(MSCHAPV2).is_file()) {
-            true => Ok(()),
-            false => Err(Stop::Skipped("strongSwan's plugin eap-mschapv2 is not installed".into())),
-        }
+        require_plugin("eap-mschapv2")
     }
 
     /// Starts charon in `namespace` with its files in `dir`. Returns once vici responds.
@@ -102,12 +93,12 @@ impl Charon {
             .context("strongswan.conf")?;
         command.env("STRONGSWAN_CONF", seen_as.join("strongswan.conf"));
         let daemon = Daemon::start(&mut command, &dir.join("output"))?;
-        let mut charon = Charon { daemon, dir: dir.to_owned(), pid_namespace: namespace.name().to_owned() };
+        let mut charon = Charon { daemon, dir: dir.to_owned() };
         eventually(Duration::from_secs(15), || {
             charon.daemon.still_running()?;
             charon.vici()?.call("version", &Section::new()).map(drop)
         })
-        .context(format!("charon in {}", charon.pid_namespace))?;
+        .context(format!("charon in {}", namespace.name()))?;
         Ok(charon)
     }
 
@@ -130,12 +121,8 @@ impl Charon {
     pub fn swanctl(&self, arguments: &[&str]) -> Result<String> {
         let uri = format!("unix://{}", self.dir.join("vici").display());
         let mut command = std::process::Command::new(exec::find("swanctl").context("swanctl")?);
-        exec::run(
-            command
-                .args(arguments)
-                .args(["--uri", &uri])
-                .env("STRONGSWAN_CONF", self.dir.join("strongswan.conf")),
-        )
+        command.env("STRONGSWAN_CONF", self.dir.join("strongswan.conf"));
+        exec::run(command.args(arguments).args(["--uri", &uri]))
     }
 
     /// Clears all secrets, keys and certificates. Otherwise charon could authenticate with an older matching one.
@@ -270,6 +257,11 @@ impl Charon {
         })
     }
 
+    /// Checks that the log contains `wanted`.
+    pub fn expect_logged(&self, wanted: &str) -> Result {
+        self.wait_for_log(0, wanted, Duration::ZERO)
+    }
+
     pub fn kill(&mut self) -> Result {
         self.daemon.kill()
     }
@@ -297,7 +289,6 @@ impl IkeSa {
         IkeSa {
             name: name.to_owned(),
             state: body.text("state").to_owned(),
-            id: body.text("uniqueid").to_owned(),
             spi_i: body.text("initiator-spi").to_owned(),
             spi_r: body.text("responder-spi").to_owned(),
             initiator: body.text("initiator") == "yes",
@@ -306,6 +297,16 @@ impl IkeSa {
                 .map(|children| children.sections().map(|(_, child)| ChildSa::read(child)).collect())
                 .unwrap_or_default(),
         }
+    }
+
+    /// Returns the inner IPv4 address.
+    pub fn inner(&self) -> Result<IpAddr> {
+        let first = self.virtual_addresses.iter().find(|it| !it.contains(':')).context("no inner address")?;
+        first.parse().context(first)
+    }
+
+    pub fn inner_addresses(&self) -> Result<Vec<IpAddr>> {
+        self.virtual_addresses.iter().map(|ip| ip.parse().context(ip)).collect()
     }
 
     /// Returns the only Child SA. Ignores deleted ones, which charon keeps for five seconds to receive late packets.
@@ -324,7 +325,6 @@ impl ChildSa {
         ChildSa {
             name: body.text("name").to_owned(),
             state: body.text("state").to_owned(),
-            id: body.text("uniqueid").to_owned(),
             spi_in: body.text("spi-in").to_owned(),
             spi_out: body.text("spi-out").to_owned(),
             packets_in: number("packets-in"),
@@ -335,6 +335,12 @@ impl ChildSa {
     }
 }
 
-const LIBIPSEC: &str = "libstrongswan-kernel-libipsec.so";
-const MSCHAPV2: &str = "libstrongswan-eap-mschapv2.so";
+fn require_plugin(name: &str) -> Result {
+    let file = format!("libstrongswan-{name}.so");
+    match PLUGIN_FOLDERS.iter().any(|folder| Path::new(folder).join(&file).is_file()) {
+        true => Ok(()),
+        false => Err(Stop::Skipped(format!("strongSwan's plugin {name} is not installed"))),
+    }
+}
+
 const PLUGIN_FOLDERS: [&str; 2] = ["/usr/lib/ipsec/plugins", "/usr/lib64/strongswan/plugins"];

@@ -8,6 +8,8 @@
 //!
 //! The log file outlives a killed process, so its grants still count.
 
+use std::time::UNIX_EPOCH;
+
 use testbed_checkers::i2_within_blocks::Grant;
 use testbed_support::outcome::{Context, Result};
 
@@ -55,19 +57,7 @@ impl<'a> LogLine<'a> {
 
 /// Converts `2026-11-23T16:45:12.123456Z` to microseconds since 1970.
 fn microseconds(timestamp: &str) -> Option<u64> {
-    let (date, time) = timestamp.strip_suffix('Z')?.split_once('T')?;
-    let numbers = |text: &str, separator: char| -> Option<Vec<u64>> {
-        text.split(separator).map(|part| part.parse().ok()).collect()
-    };
-    let [year, month, day] = numbers(date, '-')?.try_into().ok()?;
-    let (whole, fraction) = time.split_once('.')?;
-    let [hour, minute, second] = numbers(whole, ':')?.try_into().ok()?;
-    let fraction: u64 = format!("{fraction:0<6}").get(..6)?.parse().ok()?;
-    // Gregorian days since 1970. Years start in March here, so that the leap day comes last.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year.checked_sub(1)?, month + 9) };
-    let leap_days = year / 4 - year / 100 + year / 400;
-    let days = (365 * year + leap_days + (153 * month + 2) / 5 + day).checked_sub(719_469)?;
-    Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1_000_000 + fraction)
+    Some(humantime::parse_rfc3339(timestamp).ok()?.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64)
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@ use rustix::process::Signal;
 use testbed_support::ensure;
 use testbed_support::exec::{self, Daemon};
 use testbed_support::netns::Netns;
-use testbed_support::outcome::{Result, Stop};
+use testbed_support::outcome::{Context, Result};
 
-use super::eventually;
+use super::wait_output;
 
 /// The part of each packet to capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,13 +58,7 @@ impl Capture {
         let log = file.with_extension("tcpdump.log");
         std::fs::write(&log, "")?;
         let mut recorder = Daemon::start(&mut command, &log)?;
-        eventually(Duration::from_secs(30), || {
-            recorder.still_running()?;
-            match recorder.log().contains("listening on") {
-                true => Ok(()),
-                false => Err("tcpdump is not listening".into()),
-            }
-        })?;
+        wait_output(&mut recorder, 0, "listening on", Duration::from_secs(30))?;
         Ok(Capture { recorder, file: file.to_owned() })
     }
 
@@ -73,10 +67,7 @@ impl Capture {
         // The kernel delivers packets in blocks; the last one arrives within a second.
         std::thread::sleep(Duration::from_millis(1200));
         exec::signal(self.recorder.pid(), Signal::INT)?;
-        eventually(Duration::from_secs(30), || match self.recorder.still_running() {
-            Ok(()) => Err(Stop::from("tcpdump has not exited")),
-            Err(_) => Ok(()),
-        })?;
+        self.recorder.wait_exit(Duration::from_secs(30)).context("tcpdump")?;
         let log = self.recorder.log();
         ensure!(
             log.lines().any(|line| line == "0 packets dropped by kernel"),

@@ -7,12 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
+use testbed_support::ensure;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
 /// The echo service (RFC 862).
 pub const PORT: u16 = 7;
 
+const INTERVAL: Duration = Duration::from_millis(20);
 /// Time after which an echo counts as lost.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,50 +37,33 @@ pub fn serve(namespace: &Netns) -> Result<Repeater> {
     })
 }
 
-/// The result of a series of datagrams.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EchoStats {
-    pub sent: u32,
-    pub received: u32,
+/// Sends `count` datagrams from `namespace`, one every `INTERVAL`, all of which must be echoed.
+pub fn echo_from(namespace: &Netns, to: IpAddr, from: Option<IpAddr>, count: u32) -> Result {
+    let lost = namespace.within(move || count_lost(to, from, count))??;
+    ensure!(lost == 0, "{lost} of {count} datagrams to {to} were lost");
+    Ok(())
 }
 
-impl EchoStats {
-    pub fn lost(self) -> u32 {
-        self.sent - self.received
-    }
-}
-
-/// Sends `count` datagrams, one every `interval`, and waits for the echoes.
-pub fn series(
-    namespace: &Netns,
-    to: IpAddr,
-    from: Option<IpAddr>,
-    count: u32,
-    interval: Duration,
-) -> Result<EchoStats> {
-    namespace.within(move || exchange(to, from, count, interval))?
-}
-
-fn exchange(to: IpAddr, from: Option<IpAddr>, count: u32, interval: Duration) -> Result<EchoStats> {
+fn count_lost(to: IpAddr, from: Option<IpAddr>, count: u32) -> Result<u32> {
     let any =
         if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((from.unwrap_or(any), 0)).context("bind")?;
     socket.connect((to, PORT)).context(format!("route to {to}"))?;
     let mut seen = std::collections::HashSet::new();
-    let mut echoed = EchoStats::default();
+    let (mut sent, mut received) = (0_u32, 0);
     let start = Instant::now();
     let mut give_up = start + ECHO_TIMEOUT;
     loop {
         let now = Instant::now();
-        let sending = echoed.sent < count;
-        if !sending && (echoed.received == echoed.sent || now >= give_up) {
-            return Ok(echoed);
+        let sending = sent < count;
+        if !sending && (received == sent || now >= give_up) {
+            return Ok(sent - received);
         }
-        let next = start + interval * echoed.sent;
+        let next = start + INTERVAL * sent;
         if sending && now >= next {
             // An error may be the ICMP rejection of an earlier datagram; it counts as a loss.
-            let _ = socket.send(&echoed.sent.to_be_bytes());
-            echoed.sent += 1;
+            let _ = socket.send(&sent.to_be_bytes());
+            sent += 1;
             give_up = now + ECHO_TIMEOUT;
             continue;
         }
@@ -90,7 +75,7 @@ fn exchange(to: IpAddr, from: Option<IpAddr>, count: u32, interval: Duration) ->
         if let Ok(4) = socket.recv(&mut buffer)
             && seen.insert(u32::from_be_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]))
         {
-            echoed.received += 1;
+            received += 1;
         }
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
 use super::content::{self, Content, Hasher};
+use super::lock;
 
 pub const PORT: u16 = 80;
 
@@ -95,14 +96,12 @@ impl Server {
 
     /// Publishes a file at `path`.
     pub fn publish(&self, path: &str, octets: Vec<u8>) {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        files.entry(path.to_owned()).or_default().0 = octets;
+        lock(&self.files).entry(path.to_owned()).or_default().0 = octets;
     }
 
     /// Returns the addresses that have fetched `path`.
     pub fn readers(&self, path: &str) -> BTreeSet<IpAddr> {
-        let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        files.get(path).map(|(_, readers)| readers.clone()).unwrap_or_default()
+        lock(&self.files).get(path).map(|(_, readers)| readers.clone()).unwrap_or_default()
     }
 }
 
@@ -112,37 +111,28 @@ fn serve(stream: TcpStream, peer: IpAddr, files: &Files) -> Result {
     let mut reader = BufReader::with_capacity(256 * 1024, stream.try_clone()?);
     let (request, length) = read_head(&mut reader)?;
     let mut words = request.split_whitespace();
-    let (method, path) = (words.next(), words.next());
-    let published = {
-        let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
-        path.filter(|_| method == Some("GET")).and_then(|path| files.get_mut(path)).map(
-            |(octets, readers)| {
-                readers.insert(peer);
-                octets.clone()
-            },
-        )
+    let (method, path) = words.next().zip(words.next()).context(format!("not a request: {request}"))?;
+    let published = lock(files).get_mut(path).filter(|_| method == "GET").map(|(octets, readers)| {
+        readers.insert(peer);
+        octets.clone()
+    });
+    let respond = |len: u64, body: &[u8]| {
+        write!(&stream, "HTTP/1.1 200 OK\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n")?;
+        (&stream).write_all(body).context("answer")
     };
-    if let Some(octets) = published {
-        write!(&stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", octets.len())?;
-        return (&stream).write_all(&octets).context("answer");
-    }
-    match (method, path) {
-        (Some("GET"), Some(path)) => {
+    match (method, published) {
+        (_, Some(octets)) => respond(octets.len() as u64, &octets),
+        ("GET", None) => {
             let mut parts = path.trim_start_matches("/bytes/").split('/');
             let bytes: u64 = parts.next().and_then(|n| n.parse().ok()).context("no length")?;
             let seed: u64 = parts.next().and_then(|n| n.parse().ok()).unwrap_or(0);
-            write!(&stream, "HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\nConnection: close\r\n\r\n")?;
+            respond(bytes, &[])?;
             send_content(&stream, bytes, seed)
         }
-        (Some("PUT"), Some(_)) => {
+        ("PUT", None) => {
             let got = receive(&mut reader, length)?;
             let body = format!("{} {}", got.bytes, got.sha256);
-            write!(
-                &stream,
-                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-                body.len()
-            )
-            .context("answer")
+            respond(body.len() as u64, body.as_bytes())
         }
         _ => Err(format!("not a request: {request}").into()),
     }
@@ -202,13 +192,8 @@ fn put(job: Job) -> Result<Transfer> {
     let mut body = String::new();
     reader.take(length).read_to_string(&mut body).context("answer")?;
     let (bytes, sha256) = body.split_once(' ').context("malformed response")?;
-    let elapsed = start.elapsed();
-    let transfer = Transfer {
-        bytes: bytes.parse().context("length")?,
-        sha256: sha256.to_owned(),
-        elapsed,
-        longest_silence: Duration::ZERO,
-    };
+    let (bytes, sha256) = (bytes.parse().context("length")?, sha256.to_owned());
+    let transfer = Transfer { bytes, sha256, elapsed: start.elapsed(), longest_silence: Duration::ZERO };
     check(&transfer, job)?;
     Ok(transfer)
 }

@@ -22,7 +22,7 @@ pub mod fabric;
 pub mod fault;
 pub mod flood;
 pub mod http;
-pub mod monitor;
+mod monitor;
 pub mod nat;
 pub mod networkd;
 pub mod ocsp;
@@ -42,10 +42,11 @@ use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use capture::Capture;
+pub use echo::echo_from;
 use http::Server;
 use pontoon::{Build, Machine};
 use site::Site;
@@ -280,9 +281,24 @@ fn start_server(server: &Netns, site: Site) -> Result<(Server, Repeater)> {
     Ok((Server::start(server, http::PORT)?, echo::serve(server)?))
 }
 
-/// Sends `count` datagrams from `namespace`, all of which must be echoed.
-pub fn echo_from(namespace: &Netns, to: IpAddr, from: Option<IpAddr>, count: u32) -> Result {
-    let echoed = echo::series(namespace, to, from, count, Duration::from_millis(20))?;
-    ensure!(echoed.lost() == 0, "{} of {} datagrams to {to} were lost", echoed.lost(), echoed.sent);
-    Ok(())
+/// Waits until the output of a daemon contains `text` after its first `mark` bytes.
+fn wait_output(daemon: &mut exec::Daemon, mark: usize, text: &str, limit: Duration) -> Result {
+    eventually(limit, || {
+        daemon.still_running()?;
+        ensure!(daemon.log()[mark..].contains(text), "the process has not logged {text:?}");
+        Ok(())
+    })
+}
+
+/// Writes files into `dir`, and creates the directories that they need.
+pub fn write_files(dir: &Path, files: &[(&str, &str)]) -> Result {
+    files.iter().try_for_each(|(name, text)| {
+        let path = dir.join(name);
+        std::fs::create_dir_all(path.parent().unwrap_or(dir)).context(name)?;
+        std::fs::write(&path, text).context(name)
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,39 +3,26 @@
 use std::time::Duration;
 
 use testbed_support::ensure;
-use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::eventually;
-use super::pontoon::{METRICS, Pontoon};
+use super::pontoon::Pontoon;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit code of `status --check` for a node with a warning or a critical code.
 const DEGRADED: i32 = 8;
 
-/// A node and the network namespace in which its HTTP listener is reachable.
-#[derive(Clone, Copy, Debug)]
-pub struct Monitor<'a> {
-    pub node: &'a Pontoon,
-    pub machine: &'a Netns,
-}
-
-impl Monitor<'_> {
-    /// Sends a GET request. Returns the status code and the body.
-    pub fn get(&self, path: &'static str) -> Result<(u16, String)> {
-        super::http::get(self.machine, METRICS, path)
-    }
-
+impl Pontoon {
     /// Waits until `status`, `status --check`, `/healthz` and `/metrics` all report `code`. Returns its text.
     pub fn wait_raised(&self, code: &str, severity: &str) -> Result<String> {
         eventually(TIMEOUT, || {
-            let status = self.node.json(&["status"])?;
+            let status = self.json(&["status"])?;
             let health = status["health"].as_array().context("no health in the status")?;
             let entry =
                 health.iter().find(|it| it["code"] == code).context(format!("no {code} in {health:?}"))?;
             ensure!(entry["severity"] == severity, "{entry}");
-            let exit = self.node.cli(&["status", "--check"])?.code;
+            let exit = self.cli(&["status", "--check"])?.code;
             ensure!(exit == Some(DEGRADED), "status --check exits with {exit:?} despite {code}");
             let (http, body) = self.get("/healthz")?;
             let expected = if health.iter().any(|it| it["severity"] == "critical") { 503 } else { 200 };
@@ -58,6 +45,6 @@ impl Monitor<'_> {
     }
 
     fn gauge(&self, code: &str) -> Result<f64> {
-        self.node.metric("pontoon_health", &format!("\"{code}\""))
+        self.metric("pontoon_health", &format!("\"{code}\""))
     }
 }

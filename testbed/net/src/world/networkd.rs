@@ -3,12 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use testbed_support::ensure;
 use testbed_support::exec::Daemon;
 use testbed_support::netns::Netns;
-use testbed_support::outcome::{Result, Stop};
-
-use super::eventually;
+use testbed_support::outcome::{Context, Result, Stop};
 
 const PROGRAM: &str = "/lib/systemd/systemd-networkd";
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,10 +49,6 @@ impl Networkd {
     }
 
     fn wait_for(&mut self, text: &str, mark: usize) -> Result {
-        eventually(TIMEOUT, || {
-            self.daemon.still_running()?;
-            ensure!(self.daemon.log()[mark..].contains(text), "networkd has not logged {text:?}");
-            Ok(())
-        })
+        super::wait_output(&mut self.daemon, mark, text, TIMEOUT).context("networkd")
     }
 }

@@ -180,9 +180,7 @@ impl Pontoon {
     pub fn wait_reachable(&mut self) -> Result {
         eventually(START_TIMEOUT, || {
             self.still_running()?;
-            let output = self.cli(&["status"])?;
-            ensure!(output.code == Some(0), "status: {}{}", output.stderr, output.stdout);
-            Ok(())
+            self.cli_ok(&["status"]).map(drop)
         })
     }
 
@@ -288,16 +286,9 @@ impl Pontoon {
 
     /// Runs a CLI command that must succeed, and returns its standard output.
     pub fn cli_ok(&self, arguments: &[&str]) -> Result<String> {
-        let output = self.cli(arguments)?;
-        ensure!(
-            output.code == Some(0),
-            "`pontoon {}` exited with {:?}: {}{}",
-            arguments.join(" "),
-            output.code,
-            output.stderr,
-            output.stdout
-        );
-        Ok(output.stdout)
+        let CliOutput { code, stdout, stderr } = self.cli(arguments)?;
+        ensure!(code == Some(0), "`pontoon {}` exited with {code:?}: {stderr}{stdout}", arguments.join(" "));
+        Ok(stdout)
     }
 
     /// Runs a CLI command with JSON output and parses the result.
@@ -381,9 +372,14 @@ impl Pontoon {
         Ok(dropped.filter(|line| !line.ends_with(" 0")).map(str::to_owned).collect())
     }
 
+    /// Sends a GET request to the node's HTTP listener. Returns the status code and the body.
+    pub fn get(&self, path: &str) -> Result<(u16, String)> {
+        http::get(&self.machine.namespace, METRICS, path)
+    }
+
     /// Fetches `/metrics`.
     pub fn metrics(&self) -> Result<String> {
-        let (code, body) = http::get(&self.machine.namespace, METRICS, "/metrics")?;
+        let (code, body) = self.get("/metrics")?;
         ensure!(code == 200, "/metrics returned {code}: {body}");
         Ok(body)
     }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use testbed_support::ensure;
@@ -12,7 +12,7 @@ use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 use testbed_support::parallel::parallel_map;
 
-use super::{SERVER, echo, eventually};
+use super::{SERVER, echo, eventually, lock};
 
 /// Time after which a reply counts as lost.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,14 +46,9 @@ pub struct ProbeCounts {
 impl ProbeCounts {
     /// Returns the sum over several streams.
     pub fn all(probes: &[EchoProbe]) -> ProbeCounts {
-        parallel_map(probes.len(), probes.iter(), EchoProbe::count).into_iter().fold(
-            ProbeCounts::default(),
-            |sum, one| ProbeCounts {
-                sent: sum.sent + one.sent,
-                lost: sum.lost + one.lost,
-                duplicated: sum.duplicated + one.duplicated,
-            },
-        )
+        let each = parallel_map(probes.len(), probes.iter(), EchoProbe::count);
+        let sum = |count: fn(&ProbeCounts) -> u64| each.iter().map(count).sum();
+        ProbeCounts { sent: sum(|it| it.sent), lost: sum(|it| it.lost), duplicated: sum(|it| it.duplicated) }
     }
 }
 
@@ -90,7 +85,7 @@ impl EchoProbe {
         let mut buffer = [0; 8];
         let _receiver = Repeater::start(client, move || {
             if socket.recv_from(&mut buffer).is_ok() {
-                let mut replies = seen.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut replies = lock(&seen);
                 replies.at.push(Instant::now());
                 *replies.times.entry(u64::from_be_bytes(buffer)).or_default() += 1;
             }
@@ -101,8 +96,8 @@ impl EchoProbe {
     /// Waits until `count` replies have arrived after `since`.
     pub fn wait_for(&self, since: Instant, count: usize, timeout: Duration) -> Result {
         eventually(timeout, || {
-            let received =
-                self.with(|replies| replies.at.len() - replies.at.partition_point(|&at| at < since));
+            let replies = lock(&self.replies);
+            let received = replies.at.len() - replies.at.partition_point(|&at| at < since);
             ensure!(received >= count, "only {received} replies within {} s", timeout.as_secs());
             Ok(())
         })
@@ -110,15 +105,15 @@ impl EchoProbe {
 
     /// Returns the longest gap between replies after `since`, starting from the last reply before it.
     pub fn longest_silence(&self, since: Instant) -> Duration {
-        self.with(|replies| {
-            let first = replies.at.partition_point(|&at| at < since).saturating_sub(1);
-            replies.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
-        })
+        let replies = lock(&self.replies);
+        let first = replies.at.partition_point(|&at| at < since).saturating_sub(1);
+        replies.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
     /// Returns the delay from `after` to the next reply.
     pub fn next_reply(&self, after: Instant) -> Option<Duration> {
-        self.with(|replies| Some(*replies.at.get(replies.at.partition_point(|&at| at < after))? - after))
+        let replies = lock(&self.replies);
+        Some(*replies.at.get(replies.at.partition_point(|&at| at < after))? - after)
     }
 
     /// Returns the totals so far. Pauses sending while it waits for replies in flight.
@@ -128,11 +123,12 @@ impl EchoProbe {
         let counted = loop {
             std::thread::sleep(Duration::from_millis(20));
             let sent = self.sent.load(Ordering::Relaxed);
-            let counted = self.with(|replies| ProbeCounts {
+            let replies = lock(&self.replies);
+            let counted = ProbeCounts {
                 sent,
                 lost: sent.saturating_sub(replies.times.len() as u64),
                 duplicated: replies.times.values().map(|&times| u64::from(times) - 1).sum(),
-            });
+            };
             if counted.lost == 0 || Instant::now() >= until {
                 break counted;
             }
@@ -145,19 +141,14 @@ impl EchoProbe {
     pub fn lost(&self) -> Vec<(u64, u64)> {
         let sent = self.sent.load(Ordering::Relaxed);
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        self.with(|replies| {
-            for number in (0..sent).filter(|number| !replies.times.contains_key(number)) {
-                match ranges.last_mut() {
-                    Some((_, last)) if *last + 1 == number => *last = number,
-                    _ => ranges.push((number, number)),
-                }
+        let replies = lock(&self.replies);
+        for number in (0..sent).filter(|number| !replies.times.contains_key(number)) {
+            match ranges.last_mut() {
+                Some((_, last)) if *last + 1 == number => *last = number,
+                _ => ranges.push((number, number)),
             }
-        });
+        }
         ranges
-    }
-
-    fn with<T>(&self, read: impl FnOnce(&Replies) -> T) -> T {
-        read(&self.replies.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

@@ -6,13 +6,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use testbed_support::ensure;
 use testbed_support::exec::{self, Daemon};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
-use super::eventually;
 use super::pontoon::PSK;
+use super::{wait_output, write_files};
 use crate::ca::{Ca, Key};
 
 /// The name in the server's certificate.
@@ -21,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub struct FreeRadius {
-    daemon: Daemon,
+    _daemon: Daemon,
     dir: PathBuf,
 }
 
@@ -55,33 +54,27 @@ impl FreeRadius {
         grants: &[&str],
         delay: Duration,
     ) -> Result<FreeRadius> {
-        std::fs::create_dir_all(dir).context(dir.display())?;
         let own = ca.issue(NAME, &[NAME], Key::P256);
         let users = format!(
             "{user} Cleartext-Password := \"{password}\"\n    Fall-Through = yes\nDEFAULT\n    {}\n",
             grants.join(",\n    ")
         );
-        for (name, text) in [
-            ("radiusd.conf", configuration(dir, delay).as_str()),
+        let conf = configuration(dir, delay);
+        let files = [
+            ("radiusd.conf", conf.as_str()),
             ("dictionary", "$INCLUDE /usr/share/freeradius/dictionary\n"),
             ("users", &users),
             ("own.pem", &own.certificate),
             ("own.key", &own.key),
             ("authority.pem", &ca.certificate),
-        ] {
-            std::fs::write(dir.join(name), text).context(name)?;
-        }
+        ];
+        write_files(dir, &files)?;
         let program = exec::find("freeradius").context("freeradius")?;
         let mut command = namespace.command(&program);
         command.args(["-fxx", "-l", "stdout", "-d"]).arg(dir);
-        let mut server =
-            FreeRadius { daemon: Daemon::start(&mut command, &dir.join("output"))?, dir: dir.to_owned() };
-        eventually(START_TIMEOUT, || {
-            server.daemon.still_running()?;
-            ensure!(server.daemon.log().contains("Ready to process requests"), "FreeRADIUS is not ready");
-            Ok(())
-        })?;
-        Ok(server)
+        let mut daemon = Daemon::start(&mut command, &dir.join("output"))?;
+        wait_output(&mut daemon, 0, "Ready to process requests", START_TIMEOUT)?;
+        Ok(FreeRadius { _daemon: daemon, dir: dir.to_owned() })
     }
 
     /// Skips the test if `radclient`, which sends Disconnect and CoA requests, is not installed.
@@ -105,9 +98,7 @@ impl FreeRadius {
         command.args(["-x", "-r", "2", "-t", "5", "-d"]).arg(&self.dir).arg("-f").arg(&request);
         // Ignore the exit status: a NAK is also a result.
         let output = command.args([&to, what, PSK]).output().context("radclient")?;
-        Ok([output.stdout, output.stderr]
-            .map(|stream| String::from_utf8_lossy(&stream).into_owned())
-            .concat())
+        Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 
     /// Returns all accounting records so far.

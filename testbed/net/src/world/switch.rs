@@ -29,6 +29,7 @@ use testbed_support::outcome::{Context, Result};
 use tun::{Configuration, Device, Layer};
 
 use super::fabric::{Net, Port};
+use super::lock;
 
 /// The faults of the path from one port to another. The default is a perfect link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -91,6 +92,7 @@ pub struct Switch {
     threads: Vec<JoinHandle<()>>,
 }
 
+#[derive(Default)]
 struct Core {
     seed: u64,
     ending: AtomicBool,
@@ -136,15 +138,7 @@ struct DelayedFrame {
 
 impl Switch {
     pub fn start(seed: u64) -> Result<Switch> {
-        let core = Arc::new(Core {
-            seed,
-            ending: AtomicBool::new(false),
-            table: Mutex::default(),
-            delayed: Mutex::default(),
-            wakeup: Condvar::new(),
-            order: AtomicU64::new(0),
-            recorder: Mutex::default(),
-        });
+        let core = Arc::new(Core { seed, ..Core::default() });
         let clock = core.clone();
         let thread =
             std::thread::Builder::new().name("switch-late".into()).spawn(move || clock.send_delayed());
@@ -472,10 +466,6 @@ impl Recorder {
             None => Ok((self.path, self.corrupted)),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Core {

@@ -73,7 +73,7 @@ impl Cluster {
 
     /// Limits the traffic from the other nodes to this one; see `Fabric::throttle`.
     pub fn throttle(&self, edge: Edge, rate: &str, queue: Duration) -> Result {
-        self.fabric.throttle(&on_link(edge), rate, queue)
+        self.fabric.throttle(&edge.port(Net::Link), rate, queue)
     }
 
     /// Suspends a node with SIGSTOP. Its kernel networking keeps running.
@@ -88,7 +88,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn signal(&self, edge: Edge, signal: Signal) -> Result {
+    pub fn signal(&self, edge: Edge, signal: Signal) -> Result {
         exec::signal(self.node(edge).pid().context(format!("{edge} is not running"))?, signal)
     }
 
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     fn ports_on(&self, net: Net, edge: Edge) -> Vec<Port> {
-        if net == Net::Link { self.link_ports(edge) } else { vec![Port::new(net, &edge.to_string())] }
+        if net == Net::Link { self.link_ports(edge) } else { vec![edge.port(net)] }
     }
 
     /// Partitions `island` from the other nodes on the link network, in both directions, until `heal`. The smaller side
@@ -209,8 +209,4 @@ impl Cluster {
         self.start_daemon(edge)?;
         self.join(edge)
     }
-}
-
-pub(super) fn on_link(edge: Edge) -> Port {
-    Port::new(Net::Link, &edge.to_string())
 }

@@ -5,7 +5,7 @@ use testbed_support::outcome::{Context, Result};
 
 use super::{Cluster, Edge, SETTLE_TIMEOUT};
 use crate::world::eventually;
-use crate::world::fabric::{Net, Port};
+use crate::world::fabric::Net;
 
 impl Cluster {
     /// Returns the node that holds the service addresses in mode `announce`.
@@ -17,8 +17,7 @@ impl Cluster {
     pub fn isolate_nodes(&self) -> Result {
         let mut paths = Vec::new();
         for (net, from) in self.edges().flat_map(|from| [(Net::Outside, from), (Net::Inside, from)]) {
-            let port = |edge: Edge| Port::new(net, &edge.to_string());
-            paths.extend(self.edges().filter(|to| *to != from).map(|to| (port(from), port(to))));
+            paths.extend(self.others(from).into_iter().map(|to| (from.port(net), to.port(net))));
         }
         self.fabric.cut_paths(&paths)
     }

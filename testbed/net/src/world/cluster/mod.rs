@@ -146,6 +146,10 @@ impl Edge {
         Ipv4Addr::new(198, 18, 0, self.host())
     }
 
+    pub fn port(self, net: Net) -> Port {
+        Port::new(net, &self.to_string())
+    }
+
     /// Returns the address at which other nodes reach this one.
     pub fn advertised(self) -> String {
         format!("{}:7400", self.link())
@@ -331,6 +335,11 @@ impl Cluster {
     /// Returns the first node, present or not, that is not in `excluded`.
     pub fn other_than(&self, excluded: &[Edge]) -> Result<Edge> {
         self.edges().find(|edge| !excluded.contains(edge)).context("no other node")
+    }
+
+    /// Returns all nodes but `edge`, present or not.
+    pub fn others(&self, edge: Edge) -> Vec<Edge> {
+        self.edges().filter(|other| *other != edge).collect()
     }
 
     /// Returns the gateway's entry for a client's IKE SA. The queried node may learn of it slightly after the client.

@@ -27,7 +27,7 @@ impl LinkPath {
 
     pub fn port(self, edge: Edge) -> Port {
         match self {
-            LinkPath::First => Port::new(Net::Link, &edge.to_string()),
+            LinkPath::First => edge.port(Net::Link),
             LinkPath::Second => Port::new(Net::Link, &format!("{edge}b")),
         }
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use testbed_support::outcome::{Context, Result};
 
-use super::faults::on_link;
 use super::{Cluster, Edge};
+use crate::world::fabric::Net;
 use crate::world::switch::Impairment;
 
 impl Cluster {
@@ -23,7 +23,7 @@ impl Cluster {
         let witness = self.witness().context("the cluster has no witness")?;
         let delayed = Impairment { delay: round_trip / 2, ..Impairment::default() };
         let paths = self.gateways().flat_map(|gateway| [(gateway, witness), (witness, gateway)]);
-        self.fabric
-            .impair_paths(&paths.map(|(from, to)| (on_link(from), on_link(to), delayed)).collect::<Vec<_>>())
+        let paths = paths.map(|(from, to)| (from.port(Net::Link), to.port(Net::Link), delayed));
+        self.fabric.impair_paths(&paths.collect::<Vec<_>>())
     }
 }
