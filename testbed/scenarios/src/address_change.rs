@@ -46,8 +46,7 @@ fn needed_for_majority(env: &TestEnv) -> Result {
     fixture.ping()?;
     let cluster = &mut fixture.cluster;
     let (leader, down) = (cluster.leader()?, cluster.follower()?);
-    cluster.kill(down)?;
-    cluster.wait_served()?;
+    cluster.fail_over(down)?;
     cluster.kill(leader)?;
     // The node is already down, so the procedure starts after its stop.
     for command in
@@ -60,8 +59,7 @@ fn needed_for_majority(env: &TestEnv) -> Result {
     fixture.ping()?;
 
     // This node's log still has the old address.
-    fixture.cluster.restart(down)?;
-    fixture.cluster.wait_ready()?;
+    fixture.cluster.restart_and_wait(down)?;
     wait_moved(&fixture.cluster, leader)?;
     wait_spare(&fixture.cluster, 1)?;
     fixture.ping()?;
@@ -117,9 +115,7 @@ fn run(cluster: &mut Cluster, edge: Edge, command: &str) -> Result {
     let done = match words[..] {
         ["systemctl", "stop", "pontoon"] => cluster.stop(edge),
         // The unit reports its start once the control socket answers.
-        ["systemctl", "start", "pontoon"] => cluster
-            .restart(edge)
-            .and_then(|()| eventually(TIMEOUT, || cluster.node(edge).cli_ok(&["status"]).map(drop))),
+        ["systemctl", "start", "pontoon"] => cluster.start_daemon(edge).map(|()| cluster.mark_present(edge)),
         ["pontoon", ..] => cluster.node(edge).cli_ok(&words[1..]).map(drop),
         _ => cluster.machine(edge).run("sh", &["-c", &command]).map(drop),
     };

@@ -1,8 +1,5 @@
 //! Prometheus's own `promtool` checks the shipped alert rules, and evaluates them for every health code.
 
-use std::path::Path;
-use std::process::Command;
-
 use node_api::Severity;
 use node_observe::HealthCode;
 use testbed_support::root;

@@ -4,8 +4,6 @@
 //! baseline.
 
 use testbed_checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
-use testbed_net::fixtures::single_node::{ESP, IKE};
-use testbed_net::fixtures::tunnels::Tunnels;
 use testbed_net::keys;
 
 use crate::prelude::*;
@@ -40,14 +38,7 @@ fn pair(env: &TestEnv) -> Result {
     let sa = pair.client.only_sa(ALICE)?;
     ensure!(sa.virtual_addresses.len() == 2, "inner addresses {:?}", sa.virtual_addresses);
     for ipv6 in [false, true] {
-        pair.world.ping(server(ipv6), 3)?;
-        let (down, up) = transfer_both_ways(&pair.world.client, server(ipv6), 8 * MIB)?;
-        env.note(format_args!(
-            "{}: down {:.0} Mbit/s, up {:.0} Mbit/s",
-            server(ipv6),
-            down.megabits_per_second(),
-            up.megabits_per_second()
-        ));
+        measure_transfers(env, &pair.world, ipv6, 8 * MIB)?;
     }
     pair.client.rekey_child(ALICE)?;
     pair.world.ping(server(false), 3)?;

@@ -4,12 +4,9 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use rustix::process::Signal;
 use testbed_net::keys;
-use testbed_support::exec::Daemon;
 
 use crate::prelude::*;
 
@@ -19,7 +16,6 @@ scenarios! {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const BOB: &str = "bob";
 const CBC: (&str, &str) = ("aes256-sha384-prfsha512-modp2048", "aes128-sha256");
 
 /// A running `pontoon capture`.
@@ -74,16 +70,14 @@ fn follows_one_peer(env: &TestEnv, fixture: &mut ClusterFixture, edges: &[Edge])
     fixture.client.rekey_ike(ALICE)?;
     send(fixture, ALICE, &mut alice)?;
     let victim = if fixture.owner()? == edges[1] { edges[2] } else { edges[1] };
-    let segment = fixture.segment()?;
-    fixture.cluster.move_segment(segment, victim)?;
+    fixture.cluster.move_segment(fixture.segment()?, victim)?;
     eventually(TIMEOUT, || {
         send(fixture, ALICE, &mut alice)?;
         let frames = read(&with_keys.file)?;
         ensure!(frames.iter().any(|frame| frame.node == victim.to_string()), "no packet of {victim}");
         Ok(())
     })?;
-    fixture.cluster.kill(victim)?;
-    fixture.cluster.wait_served()?;
+    fixture.cluster.fail_over(victim)?;
     send(fixture, ALICE, &mut alice)?;
     send(fixture, BOB, &mut bob)?;
     let successor = fixture.owner()?.to_string();
@@ -129,10 +123,8 @@ fn follows_one_peer(env: &TestEnv, fixture: &mut ClusterFixture, edges: &[Edge])
 /// Captures a handshake with a wrong key by its address. The exported keys reveal the reason.
 fn failing_handshake(fixture: &ClusterFixture, edge: Edge) -> Result {
     fixture.client.terminate(BOB)?;
-    fixture.client.clear_credentials()?;
-    fixture
-        .client
-        .load(&Connection { psk: "not the secret of the gateway".into(), ..Connection::client("carol") })?;
+    let carol = Connection { psk: "not the secret of the gateway".into(), ..Connection::client("carol") };
+    fixture.client.load_exclusively(&carol)?;
     let address = CLIENT.to_string();
     let all = Running::start(fixture, edge, "failing", &["--peer", &address, "--keys"])?;
     let counted = Running::start(fixture, edge, "counted", &["--peer", &address, "--count", "3"])?;
@@ -150,9 +142,8 @@ fn ends_by_itself(fixture: &ClusterFixture, edge: Edge) -> Result {
     let timed = Running::start(fixture, edge, "timed", &["--peer", "nobody", "--duration", "200ms"])?;
     let file = timed.wait()?.0;
     ensure!(read(&file)?.is_empty(), "an unknown peer has packets");
-    let again =
-        fixture.cluster.node(edge).cli(&["capture", "--peer", "x", "--write", &file.to_string_lossy()])?;
-    ensure!(again.code == Some(2) && again.stderr.contains("already exists"), "overwriting: {again:?}");
+    let again = ["capture", "--peer", "x", "--write", &file.to_string_lossy()];
+    expect_exit(fixture.cluster.node(edge), &again, USAGE, "already exists")?;
 
     let mut killed = Running::start(fixture, edge, "killed", &["--peer", "orphan"])?;
     killed.process.kill()?;
@@ -170,8 +161,7 @@ fn ends_by_itself(fixture: &ClusterFixture, edge: Edge) -> Result {
 fn send(fixture: &ClusterFixture, peer: &str, spis: &mut BTreeSet<String>) -> Result {
     eventually(TIMEOUT, || {
         let sa = fixture.client.only_sa(peer)?;
-        let inner = sa.virtual_addresses.iter().find(|it| !it.contains(':')).context("no inner address")?;
-        echo_from(&fixture.cluster.client, server(false), Some(inner.parse().context(inner)?), 5)?;
+        echo_from(&fixture.cluster.client, server(false), Some(sa.inner()?), 5)?;
         let child = sa.child()?;
         spis.extend([sa.spi_i.clone(), format!("0x{}", child.spi_in), format!("0x{}", child.spi_out)]);
         Ok(())
@@ -239,12 +229,7 @@ impl Running {
         let path = file.to_string_lossy().into_owned();
         let arguments = [&["-o", "json", "capture", "--write", path.as_str()][..], options].concat();
         let process = fixture.cluster.node(edge).spawn_cli_to(&arguments, &file.with_extension("out"))?;
-        wait_until!(
-            TIMEOUT,
-            process.log().contains("capturing"),
-            "the capture did not start: {}",
-            process.log()
-        )?;
+        eventually(TIMEOUT, || expect_text(&process.log(), &["capturing"]))?;
         Ok(Running { process, file })
     }
 

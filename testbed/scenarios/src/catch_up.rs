@@ -73,8 +73,7 @@ fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
         ensure!(received.as_u64() > Some(0) && received.as_u64() < total.as_u64(), "{queried} shows {row}");
         ensure!(row["vote"] == "learner" && row["replicating"] == false, "{queried} shows {row}");
     }
-    let text = cluster.node(joiner).health_text("catching-up")?;
-    ensure!(text.contains(" of 3.0 MB"), "the health text is: {text}");
+    expect_text(&cluster.node(joiner).health_text("catching-up")?, &[" of 3.0 MB"])?;
     ensure!(cluster.node(joiner).cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     Ok(())
 }

@@ -17,7 +17,6 @@ scenarios! {
     "certificates::pinned" => pinned,
 }
 
-const REFUSED: &str = "received AUTHENTICATION_FAILED";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the configuration of `gateway` with further keys in `remote`.
@@ -65,9 +64,8 @@ fn algorithms(env: &TestEnv) -> Result {
             connected.ping().context(esp)?;
             connected.client.terminate(ALICE)?;
         }
-        for part in [format!("(myself) with {scheme}"), format!("'gw.example.org' with {scheme}")] {
-            ensure!(connected.client.log().contains(&part), "the client never logged \"{part}\"");
-        }
+        connected.client.expect_logged(&format!("(myself) with {scheme}"))?;
+        connected.client.expect_logged(&format!("'gw.example.org' with {scheme}"))?;
     }
     Ok(())
 }
@@ -152,11 +150,9 @@ fn pinned(env: &TestEnv) -> Result {
     let Connected { client, node, .. } = &connected;
     let [listed, unlisted, without_ca] =
         [&root, &root, &foreign].map(|ca| ca.issue(ALICE, &[ALICE], Key::P256));
-    let mut files = Vec::new();
-    for (name, own) in [("listed.pem", &listed), ("without-ca.pem", &without_ca)] {
-        std::fs::write(env.path(name), &own.certificate).context(name)?;
-        files.push(env.path(name));
-    }
+    let files = [("listed.pem", &*listed.certificate), ("without-ca.pem", &without_ca.certificate)];
+    write_files(&env.path(""), &files)?;
+    let files = files.map(|(name, _)| env.path(name));
     let pins = format!("cert = {files:?}");
     let present =
         |own: &Issued| client.load_exclusively(&Connection::client(ALICE).with_certificate(own, &root));
@@ -188,11 +184,7 @@ fn pinned(env: &TestEnv) -> Result {
         client.rekey_ike(ALICE)?;
         connected.ping().context(&kept)?;
         node.apply(&with_remote(&gateway, &closed))?;
-        wait_until!(
-            TIMEOUT,
-            node.sas()?.is_empty() && client.sas()?.is_empty(),
-            "the tunnel remains with {closed}"
-        )?;
+        wait_no_sas(client, node, TIMEOUT).context(closed)?;
     }
     Ok(())
 }

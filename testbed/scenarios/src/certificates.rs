@@ -35,10 +35,8 @@ fn keys(env: &TestEnv) -> Result {
         connected.client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;
         connect(&connected).context(&what)?;
     }
-    let log = connected.client.log();
-    for part in ["splitting IKE message", "reassembled fragmented IKE message"] {
-        ensure!(log.contains(part), "the client never logged \"{part}\"");
-    }
+    connected.client.expect_logged("splitting IKE message")?;
+    connected.client.expect_logged("reassembled fragmented IKE message")?;
     mixed_authentication(env, &root, &connected)
 }
 
@@ -55,10 +53,8 @@ fn signatures(env: &TestEnv) -> Result {
         let own = root.issue("alice", &[ALICE], key);
         let connected = Connected::loaded(env, &gateway, &settings, |it| it.with_certificate(&own, &root))?;
         connect(&connected).context(clients)?;
-        let log = connected.client.log();
-        for part in [format!("(myself) with {clients}"), format!("'gw' with {ours}")] {
-            ensure!(log.contains(&part), "the client never logged \"{part}\"");
-        }
+        connected.client.expect_logged(&format!("(myself) with {clients}"))?;
+        connected.client.expect_logged(&format!("'gw' with {ours}"))?;
     }
     Ok(())
 }
@@ -111,8 +107,7 @@ fn invalid_certificates(env: &TestEnv) -> Result {
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         connection.local_id = format!("fqdn:{ALICE}");
         connected.client.load(&connection)?;
-        expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
-            .context(what)?;
+        expect_login_refused(&connected.client, &connected.node, REFUSED).context(what)?;
     }
     let own = root.issue("alice", &[ALICE], Key::P256);
     connected.client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;

@@ -1,7 +1,5 @@
 //! Injects violations into the capture and node reports of a passing run. Every checker must detect its violation.
 
-use std::net::IpAddr;
-
 use testbed_checkers::i5_stays_deleted::{self, Deleted};
 use testbed_checkers::i10_equal::{self, Sample};
 use testbed_checkers::i11_unauthenticated::{self, Burst};
@@ -31,23 +29,18 @@ fn injected_violations(env: &TestEnv) -> Result {
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
     fixture.ping()?;
     let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(owner)?;
     fixture.ping()?;
     let rekeyed = rekey(&fixture.client, ALICE)?;
     fixture.ping()?;
-    fixture.cluster.restart(owner)?;
-    fixture.cluster.wait_ready()?;
+    fixture.cluster.restart_and_wait(owner)?;
     let sas = of_client(&fixture.client)?;
     let mut views = views(&fixture)?;
     let (_, applied, digest) = fixture.cluster.digest(owner)?;
     let traffic = check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() })?;
 
-    let last = traffic
-        .outside
-        .iter()
-        .rev()
-        .find(|packet| packet.source == US && matches!(packet.payload, Payload::Esp(_)));
+    let ours = || traffic.outside.iter().filter(|packet| packet.source == US);
+    let last = ours().rfind(|packet| matches!(packet.payload, Payload::Esp(_)));
     let last = last.context("no ESP packet from the gateway")?.clone();
     let with = |packet: Packet| -> Vec<Packet> { traffic.outside.iter().cloned().chain([packet]).collect() };
     let at = |octet: usize, value: u8| {
@@ -69,17 +62,12 @@ fn injected_violations(env: &TestEnv) -> Result {
     let old =
         periods.iter().find(|one| periods.iter().any(|two| two.spi == one.spi && two.epoch > one.epoch));
     let old = old.context("no SPI was seen in two epochs")?;
-    let mut late =
-        traffic.outside.iter().find(|packet| is_of(packet, old.spi, old.epoch)).context("a packet")?.clone();
+    let mut late = ours().find(|packet| is_of(packet, old.spi, old.epoch)).context("a packet")?.clone();
     late.at_us = last.at_us + 1;
     expect_violation("I6: a deposed owner", &i6_one_owner::check(&with(late), US, 0, 0))?;
     let clear = Packet { destination: sas[0].inner[0], payload: Payload::Other(6), ..last.clone() };
     expect_violation("I8: a cleartext packet", &i8_closed::check_outside(&with(clear), &inner_networks()?))?;
-    let reply = traffic
-        .outside
-        .iter()
-        .rev()
-        .find(|packet| packet.source == US && matches!(packet.payload, Payload::Ike(_)));
+    let reply = ours().rfind(|packet| matches!(packet.payload, Payload::Ike(_)));
     let mut reply = reply.context("no IKE message from the gateway")?.clone();
     if let Payload::Ike(message) = &mut reply.payload
         && let Some(end) = message.last_mut()
@@ -129,15 +117,9 @@ fn injected_violations(env: &TestEnv) -> Result {
 }
 
 fn is_of(packet: &Packet, wanted: u32, epoch: u32) -> bool {
-    match &packet.payload {
-        Payload::Esp(esp) => {
-            let found = esp.get(8..11).map(|high| u32::from_be_bytes([0, high[0], high[1], high[2]]));
-            packet.source == US
-                && esp_header(esp).is_some_and(|(spi, _)| spi == wanted)
-                && found == Some(epoch)
-        }
-        _ => false,
-    }
+    let Payload::Esp(esp) = &packet.payload else { return false };
+    let found = esp.get(8..11).map(|high| u32::from_be_bytes([0, high[0], high[1], high[2]]));
+    esp_header(esp).is_some_and(|(spi, _)| spi == wanted) && found == Some(epoch)
 }
 
 fn expect_violation(what: &str, report: &Report) -> Result {

@@ -5,10 +5,7 @@
 //!                                 10.10.0.1 └── 10.10.0.9 server
 //! ```
 
-use std::path::Path;
-
 use testbed_net::world::pontoon;
-use testbed_support::exec::Daemon;
 use testbed_support::{netns, root};
 
 use super::external_steering::set_next_hops;
@@ -77,24 +74,19 @@ fn single_vm(env: &TestEnv) -> Result {
         || Daemon::start(vm.command(&program).args(["run", "--config"]).arg(&config), &world.path("log"));
     let mut daemon = start()?;
     eventually(TIMEOUT, || cli("init", None))?;
-    std::fs::write(
-        world.path("gateway.toml"),
-        Gateway { pools: vec![POOL.into()], ..Gateway::default() }.toml(),
-    )?;
-    std::fs::write(world.path("clients.psk"), PSK)?;
+    let gateway = Gateway { pools: vec![POOL.into()], ..Gateway::default() };
+    write_files(&world.path(""), &[("gateway.toml", &gateway.toml()), ("clients.psk", PSK)])?;
     cli("config apply", Some(&world.path("gateway.toml")))?;
     cli("wait --for ready", None)?;
     let findings = cli("doctor --config", Some(&config))?;
     ensure!(!findings.contains("ipv6"), "doctor mentions IPv6 on a node without it: {findings}");
 
     let client = world.start_client(&Settings::default())?;
-    client.load(&Connection::ipv4_client(ALICE))?;
-    client.initiate(ALICE)?;
+    client.connect(&Connection::ipv4_client(ALICE))?;
     ensure!(client.log().contains("remote host is behind NAT"), "the client detects no NAT");
     transfer_both_ways(&world.client, server(false), MIB / 4)?;
     client.rekey_ike(ALICE)?;
-    let tun = vm.ip("link show pontoon0")?;
-    ensure!(tun.contains("mtu 1391 "), "the TUN's MTU does not follow eth0: {tun}");
+    expect_text(&vm.ip("link show pontoon0")?, &["mtu 1391 "])?;
 
     daemon.kill()?;
     check_has_address(&vm, "eth0", VM)?;
@@ -110,7 +102,7 @@ fn single_vm(env: &TestEnv) -> Result {
 }
 
 fn cluster(env: &TestEnv) -> Result {
-    let spec = ClusterSpec { steering: "external", profile: "wan", ..ClusterSpec::default() };
+    let spec = ClusterSpec { steering: "external", ..ClusterSpec::wan() };
     let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     for edge in fixture.cluster.edges() {
         fixture.cluster.machine(edge).address("lo", &format!("{SERVICE}/32"))?;
@@ -123,15 +115,12 @@ fn cluster(env: &TestEnv) -> Result {
     set_next_hops(&fixture, &fixture.cluster.present())?;
     fixture.cluster.wait_served()?;
     fixture.ping().context("after the takeover")?;
-    fixture.cluster.restart(owner)?;
-    fixture.cluster.wait_ready()?;
+    fixture.cluster.restart_and_wait(owner)?;
     fixture.cluster.stop(owner)?;
     check_has_address(fixture.cluster.machine(owner), "lo", &SERVICE.to_string())?;
     fixture.ping()
 }
 
 fn check_has_address(machine: &Netns, device: &str, ip: &str) -> Result {
-    let shown = machine.ip(&format!("address show dev {device}"))?;
-    ensure!(shown.contains(&format!("inet {ip}/")), "{device} has lost {ip}: {shown}");
-    Ok(())
+    expect_text(&machine.ip(&format!("address show dev {device}"))?, &[&format!("inet {ip}/")])
 }

@@ -1,7 +1,5 @@
 //! Many tunnels recover from a power cut of all nodes, although their segments change owners in the middle of the rekeys.
 
-use testbed_net::population::Population;
-
 use crate::prelude::*;
 
 scenarios! {
@@ -22,22 +20,19 @@ fn handovers(env: &TestEnv) -> Result {
     let population = Population::start(&cluster.client)?;
     population.run(|clients| clients.connect(TUNNELS))?;
 
-    cluster.edges().try_for_each(|edge| cluster.kill(edge))?;
+    cluster.kill_all()?;
     cluster.edges().try_for_each(|edge| cluster.reboot(edge))?;
     let client = Port::new(Net::Outside, "client");
     cluster.fabric.add_rule(&format!("iifname {client} {CREATE_CHILD_SA} drop"))?;
-    cluster.edges().try_for_each(|edge| cluster.restart(edge))?;
-    eventually(TIMEOUT, || {
+    cluster.restart_all()?;
+    wait_eq(TIMEOUT, "IKE SAs that wait for the response to a rekey", TUNNELS, || {
         let is_rekeying =
             |sa: &&Value| sa["state"] == "stale" && sa["message_ids"]["ours"].as_u64() > Some(0);
-        let count = cluster.any()?.sas()?.iter().filter(is_rekeying).count();
-        ensure!(count == TUNNELS, "{count} of {TUNNELS} IKE SAs wait for the response to a rekey");
-        Ok(())
+        Ok(cluster.any()?.sas()?.iter().filter(is_rekeying).count())
     })?;
 
     cluster.drain(Edge::named("edge-2")?)?;
-    cluster.kill(Edge::named("edge-3")?)?;
-    cluster.wait_served()?;
+    cluster.fail_over(Edge::named("edge-3")?)?;
     cluster.fabric.heal()?;
     let lost = population.run(|clients| clients.census(TIMEOUT))?.lost;
     ensure!(lost == 0, "{lost} of {TUNNELS} tunnels carry no traffic");

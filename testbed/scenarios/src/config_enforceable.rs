@@ -39,14 +39,8 @@ pub(super) fn run_on_file(node: &Pontoon, command: &[&str], toml: &str) -> Resul
 }
 
 fn expect_refused(output: &CliOutput, reasons: &[&str]) -> Result {
-    let text = format!("{}{}", output.stdout, output.stderr);
-    ensure!(
-        output.code == Some(2),
-        "exit code {:?} instead of a refusal for {reasons:?}: {text}",
-        output.code
-    );
-    ensure!(reasons.iter().all(|reason| text.contains(reason)), "{reasons:?} is not the reason in: {text}");
-    Ok(())
+    ensure!(output.code == Some(USAGE), "expected a refusal for {reasons:?}: {output:?}");
+    expect_text(&format!("{}{}", output.stdout, output.stderr), reasons)
 }
 
 fn refused(env: &TestEnv) -> Result {
@@ -85,10 +79,8 @@ fn last_enforceable(env: &TestEnv) -> Result {
     let reports = |fixture: &ClusterFixture, code: &str, text: &str| {
         eventually(TIMEOUT, || {
             let node = fixture.cluster.node(third);
-            let raised = node.health_text(code)?;
-            ensure!(raised.contains(text), "{code} reports {raised}");
-            ensure!(node.cli(&["status", "--check"])?.code != Some(0), "status --check is clean");
-            Ok(())
+            expect_text(&node.health_text(code)?, &[text])?;
+            expect_check_fails(node)
         })
     };
     fixture.cluster.stop(third)?;
@@ -109,14 +101,8 @@ fn last_enforceable(env: &TestEnv) -> Result {
     fixture.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
     fixture.cluster.restart(third)?;
     reports(&fixture, "config-unusable", "10.99.200.1")?;
-    eventually(TIMEOUT, || {
-        let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
-        ensure!(
-            fixture.cluster.placement()?.iter().all(elsewhere),
-            "{third} keeps segments that it cannot serve"
-        );
-        Ok(())
-    })?;
+    let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
+    wait_until!(TIMEOUT, fixture.cluster.placement()?.iter().all(elsewhere), "{third} keeps segments")?;
     fixture.ping()?;
     let remove = |address: &str| {
         fixture.cluster.machine(third).ip(&format!("address del {address} dev {LINK_DEVICE}"))
@@ -127,9 +113,7 @@ fn last_enforceable(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         let raised = fixture.cluster.node(third).health()?.remove("config-not-enforced");
         ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
-        let route = fixture.cluster.machine(third).ip("route get 172.16.5.9")?;
-        ensure!(route.contains("pontoon0"), "revision 2 is not routed: {route}");
-        Ok(())
+        expect_text(&fixture.cluster.machine(third).ip("route get 172.16.5.9")?, &["pontoon0"])
     })?;
     fixture.ping()
 }

@@ -68,8 +68,7 @@ impl Tunnels {
         cluster.client.ip(&format!("route add {NET} dev ipsec0"))?;
         let tunnels = Tunnels { charon, cluster, toml };
         for client in clients {
-            tunnels.charon.load(client)?;
-            tunnels.charon.initiate(&client.name).context(&client.name)?;
+            tunnels.charon.connect(client).context(&client.name)?;
             tunnels.wait_for_traffic(&client.name)?;
         }
         Ok(tunnels)
@@ -207,15 +206,10 @@ fn revoked(env: &TestEnv) -> Result {
 }
 
 fn takeover(env: &TestEnv) -> Result {
-    let toml = [
-        HEAD,
-        &psk_connection("user"),
-        &psk_connection(BYSTANDER),
-        &secret("psk", "user", PSK),
-        &secret("psk", BYSTANDER, PSK),
-    ];
-    let mut tunnels =
-        Tunnels::connect(env, ClusterSpec::relaxed(), toml.concat(), &[client("user"), client(BYSTANDER)])?;
+    let names = ["user", BYSTANDER];
+    let secrets = names.map(|name| secret("psk", name, PSK)).concat();
+    let toml = [HEAD, &names.map(psk_connection).concat(), &secrets].concat();
+    let mut tunnels = Tunnels::connect(env, ClusterSpec::relaxed(), toml, &names.map(client))?;
     tunnels.charon.rekey_ike("user")?;
     tunnels.charon.rekey_child("user")?;
     let owner = tunnels.cluster.owner_of(&tunnels.charon.only_sa("user")?)?;
@@ -223,15 +217,11 @@ fn takeover(env: &TestEnv) -> Result {
     let node = tunnels.cluster.any()?;
     let without = tunnels.toml.replace(&secret("psk", "user", PSK), "");
     eventually(TIMEOUT, || node.apply(&without))?;
-    ensure!(node.cli(&["status", "--check"])?.code != Some(0), "health is clean while a node hangs");
+    expect_check_fails(node).context("while a node hangs")?;
     let ended = |tunnels: &Tunnels| {
         eventually(TIMEOUT, || {
-            let sas = tunnels.cluster.any()?.sas()?;
-            ensure!(
-                sas.len() == 1 && sas[0]["peer_id"] == BYSTANDER,
-                "the gateway has {} IKE SAs",
-                sas.len()
-            );
+            let sa = tunnels.cluster.any()?.only_sa()?;
+            ensure!(sa["peer_id"] == BYSTANDER, "the gateway has {sa}");
             ensure!(tunnels.charon.only_sa("user").is_err(), "the client has not received a Delete");
             Ok(())
         })?;

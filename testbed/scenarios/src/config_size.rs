@@ -18,8 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn large(env: &TestEnv, name: &str, text: &str) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let file = fixture.cluster.path(name);
-    std::fs::write(&file, text).context(name)?;
-    std::fs::write(file.with_file_name("clients.psk"), PSK).context("clients.psk")?;
+    write_files(fixture.cluster.dir(), &[(name, text), ("clients.psk", PSK)])?;
     let file = file.to_string_lossy();
     let (cluster, third) = (&fixture.cluster, Edge::named("edge-3")?);
     let timed = |command: &[&str]| -> Result<(f64, String)> {
@@ -45,14 +44,10 @@ fn large(env: &TestEnv, name: &str, text: &str) -> Result {
 
     // A restarted node reads the revision from its disk.
     fixture.cluster.kill(third)?;
-    fixture.cluster.restart(third)?;
-    fixture.cluster.wait_ready()?;
+    fixture.cluster.restart_and_wait(third)?;
     let last = network(CONNECTIONS - 1);
-    eventually(TIMEOUT, || {
-        let routes = fixture.cluster.machine(third).ip(&format!("route show {last}"))?;
-        ensure!(routes.contains("dev pontoon"), "{last} is not routed into the TUN: {routes}");
-        Ok(())
-    })?;
+    let route = || fixture.cluster.machine(third).ip(&format!("route show {last}"));
+    eventually(TIMEOUT, || expect_text(&route()?, &["dev pontoon"]))?;
     fixture.cluster.node(third).cli_ok(&["config", "rollback", "1"])?;
     fixture.ping()
 }

@@ -4,55 +4,30 @@
 //! The client offers one suite at a time and the gateway accepts all, so each row shows that the suite was parsed,
 //! selected and works in both directions.
 
-use testbed_net::fixtures::single_node::{ESP, IKE};
-
 use crate::prelude::*;
 
 scenarios! {
     /// connect, ping, 256 MiB down and up, AES-GCM
-    "connect::gcm" => connect,
+    "connect::gcm" => |env| large_transfer(env, IKE, ESP),
     /// connect, ping and transfer with ChaCha20-Poly1305 and Curve25519
-    "connect::chacha" => connect_chacha,
+    "connect::chacha" => |env| large_transfer(env, "chacha20poly1305-prfsha256-x25519", "chacha20poly1305"),
     /// the first packets after connecting arrive, twenty times
     "connect::concurrent" => at_once,
     /// every pair of IKE cipher, PRF, group, ESP suite and family
     "connect::suites" => suites,
 }
 
-fn connect(env: &TestEnv) -> Result {
-    large_transfer(env, IKE, ESP)
-}
-
-fn connect_chacha(env: &TestEnv) -> Result {
-    large_transfer(env, "chacha20poly1305-prfsha256-x25519", "chacha20poly1305")
-}
-
 fn large_transfer(env: &TestEnv, ike: &str, esp: &str) -> Result {
-    let gateway = Gateway { ike: vec![ike.to_owned()], esp: vec![esp.to_owned()], ..Gateway::default() };
-    let connected =
-        Connected::with(env, &gateway, &Settings::default(), |connection| connection.suites(ike, esp))?;
+    let gateway = Gateway::with_suites(ike, esp);
+    let connected = Connected::with(env, &gateway, &Connection::client(ALICE).suites(ike, esp))?;
     let sa = connected.client.only_sa(ALICE)?;
     ensure!(sa.virtual_addresses.len() == 2, "inner addresses {:?}", sa.virtual_addresses);
     for ipv6 in [false, true] {
-        connected.world.ping(server(ipv6), 3)?;
-        let bytes = if ipv6 { 16 * MIB } else { 256 * MIB };
-        let (down, up) = transfer_both_ways(&connected.world.client, server(ipv6), bytes)?;
-        env.note(format_args!(
-            "{}: down {:.0} Mbit/s, up {:.0} Mbit/s",
-            server(ipv6),
-            down.megabits_per_second(),
-            up.megabits_per_second()
-        ));
+        measure_transfers(env, &connected.world, ipv6, if ipv6 { 16 * MIB } else { 256 * MIB })?;
     }
-    let ours = connected.node.sas()?;
-    ensure!(ours.len() == 1, "the gateway shows {} IKE SAs", ours.len());
-    ensure!(ours[0]["peer_id"] == ALICE, "the peer is {}", ours[0]["peer_id"]);
-    ensure!(
-        ours[0]["spi_i"] == sa.spi_i,
-        "the gateway shows SPI {}, the client {}",
-        ours[0]["spi_i"],
-        sa.spi_i
-    );
+    let ours = connected.node.only_sa()?;
+    ensure!(ours["peer_id"] == ALICE, "the peer is {}", ours["peer_id"]);
+    ensure!(ours["spi_i"] == sa.spi_i, "the gateway shows SPI {}, the client {}", ours["spi_i"], sa.spi_i);
     Ok(())
 }
 

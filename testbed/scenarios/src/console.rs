@@ -1,8 +1,6 @@
 //! The web console in headless Chromium, against a real cluster and real clients.
 
 use testbed_net::browser::Browser;
-use testbed_net::population::Population;
-use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
 
@@ -20,8 +18,7 @@ const REFUSED_MARKUP: &str = "<script>alert(1)</script>@example.org";
 fn console(env: &TestEnv) -> Result {
     Browser::require()?;
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    fixture.client.load(&Connection { local_id: MARKUP.into(), ..Connection::client("markup") })?;
-    fixture.client.initiate("markup")?;
+    fixture.client.connect(&Connection { local_id: MARKUP.into(), ..Connection::client("markup") })?;
     let (local_id, ike) = (REFUSED_MARKUP.into(), "aes128gcm16-prfsha256-x25519".into());
     fixture.client.load(&Connection { ike, ..Connection::client("proposal") })?;
     fixture.client.load(&Connection { local_id, esp: "aes256gcm16".into(), ..Connection::client("esp") })?;
@@ -44,8 +41,7 @@ fn console(env: &TestEnv) -> Result {
     let exposed = format!("{}:9477", owner.link());
     let node_toml = fixture.cluster.path(&format!("{owner}/node.toml"));
     std::fs::write(&node_toml, std::fs::read_to_string(&node_toml)?.replace(METRICS, "0.0.0.0:9477"))?;
-    fixture.cluster.restart(owner)?;
-    fixture.cluster.wait_ready()?;
+    fixture.cluster.restart_and_wait(owner)?;
     browser.wait_for_text("#figures", "3 of 3")?;
     let token = check_token_rule(&mut browser, &fixture.cluster, owner, other)?;
     check_stale_data(&mut browser, &mut fixture.cluster, owner)?;
@@ -181,8 +177,7 @@ fn check_stale_data(browser: &mut Browser, cluster: &mut Cluster, serving: Edge)
     cluster.kill(serving)?;
     browser.wait_for_text("#stale", "This data is stale")?;
     browser.wait_for_text("#node-rows", "edge-1")?;
-    cluster.restart(serving)?;
-    cluster.wait_ready()?;
+    cluster.restart_and_wait(serving)?;
     browser.wait_until(is_live)?;
     browser.wait_for_text("#figures", "3 of 3")
 }

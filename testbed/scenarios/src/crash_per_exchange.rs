@@ -18,8 +18,6 @@
 //! `Uncommitted` point, and its `Sent` point equals `Before` of IKE_AUTH. A liveness check starts on a timer, and a
 //! node partitioned before that has already stopped sending.
 
-use std::fmt;
-
 use testbed_checkers::i4_survives;
 use testbed_net::fixtures::cluster::{of_client, views};
 
@@ -66,6 +64,9 @@ enum CrashPoint {
     Sent,
 }
 
+/// An exchange, and the points in it at which a node is killed.
+type Steps<'a> = (Exchange, &'a [CrashPoint]);
+
 /// Attempts to get a request to a partitioned node before another node takes over.
 const TRIES: u32 = 5;
 /// Time given to a node that cannot commit to process a request.
@@ -90,12 +91,8 @@ struct DpdDelay {
 const LONG: DpdDelay = DpdDelay { gateway: "60s", client_seconds: 60 };
 
 fn connect(env: &TestEnv) -> Result {
-    steps(
-        env,
-        3,
-        LONG,
-        &[(Exchange::Init, &[CrashPoint::Before, CrashPoint::Unsent]), (Exchange::Auth, ALL_POINTS)],
-    )
+    let init = &[CrashPoint::Before, CrashPoint::Unsent];
+    steps(env, 3, LONG, &[(Exchange::Init, init), (Exchange::Auth, ALL_POINTS)])
 }
 
 /// With certificates on both sides, IKE_AUTH is fragmented in both directions. Either all fragments are dropped or
@@ -110,17 +107,8 @@ fn connect_certificate(env: &TestEnv) -> Result {
 
 fn rekey(env: &TestEnv) -> Result {
     use Exchange::{RekeyChild, RekeyChildByGateway, RekeyIke, RekeyIkeByGateway};
-    steps(
-        env,
-        3,
-        LONG,
-        &[
-            (RekeyChild, ALL_POINTS),
-            (RekeyIke, ALL_POINTS),
-            (RekeyChildByGateway, ALL_POINTS),
-            (RekeyIkeByGateway, ALL_POINTS),
-        ],
-    )
+    let rekeys = [RekeyChild, RekeyIke, RekeyChildByGateway, RekeyIkeByGateway];
+    steps(env, 3, LONG, &rekeys.map(|rekey| (rekey, ALL_POINTS)))
 }
 
 fn delete(env: &TestEnv) -> Result {
@@ -146,12 +134,7 @@ fn five_nodes(env: &TestEnv) -> Result {
     steps(env, 5, LONG, &exchanges)
 }
 
-fn steps(
-    env: &TestEnv,
-    nodes: usize,
-    dpd_delay: DpdDelay,
-    exchanges: &[(Exchange, &[CrashPoint])],
-) -> Result {
+fn steps(env: &TestEnv, nodes: usize, dpd_delay: DpdDelay, exchanges: &[Steps<'_>]) -> Result {
     let gateway = Gateway { dpd: dpd_delay.gateway, ..Gateway::default() };
     let client = Connection { dpd_seconds: dpd_delay.client_seconds, ..Connection::client(ALICE) };
     run_steps(env, nodes, gateway, client, exchanges)
@@ -163,7 +146,7 @@ fn run_steps(
     nodes: usize,
     gateway: Gateway,
     client: Connection,
-    exchanges: &[(Exchange, &[CrashPoint])],
+    exchanges: &[Steps<'_>],
 ) -> Result {
     let settings =
         Settings { retransmit_timeout: 0.4, retransmit_tries: 7, fragment_size: 576, ..Settings::default() };
@@ -174,7 +157,7 @@ fn run_steps(
     let mut count = 0;
     for (exchange, points) in exchanges {
         for point in *points {
-            let what = format!("{exchange}, {point:?}");
+            let what = format!("{exchange:?}, {point:?}");
             let mut tries = 0;
             while !step(&mut fixture, *exchange, *point).context(&what)? {
                 tries += 1;
@@ -241,7 +224,7 @@ fn step(fixture: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> 
             None => exchange.run(client, mark),
         });
         match point {
-            CrashPoint::Sent => wait_finished(&running)?,
+            CrashPoint::Sent => wait_until!(TIMEOUT, running.is_finished(), "the exchange did not finish")?,
             CrashPoint::Uncommitted if exchange.is_gateway_initiated() => std::thread::sleep(PROCESSING_TIME),
             _ => eventually(TIMEOUT, || {
                 arrived = cluster.fabric.matched_frames()? > 0;
@@ -250,10 +233,7 @@ fn step(fixture: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> 
                 Ok(())
             })?,
         }
-        let edge = match victim {
-            Some(edge) => edge,
-            None => node_of_new_client(cluster)?,
-        };
+        let edge = victim.map_or_else(|| node_of_new_client(cluster), Ok)?;
         victim = Some(edge);
         if point == CrashPoint::Uncommitted && connecting {
             cluster.fabric.heal()?;
@@ -275,10 +255,6 @@ fn step(fixture: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> 
     fixture.cluster.wait_ready()?;
     fixture.cluster.wait_balanced()?;
     Ok(arrived)
-}
-
-fn wait_finished<T>(running: &std::thread::ScopedJoinHandle<'_, T>) -> Result {
-    wait_until!(TIMEOUT, running.is_finished(), "the exchange did not finish")
 }
 
 /// Returns the node that holds the connecting client's established or half-open SA. If the first message was dropped,
@@ -326,10 +302,7 @@ fn check_final_state(fixture: &ClusterFixture, exchange: Exchange, point: CrashP
         );
     }
     let handshakes = log.matches("initiating IKE_SA").count();
-    let allowed = match exchange {
-        Exchange::Init | Exchange::Auth | Exchange::RekeyIke => 1,
-        _ => 0,
-    };
+    let allowed = usize::from(matches!(exchange, Exchange::Init | Exchange::Auth | Exchange::RekeyIke));
     ensure!(handshakes <= allowed, "the client initiated {handshakes} handshakes");
     Ok(())
 }
@@ -374,11 +347,5 @@ impl Exchange {
             }
             Exchange::DeleteByGateway => client.wait_for_log(mark, "received DELETE for IKE_SA", TIMEOUT),
         }
-    }
-}
-
-impl fmt::Display for Exchange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self:?}")
     }
 }

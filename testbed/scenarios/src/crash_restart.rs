@@ -10,31 +10,15 @@ use crate::prelude::*;
 
 scenarios! {
     /// kill -9 during a download, immediate restart
-    "restart::kill" => kill_once,
+    "restart::kill" => |env| crash(env, &[1_000]),
     /// kill -9 four times, each 300 ms after the start
-    "restart::kill_quickly" => kill_quickly,
+    "restart::kill_quickly" => |env| crash(env, &[1_000, 300, 300, 300]),
 }
 
 const BYTES: u64 = 256 * MIB;
 
-fn kill_once(env: &TestEnv) -> Result {
-    crash(env, &[Duration::from_secs(1)])
-}
-
-fn kill_quickly(env: &TestEnv) -> Result {
-    crash(
-        env,
-        &[
-            Duration::from_secs(1),
-            Duration::from_millis(300),
-            Duration::from_millis(300),
-            Duration::from_millis(300),
-        ],
-    )
-}
-
 /// Kills and restarts the node after each of the given uptimes.
-fn crash(env: &TestEnv, uptimes: &[Duration]) -> Result {
+fn crash(env: &TestEnv, uptimes_ms: &[u64]) -> Result {
     let mut connected = Connected::new(env)?;
     connected.world.turn_offloads_off()?;
     let capture = connected.world.capture_outside()?;
@@ -45,8 +29,8 @@ fn crash(env: &TestEnv, uptimes: &[Duration]) -> Result {
 
     let job = Job::new(server(false), BYTES, 5);
     let download = http::download_in_background(&connected.world.client, job)?;
-    for uptime in uptimes {
-        std::thread::sleep(*uptime);
+    for &ms in uptimes_ms {
+        std::thread::sleep(Duration::from_millis(ms));
         ensure!(!download.is_finished(), "the download ended before the crash");
         connected.node.kill()?;
         connected.node.restart()?;
@@ -57,16 +41,14 @@ fn crash(env: &TestEnv, uptimes: &[Duration]) -> Result {
     let transfer = http::finish(download)?;
     env.note(format_args!(
         "{} crashes: longest outage {:.0} ms, ready {:.0} ms after the last start, {:.0} Mbit/s overall",
-        uptimes.len(),
+        uptimes_ms.len(),
         transfer.longest_silence.as_secs_f64() * 1e3,
         ready.as_secs_f64() * 1e3,
         transfer.megabits_per_second()
     ));
     connected.ping()?;
 
-    let after = connected.client.only_sa(ALICE)?;
-    ensure!(before.spi_i == after.spi_i && before.spi_r == after.spi_r, "the IKE SA changed");
-    ensure!(before.child()?.spi_in == after.child()?.spi_in, "the Child SA changed");
+    expect_same_sas(&connected.client, &before)?;
     let log = connected.client.log_since(mark);
     for unwanted in ["initiating IKE_SA", "CREATE_CHILD_SA", "rekey"] {
         ensure!(!log.contains(unwanted), "the client logged \"{unwanted}\"");

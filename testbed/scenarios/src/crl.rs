@@ -15,7 +15,6 @@ scenarios! {
     "crl::ldap" => ldap,
 }
 
-const BOB: &str = "bob";
 const PORT: u16 = 8080;
 const PATH: &str = "/corp.crl";
 
@@ -31,12 +30,14 @@ struct CrlPublisher {
 }
 
 impl CrlPublisher {
-    fn publish(&mut self, serials: &[u64]) -> Result {
-        let now_s = testbed_support::now_us() / 1_000_000;
+    fn start(cluster: &Cluster, root: Ca) -> Result<CrlPublisher> {
+        Ok(CrlPublisher { server: Server::start(&cluster.server, PORT)?, root, this_update_s: 0 })
+    }
+
+    fn publish(&mut self, serials: &[u64]) {
         // Each CRL must be newer than the previous one, even within the same second.
-        self.this_update_s = (self.this_update_s + 1).max(now_s - 5);
-        self.server.publish(PATH, self.root.revoke(serials, (self.this_update_s, now_s + CRL_LIFETIME_S)));
-        Ok(())
+        self.this_update_s = (self.this_update_s + 1).max(now_s() - 5);
+        self.server.publish(PATH, self.root.revoke(serials, (self.this_update_s, now_s() + CRL_LIFETIME_S)));
     }
 }
 
@@ -46,12 +47,10 @@ fn revoked(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
     let (alice, bob) = (root.issue_numbered(ALICE, &[ALICE], 7), root.issue_numbered(BOB, &[BOB], 8));
     for (name, own) in [(ALICE, &alice), (BOB, &bob)] {
-        let connection = Connection::ipv4_client(name);
-        fixture.client.load(&connection.with_certificate(own, &root))?;
+        fixture.client.load(&Connection::ipv4_client(name).with_certificate(own, &root))?;
     }
-    let mut publisher =
-        CrlPublisher { server: Server::start(&fixture.cluster.server, PORT)?, root, this_update_s: 0 };
-    publisher.publish(&[])?;
+    let mut publisher = CrlPublisher::start(&fixture.cluster, root)?;
+    publisher.publish(&[]);
     let crl = format!("[authorities.test]\ncrl = \"http://{SERVER}:{PORT}{PATH}\"\n");
     fixture.cluster.any()?.apply(&gateway.toml().replace("[authorities.test]\n", &crl))?;
     wait_crl_active(&fixture, 0)?;
@@ -61,26 +60,17 @@ fn revoked(env: &TestEnv) -> Result {
     }
     let kept = fixture.client.only_sa(BOB)?;
 
-    publisher.publish(&[7])?;
+    publisher.publish(&[7]);
     wait_crl_active(&fixture, 1)?;
-    eventually(TIMEOUT, || {
-        let sas = fixture.cluster.any()?.sas()?;
-        ensure!(sas.len() == 1 && sas[0]["peer_id"] == BOB, "the gateway has {sas:?}");
-        Ok(())
-    })?;
-    let down = eventually(TIMEOUT, || {
-        let mut events = fixture.cluster.events()?.into_iter().map(|(_, event)| event);
-        let down = events.find(|event| event["what"] == "down" && event["peer_id"] == ALICE);
-        down.context("no event reports the closed tunnel")
-    })?;
+    wait_until!(TIMEOUT, fixture.cluster.any()?.only_sa()?["peer_id"] == BOB, "the wrong tunnel remains")?;
+    let down = wait_event(&fixture.cluster, TIMEOUT, |it| it["what"] == "down" && it["peer_id"] == ALICE)?;
     ensure!(down["why"] == "its certificate is revoked", "{down}");
     ensure!(fixture.client.only_sa(ALICE).is_err(), "the client was not notified");
     expect_rejected(&fixture)?;
     fixture.client.rekey_child(BOB).context("a client that is not revoked")?;
 
     let owner = fixture.cluster.owner_of(&fixture.client.only_sa(BOB)?)?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(owner)?;
     eventually(TIMEOUT, || fixture.client.rekey_child(BOB)).context("after a kill")?;
     ensure!(fixture.client.only_sa(BOB)?.spi_r == kept.spi_r, "the IKE SA changed");
     expect_rejected(&fixture)?;
@@ -104,15 +94,10 @@ fn distribution_point(env: &TestEnv) -> Result {
             params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
         });
         own.certificate.push_str(&middle.certificate);
-        let connection = Connection::ipv4_client(name);
-        fixture.client.load(&connection.with_certificate(&own, &root))?;
+        fixture.client.load(&Connection::ipv4_client(name).with_certificate(&own, &root))?;
     }
-    let mut publisher = CrlPublisher {
-        server: Server::start(&fixture.cluster.server, PORT)?,
-        root: middle,
-        this_update_s: 0,
-    };
-    publisher.publish(&[7])?;
+    let mut publisher = CrlPublisher::start(&fixture.cluster, middle)?;
+    publisher.publish(&[7]);
     expect_rejected(&fixture)?;
     wait_crl_active(&fixture, 1)?;
     fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
@@ -120,20 +105,15 @@ fn distribution_point(env: &TestEnv) -> Result {
 
     // The new owner has never seen bob's certificate.
     let owner = fixture.cluster.owner_of(&fixture.client.only_sa(BOB)?)?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
-    publisher.publish(&[7, 8])?;
+    fixture.cluster.kill_and_settle(owner)?;
+    publisher.publish(&[7, 8]);
     wait_until!(TIMEOUT, fixture.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains")?;
 
     // Under this policy, only a stored CRL can reject alice.
     fixture.cluster.any()?.apply(&gateway.toml())?;
     drop(publisher);
-    for edge in fixture.cluster.present() {
-        fixture.cluster.kill(edge)?;
-    }
-    for edge in fixture.cluster.edges() {
-        fixture.cluster.restart(edge)?;
-    }
+    fixture.cluster.kill_all()?;
+    fixture.cluster.restart_all()?;
     fixture.cluster.wait_ready()?;
     fixture.cluster.wait_served()?;
     expect_rejected(&fixture)
@@ -146,7 +126,6 @@ fn ldap(env: &TestEnv) -> Result {
     let gateway = certified_gateway(env, &root, Key::P256)?;
     let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, world } = &connected;
-    let now_s = testbed_support::now_us() / 1_000_000;
     let dir = env.path("slapd");
     std::fs::create_dir_all(dir.join("data")).context("slapd")?;
     let (shown, serials) = (dir.display(), Vec::from_iter(100..2_000));
@@ -156,7 +135,7 @@ fn ldap(env: &TestEnv) -> Result {
     let entry = format!(
         "dn: {ENTRY}\nobjectClass: cRLDistributionPoint\ncn: Test CA\ncertificateRevocationList;binary:< file://{shown}/crl\n"
     );
-    let crl = root.revoke(&serials, (now_s - 60, now_s + 3_600));
+    let crl = root.revoke(&serials, (now_s() - 60, now_s() + 3_600));
     for (name, bytes) in [("conf", conf.as_bytes()), ("entry", entry.as_bytes()), ("crl", &crl[..])] {
         std::fs::write(dir.join(name), bytes).context(name)?;
     }
@@ -179,7 +158,7 @@ fn ldap(env: &TestEnv) -> Result {
         )
     };
     present(100)?;
-    expect_login_refused(client, node, "received AUTHENTICATION_FAILED")?;
+    expect_login_refused(client, node, REFUSED)?;
     present(99)?;
     client.initiate(ALICE)
 }
@@ -203,8 +182,7 @@ fn expect_rejected(fixture: &ClusterFixture) -> Result {
     for _ in 0..6 {
         let mark = fixture.client.log_length();
         ensure!(fixture.client.initiate(ALICE).is_err(), "a revoked client was admitted");
-        let log = fixture.client.log_since(mark);
-        ensure!(log.contains("received AUTHENTICATION_FAILED"), "the client was not refused:\n{log}");
+        expect_text(&fixture.client.log_since(mark), &[REFUSED])?;
     }
     Ok(())
 }

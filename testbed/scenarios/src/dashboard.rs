@@ -3,8 +3,6 @@
 
 use std::net::SocketAddr;
 
-use testbed_net::world::INSIDE;
-use testbed_net::world::pontoon::METRICS;
 use testbed_net::world::prometheus::{JOB, Prometheus, Samples};
 use testbed_support::root;
 
@@ -55,8 +53,7 @@ fn dashboard(env: &TestEnv) -> Result {
     let targets = listen_inside(&mut cluster)?;
     let prometheus = Prometheus::start(&cluster.server, &cluster.path("prometheus"), &targets)?;
     cluster.form(3, &gateway(&connections))?;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
     let idle = [("guests", 0.0), ("spare", 0.0), ("staff", 0.0)];
     expect(&prometheus, "sum by (connection) (pontoon_connection_ike_sas)", &idle)?;
     // A rate needs samples from before the traffic. With this many, it extrapolates by less than a third.
@@ -64,12 +61,8 @@ fn dashboard(env: &TestEnv) -> Result {
 
     let client = cluster.start_client(&Settings::default())?;
     for (name, vip, network) in [("alice", "0.0.0.0", NET), ("bob", "::", NET6)] {
-        client.load(&Connection {
-            vips: vec![vip],
-            remote_ts: vec![network.into()],
-            ..Connection::client(name)
-        })?;
-        client.initiate(name)?;
+        let (vips, remote_ts) = (vec![vip], vec![network.into()]);
+        client.connect(&Connection { vips, remote_ts, ..Connection::client(name) })?;
     }
     echo_from(&cluster.client, server(false), None, 20)?;
     echo_from(&cluster.client, server(true), None, 7)?;
@@ -85,8 +78,7 @@ fn dashboard(env: &TestEnv) -> Result {
     expect_packets(&prometheus, 30.0).context("after a planned move")?;
 
     let victim = cluster.owner_of(&client.only_sa("alice")?)?;
-    cluster.kill(victim)?;
-    cluster.wait_served()?;
+    cluster.fail_over(victim)?;
     // Wait for the service addresses outside the tunnel, so that its count stays exact.
     for (machine, address) in [(&cluster.client, SERVICE), (&cluster.server, INSIDE)] {
         eventually(TIMEOUT, || machine.run("ping", &["-n", "-c", "1", "-W", "1", &address.to_string()]))?;
@@ -110,17 +102,10 @@ fn listen_inside(cluster: &mut Cluster) -> Result<Vec<SocketAddr>> {
     Ok(cluster.edges().map(|edge| SocketAddr::from((edge.inside(), port))).collect())
 }
 
-fn samples(expected: &[(&str, f64)]) -> Samples {
-    expected.iter().map(|(labels, value)| ((*labels).to_owned(), *value)).collect()
-}
-
 /// Waits until a query returns exactly these samples.
 fn expect(prometheus: &Prometheus, query: &str, expected: &[(&str, f64)]) -> Result {
-    eventually(TIMEOUT, || {
-        let found = prometheus.query(query)?;
-        ensure!(found == samples(expected), "{query} returns {found:?}, not {expected:?}");
-        Ok(())
-    })
+    let samples: Samples = expected.iter().map(|(labels, value)| ((*labels).to_owned(), *value)).collect();
+    wait_eq(TIMEOUT, query, samples, || prometheus.query(query))
 }
 
 /// Waits until all nodes together, alive or not, have counted `staff` datagrams in each direction, and 7 of `guests`.

@@ -1,8 +1,5 @@
 //! A deleted SA must stay deleted while each node is killed in turn and all of the client's packets are replayed.
 
-use std::net::IpAddr;
-use std::time::SystemTime;
-
 use testbed_checkers::i5_stays_deleted::{self, Deleted};
 use testbed_checkers::i7_once;
 use testbed_net::fixtures::cluster::{of_client, views};
@@ -16,31 +13,24 @@ scenarios! {
     "delete::stays_deleted" => deleted,
 }
 
-const BOB: &str = "bob";
-
 fn deleted(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     // Alice stays connected, so that there is always an SA to inspect; Bob's SA is deleted.
     fixture.client.load(&Connection::client(BOB))?;
     let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
     fixture.client.initiate(BOB)?;
-    let inner: IpAddr = {
-        let addresses = fixture.client.only_sa(BOB)?.virtual_addresses;
-        addresses.first().context("no inner address")?.parse().context("inner address")?
-    };
+    let inner = fixture.client.only_sa(BOB)?.inner()?;
     echo_from(&fixture.cluster.client, server(false), Some(inner), 20)?;
     let gone = of_client(&fixture.client)?.into_iter().find(|sa| sa.peer == BOB).context("bob has no SA")?;
     fixture.client.terminate(BOB)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
-    let at_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("clock")?.as_micros() as u64;
+    let at_us = testbed_support::now_us();
     let file = recording.stop()?;
     let packets = esp_of_client(&fixture, &file)?;
     ensure!(packets.len() >= 20, "only {} packets to replay", packets.len());
 
-    let edges: Vec<Edge> = fixture.cluster.edges().collect();
-    for edge in edges {
-        fixture.cluster.kill(edge)?;
-        fixture.cluster.wait_settled()?;
+    for edge in fixture.cluster.edges() {
+        fixture.cluster.kill_and_settle(edge)?;
         replay_all(&fixture, packets.clone())?;
         fixture.cluster.restart_and_rebalance(edge)?;
     }
@@ -54,18 +44,11 @@ fn deleted(env: &TestEnv) -> Result {
     // None of Bob's packets may have reached the inner network.
     let mut once = i7_once::Checker::default();
     seen.for_each_inside(&fixture, |frame| {
-        if frame.ip.get(12..16) == ip_octets(inner).as_deref() {
+        if matches!(inner, IpAddr::V4(inner) if frame.ip.get(12..16) == Some(&inner.octets())) {
             once.observe(frame, echo::PORT);
         }
     })?;
     let report = once.finish(0);
     ensure!(report.checked == 0, "{} datagrams of a deleted SA were accepted", report.checked);
     Ok(())
-}
-
-fn ip_octets(ip: IpAddr) -> Option<Vec<u8>> {
-    match ip {
-        IpAddr::V4(ip) => Some(ip.octets().to_vec()),
-        IpAddr::V6(_) => None,
-    }
 }

@@ -1,9 +1,6 @@
 //! `pontoon diagnose` with misconfigured strongSwan clients, against a cluster that has PSK, certificate and EAP
 //! connections side by side. Each client is diagnosed from another node.
 
-use testbed_net::fixtures::single_node::{ESP, IKE};
-use testbed_net::world::flood::Flood;
-
 use crate::prelude::*;
 
 scenarios! {
@@ -16,6 +13,8 @@ const PASSWORD: &str = "through the looking-glass";
 const TIMEOUT: Duration = Duration::from_secs(50);
 /// Time for a client that gets no response to send its request.
 const UNANSWERED: Duration = Duration::from_secs(2);
+/// An IKE suite that the gateway does not accept.
+const CBC: &str = "aes128-sha256-modp2048";
 const REFUSALS: &str = "pontoon_ike_refusals_total";
 
 /// A client, the cause of its failure, and parts of what it offers and what the gateway accepts.
@@ -43,10 +42,7 @@ fn diagnose(env: &TestEnv) -> Result {
             eventually(UNANSWERED, || find(&cluster, edges[turn % edges.len()], peer, cause))
         })?;
         for (field, part) in [("offered", offered), ("accepted", accepted), ("fix", " ")] {
-            ensure!(
-                attempt[field].as_str().unwrap_or_default().contains(part),
-                "{field} lacks {part:?}: {attempt}"
-            );
+            expect_text(attempt[field].as_str().unwrap_or_default(), &[part]).context(&attempt)?;
         }
         let log = cluster.node(Edge::named(attempt["node"].as_str().context("a node")?)?).log();
         ensure!(log.contains(&format!("cause={cause}")), "the node did not log {attempt}");
@@ -62,12 +58,7 @@ fn diagnose(env: &TestEnv) -> Result {
         Ok(())
     })?;
     let unknown = node.cli(&["diagnose", "nobody"])?;
-    ensure!(
-        unknown.code == Some(5) && unknown.stdout.contains("UDP 500"),
-        "{}{}",
-        unknown.stdout,
-        unknown.stderr
-    );
+    ensure!(unknown.code == Some(5) && unknown.stdout.contains("UDP 500"), "{unknown:?}");
     eventually(TIMEOUT, || find(&cluster, edges[1], &address, "no-ike-auth"))?;
     for (arguments, part) in [
         (&["diagnose"][..], "pool-full"),
@@ -75,19 +66,14 @@ fn diagnose(env: &TestEnv) -> Result {
         (&["diagnose", "karl"][..], "to 172.16.0.0/12"),
         (&["-o", "tsv", "diagnose", "jana"][..], "\taes256-sha512\taes128gcm16\t"),
     ] {
-        let text = node.cli_ok(arguments)?;
-        ensure!(text.contains(part), "{arguments:?} does not print {part:?}:\n{text}");
+        expect_text(&node.cli_ok(arguments)?, &[part])?;
     }
 
     flood(&cluster)?;
     eventually(TIMEOUT, || find(&cluster, edges[2], "anna", "psk-wrong"))?;
     cluster.kill(edges[2])?;
-    let partial = cluster.node(edges[0]).json(&["diagnose"])?;
-    ensure!(
-        partial["missing_nodes"][0]["node"] == cluster.node(edges[2]).name(),
-        "{}",
-        partial["missing_nodes"]
-    );
+    let missing = &cluster.node(edges[0]).json(&["diagnose"])?["missing_nodes"];
+    ensure!(missing[0]["node"] == cluster.node(edges[2]).name(), "{missing}");
     Ok(())
 }
 
@@ -121,12 +107,7 @@ fn cases(root: &Ca) -> Vec<Case> {
             "gateway id vpn",
             "gateway id gw",
         ),
-        (
-            psk("ines").suites("aes128-sha256-modp2048", ESP),
-            "ike-proposal",
-            "aes128-sha256-prfsha256-modp2048",
-            IKE,
-        ),
+        (psk("ines").suites(CBC, ESP), "ike-proposal", "aes128-sha256-prfsha256-modp2048", IKE),
         (psk("jana").suites(IKE, "aes256-sha512"), "esp-proposal", "aes256-sha512", ESP),
         (
             Connection { remote_ts: vec!["172.16.0.0/12".into()], ..psk("karl") },
@@ -136,12 +117,7 @@ fn cases(root: &Ca) -> Vec<Case> {
         ),
         (client("second@lab.example.org"), "pool-full", "an IPv4 address", "pool lab"),
         (Connection { vips: Vec::new(), ..psk("lena") }, "address-not-requested", "no address", "pool staff"),
-        (
-            Connection { ikev1: true, ..psk("mona").suites("aes128-sha256-modp2048", ESP) },
-            "ikev1",
-            "main mode",
-            "IKEv2",
-        ),
+        (Connection { ikev1: true, ..psk("mona").suites(CBC, ESP) }, "ikev1", "main mode", "IKEv2"),
     ]
 }
 
@@ -185,12 +161,7 @@ children.net = {{ local_ts = ["{NET}"], esp = ["{ESP}"] }}
 
 fn client(id: &str) -> Connection {
     let name = id.split('@').next().unwrap_or(id);
-    Connection {
-        local_id: id.to_owned(),
-        vips: vec!["0.0.0.0"],
-        remote_ts: vec![NET.to_owned()],
-        ..Connection::client(name)
-    }
+    Connection { local_id: id.to_owned(), remote_ts: vec![NET.to_owned()], ..Connection::ipv4_client(name) }
 }
 
 fn connect(charon: &Charon, client: &Connection) -> Result {

@@ -1,9 +1,6 @@
 //! Follows each section of `docs/operate/disasters.md`, command by command, while a strongSwan client uses its tunnel.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use testbed_checkers::i1_no_repeats;
-use testbed_net::world::capture::Capture;
 
 use super::runbook::Runbook;
 use crate::prelude::*;
@@ -22,12 +19,6 @@ scenarios! {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Exit codes (docs/reference/commands.md).
-const FAILED: i32 = 1;
-const USAGE: i32 = 2;
-const NO_QUORUM: i32 = 4;
-const DANGEROUS: i32 = 6;
 
 const RECOVER: [&str; 3] = ["recover", "--accept-risk", "lose-quorum"];
 
@@ -146,8 +137,7 @@ fn everything(env: &TestEnv) -> Result {
     ensure!(node.json(&["status"])?["cluster"].is_null(), "a refused restore has created a cluster");
 
     let started = Instant::now();
-    let report = book.run(cluster, "pontoon restore")?;
-    ensure!(report.contains("revisions kept: 2; address leases: 2"), "the report is {report}");
+    expect_text(&book.run(cluster, "pontoon restore")?, &["revisions kept: 2; address leases: 2"])?;
     cluster.mark_present(first);
     ensure!(cluster.node(first).json(&["config", "history"])? == history, "the history has changed");
     wait_for_traffic(env, cluster, started)?;
@@ -164,16 +154,14 @@ fn connect(env: &TestEnv, connection: &Connection) -> Result<(ClusterFixture, Ca
     let fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &Gateway::default(), &settings)?;
     fixture.cluster.turn_offloads_off()?;
     let capture = fixture.cluster.capture(SnapLen::Whole)?;
-    fixture.client.load(connection)?;
-    fixture.client.initiate(ALICE)?;
+    fixture.client.connect(connection)?;
     fixture.ping()?;
     Ok((fixture, capture))
 }
 
 /// Checks that the new cluster survives the loss of its founder, and that I1 holds across both clusters.
 fn finish_without(founder: Edge, mut fixture: ClusterFixture, capture: Capture) -> Result {
-    fixture.cluster.kill(founder)?;
-    fixture.cluster.wait_served()?;
+    fixture.cluster.fail_over(founder)?;
     fixture.ping()?;
     i1_no_repeats::check(&CapturedTraffic::read(&fixture, capture.stop()?)?.outside).must_hold("I1")
 }

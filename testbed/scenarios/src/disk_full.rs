@@ -2,7 +2,6 @@
 //! and resumes the same SAs once space is free.
 
 use std::io::{ErrorKind, Write};
-use std::process::Command;
 
 use crate::prelude::*;
 
@@ -20,11 +19,7 @@ const CHANGES_MAX: u32 = 2_000;
 fn disk_full(env: &TestEnv) -> Result {
     let world = World::new(env)?;
     let data = world.mount_small_disk(DISK)?;
-    let gateway = Gateway::default();
-    let node = Pontoon::start(&world, &gateway.toml())?;
-    let client = world.start_client(&Settings::default())?;
-    client.connect(&Connection::client(ALICE))?;
-    let mut connected = Connected { client, node, world };
+    let mut connected = Connected::in_world(world, &Gateway::default(), &Connection::client(ALICE))?;
     connected.ping()?;
     let before = connected.client.only_sa(ALICE)?;
 
@@ -44,18 +39,14 @@ fn disk_full(env: &TestEnv) -> Result {
     ensure!(ended.code() == Some(1), "the node exited with {ended}");
     let last = exec::tail(&connected.node.log(), 4);
     env.note(format_args!("after {changes} more changes the node logged:\n{last}"));
-    for text in ["no space left on the disk of", "free space and restart"] {
-        ensure!(last.contains(text), "the log lacks {text:?}:\n{last}");
-    }
+    expect_text(&last, &["no space left on the disk of", "free space and restart"])?;
 
     // The space is freed only when the file is closed.
     drop(file);
     std::fs::remove_file(&filler).context("filler")?;
     connected.node.restart_and_wait()?;
     connected.ping()?;
-    let after = connected.client.only_sa(ALICE)?;
-    ensure!(before.spi_i == after.spi_i && before.spi_r == after.spi_r, "the IKE SA changed");
-    ensure!(before.child()?.spi_in == after.child()?.spi_in, "the Child SA changed");
+    expect_same_sas(&connected.client, &before)?;
     connected.client.rekey_child(ALICE)?;
     connected.ping()?;
     let revision = connected.node.json(&["status"])?["config_revision"].as_u64().unwrap_or(0);

@@ -14,13 +14,13 @@ scenarios! {
     /// two clients behind one NAT
     "nat::two_clients" => behind_nat,
     /// a wrong secret: AUTHENTICATION_FAILED
-    "rejected::wrong_psk" => wrong_psk,
+    "rejected::wrong_psk" => |env| refused(env, "AUTH_FAILED", Connection { psk: "wrong".into(), ..alice() }),
     /// an unknown identity: AUTHENTICATION_FAILED
     "rejected::wrong_identity" => wrong_identity,
     /// no common IKE suite: NO_PROPOSAL_CHOSEN
-    "rejected::no_ike_proposal" => no_ike_proposal,
+    "rejected::no_ike_proposal" => |env| refused(env, "NO_PROP", alice().suites("aes128-sha256-modp2048", ESP)),
     /// no common ESP suite: NO_PROPOSAL_CHOSEN
-    "rejected::no_esp_proposal" => no_esp_proposal,
+    "rejected::no_esp_proposal" => |env| refused(env, "NO_PROP", alice().suites(IKE, "aes256-sha512")),
     /// selectors outside the configured networks: TS_UNACCEPTABLE
     "rejected::foreign_network" => foreign_network,
     /// no address left: INTERNAL_ADDRESS_FAILURE
@@ -28,11 +28,7 @@ scenarios! {
 }
 
 fn liveness_by_client(env: &TestEnv) -> Result {
-    let gateway = Gateway::default();
-    let connected = Connected::with(env, &gateway, &Settings::default(), |connection| Connection {
-        dpd_seconds: 1,
-        ..connection
-    })?;
+    let connected = Connected::with(env, &Gateway::default(), &Connection { dpd_seconds: 1, ..alice() })?;
     let mark = connected.client.log_length();
     connected.client.wait_for_log(mark, "sending DPD request", Duration::from_secs(10))?;
     connected.client.wait_for_log(mark, "parsed INFORMATIONAL response", Duration::from_secs(5))?;
@@ -41,23 +37,19 @@ fn liveness_by_client(env: &TestEnv) -> Result {
 
 fn liveness_by_gateway(env: &TestEnv) -> Result {
     let gateway = Gateway { dpd: "1s", ..Gateway::default() };
-    let mut connected = Connected::with(env, &gateway, &Settings::default(), |connection| connection)?;
+    let mut connected = Connected::with(env, &gateway, &alice())?;
     let mark = connected.client.log_length();
     connected.client.wait_for_log(mark, "parsed INFORMATIONAL request", Duration::from_secs(10))?;
     ensure!(connected.node.sas()?.len() == 1, "the SA of a live client was deleted");
     connected.client.kill()?;
-    eventually(Duration::from_secs(120), || {
-        let left = connected.node.sas()?.len();
-        ensure!(left == 0, "{left} SAs of a dead client");
-        Ok(())
-    })
+    wait_eq(Duration::from_secs(120), "SAs of a dead client", 0, || Ok(connected.node.sas()?.len()))
 }
 
 fn delete(env: &TestEnv) -> Result {
     let connected = Connected::new(env)?;
     connected.ping()?;
     connected.client.terminate(ALICE)?;
-    wait_no_sas(&connected)?;
+    wait_no_sas(&connected.client, &connected.node, Duration::from_secs(5))?;
 
     connected.client.initiate(ALICE)?;
     connected.ping()?;
@@ -65,17 +57,9 @@ fn delete(env: &TestEnv) -> Result {
     let mark = connected.client.log_length();
     connected.node.cli_ok(&["terminate", &spi])?;
     connected.client.wait_for_log(mark, "received DELETE for IKE_SA", Duration::from_secs(5))?;
-    wait_no_sas(&connected)?;
+    wait_no_sas(&connected.client, &connected.node, Duration::from_secs(5))?;
     ensure!(connected.ping().is_err(), "packets flow without an SA");
     Ok(())
-}
-
-fn wait_no_sas(connected: &Connected) -> Result {
-    eventually(Duration::from_secs(5), || {
-        let (ours, theirs) = (connected.node.sas()?.len(), connected.client.sas()?.len());
-        ensure!(ours == 0 && theirs == 0, "the gateway has {ours} SAs and the client {theirs}");
-        Ok(())
-    })
 }
 
 fn same_address(env: &TestEnv) -> Result {
@@ -121,59 +105,27 @@ fn behind_nat(env: &TestEnv) -> Result {
     Ok(())
 }
 
-fn wrong_psk(env: &TestEnv) -> Result {
-    refused(env, &Gateway::default(), "AUTH_FAILED", |connection| Connection {
-        psk: "wrong".to_owned(),
-        ..connection
-    })
-}
-
 fn wrong_identity(env: &TestEnv) -> Result {
     let gateway = Gateway { remote_id: "*.example.org".to_owned(), ..Gateway::default() };
-    refused(env, &gateway, "AUTH_FAILED", |connection| connection)
-}
-
-fn no_ike_proposal(env: &TestEnv) -> Result {
-    refused(env, &Gateway::default(), "NO_PROP", |connection| {
-        connection.suites("aes128-sha256-modp2048", "aes128gcm16")
-    })
-}
-
-fn no_esp_proposal(env: &TestEnv) -> Result {
-    refused(env, &Gateway::default(), "NO_PROP", |connection| {
-        connection.suites(testbed_net::fixtures::single_node::IKE, "aes256-sha512")
-    })
+    expect_refusal(&Connected::without_tunnel(env, &gateway)?, "AUTH_FAILED")
 }
 
 fn foreign_network(env: &TestEnv) -> Result {
-    refused(env, &Gateway::default(), "TS_UNACCEPT", |connection| Connection {
-        remote_ts: vec!["172.16.0.0/16".to_owned()],
-        ..connection
-    })
+    refused(env, "TS_UNACCEPT", Connection { remote_ts: vec!["172.16.0.0/16".to_owned()], ..alice() })
 }
 
 fn empty_pool(env: &TestEnv) -> Result {
     // The pool has a single address, and bob takes it.
     let gateway = Gateway { pools: vec!["10.99.0.7/32".to_owned()], unique: "never", ..Gateway::default() };
-    let connected = Connected::loaded(env, &gateway, &Settings::default(), |connection| Connection {
-        vips: vec!["0.0.0.0"],
-        ..connection
-    })?;
-    connected.client.load(&Connection::ipv4_client("bob"))?;
-    connected.client.initiate("bob")?;
+    let connected =
+        Connected::loaded(env, &gateway, &Settings::default(), |_| Connection::ipv4_client(ALICE))?;
+    connected.client.connect(&Connection::ipv4_client("bob"))?;
     expect_refusal(&connected, "INT_ADDR_FAIL")
 }
 
 /// Checks that the connection fails and that the client logs `notify`.
-fn refused(
-    env: &TestEnv,
-    gateway: &Gateway,
-    notify: &str,
-    shape: impl FnOnce(Connection) -> Connection,
-) -> Result {
-    let connected = Connected::loaded(env, gateway, &Settings::default(), shape)?;
-    expect_refusal(&connected, notify)?;
-    Ok(())
+fn refused(env: &TestEnv, notify: &str, client: Connection) -> Result {
+    expect_refusal(&Connected::loaded(env, &Gateway::default(), &Settings::default(), |_| client)?, notify)
 }
 
 fn expect_refusal(connected: &Connected, notify: &str) -> Result {
@@ -182,9 +134,9 @@ fn expect_refusal(connected: &Connected, notify: &str) -> Result {
     ensure!(outcome.is_err(), "the client connected");
     let log = connected.client.log_since(mark);
     let answers: Vec<&str> = log.lines().filter(|line| line.contains("parsed IKE_")).collect();
-    ensure!(
-        answers.iter().any(|line| line.contains(&format!("N({notify})"))),
-        "no N({notify}) in the messages that the client parsed: {answers:#?}"
-    );
-    Ok(())
+    expect_text(&answers.join("\n"), &[&format!("N({notify})")])
+}
+
+fn alice() -> Connection {
+    Connection::client(ALICE)
 }

@@ -4,11 +4,11 @@ use crate::prelude::*;
 
 scenarios! {
     /// repeated drains under load: 0 lost, 0 duplicated
-    "drain::announce" => drain,
+    "drain::announce" => |env| drains(env, "announce"),
     /// one segment moved back and forth under load: 0 lost, 0 duplicated
     "drain::move_segment" => move_segment,
     /// drains with steering by a shared MAC: 0 lost, 0 duplicated
-    "drain::shared_mac" => drain_shared_mac,
+    "drain::shared_mac" => |env| drains(env, "shared-mac"),
 }
 
 /// Number of concurrent probe streams.
@@ -17,17 +17,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const ALIVE_REPLIES: usize = 50;
 
-fn drain(env: &TestEnv) -> Result {
-    drains(env, ClusterSpec::relaxed())
-}
-
-fn drain_shared_mac(env: &TestEnv) -> Result {
-    drains(env, ClusterSpec { steering: "shared-mac", ..ClusterSpec::relaxed() })
-}
-
-fn drains(env: &TestEnv, shape: ClusterSpec) -> Result {
+fn drains(env: &TestEnv, steering: &'static str) -> Result {
     let rounds = env.choose(3, 30);
-    run_under_load(env, shape, |fixture, probe| {
+    run_under_load(env, ClusterSpec { steering, ..ClusterSpec::relaxed() }, |fixture, probe| {
         for _ in 0..rounds {
             let owner = fixture.owner()?;
             fixture.cluster.drain(owner)?;
@@ -44,8 +36,7 @@ fn move_segment(env: &TestEnv) -> Result {
     let rounds = env.choose(6, 60);
     run_under_load(env, ClusterSpec::relaxed(), |fixture, probe| {
         for _ in 0..rounds {
-            let tunnel = fixture.client.only_sa(ALICE)?;
-            let segment = fixture.cluster.segment_of(&tunnel)?;
+            let segment = fixture.segment()?;
             let owner = fixture.owner()?;
             let to = fixture.cluster.other_than(&[owner])?;
             fixture.cluster.move_segment(segment, to)?;
@@ -57,7 +48,7 @@ fn move_segment(env: &TestEnv) -> Result {
 }
 
 /// Runs `moves` under several counted streams. They use much of a debug build's capacity without filling its queues, so
-/// any loss is caused by a move. `c1-drained` covers a drain during a download.
+/// any loss is caused by a move. `failover::drained` covers a drain during a download.
 fn run_under_load(
     env: &TestEnv,
     shape: ClusterSpec,

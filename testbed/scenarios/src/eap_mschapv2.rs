@@ -15,28 +15,16 @@ pub(super) const PASSWORD: &str = "through the looking-glass";
 /// Time allowed for all of the client's retransmissions.
 const TIMEOUT: Duration = Duration::from_secs(25);
 
-fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
-    let own = root.issue("gateway", &["gw"], Key::Rsa);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?.with_password(PASSWORD)?;
-    Ok(Gateway { certified: Some(certified), ..Gateway::default() })
-}
-
 /// Returns client settings with which the gateway's certificate is fragmented.
 pub(super) fn settings() -> Settings {
-    let (retransmit_timeout, retransmit_tries) = (0.4, 7);
-    Settings {
-        retransmit_timeout,
-        retransmit_tries,
-        fragment_size: 576,
-        passwords: true,
-        ..Settings::default()
-    }
+    let quick = Settings { retransmit_timeout: 0.4, retransmit_tries: 7, ..Settings::default() };
+    Settings { fragment_size: 576, passwords: true, ..quick }
 }
 
 fn passwords(env: &TestEnv) -> Result {
-    Charon::require_passwords()?;
     let root = Ca::root("test");
-    let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
+    let gateway = password_gateway(env, &root, Key::Rsa, PASSWORD)?;
+    let connected = Connected::loaded(env, &gateway, &settings(), |connection| connection)?;
     let user = |name: &str, password: &str| Connection::client(ALICE).with_password(name, password, &root);
     let connect =
         |connection| connected.client.load(&connection).and_then(|()| certificates::connect(&connected));
@@ -55,10 +43,9 @@ fn passwords(env: &TestEnv) -> Result {
 
 /// Lets the first few of the client's five messages through, then drops the rest until the responding node is killed.
 fn kill(env: &TestEnv) -> Result {
-    Charon::require_passwords()?;
     let root = Ca::root("test");
-    let mut fixture =
-        ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let gateway = password_gateway(env, &root, Key::Rsa, PASSWORD)?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &settings())?;
     fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     for answered in env.choose(&[1, 3][..], &[1, 2, 3, 4]) {
         kill_after(&mut fixture, *answered).context(format!("after {answered} messages"))?;

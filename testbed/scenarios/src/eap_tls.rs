@@ -45,9 +45,7 @@ fn certificates(env: &TestEnv) -> Result {
         fixture.client.terminate(ALICE)?;
     }
     check_invalid_certificates(&fixture, &root)?;
-    fixture.client.clear_credentials()?;
-
-    fixture.client.load(&client(&root.issue("alice", &[ALICE], Key::P256), &root))?;
+    fixture.client.load_exclusively(&client(&root.issue("alice", &[ALICE], Key::P256), &root))?;
     // Identity, ClientHello, two acknowledgements, certificate, acknowledgement, AUTH.
     for answered in env.choose(&[3, 5][..], &[1, 2, 3, 4, 5, 6]) {
         kill_after(&mut fixture, *answered).context(format!("after {answered} messages"))?;
@@ -92,11 +90,7 @@ fn eap_only_authentication(env: &TestEnv) -> Result {
     connected.client.load(&alice)?;
     connected.client.initiate(ALICE)?;
     connected.ping()?;
-    let log = connected.client.log();
-    ensure!(
-        log.contains("allow mutual EAP-only authentication"),
-        "EAP-only authentication was not used:\n{log}"
-    );
+    connected.client.expect_logged("allow mutual EAP-only authentication")?;
     connected.client.rekey_ike(ALICE)?;
     connected.ping()
 }

@@ -7,11 +7,8 @@
 //!
 //! The nodes share no link: they reach each other through the inside router.
 
-use std::path::Path;
-
 use rustix::process::Signal;
 use testbed_net::world::pontoon;
-use testbed_support::exec::Daemon;
 use testbed_support::{netns, root};
 
 use super::cloud_vm::manual_example;
@@ -43,11 +40,8 @@ struct Routed {
 fn failures(env: &TestEnv) -> Result {
     let mut routed = Routed::start(env)?;
     // The metrics follow the workers' counters with a delay.
-    eventually(TIMEOUT, || {
-        let relayed = routed.fixture.cluster.total("pontoon_esp_relayed_packets_total", "")?;
-        ensure!(relayed > 0, "nothing was relayed");
-        Ok(())
-    })?;
+    let relayed = || routed.fixture.cluster.total("pontoon_esp_relayed_packets_total", "");
+    wait_until!(TIMEOUT, relayed()? > 0, "nothing was relayed")?;
     // A silent machine keeps its carrier, and BGP alone would wait for minutes.
     let (all, cluster) = (routed.fixture.cluster.present(), &routed.fixture.cluster);
     let silence = "table inet silence { chain o { type filter hook output priority 0; policy drop; }; }";
@@ -87,7 +81,7 @@ fn maintenance(env: &TestEnv) -> Result {
     routed.routers[1].ip(&format!("route add {pinned}"))?;
     probe.wait_for(Instant::now(), 10, TIMEOUT)?;
     let node = routed.fixture.cluster.node(owner);
-    exec::signal(node.pid().context("the node is not running")?, Signal::TERM)?;
+    routed.fixture.cluster.signal(owner, Signal::TERM)?;
     eventually(TIMEOUT, || {
         expect_exit(node, &["wait", "--for", "ready", "--timeout", "10ms"], 7, "is stopping")
     })?;
@@ -124,7 +118,7 @@ impl Routed {
     /// Builds the network, forms the cluster and connects the client.
     fn start(env: &TestEnv) -> Result<Routed> {
         exec::require("bird")?;
-        let spec = ClusterSpec { steering: "external", profile: "wan", ..ClusterSpec::default() };
+        let spec = ClusterSpec { steering: "external", ..ClusterSpec::wan() };
         let mut cluster = Cluster::build(env, spec)?;
         let routers = [Netns::create("outside")?, Netns::create("inside")?];
         let mut daemons = Vec::new();
@@ -220,8 +214,7 @@ fn announce(cluster: &Cluster, edge: Edge) -> Result<[Daemon; 2]> {
 }
 
 fn bird(machine: &Netns, dir: &Path, config: &str) -> Result<Daemon> {
-    std::fs::create_dir_all(dir).context(dir.display())?;
-    std::fs::write(dir.join("bird.conf"), config).context("bird.conf")?;
+    write_files(dir, &[("bird.conf", config)])?;
     let mut command = machine.command("bird");
     command.args(["-f", "-c"]).arg(dir.join("bird.conf")).arg("-s").arg(dir.join("bird.ctl"));
     Daemon::start(&mut command, &dir.join("log"))

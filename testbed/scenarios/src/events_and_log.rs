@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use testbed_support::exec::{Daemon, tail};
+use testbed_support::exec::tail;
 
 use crate::prelude::*;
 
@@ -34,10 +34,8 @@ fn follow_events(fixture: &mut ClusterFixture, local: Edge, remote: Edge) -> Res
     fixture.cluster.kill(remote)?;
     wait_for(&follower, &remote.to_string(), "no-answer", 1)?;
     let table = fixture.cluster.node(local).cli_ok(&["events", "--all", "--kind", "raft"])?;
-    let is_complete = table.contains("edge-2  raft started") && table.contains("edge-3  notice no-answer");
-    ensure!(is_complete, "with a dead node: {table}");
-    let partial = fixture.cluster.node(local).cli(&["log", "reset", "--all"])?;
-    ensure!(partial.code == Some(1) && partial.stderr.contains("edge-3"), "with a dead node: {partial:?}");
+    expect_text(&table, &["edge-2  raft started", "edge-3  notice no-answer"])?;
+    expect_exit(fixture.cluster.node(local), &["log", "reset", "--all"], FAILED, "edge-3")?;
     fixture.cluster.supervise(remote, vec![("RUST_LOG", "debug".to_owned())]);
     fixture.cluster.restart(remote)?;
     wait_for(&follower, &remote.to_string(), "restarted", 1)?;
@@ -82,8 +80,7 @@ fn change_levels(env: &TestEnv, fixture: &ClusterFixture, local: Edge) -> Result
     let is_explained = changed.contains("undo:  pontoon log reset --all");
     ensure!(is_explained && changed.matches("at level debug").count() == 3, "{changed}");
 
-    fixture.cluster.wait_balanced()?;
-    fixture.cluster.wait_no_moves()?;
+    fixture.cluster.wait_rebalanced()?;
     let before = fixture.cluster.logs();
     std::thread::sleep(IDLE.0);
     for ((edge, old), (_, new)) in before.iter().zip(fixture.cluster.logs()) {

@@ -38,8 +38,7 @@ fn sprayed(env: &TestEnv) -> Result {
     let download = http::download_in_background(&fixture.cluster.client, job)?;
     fixture.cluster.kill(owner)?;
     std::thread::sleep(ROUTER_DETECTION_TIME);
-    let others: Vec<Edge> = all.iter().copied().filter(|edge| *edge != owner).collect();
-    set_next_hops(&fixture, &others)?;
+    set_next_hops(&fixture, &fixture.cluster.others(owner))?;
     let transfer = http::finish(download)?;
     fixture.cluster.wait_settled()?;
     check.sample(&fixture.cluster);

@@ -4,26 +4,23 @@
 //! and downloads that took 3 to 4 s longer. These scenarios use a small file; `cargo figures download` repeats the test
 //! at the paper's size.
 
-use testbed_net::world::fault::Fault;
-use testbed_support::outcome::Context as _;
-
 use crate::prelude::*;
 
 scenarios! {
     /// kill -9 of the tunnel's owner during a download
-    "failover::owner_killed" => owner_killed,
+    "failover::owner_killed" => |env| fail_owner(env, ClusterSpec::default(), Fault::Killed),
     /// kill -9 of a leader that owns the tunnel
     "failover::leader_killed" => leader_killed,
     /// kill -9 of a leader that does not own the tunnel
     "failover::other_leader_killed" => other_leader_killed,
     /// all links of the owner go down, then up again
-    "failover::cut_off" => cut_off,
+    "failover::cut_off" => |env| fail_owner(env, ClusterSpec::default(), Fault::CutOff),
     /// only the owner's outer link goes down, then up again
-    "failover::interface_down" => interface_down,
+    "failover::interface_down" => |env| fail_owner(env, ClusterSpec::default(), Fault::OuterLinkDown),
     /// the owner's process is suspended, then resumed
-    "failover::stopped" => stopped,
+    "failover::stopped" => |env| fail_owner(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME)),
     /// the owner is drained during a download without packet loss
-    "failover::drained" => drained,
+    "failover::drained" => |env| fail_owner(env, ClusterSpec::relaxed(), Fault::Drained),
     /// kill -9 of the owner among five nodes
     "failover::five_nodes" => five_nodes,
     /// kill -9 of the owner among seven nodes
@@ -45,80 +42,40 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The paper's failover time, used as the upper bound. A debug build on a busy machine meets it easily.
 const PAPER_OUTAGE: Duration = Duration::from_millis(1_630);
 
-fn owner_killed(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec::default(), Fault::Killed)
-}
-
 fn leader_killed(env: &TestEnv) -> Result {
-    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |cluster, owner| {
-        Ok(cluster.leader()? == owner)
-    })
-}
-
-fn cut_off(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec::default(), Fault::CutOff)
-}
-
-fn interface_down(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec::default(), Fault::OuterLinkDown)
-}
-
-fn stopped(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME))
-}
-
-fn drained(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec::relaxed(), Fault::Drained)
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let owner = fixture.reconnect_until(|owner| Ok(fixture.cluster.leader()? == owner))?;
+    download_with_fault(env, &mut fixture, Fault::Killed, owner)
 }
 
 fn five_nodes(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() }, Fault::Killed)
+    fail_owner(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() }, Fault::Killed)
 }
 
 fn seven_nodes(env: &TestEnv) -> Result {
-    fail_any_owner(env, ClusterSpec { nodes: 7, ..ClusterSpec::default() }, Fault::Killed)
+    fail_owner(env, ClusterSpec { nodes: 7, ..ClusterSpec::default() }, Fault::Killed)
 }
 
 fn shared_mac(env: &TestEnv) -> Result {
     let shape = ClusterSpec { steering: "shared-mac", ..ClusterSpec::default() };
-    fail_any_owner(env, shape, Fault::Killed)
+    fail_owner(env, shape, Fault::Killed)
 }
 
-fn fail_any_owner(env: &TestEnv, spec: ClusterSpec, fault: Fault) -> Result {
-    fail_owner_during_download(env, spec, fault, |_, _| Ok(true))
-}
-
-/// Injects `fault` during a download, into an owner that satisfies `wanted`.
-fn fail_owner_during_download(
-    env: &TestEnv,
-    shape: ClusterSpec,
-    fault: Fault,
-    wanted: impl Fn(&Cluster, Edge) -> Result<bool>,
-) -> Result {
-    let mut fixture = ClusterFixture::connected(env, shape)?;
-    let owner = fixture.reconnect_until(|owner| wanted(&fixture.cluster, owner))?;
-    let gap = download_with_fault(env, &mut fixture, fault, owner)?;
-    // A planned move causes almost no outage; failures must beat the paper's result, which needed kernel patches.
-    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
-    Ok(())
+fn fail_owner(env: &TestEnv, spec: ClusterSpec, fault: Fault) -> Result {
+    let mut fixture = ClusterFixture::connected(env, spec)?;
+    let owner = fixture.owner()?;
+    download_with_fault(env, &mut fixture, fault, owner)
 }
 
 fn other_leader_killed(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
     let leader = fixture.cluster.leader()?;
     fixture.reconnect_until(|owner| Ok(owner != leader))?;
-    let gap = download_with_fault(env, &mut fixture, Fault::Killed, leader)?;
-    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
-    Ok(())
+    download_with_fault(env, &mut fixture, Fault::Killed, leader)
 }
 
-/// Fails `edge` during a download, repairs it and checks the invariants. Returns the longest outage.
-fn download_with_fault(
-    env: &TestEnv,
-    fixture: &mut ClusterFixture,
-    fault: Fault,
-    edge: Edge,
-) -> Result<Duration> {
+/// Fails `edge` during a download, repairs it and checks the invariants and the longest outage.
+fn download_with_fault(env: &TestEnv, fixture: &mut ClusterFixture, fault: Fault, edge: Edge) -> Result {
     let mut check = InvariantCheck::start(fixture, SnapLen::Headers)?;
     let probe = fixture.probe(PROBE_INTERVAL)?;
     // An unthrottled download overflows some queue even when no segment moves.
@@ -161,7 +118,9 @@ fn download_with_fault(
     drop(probe);
     let late_max = if matches!(fault, Fault::Stopped(_)) { BATCH } else { 0 };
     check.finish(env, fixture, Allowed { late_max, ..Allowed::default() })?;
-    Ok(outage)
+    // A planned move causes almost no outage; failures must beat the paper's result, which needed kernel patches.
+    ensure!(outage < PAPER_OUTAGE, "outage of {} ms", outage.as_millis());
+    Ok(())
 }
 
 /// Packets written before a link goes down wait in the kernel for neighbour resolution. Linux probes three times, one

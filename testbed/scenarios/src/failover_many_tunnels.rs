@@ -4,15 +4,15 @@
 use std::collections::HashSet;
 
 use crypto::rng::{Rng, SeededRng};
-use testbed_net::fixtures::tunnels::Tunnels;
+use testbed_support::parallel::parallel_map;
 
 use crate::prelude::*;
 
 scenarios! {
     /// many tunnels with traffic while random nodes are killed and restarted
-    "failover_many::random_kills" => random_kills,
+    "failover_many::random_kills" => |env| random_kills(env, 3, env.choose((16, 6), (100, 50))),
     /// random kills and restarts with five nodes
-    "failover_many::five_nodes" => five_nodes,
+    "failover_many::five_nodes" => |env| random_kills(env, 5, env.choose((16, 2), (100, 50))),
     /// kill -9 and restart within 300 ms: fresh incarnation, epoch and block
     "failover_many::same_node_again" => same_node_again,
     /// many devices of one user connect at once: each gets its own address without delay
@@ -28,16 +28,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Consecutive replies after which a tunnel counts as alive.
 const ALIVE_REPLIES: usize = 5;
 
-fn random_kills(env: &TestEnv) -> Result {
-    run_random_kills(env, ClusterSpec::default(), env.choose((16, 6), (100, 50)))
-}
-
-fn five_nodes(env: &TestEnv) -> Result {
-    run_random_kills(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() }, env.choose((16, 2), (100, 50)))
-}
-
-fn run_random_kills(env: &TestEnv, shape: ClusterSpec, (tunnels, kills): (usize, usize)) -> Result {
-    let mut fixture = ClusterFixture::without_tunnel(env, shape)?;
+fn random_kills(env: &TestEnv, nodes: usize, (tunnels, kills): (usize, usize)) -> Result {
+    let mut fixture = ClusterFixture::without_tunnel(env, ClusterSpec { nodes, ..ClusterSpec::default() })?;
     let tunnels = Tunnels::connect(&fixture.client, tunnels)?;
     let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     let probes = EchoProbe::start_all(&fixture.cluster.client, tunnels.addresses(), PROBE_INTERVAL)?;
@@ -86,8 +78,7 @@ fn same_node_again(env: &TestEnv) -> Result {
         let before = epochs(&fixture.cluster, owner)?;
         fixture.cluster.kill(owner)?;
         std::thread::sleep(Duration::from_millis(away_ms));
-        fixture.cluster.restart(owner)?;
-        fixture.cluster.wait_ready()?;
+        fixture.cluster.restart_and_wait(owner)?;
         fixture.cluster.wait_settled()?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         let placement = fixture.cluster.placement()?;
@@ -126,32 +117,17 @@ fn one_user(env: &TestEnv) -> Result {
     let fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings)?;
     let devices: Vec<String> = (0..DEVICES).map(|number| format!("device{number}")).collect();
     for device in &devices {
-        let connection =
-            Connection { local_id: ALICE.to_owned(), vips: vec!["0.0.0.0"], ..Connection::client(device) };
-        fixture.client.load(&connection)?;
+        fixture.client.load(&Connection { local_id: ALICE.to_owned(), ..Connection::ipv4_client(device) })?;
     }
     let (started, mark) = (Instant::now(), fixture.client.log_length());
-    std::thread::scope(|scope| {
-        let connect = |device: &String| {
-            fixture
-                .client
-                .initiate_within(device, CONNECT_TIMEOUT)
-                .context(format!("{device} did not connect on the first attempt"))
-        };
-        let threads: Vec<_> = devices.iter().map(|device| scope.spawn(move || connect(device))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a thread panicked")?)
-    })?;
+    let connect = |device: &String| fixture.client.initiate_within(device, CONNECT_TIMEOUT).context(device);
+    parallel_map(DEVICES, devices.iter(), connect).into_iter().collect::<Result>()?;
     let took = started.elapsed();
     ensure!(!fixture.client.log_since(mark).contains("retransmit 1 of"), "a client had to retransmit");
     let sas = fixture.client.sas()?;
     let addresses: HashSet<&String> = sas.iter().flat_map(|sa| &sa.virtual_addresses).collect();
-    ensure!(
-        sas.len() == devices.len() && addresses.len() == devices.len(),
-        "{} devices have {} tunnels with {} addresses",
-        devices.len(),
-        sas.len(),
-        addresses.len()
-    );
+    let found = (sas.len(), addresses.len());
+    ensure!(found == (DEVICES, DEVICES), "tunnels and addresses of {DEVICES} devices: {found:?}");
     env.note(format_args!("{} devices of one user connected in {} ms", devices.len(), took.as_millis()));
     Ok(())
 }

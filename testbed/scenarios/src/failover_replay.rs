@@ -5,7 +5,6 @@
 //! checkpoints (or the claimed window edge).
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use testbed_checkers::pcap;
@@ -14,13 +13,13 @@ use crate::prelude::*;
 
 scenarios! {
     /// a replay after a crash stays within the bound
-    "replay::bounded" => bounded,
+    "replay::bounded" => |env| replay(env, 3, "bounded", Fault::Killed, BOUND_PACKETS),
     /// no replayed packet is accepted after a crash
-    "replay::strict" => strict,
+    "replay::strict" => |env| replay(env, 3, "strict", Fault::Killed, 0),
     /// no replayed packet is accepted after a planned move
-    "replay::drained" => drained,
+    "replay::drained" => |env| replay(env, 3, "bounded", Fault::Drained, 0),
     /// a replay after a crash, with five nodes
-    "replay::five_nodes" => five_nodes,
+    "replay::five_nodes" => |env| replay(env, 5, "bounded", Fault::Killed, BOUND_PACKETS),
 }
 
 /// Probe interval before the crash.
@@ -29,29 +28,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 const BOUND: Duration = Duration::from_millis(100);
 const BOUND_PACKETS: u64 = (BOUND.as_millis() / PROBE_INTERVAL.as_millis()) as u64;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Move {
-    Crash,
-    Drain,
-}
-
-fn bounded(env: &TestEnv) -> Result {
-    replay(env, ClusterSpec::relaxed(), "bounded", Move::Crash, BOUND_PACKETS)
-}
-
-fn strict(env: &TestEnv) -> Result {
-    replay(env, ClusterSpec::relaxed(), "strict", Move::Crash, 0)
-}
-
-fn drained(env: &TestEnv) -> Result {
-    replay(env, ClusterSpec::relaxed(), "bounded", Move::Drain, 0)
-}
-
-fn five_nodes(env: &TestEnv) -> Result {
-    replay(env, ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() }, "bounded", Move::Crash, BOUND_PACKETS)
-}
-
-fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, bound: u64) -> Result {
+fn replay(env: &TestEnv, nodes: usize, mode: &'static str, fault: Fault, bound: u64) -> Result {
+    let shape = ClusterSpec { nodes, ..ClusterSpec::relaxed() };
     let gateway = Gateway { replay: mode, ..Gateway::default() };
     let mut fixture = ClusterFixture::loaded(env, shape, &gateway, &Settings::default())?;
     fixture.client.initiate(ALICE)?;
@@ -62,12 +40,9 @@ fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, boun
     let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
     let owner = fixture.owner()?;
     let probe = fixture.probe(PROBE_INTERVAL)?;
-    std::thread::sleep(Duration::from_millis(1_500));
+    probe.wait_for(Instant::now(), 600, TIMEOUT)?;
     fixture.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
-    match how {
-        Move::Crash => fixture.cluster.kill(owner)?,
-        Move::Drain => fixture.cluster.drain(owner)?,
-    }
+    fault.inject(&mut fixture.cluster, owner)?;
     drop(probe);
     fixture.cluster.wait_settled()?;
     let file = recording.stop()?;
@@ -76,10 +51,7 @@ fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, boun
     let packets = esp_of_client(&fixture, &file)?;
     let sent = packets.len();
     replay_all(&fixture, packets)?;
-    match how {
-        Move::Crash => fixture.cluster.restart(owner)?,
-        Move::Drain => fixture.cluster.undrain(owner)?,
-    }
+    fault.repair(&mut fixture.cluster, owner)?;
     fixture.cluster.wait_ready()?;
     fixture.ping()?;
 
@@ -98,15 +70,24 @@ fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, boun
 
 /// Returns the client's ESP packets from a capture, unmodified.
 pub fn esp_of_client(fixture: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
+    Ok(sent_by_client(fixture, file)?.into_iter().filter(|packet| is_esp(packet)).collect())
+}
+
+/// Returns whether a packet of `sent_by_client` lacks the non-ESP marker.
+pub fn is_esp(packet: &[u8]) -> bool {
+    packet[28..32] != [0; 4]
+}
+
+/// Returns the client's IKE and ESP packets to port 4500 from a capture.
+pub fn sent_by_client(fixture: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
     let ports = fixture.cluster.fabric.ports()?;
     let client = Port::new(Net::Outside, "client");
     let mut packets = Vec::new();
     pcap::for_each_frame(file, |frame| {
-        // UDP to port 4500, without the non-ESP marker.
-        let is_esp = frame.ip.get(9) == Some(&17)
-            && frame.ip.get(22..24) == Some(&4500u16.to_be_bytes())
-            && frame.ip.get(28..32) != Some(&[0; 4]);
-        if is_esp && ports.get(&frame.via) == Some(&client) {
+        // UDP to port 4500 that is longer than a keepalive.
+        let is_wanted =
+            frame.ip.len() >= 32 && frame.ip[9] == 17 && frame.ip[22..24] == 4500u16.to_be_bytes();
+        if is_wanted && ports.get(&frame.via) == Some(&client) {
             packets.push(frame.ip.to_vec());
         }
         Ok(())

@@ -2,7 +2,7 @@
 //! connection tracking, although the neighbours send to another node.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::TcpStream;
 
 use super::external_steering::set_next_hops;
 use super::forwarding::separate_owner_from_holder;
@@ -28,7 +28,7 @@ const ALIVE_REPLIES: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
-    let shape = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
+    let shape = ClusterSpec { steering, ..ClusterSpec::wan() };
     let mut fixture = ClusterFixture::without_tunnel(env, shape)?;
     if steering == "external" {
         set_next_hops(&fixture, &fixture.cluster.present())?;
@@ -43,8 +43,7 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         let mut connection = fixture.cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
 
-        fixture.cluster.kill(owner)?;
-        fixture.cluster.wait_served()?;
+        fixture.cluster.fail_over(owner)?;
         steer_past_owner(&fixture, steering)?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context("a UDP flow across the takeover")?;
         check_responds(&mut connection).context("a TCP connection across the takeover")?;

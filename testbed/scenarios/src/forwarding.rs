@@ -5,8 +5,6 @@ use std::net::{SocketAddr, UdpSocket};
 
 use socket2::{MsgHdr, SockRef};
 use testbed_checkers::pcap::{Packet, Payload};
-use testbed_net::world::OUTER_DEVICE;
-use testbed_support::exec::Daemon;
 use testbed_support::now_us;
 
 use crate::prelude::*;
@@ -59,8 +57,7 @@ fn forward(env: &TestEnv) -> Result {
 
         let (owner, holder) = separate_owner_from_holder(&fixture)?;
         let killed = if is_holder { holder } else { owner };
-        fixture.cluster.kill(killed)?;
-        fixture.cluster.wait_served()?;
+        fixture.cluster.fail_over(killed)?;
         check_not_relayed(&fixture).context(format!("after the takeover from {killed}"))?;
         fixture.cluster.restart_and_rebalance(killed)?;
         separate_owner_from_holder(&fixture)?;
@@ -197,7 +194,7 @@ fn fallback(env: &TestEnv) -> Result {
 
 /// Starts a cluster with a tunnel that is not in segment 0. `wan` has the longest lease, and so tolerates a busy host.
 fn connected(env: &TestEnv) -> Result<ClusterFixture> {
-    let fixture = ClusterFixture::connected(env, ClusterSpec { profile: "wan", ..ClusterSpec::default() })?;
+    let fixture = ClusterFixture::connected(env, ClusterSpec::wan())?;
     fixture.reconnect_until(|owner| Ok(owner != fixture.cluster.holder()?))?;
     SIDES.iter().try_for_each(|side| fixture.cluster.wait_forwarding(side))?;
     Ok(fixture)

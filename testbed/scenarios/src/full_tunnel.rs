@@ -5,7 +5,7 @@
 //!   client ══ nodes ── 10.10.0.2 router 203.0.113.1 ── 203.0.113.9 web server, without a route to the pool
 //! ```
 
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::TcpStream;
 
 use testbed_support::netns;
 
@@ -29,7 +29,7 @@ const WEB_SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn full_tunnel(env: &TestEnv, steering: &'static str) -> Result {
-    let spec = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
+    let spec = ClusterSpec { steering, ..ClusterSpec::wan() };
     let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     fixture.cluster.any()?.apply(&Gateway::default().toml().replace(NET, "0.0.0.0/0"))?;
     fixture.client.load(&Connection { remote_ts: vec!["0.0.0.0/0".into()], ..Connection::client(ALICE) })?;

@@ -1,11 +1,8 @@
 //! Conditions that refuse clients or precede an outage must raise health codes, and gauges must be per node.
 
 use std::io::Write;
-use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, date_time_ymd};
-use testbed_net::world::flood::Flood;
 
 use crate::prelude::*;
 
@@ -32,8 +29,7 @@ fn certificates(env: &TestEnv) -> Result {
         Connected::loaded(env, &gateway, &Settings::default(), |it| it.with_certificate(&alice, &root))?;
     let Connected { client, node, .. } = &connected;
     let install = |lifetime_s: u64| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?;
-        let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + lifetime_s);
+        let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s() + lifetime_s);
         let expire = |params: &mut CertificateParams| params.not_after = until;
         let own = root.issue_with("gateway", &["gw"], Key::P256, expire);
         CertificateAuth::new(env.path("certificates"), &own, &root.intermediate("staff", expire))?;
@@ -42,8 +38,7 @@ fn certificates(env: &TestEnv) -> Result {
 
     install(86_400)?;
     for (code, subject) in [("certificate-expiring", "gateway"), ("ca-expiring", "staff")] {
-        let text = node.wait_raised(code, "warning")?;
-        ensure!(text.contains(subject), "{code} does not name the certificate: {text}");
+        expect_text(&node.wait_raised(code, "warning")?, &[subject])?;
     }
 
     // `apply` refuses a certificate that has already expired.
@@ -66,17 +61,12 @@ fn pool(env: &TestEnv) -> Result {
     // Six, two and two addresses.
     let pools = ["10.99.0.0/29", "10.99.1.0/30", "10.99.2.0/30"].map(String::from).to_vec();
     let connected =
-        Connected::with(env, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
+        Connected::with(env, &Gateway { pools, ..Gateway::default() }, &Connection::client(ALICE))?;
     let Connected { client, node, .. } = &connected;
-    let connect = |number: u32| {
-        let name = format!("user{number}");
-        client.load(&Connection::client(&name))?;
-        client.initiate(&name)
-    };
+    let connect = |number: u32| client.connect(&Connection::client(&format!("user{number}")));
 
     (2..=9).try_for_each(connect)?;
-    let text = node.wait_raised("pool-nearly-full", "warning")?;
-    ensure!(text.contains("9 of 10"), "{text}");
+    expect_text(&node.wait_raised("pool-nearly-full", "warning")?, &["9 of 10"])?;
     connect(10)?;
     ensure!(connect(11).is_err(), "an eleventh client got one of ten addresses");
     node.wait_raised("pool-full", "warning")?;

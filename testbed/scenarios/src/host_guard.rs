@@ -1,9 +1,6 @@
 //! No cleartext leaves by the default route, whatever happens to the routes, the firewall or the daemon; and pontoon
 //! touches only its own routes.
 
-use std::net::IpAddr;
-
-use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::world::echo;
 use testbed_net::world::networkd::Networkd;
 
@@ -40,8 +37,7 @@ fn ranges(env: &TestEnv) -> Result {
     hosts.iter().try_for_each(|host| world.client.address("lo", host))?;
     let client = world.start_client(&Settings::default())?;
     let local_ts = hosts.map(str::to_owned).to_vec();
-    client.load(&Connection { vips: Vec::new(), local_ts, ..Connection::client(ALICE) })?;
-    client.initiate(ALICE)?;
+    client.connect(&Connection { vips: Vec::new(), local_ts, ..Connection::client(ALICE) })?;
     for (server, from) in [(IpAddr::V4(SERVER), "10.20.0.15"), (SERVER6.into(), "fd00:20::f")] {
         eventually(TIMEOUT, || echo_from(&world.client, server, Some(ip(from)?), 3))?;
     }
@@ -58,13 +54,7 @@ fn repair(env: &TestEnv) -> Result {
     let mut connected = Connected::new(env)?;
     let (gateway, wire) = (&connected.world.gateway, Wire::watch(&connected.world)?);
     let installed = kernel_state(gateway)?;
-    let restored = |what: &str| {
-        eventually(TIMEOUT, || {
-            let found = kernel_state(gateway)?;
-            ensure!(found == installed, "after {what} the kernel has\n{found}\ninstead of\n{installed}");
-            Ok(())
-        })
-    };
+    let restored = |what: &str| wait_eq(TIMEOUT, what, installed.clone(), || kernel_state(gateway));
     for command in [
         "route flush type blackhole".to_owned(),
         "-6 route flush type blackhole".to_owned(),
@@ -174,18 +164,14 @@ fn calico(env: &TestEnv) -> Result {
         Ok(())
     };
 
-    cluster.restart(edge)?;
-    cluster.wait_ready()?;
+    cluster.restart_and_wait(edge)?;
     only_calico(&cluster, "after a start")?;
     wait_blackholes(cluster.machine(edge), 2)?;
 
     cluster.leave(edge)?;
     wait_blackholes(cluster.machine(edge), 0)?;
-    eventually(TIMEOUT, || {
-        let tables = cluster.machine(edge).run("nft", &["list tables"])?;
-        ensure!(tables.is_empty(), "after `leave` there is still {tables}");
-        Ok(())
-    })?;
+    let tables = || cluster.machine(edge).run("nft", &["list tables"]);
+    wait_eq(TIMEOUT, "tables after `leave`", String::new(), tables)?;
     only_calico(&cluster, "after `leave`")
 }
 
@@ -281,15 +267,10 @@ fn kernel_state(machine: &Netns) -> Result<String> {
 }
 
 fn remove_blackholes(machine: &Netns) -> Result {
-    ["-4", "-6"]
-        .iter()
-        .try_for_each(|family| machine.ip(&format!("{family} route flush type blackhole")).map(drop))
+    machine.ip_all(&["-4 route flush type blackhole", "-6 route flush type blackhole"])
 }
 
 fn wait_blackholes(machine: &Netns, count: usize) -> Result {
-    eventually(TIMEOUT, || {
-        let found = routes(machine, "type blackhole metric 4000000")?;
-        ensure!(found.lines().count() == count, "expected {count} blackholes, found: {found}");
-        Ok(())
-    })
+    let found = || Ok(routes(machine, "type blackhole metric 4000000")?.lines().count());
+    wait_eq(TIMEOUT, "blackhole routes", count, found)
 }

@@ -1,10 +1,7 @@
 //! The host changes under a running node. The node repairs what it can; otherwise it hands over its segments and
 //! reports why.
 
-use std::net::IpAddr;
-
 use testbed_net::world::pontoon::Machine;
-use testbed_net::world::{INSIDE, INSIDE6, NODE};
 
 use crate::prelude::*;
 
@@ -119,21 +116,19 @@ fn hand_over(env: &TestEnv) -> Result {
         switch(machine, holder, true)?;
         let outage = wait_traffic(&cluster.client)?;
         wait_unhealthy(node, code, text)?;
-        eventually(TIMEOUT, || {
-            let owned = cluster.placement()?.iter().filter(|place| place.owner == Some(holder)).count();
-            ensure!(owned == 0, "{holder} cannot forward and owns {owned} segments");
-            Ok(())
-        })?;
+        let owned = || Ok(cluster.placement()?.iter().filter(|place| place.owner == Some(holder)).count());
+        wait_eq(TIMEOUT, "segments of a node that cannot forward", 0, owned)?;
         let (outage, all) = (outage.as_millis(), start.elapsed().as_millis());
         env.note(format_args!(
             "{code}, {text}: traffic is back after {outage} ms, all segments moved after {all} ms"
         ));
         wait_traffic(&cluster.client)?;
-        eventually(TIMEOUT, || {
-            let cached = cluster.client.ip(&format!("neigh show {SERVICE}"))?;
-            ensure!(!cached.contains(&mac(machine)?), "{holder} still holds the service address");
-            Ok(())
-        })?;
+        let cached = || cluster.client.ip(&format!("neigh show {SERVICE}"));
+        wait_until!(
+            TIMEOUT,
+            !cached()?.contains(&mac(machine)?),
+            "{holder} still holds the service address"
+        )?;
         ensure!(node.get("/readyz")?.0 != 200, "{holder} cannot forward and is ready");
         switch(machine, holder, false)?;
         wait_healthy(node)?;

@@ -1,9 +1,6 @@
 //! A node's requirements on its host and switch: the shipped sysctls, capabilities, and MLD snooping.
 
-use std::path::Path;
-
-use testbed_net::world::{INSIDE6, pontoon};
-use testbed_support::exec::Daemon;
+use testbed_net::world::pontoon;
 
 use super::host_reconcile::{TIMEOUT, wait_healthy, wait_traffic, wait_warning};
 use crate::prelude::*;
@@ -41,9 +38,7 @@ fn sysctl_file(env: &TestEnv) -> Result {
     }
     let config = cluster.path("edge-1/node.toml");
     let findings = sysctl_findings(cluster.node(edges[0]), &config)?;
-    for name in ["forwarding", "arp_ignore", "arp_announce"] {
-        ensure!(findings.contains(name), "with kernel defaults doctor omits {name}: {findings}");
-    }
+    expect_text(&findings, &["forwarding", "arp_ignore", "arp_announce"]).context("with kernel defaults")?;
     for &edge in &edges {
         cluster.machine(edge).run("sysctl", &["-q", "-p", &file.to_string_lossy()])?;
         cluster.restart(edge)?;
@@ -52,8 +47,7 @@ fn sysctl_file(env: &TestEnv) -> Result {
     let findings = sysctl_findings(cluster.node(edges[0]), &config)?;
     ensure!(findings.is_empty(), "with the shipped file doctor reports {findings}");
     edges.iter().try_for_each(|edge| wait_healthy(cluster.node(*edge)))?;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
 
     // Only the holder may use the service address in ARP, although the owner of the tunnel sends from it.
     let holder = cluster.holder()?;
@@ -131,10 +125,6 @@ fn mld(env: &TestEnv) -> Result {
             server.run("ping", &["-nqc2", "-i0.2", "-W1", &INSIDE6.to_string()])
         })?;
     }
-    eventually(TIMEOUT, || {
-        let groups = server.run("bridge", &["mdb", "show"])?;
-        let joined = groups.lines().any(|line| line.contains("port eth0 grp ff02::1:ff00:1 "));
-        ensure!(joined, "the bridge has not learned the solicited-node group: {groups}");
-        Ok(())
-    })
+    let groups = || server.run("bridge", &["mdb", "show"]);
+    eventually(TIMEOUT, || expect_text(&groups()?, &["port eth0 grp ff02::1:ff00:1 "]))
 }

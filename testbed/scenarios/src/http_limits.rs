@@ -2,9 +2,6 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
-
-use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
 

@@ -1,8 +1,6 @@
 //! 10,000 spoofed IKE_SA_INIT requests per second for ten seconds. An established tunnel keeps its throughput, memory
 //! stays bounded, the Raft log does not grow, and a legitimate client can still connect.
 
-use testbed_net::world::flood::Flood;
-
 use crate::prelude::*;
 
 scenarios! {

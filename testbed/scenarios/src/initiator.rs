@@ -5,12 +5,9 @@
 //!   server 10.10.0.9 ── our gateway ══ strongSwan ── 10.20.0.1 (on its own `lo`)
 //! ```
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use ipsec::types::Segment;
 use testbed_checkers::{i1_no_repeats, i3_same_bytes};
 use testbed_net::fixtures::SLACK_US;
-use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::world::switch::Impairment;
 
 use crate::prelude::*;
@@ -74,11 +71,17 @@ pub(super) fn branch() -> Connection {
 }
 
 /// Starts the branch's strongSwan and adds its host address. It initiates nothing.
-pub(super) fn start_branch(namespace: &Netns, dir: &std::path::Path, settings: &Settings) -> Result<Charon> {
+pub(super) fn start_branch(namespace: &Netns, dir: &Path, settings: &Settings) -> Result<Charon> {
     if !namespace.ip("address show dev lo")?.contains(&SITE_HOST.to_string()) {
         namespace.address("lo", &format!("{SITE_HOST}/32"))?;
     }
     Charon::start(namespace, dir, settings)
+}
+
+/// Like `start_branch`, with the default settings and the connection `branch` loaded.
+pub(super) fn default_branch(namespace: &Netns, dir: &Path) -> Result<Charon> {
+    let charon = start_branch(namespace, dir, &Settings::default())?;
+    charon.load(&branch()).map(|()| charon)
 }
 
 /// Waits until both sides have the same single IKE SA with one Child SA.
@@ -98,34 +101,43 @@ pub(super) fn echo(namespace: &Netns) -> Result {
     echo_from(namespace, SERVER.into(), Some(IpAddr::V4(SITE_HOST)), 5)
 }
 
+/// Waits until the tunnel is established, and checks that it carries traffic from `namespace`.
+pub(super) fn expect_tunnel(client: &Charon, node: &Pontoon, namespace: &Netns) -> Result {
+    wait_established(client, node).and_then(|()| echo(namespace))
+}
+
+/// Waits until the gateway has reported a failed initiation and has no SA.
+pub(super) fn wait_start_failed(node: &Pontoon) -> Result {
+    eventually(TIMEOUT, || {
+        let events = node.events()?;
+        let failed = events.iter().any(|event| event["what"] == "start-failed");
+        ensure!(failed && node.sas()?.is_empty(), "the initiation has not failed; the events are {events:?}");
+        Ok(())
+    })
+}
+
 fn always(env: &TestEnv) -> Result {
     let world = World::new(env)?;
     let node = Pontoon::start(&world, &psk_config("always"))?;
     // The peer is not running yet.
-    let mut client = start_branch(&world.client, &world.path("branch"), &Settings::default())?;
-    client.load(&branch())?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    let mut client = default_branch(&world.client, &world.path("branch"))?;
+    expect_tunnel(&client, &node, &world.client)?;
     let sa = node.sas()?.first().cloned().context("an SA")?;
     ensure!(sa["initiator"] == "us" && sa["connection"] == BRANCH, "{sa}");
     let spi = sa["spi_i"].as_str().context("an SPI")?;
     node.cli_ok(&["rekey", spi])?;
     node.cli_ok(&["rekey", sa["children"][0]["spi_in"].as_str().context("an SPI")?])?;
     wait_until!(TIMEOUT, node.sas()?.iter().all(|sa| sa["spi_i"] != *spi), "the old IKE SA still exists")?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    expect_tunnel(&client, &node, &world.client)?;
 
     client.terminate(BRANCH)?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    expect_tunnel(&client, &node, &world.client)?;
     client.terminate(BRANCH)?;
     client.kill()?;
     drop(client);
     std::thread::sleep(Duration::from_secs(4));
-    let client = start_branch(&world.client, &world.path("branch-again"), &Settings::default())?;
-    client.load(&branch())?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    let client = default_branch(&world.client, &world.path("branch-again"))?;
+    expect_tunnel(&client, &node, &world.client)?;
     let events = node.events()?;
     let output = |what: &str| events.iter().filter(|event| event["what"] == what).count();
     ensure!(output("up") >= 3 && output("down") >= 2, "{events:?}");
@@ -149,21 +161,10 @@ fn by_certificate(env: &TestEnv) -> Result {
     let client = start_branch(&world.client, &world.path("branch"), &settings)?;
     client.load(&branch().with_certificate(&untrusted_ca.issue(BRANCH, &[BRANCH], Key::P256), &root))?;
     let node = Pontoon::start(&world, &text)?;
-    eventually(TIMEOUT, || {
-        let events = node.events()?;
-        let failed = events.iter().any(|event| event["what"] == "start-failed");
-        ensure!(
-            failed && node.sas()?.is_empty(),
-            "an untrusted peer responded; the gateway's events are {events:?}"
-        );
-        Ok(())
-    })?;
+    wait_start_failed(&node).context("with an untrusted peer")?;
     client.load(&branch().with_certificate(&root.issue(BRANCH, &[BRANCH], Key::Rsa), &root))?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
-    let log = client.log();
-    ensure!(log.contains("reassembled fragmented IKE message"), "the gateway's IKE_AUTH was not fragmented");
-    Ok(())
+    expect_tunnel(&client, &node, &world.client)?;
+    client.expect_logged("reassembled fragmented IKE message")
 }
 
 /// Sends one packet, which the gateway must queue until an SA exists.
@@ -173,15 +174,13 @@ fn send_trigger(world: &World) -> Result {
 
 fn trap(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let client = start_branch(&world.client, &world.path("branch"), &Settings::default())?;
-    client.load(&branch())?;
+    let client = default_branch(&world.client, &world.path("branch"))?;
     let node = Pontoon::start(&world, &psk_config("trap"))?;
     for _ in 0..2 {
         std::thread::sleep(Duration::from_secs(2));
         ensure!(node.sas()?.is_empty(), "the tunnel came up without traffic");
         send_trigger(&world)?;
-        wait_established(&client, &node)?;
-        echo(&world.client)?;
+        expect_tunnel(&client, &node, &world.client)?;
         client.terminate(BRANCH)?;
     }
     // The `initiate` command also brings it up.
@@ -237,14 +236,12 @@ fn initiate_from_both_sides(
         let mark = client.log_length();
         std::thread::scope(|scope| -> Result {
             let theirs = scope.spawn(|| client.initiate(BRANCH));
-            let output = node.cli(&["initiate", BRANCH])?;
-            ensure!(output.code == Some(0), "{}{}", output.stdout, output.stderr);
+            node.cli_ok(&["initiate", BRANCH])?;
             theirs.join().map_err(|_| "the client panicked")?
         })?;
-        wait_established(client, node)?;
-        echo(namespace)?;
+        expect_tunnel(client, node, namespace)?;
         client.terminate(BRANCH)?;
-        wait_until!(TIMEOUT, node.sas()?.is_empty() && client.sas()?.is_empty(), "an SA remains")?;
+        wait_no_sas(client, node, TIMEOUT)?;
         let log = client.log_since(mark);
         crossed += usize::from(log.matches("established between").count() > 1);
     }
@@ -255,8 +252,7 @@ fn initiate_from_both_sides(
 fn kill(env: &TestEnv) -> Result {
     let cluster = Cluster::start(env, ClusterSpec::default(), &psk_config("none"))?;
     cluster.turn_offloads_off()?;
-    let client = start_branch(&cluster.client, &cluster.path("branch"), &Settings::default())?;
-    client.load(&branch())?;
+    let client = default_branch(&cluster.client, &cluster.path("branch"))?;
     let mut fixture = ClusterFixture { client, cluster };
     let capture = fixture.cluster.capture(SnapLen::Whole)?;
     let owner = owner(&fixture.cluster)?;
@@ -267,8 +263,7 @@ fn kill(env: &TestEnv) -> Result {
     wait_until!(TIMEOUT, fixture.cluster.fabric.matched_frames()? > 0, "no IKE_AUTH response")?;
     fixture.cluster.kill(owner)?;
     fixture.cluster.heal()?;
-    wait_established(&fixture.client, fixture.cluster.any()?)?;
-    echo(&fixture.cluster.client)?;
+    expect_tunnel(&fixture.client, fixture.cluster.any()?, &fixture.cluster.client)?;
     let first = fixture.client.only_sa(BRANCH)?;
     let log = fixture.client.log();
     ensure!(log.matches("established between").count() == 1, "the gateway established more than one IKE SA");
@@ -288,7 +283,7 @@ fn kill(env: &TestEnv) -> Result {
 }
 
 /// Returns the node that initiates the connection.
-fn owner(cluster: &Cluster) -> Result<Edge> {
+pub(super) fn owner(cluster: &Cluster) -> Result<Edge> {
     let segment = usize::from(Segment::of_connection(BRANCH).0);
     cluster.placement()?[segment].owner.context("its segment has no owner")
 }

@@ -2,8 +2,6 @@
 
 use std::fs;
 
-use testbed_net::fixtures::single_node::{ESP, IKE};
-
 use crate::prelude::*;
 
 scenarios! {
@@ -42,12 +40,11 @@ conn staff
 }
 
 fn run(env: &TestEnv) -> Result {
-    let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
+    let spec = ClusterSpec::wan();
     let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let path = |name: &str| env.path(name).display().to_string();
     let secrets = format!(": PSK \"the key of all other clients\"\n@{ALICE} : PSK \"{PSK}\"\n");
-    fs::write(path("ipsec.conf"), conf()).context("ipsec.conf")?;
-    fs::write(path("ipsec.secrets"), secrets).context("ipsec.secrets")?;
+    write_files(&env.path(""), &[("ipsec.conf", &conf()), ("ipsec.secrets", &secrets)])?;
     let node = fixture.cluster.any()?;
     node.cli_ok(&["config", "apply", &path("ipsec.conf")])?;
 
@@ -82,8 +79,7 @@ fn run(env: &TestEnv) -> Result {
     ensure!(imported["gaps"].as_array().is_some_and(|gaps| gaps.len() == 1), "expected one gap: {imported}");
     expect_exit(node, &["config", "apply", &path("incomplete/gateway.toml")], 2, "rightgroups")?;
 
-    let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
+    fixture.cluster.kill(fixture.owner()?)?;
     fixture.ping()?;
     let spi = fixture.client.only_sa(ALICE)?.spi_r;
     ensure!(sas[0]["spi_r"] == spi.as_str(), "the tunnel was established again");

@@ -1,8 +1,5 @@
 //! A pool inside the subnet of the inside link: the server has no route to the clients, and resolves their addresses.
 
-use std::net::IpAddr;
-
-use testbed_net::charon::IkeSa;
 use testbed_net::world::spray;
 
 use super::external_steering::set_next_hops;
@@ -18,11 +15,10 @@ scenarios! {
 }
 
 const POOLS: [&str; 2] = ["10.10.0.129-10.10.0.200", "fd00:10::100/120"];
-const BOB: &str = "bob";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn lan_pool(env: &TestEnv, steering: &'static str) -> Result {
-    let spec = ClusterSpec { steering, profile: "wan", ..ClusterSpec::default() };
+    let spec = ClusterSpec { steering, ..ClusterSpec::wan() };
     let gateway = Gateway { pools: POOLS.map(str::to_owned).into(), ..Gateway::default() };
     let mut fixture = ClusterFixture::loaded(env, spec, &gateway, &Settings::default())?;
     let second = Netns::create("client2")?;
@@ -52,8 +48,7 @@ fn lan_pool(env: &TestEnv, steering: &'static str) -> Result {
         server.sysctl(&format!("net.{family}.neigh.eth0.delay_first_probe_time"), "3600")?;
     }
 
-    fixture.cluster.wait_balanced()?;
-    fixture.cluster.wait_no_moves()?;
+    fixture.cluster.wait_rebalanced()?;
     fixture.client.initiate(ALICE)?;
     bob.initiate(BOB)?;
     let (of_alice, of_bob) = (addresses(&fixture.client.only_sa(ALICE)?)?, addresses(&bob.only_sa(BOB)?)?);
@@ -63,16 +58,13 @@ fn lan_pool(env: &TestEnv, steering: &'static str) -> Result {
     let bobs_owner = fixture.cluster.owner_of(&bob.only_sa(BOB)?)?;
     let taken = [bobs_owner, fixture.owner()?];
     let third = fixture.cluster.other_than(&taken)?;
-    let segment = fixture.segment()?;
-    fixture.cluster.move_segment(segment, third)?;
+    fixture.cluster.move_segment(fixture.segment()?, third)?;
     wait_reachable(&fixture.cluster, &all).context("after a move")?;
     fixture.client.rekey_ike(ALICE)?;
     fixture.cluster.server.ip("neigh flush dev eth0")?;
     wait_reachable(&fixture.cluster, &all).context("after a rekey")?;
 
-    let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_served()?;
+    fixture.cluster.fail_over(fixture.owner()?)?;
     route_outside(&fixture)?;
     wait_reachable(&fixture.cluster, &all).context("after a takeover, with cached entries")?;
     fixture.cluster.server.ip("neigh flush dev eth0")?;
@@ -87,12 +79,9 @@ fn lan_pool(env: &TestEnv, steering: &'static str) -> Result {
 }
 
 fn addresses(sa: &IkeSa) -> Result<Vec<IpAddr>> {
-    ensure!(
-        sa.virtual_addresses.len() == 2,
-        "expected an address of each family: {:?}",
-        sa.virtual_addresses
-    );
-    sa.virtual_addresses.iter().map(|ip| ip.parse().context(ip)).collect()
+    let addresses = sa.inner_addresses()?;
+    ensure!(addresses.len() == 2, "expected an address of each family: {addresses:?}");
+    Ok(addresses)
 }
 
 fn ping(server: &Netns, ip: IpAddr) -> Result {

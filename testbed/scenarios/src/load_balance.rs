@@ -1,9 +1,6 @@
 //! Flows of one rate start in tunnels of one node. The leader must spread them without loss, and then leave them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-
-use testbed_net::fixtures::tunnels::Tunnels;
 
 use crate::prelude::*;
 

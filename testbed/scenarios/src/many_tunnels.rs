@@ -1,7 +1,5 @@
 //! 200 simultaneous tunnels from one client machine, each with its own traffic.
 
-use testbed_net::fixtures::tunnels::Tunnels;
-
 use crate::prelude::*;
 
 scenarios! {

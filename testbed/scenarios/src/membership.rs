@@ -1,6 +1,5 @@
 //! A cluster grows, shrinks and restarts node by node under load, without packet loss or new handshakes.
 
-use testbed_net::fixtures::tunnels::Tunnels;
 use testbed_net::world::disk::{DiskFault, DiskFaultGuard};
 
 use crate::chaos;
@@ -36,9 +35,6 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Slow enough that persisting a vote takes longer than a drained node needs to become idle.
 const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(150));
-/// Exit code of a command that is refused as unsafe (docs/reference/commands.md).
-const DANGEROUS: i32 = 6;
-const NOT_FOUND: i32 = 5;
 
 fn grow_and_shrink(env: &TestEnv) -> Result {
     let tunnels = env.choose(16, 100);
@@ -103,12 +99,11 @@ fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
     Ok(())
 }
 
-/// Loss caused by the crash itself is not counted; `c1` and `c3` cover that.
+/// Loss caused by the crash itself is not counted; `failover` and `crash_in_exchange` cover that.
 fn drain_and_remove(env: &TestEnv) -> Result {
     let (mut fixture, tunnels) = cluster_with_tunnels(env, 4, 4, env.choose(16, 100))?;
     let dead = fixture.cluster.edges().last().context("four nodes")?;
-    fixture.cluster.kill(dead)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(dead)?;
     run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
         cluster.any()?.cli_ok(&["members", "remove", &dead.to_string()])?;
         let voters = cluster.any()?.json(&["status"])?["quorum"]["voters"].clone();
@@ -170,11 +165,9 @@ fn leave_again(env: &TestEnv) -> Result {
     let id_of = |cluster: &Cluster, edge: Edge| cluster.own_status(edge)?["id"].as_u64().context("id");
 
     // With only two nodes up, neither may leave.
-    cluster.kill(third)?;
-    cluster.wait_settled()?;
+    cluster.kill_and_settle(third)?;
     expect_exit(cluster.node(second), &["leave"], DANGEROUS, "members remove edge-3")?;
-    cluster.restart(third)?;
-    cluster.wait_ready()?;
+    cluster.restart_and_wait(third)?;
 
     // Kill the node at several points during `leave`. Each repeat resumes, and the last one completes and reports it.
     let id = id_of(cluster, third)?;
@@ -191,8 +184,7 @@ fn leave_again(env: &TestEnv) -> Result {
     let routes = cluster.machine(third).ip("route show")?;
     ensure!(!routes.contains("10.99."), "a node that has left keeps routes: {routes}");
     cluster.wait_settled()?;
-    let again = cluster.node(third).cli_ok(&["leave"])?;
-    ensure!(again.contains("nothing was done"), "a second leave printed {again}");
+    expect_text(&cluster.node(third).cli_ok(&["leave"])?, &["nothing was done"])?;
     cluster.join(third)?;
     cluster.wait_balanced()?;
     let new = id_of(cluster, third)?;
@@ -237,15 +229,13 @@ fn repeated_commands(env: &TestEnv) -> Result {
 
     let remove = ["members", "remove", "edge-4"];
     expect_exit(cluster.node(second), &remove, DANGEROUS, "pontoon leave")?;
-    cluster.kill(new_node)?;
-    cluster.wait_settled()?;
+    cluster.kill_and_settle(new_node)?;
     cluster.node(second).cli_ok(&remove)?;
     // Same result as for a mistyped name: no record of a removed node is kept.
     expect_exit(cluster.node(second), &remove, NOT_FOUND, "there is no node edge-4")?;
     cluster.node(second).wait_voters(3, TIMEOUT)?;
 
-    cluster.kill(third)?;
-    cluster.wait_settled()?;
+    cluster.kill_and_settle(third)?;
     let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
     expect_exit(cluster.node(second), &remove, DANGEROUS, "restart the other voters")?;
     cluster.node(second).wait_voters(3, TIMEOUT)

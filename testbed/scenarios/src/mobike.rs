@@ -6,10 +6,6 @@
 //! address, so it rekeys the Child SA as soon as the response arrives. The gateway therefore receives a rekey request
 //! while its own request is outstanding.
 
-use std::net::Ipv4Addr;
-
-use testbed_net::charon::IkeSa;
-
 use crate::prelude::*;
 
 scenarios! {
@@ -64,25 +60,24 @@ fn expect_same_ike_sa(client: &Charon, before: &IkeSa) -> Result {
     now.child().map(drop)
 }
 
+fn expect_peer_at(sa: &Value, wanted: Ipv4Addr) -> Result {
+    let found = sa["peer_address"].as_str().unwrap_or_default();
+    ensure!(found.starts_with(&format!("{wanted}:")), "the gateway has the client at {found}, not {wanted}");
+    Ok(())
+}
+
 fn roam(env: &TestEnv) -> Result {
-    let connected = Connected::with(env, &Gateway::default(), &Settings::default(), |_| mobile())?;
+    let connected = Connected::with(env, &Gateway::default(), &mobile())?;
     let before = connected.client.only_sa(ALICE)?;
-    let inner = before.virtual_addresses.iter().find_map(|address| address.parse().ok());
     let client = &connected.world.client;
-    let probe = EchoProbe::start(client, inner.context("no inner address")?, PROBE_INTERVAL)?;
+    let probe = EchoProbe::start(client, before.inner()?, PROBE_INTERVAL)?;
     let job = Job::new(server(false), 256 * MIB, 9);
     let download = http::download_in_background(client, job)?;
     for changes in 0..2 {
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         let started = Instant::now();
         change_address(client, changes)?;
-        eventually(TIMEOUT, || {
-            let sas = connected.node.sas()?;
-            let reported = sas.first().and_then(|sa| sa["peer_address"].as_str()).unwrap_or_default();
-            let wanted = format!("{}:", address(changes + 1));
-            ensure!(reported.starts_with(&wanted), "the gateway has the client at {reported}, not {wanted}");
-            Ok(())
-        })?;
+        eventually(TIMEOUT, || expect_peer_at(&connected.node.only_sa()?, address(changes + 1)))?;
         probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
         let outage = probe.longest_silence(started).as_millis();
         env.note(format_args!("outage of {outage} ms at change {}", changes + 1));
@@ -94,8 +89,7 @@ fn roam(env: &TestEnv) -> Result {
 
 fn kill(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::without_tunnel(env, ClusterSpec::default())?;
-    fixture.client.load(&mobile())?;
-    fixture.client.initiate(ALICE)?;
+    fixture.client.connect(&mobile())?;
     fixture.ping()?;
     let before = fixture.client.only_sa(ALICE)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
@@ -116,15 +110,7 @@ fn kill(env: &TestEnv) -> Result {
         env.note(format_args!(
             "killed {dies_after_ms} ms after the first message from {new}: outage of {outage} ms"
         ));
-        eventually(TIMEOUT, || {
-            let sa = fixture.cluster.sa(&before)?;
-            let reported = sa["peer_address"].as_str().unwrap_or_default();
-            ensure!(
-                reported.starts_with(&format!("{new}:")),
-                "the gateway has the client at {reported}, not {new}"
-            );
-            Ok(())
-        })?;
+        eventually(TIMEOUT, || expect_peer_at(&fixture.cluster.sa(&before)?, new))?;
         // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
         fixture.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
         fixture.cluster.heal()?;

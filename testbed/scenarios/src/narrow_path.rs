@@ -4,8 +4,6 @@
 //!   strongSwan 203.0.113.10 ── MTU 1300 ── router ── three nodes ── server
 //! ```
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use testbed_support::netns;
 
 use crate::prelude::*;
@@ -40,11 +38,10 @@ fn discovery(env: &TestEnv, steering: &'static str) -> Result {
         client.terminate(ALICE)?;
         client.initiate(ALICE)?;
     }
-    let others: Vec<Edge> = cluster.edges().filter(|edge| *edge != entry).collect();
+    let others = cluster.others(entry);
     move_tunnel(&cluster, &client, others[0])?;
     download(&cluster, &peer).context("before the takeover")?;
-    cluster.kill(others[0])?;
-    cluster.wait_served()?;
+    cluster.fail_over(others[0])?;
     download(&cluster, &peer).context("after the takeover")?;
     let owner = cluster.owner_of(&client.only_sa(ALICE)?)?;
     move_tunnel(&cluster, &client, if owner == entry { others[1] } else { entry })?;
@@ -70,8 +67,7 @@ fn clamping(env: &TestEnv) -> Result {
         })
     };
     transfer()?;
-    cluster.kill(cluster.owner_of(&client.only_sa(ALICE)?)?)?;
-    cluster.wait_served()?;
+    cluster.fail_over(cluster.owner_of(&client.only_sa(ALICE)?)?)?;
     transfer().context("after the takeover")
 }
 

@@ -4,8 +4,6 @@
 //!   strongSwan 203.0.113.10 ── 203.0.113.1 NAT ── service address of three nodes
 //! ```
 
-use std::net::Ipv4Addr;
-
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
 use super::narrow_path::{PEER, add_chain, behind_router};
 use crate::prelude::*;

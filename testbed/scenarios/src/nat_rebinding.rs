@@ -12,36 +12,23 @@ use crate::prelude::*;
 
 scenarios! {
     /// the client's NAT changes its port; the owner is killed after committing that
-    "nat::rebinding" => rebinding,
+    "nat::rebinding" => |env| rebinding(env, 3),
     /// NAT rebinding with five nodes
-    "nat::rebinding_five_nodes" => five_nodes,
+    "nat::rebinding_five_nodes" => |env| rebinding(env, 5),
 }
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DOWNLINK_PORT: u16 = 5_005;
 
-fn rebinding(env: &TestEnv) -> Result {
-    run_rebinding(env, ClusterSpec::default())
-}
-
-fn five_nodes(env: &TestEnv) -> Result {
-    run_rebinding(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() })
-}
-
-fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
-    let mut fixture = ClusterFixture::connected(env, ClusterSpec { nat: true, ..shape })?;
+fn rebinding(env: &TestEnv, nodes: usize) -> Result {
+    let spec = ClusterSpec { nodes, nat: true, ..ClusterSpec::default() };
+    let mut fixture = ClusterFixture::connected(env, spec)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Whole)?;
     let inner = fixture.inner()?;
-    let receiver = fixture.cluster.client.within(move || -> Result<UdpSocket> {
-        let socket = UdpSocket::bind((inner, DOWNLINK_PORT)).context("the client's socket")?;
-        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-        Ok(socket)
-    })??;
-    let sender = fixture.cluster.server.within(move || -> Result<UdpSocket> {
-        let socket = UdpSocket::bind((SERVER, 0)).context("the server's socket")?;
-        socket.connect((inner, DOWNLINK_PORT))?;
-        Ok(socket)
-    })??;
+    let receiver = fixture.cluster.client.within(move || UdpSocket::bind((inner, DOWNLINK_PORT)))??;
+    receiver.set_read_timeout(Some(Duration::from_secs(1)))?;
+    let sender = fixture.cluster.server.within(|| UdpSocket::bind((SERVER, 0)))??;
+    sender.connect((inner, DOWNLINK_PORT))?;
     check_downlink(&sender, &receiver, 3)?;
     for port in [nat::FIRST_PORT + 7, nat::FIRST_PORT + 8] {
         let owner = fixture.owner()?;
@@ -54,8 +41,7 @@ fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
             ensure!(peer.ends_with(&format!(":{port}")), "the recorded client address is {peer}");
             Ok(())
         })?;
-        fixture.cluster.kill(owner)?;
-        fixture.cluster.wait_settled()?;
+        fixture.cluster.kill_and_settle(owner)?;
         check_downlink(&sender, &receiver, 20).context(format!("the downlink to port {port}"))?;
         fixture.cluster.restart_and_rebalance(owner)?;
     }

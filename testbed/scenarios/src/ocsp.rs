@@ -1,7 +1,5 @@
 //! OCSP with OpenSSL as the responder: across takeovers and restarts, while the responder is down, and switched off.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use testbed_net::world::http::Server;
 use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
 
@@ -17,32 +15,19 @@ scenarios! {
 
 const PORT: u16 = 8880;
 const CRL_PORT: u16 = 8080;
-const REFUSED: &str = "received AUTHENTICATION_FAILED";
 /// A status is due after 30 s, and tunnels are checked every 30 s.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn cluster(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let (gateway, signer) = (certified_gateway(env, &root, Key::P256)?, signer(&root, "responder"));
-    let mut fixture = ClusterFixture::loaded(
-        env,
-        ClusterSpec { profile: "wan", ..ClusterSpec::default() },
-        &gateway,
-        &Settings::default(),
-    )?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::wan(), &gateway, &Settings::default())?;
     fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"strict\""))?;
     let (place, dir) = ((&fixture.cluster.server, PORT), env.path("responder"));
     let responder = Responder::start(place, &dir, (&root, &signer), (&[1, 2, 3], &[4]))?;
     let present = |fixture: &ClusterFixture, serial: u8| {
         let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| name_responder(params, serial, PORT));
         fixture.client.load_exclusively(&Connection::ipv4_client(ALICE).with_certificate(&own, &root))
-    };
-    let wait_closed = |fixture: &ClusterFixture| {
-        eventually(TIMEOUT, || {
-            ensure!(fixture.cluster.any()?.sas()?.is_empty(), "the tunnel remains");
-            ensure!(fixture.client.sas()?.is_empty(), "the client was not notified");
-            Ok(())
-        })
     };
     for (serial, what) in [(4, "a revoked certificate"), (5, "an unknown certificate")] {
         present(&fixture, serial)?;
@@ -61,23 +46,18 @@ fn cluster(env: &TestEnv) -> Result {
     fixture.client.initiate(ALICE)?;
     fixture.ping()?;
     let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(owner)?;
     responder.set(&[2, 3], &[1, 4])?;
-    wait_closed(&fixture).context("after a kill")?;
+    wait_no_sas(&fixture.client, fixture.cluster.any()?, TIMEOUT).context("after a kill")?;
 
     present(&fixture, 2)?;
     fixture.client.initiate(ALICE)?;
-    for edge in fixture.cluster.present() {
-        fixture.cluster.kill(edge)?;
-    }
+    fixture.cluster.kill_all()?;
     responder.set(&[3], &[1, 2, 4])?;
-    for edge in fixture.cluster.edges() {
-        fixture.cluster.restart(edge)?;
-    }
+    fixture.cluster.restart_all()?;
     fixture.cluster.wait_ready()?;
     fixture.cluster.wait_served()?;
-    wait_closed(&fixture).context("after a restart of all nodes")?;
+    wait_no_sas(&fixture.client, fixture.cluster.any()?, TIMEOUT).context("after a restart of all nodes")?;
 
     present(&fixture, 3)?;
     fixture.client.initiate(ALICE)?;
@@ -85,9 +65,7 @@ fn cluster(env: &TestEnv) -> Result {
     drop(responder);
     let other = fixture.reconnect_until(|owner| Ok(owner != first)).context("while the responder is down")?;
     eventually(TIMEOUT, || {
-        let status = fixture.cluster.node(other).json(&["status"])?.to_string();
-        ensure!(status.contains("no OCSP status from"), "the failure is not reported: {status}");
-        Ok(())
+        expect_text(&fixture.cluster.node(other).json(&["status"])?.to_string(), &["no OCSP status from"])
     })
 }
 
@@ -100,10 +78,8 @@ fn certificate_urls(env: &TestEnv) -> Result {
     let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
     let _responder =
         Responder::start(place, &env.path("responder"), (&root, &signer), (&[], &[1, 2, 3, 4, 5]))?;
-    let (crls, now_s) =
-        (Server::start(&world.server, CRL_PORT)?, SystemTime::now().duration_since(UNIX_EPOCH));
-    let now_s = now_s.context("a clock")?.as_secs();
-    crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s - 60, now_s + 3_600)));
+    let crls = Server::start(&world.server, CRL_PORT)?;
+    crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s() - 60, now_s() + 3_600)));
     let configured = format!("ocsp.url = \"{}\"\n", url(PORT));
     // The last two columns count what has been fetched so far.
     for (serial, port, kinds, ocsp, is_admitted, statuses, has_crl) in [

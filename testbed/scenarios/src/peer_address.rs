@@ -1,12 +1,8 @@
 //! `remote.address` as a DNS name, a list, a network and a range. Names come from a hosts file of the sandbox.
 
-use std::net::Ipv4Addr;
-use std::path::PathBuf;
-use std::process::Command;
-
 use testbed_support::sandbox;
 
-use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
+use super::initiator::{BRANCH, branch, default_branch, echo, expect_tunnel, psk_config, wait_established};
 use crate::prelude::*;
 
 scenarios! {
@@ -24,20 +20,17 @@ const REPLACED: [&str; 2] = ["/etc/hosts", "/etc/nsswitch.conf"];
 fn initiator(env: &TestEnv) -> Result {
     let hosts = Hosts::mount(env)?;
     let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &config(&format!("{NAME:?}"), "none"))?;
-    let client = start_branch(&cluster.client, &cluster.path("branch"), &Settings::default())?;
-    client.load(&branch())?;
+    let client = default_branch(&cluster.client, &cluster.path("branch"))?;
     expect_exit(cluster.any()?, &["initiate", BRANCH], 1, "remote.address cannot be resolved")?;
     hosts.set(CLIENT)?;
     cluster.any()?.apply(&config(&format!("{NAME:?}"), "always"))?;
-    wait_established(&client, cluster.any()?)?;
-    echo(&cluster.client)?;
+    expect_tunnel(&client, cluster.any()?, &cluster.client)?;
 
     // Neither a change of the name nor a takeover ends the tunnel.
     let sa = client.only_sa(BRANCH)?;
     cluster.client.address("eth0", &format!("{MOVED}/24"))?;
     hosts.set(MOVED)?;
-    cluster.kill(cluster.owner_of(&sa)?)?;
-    cluster.wait_served()?;
+    cluster.fail_over(cluster.owner_of(&sa)?)?;
     eventually(TIMEOUT, || echo(&cluster.client))?;
     ensure!(client.only_sa(BRANCH)?.spi_i == sa.spi_i, "the tunnel was replaced");
 
@@ -55,8 +48,7 @@ fn responder(env: &TestEnv) -> Result {
     let world = World::new(env)?;
     let others = format!(r#""198.51.100.64/26", "198.51.100.3-198.51.100.9", "203.0.113.1", {NAME:?}"#);
     let node = Pontoon::start(&world, &config(&format!("[{others}]"), "none"))?;
-    let client = start_branch(&world.client, &world.path("branch"), &Settings::default())?;
-    client.load(&branch())?;
+    let client = default_branch(&world.client, &world.path("branch"))?;
     // The client keeps retransmitting, and is accepted once the name has its address.
     ensure!(client.initiate_within(BRANCH, Duration::from_secs(2)).is_err(), "the client was admitted");
     ensure!(node.sas()?.is_empty(), "the gateway has an SA");
@@ -72,8 +64,7 @@ fn responder(env: &TestEnv) -> Result {
 }
 
 fn use_and_close(client: &Charon, node: &Pontoon, world: &World) -> Result {
-    wait_established(client, node)?;
-    echo(&world.client)?;
+    expect_tunnel(client, node, &world.client)?;
     client.terminate(BRANCH)
 }
 

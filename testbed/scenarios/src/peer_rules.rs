@@ -1,8 +1,6 @@
 //! Raw public keys, rules for CAs and policies, OCSP signers and childless IKE SAs. charon and pontoon get the same
 //! `swanctl.conf`, and must admit the same clients.
 
-use std::path::{Path, PathBuf};
-
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, IsCa, KeyPair};
 use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
 
@@ -149,10 +147,7 @@ fn self_signed_signer() -> Result<Issued> {
 }
 
 fn write(dir: &Path, file: &str, text: &str) -> Result {
-    let path = dir.join(file);
-    std::fs::create_dir_all(path.parent().unwrap_or(dir))
-        .and_then(|()| std::fs::write(&path, text))
-        .context(file)
+    write_files(dir, &[(file, text)])
 }
 
 /// Adds the certificate policy 1.2.3.

@@ -11,8 +11,6 @@ scenarios! {
 /// Below the 30 s after which every node rechecks its peers anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(60);
-const REFUSED: &str = "received AUTHENTICATION_FAILED";
-const NOT_FOUND: i32 = 5;
 
 fn life_cycle(env: &TestEnv) -> Result {
     let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
@@ -37,9 +35,8 @@ fn life_cycle(env: &TestEnv) -> Result {
     cluster.form(3, &gateway_toml(&dir, &key, "strict"))?;
     let client = cluster.start_client(&Settings::default())?;
     let present = |id: &str, own: &Issued| {
-        client.clear_credentials()?;
         let (local_id, own, ca) = (id.to_owned(), Some(own.clone()), Some(ca.clone()));
-        client.load(&Connection { local_id, own, ca, ..Connection::client(ALICE) })
+        client.load_exclusively(&Connection { local_id, own, ca, ..Connection::client(ALICE) })
     };
     let connect = |cluster: &Cluster, own: &Issued| {
         present(ALICE, own)?;
@@ -47,11 +44,7 @@ fn life_cycle(env: &TestEnv) -> Result {
         eventually(TIMEOUT, || cluster.ping(server(false), 3))
     };
     let expect_closed = |node: &Pontoon| {
-        wait_until!(
-            CLOSE_TIMEOUT,
-            client.sas()?.is_empty() && node.sas()?.is_empty(),
-            "the tunnel is still up"
-        )?;
+        wait_no_sas(&client, node, CLOSE_TIMEOUT)?;
         expect_login_refused(&client, node, REFUSED)
     };
     present("bob", &bob)?;

@@ -4,9 +4,8 @@
 //! The installed strongSwan lacks ML-KEM, so `charon::newer` provides a newer build.
 
 use testbed_net::charon::Ppk;
-use testbed_net::fixtures::single_node::{ESP, IKE};
 
-use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
+use super::initiator::{BRANCH, branch, expect_tunnel, psk_config, start_branch, wait_start_failed};
 use crate::prelude::*;
 
 scenarios! {
@@ -69,17 +68,12 @@ fn ppk_start(env: &TestEnv) -> Result {
     let client = start_branch(&world.client, &world.path("branch"), &Settings::default())?;
     client.load(&Connection { ppk: key(PSK, true), ..branch() })?;
     let node = Pontoon::start(&world, &(psk_config("always").replacen("dpd", REQUIRE_PPK, 1) + SECRET))?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    expect_tunnel(&client, &node, &world.client)?;
 
     // A peer with a different PPK must be rejected.
     client.load(&Connection { ppk: key("another one of some length", true), ..branch() })?;
     client.terminate(BRANCH)?;
-    eventually(TIMEOUT, || {
-        let failed = node.events()?.iter().any(|event| event["what"] == "start-failed");
-        ensure!(failed && node.sas()?.is_empty(), "the tunnel is up with a different PPK");
-        Ok(())
-    })
+    wait_start_failed(&node).context("with a different PPK")
 }
 
 /// Checks that the IKE SA uses ML-KEM and, if `child` is set, that its rekeyed Child SA does too.
@@ -93,11 +87,10 @@ fn expect_mlkem(sa: &Value, child: bool) -> Result {
 
 fn mlkem(env: &TestEnv) -> Result {
     let (ike, esp) = (format!("{IKE}-{MLKEM}"), format!("{ESP}-ecp384-{MLKEM}"));
-    let gateway = Gateway { ike: vec![ike.clone()], esp: vec![esp.clone()], ..Gateway::default() };
+    let gateway = Gateway::with_suites(&ike, &esp);
     let settings = Settings { newer: true, ..Settings::default() };
     let mut fixture = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &settings)?;
-    fixture.client.load(&Connection::client(ALICE).suites(&ike, &esp))?;
-    fixture.client.initiate(ALICE)?;
+    fixture.client.connect(&Connection::client(ALICE).suites(&ike, &esp))?;
     fixture.ping()?;
     expect_mlkem(&fixture.cluster.sa(&fixture.client.only_sa(ALICE)?)?, false)?;
 
@@ -114,11 +107,7 @@ fn mlkem(env: &TestEnv) -> Result {
             let owner = fixture.owner()?;
             fixture.cluster.kill(owner)?;
             eventually(TIMEOUT, || fixture.ping())?;
-            let after = fixture.client.only_sa(ALICE)?;
-            ensure!(
-                before.spi_i == after.spi_i && before.child()?.spi_in == after.child()?.spi_in,
-                "the SAs changed"
-            );
+            expect_same_sas(&fixture.client, &before)?;
             fixture.cluster.restart_and_rebalance(owner)?;
         }
     }
@@ -152,8 +141,7 @@ fn mlkem_start(env: &TestEnv) -> Result {
     let toml =
         psk_config("always").replacen(IKE, &ike, 1).replacen(&format!("\"{ESP}\""), &format!("\"{esp}\""), 1);
     let node = Pontoon::start(&world, &toml)?;
-    wait_established(&client, &node)?;
-    echo(&world.client)?;
+    expect_tunnel(&client, &node, &world.client)?;
     let sa = node.sas()?.first().cloned().context("an SA")?;
     expect_mlkem(&sa, false)?;
     for spi in [&sa["children"][0]["spi_in"], &sa["spi_i"]] {
@@ -164,8 +152,7 @@ fn mlkem_start(env: &TestEnv) -> Result {
             !node.sas()?.iter().any(|sa| sa.to_string().contains(spi)),
             "{spi} still exists"
         )?;
-        wait_established(&client, &node)?;
-        echo(&world.client)?;
+        expect_tunnel(&client, &node, &world.client)?;
     }
     expect_mlkem(&node.sas()?[0], true)
 }

@@ -2,8 +2,6 @@
 //! read the other formats.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::process::Command;
 
 use crate::prelude::*;
 
@@ -34,9 +32,7 @@ fn gateway(env: &TestEnv) -> Result<(World, Pontoon)> {
         ("alice.pw", HEX_PASSWORD),
         ("branch.ppk", "0123456789abcdef0123456789abcdef"),
     ];
-    for (name, content) in files {
-        std::fs::write(env.path(name), content).context(name)?;
-    }
+    write_files(&env.path(""), &files)?;
     let (dir, awkward) = (env.path("").display().to_string(), json!(AWKWARD));
     let certified = |name: &str, id: &str, remote: &str, more: &str| {
         format!(
@@ -118,15 +114,8 @@ fn swanctl(env: &TestEnv) -> Result {
         let run = || -> Result {
             client.swanctl(&["--load-all", "--clear", "--noprompt", "--file", text(&done["file"])])?;
             for child in done["children"].as_array().context("no children")? {
-                client.swanctl(&[
-                    "--initiate",
-                    "--ike",
-                    name,
-                    "--child",
-                    text(&child["name"]),
-                    "--timeout",
-                    "30",
-                ])?;
+                let child = text(&child["name"]);
+                client.swanctl(&["--initiate", "--ike", name, "--child", child, "--timeout", "30"])?;
             }
             world.ping(SERVER.into(), 3)?;
             world.ping(SERVER6.into(), 3)?;
@@ -140,10 +129,8 @@ fn swanctl(env: &TestEnv) -> Result {
         };
         run().map_err(|stop| format!("{user}: {stop}\n{}", exec::tail(&client.log(), 30)))?;
     }
-    let log = client.log();
-    for expected in ["allow mutual EAP-only authentication", "using PPK for PPK_ID 'q1'"] {
-        ensure!(log.contains(expected), "charon did not log {expected:?}");
-    }
+    client.expect_logged("allow mutual EAP-only authentication")?;
+    client.expect_logged("using PPK for PPK_ID 'q1'")?;
     ensure!(!node.log().contains(HEX_PASSWORD), "the password is in the gateway's log");
     Ok(())
 }

@@ -40,11 +40,7 @@ fn connect(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || fixture.ping())?;
     check.finish(env, &fixture, Allowed { late_max: LATE_MAX, new_sas: true })?;
     fixture.client.terminate(ALICE)?;
-    eventually(TIMEOUT, || {
-        let left = fixture.cluster.any()?.sas()?.len();
-        ensure!(left == 0, "the gateway still has {left} IKE SAs");
-        Ok(())
-    })
+    wait_eq(TIMEOUT, "IKE SAs of the gateway", 0, || Ok(fixture.cluster.any()?.sas()?.len()))
 }
 
 fn failover(env: &TestEnv) -> Result {
@@ -113,7 +109,7 @@ fn partition(env: &TestEnv) -> Result {
 /// Starts a cluster on the first `members` of `nodes` machines and connects a client. `wan` tolerates the longest
 /// pauses.
 fn connected(env: &TestEnv, nodes: usize, members: usize) -> Result<ClusterFixture> {
-    let shape = ClusterSpec { nodes, members: Some(members), profile: "wan", ..ClusterSpec::default() };
+    let shape = ClusterSpec { nodes, members: Some(members), ..ClusterSpec::wan() };
     let fixture = ClusterFixture::without_tunnel(env, shape)?;
     fixture.client.initiate_within(ALICE, TIMEOUT)?;
     eventually(TIMEOUT, || fixture.ping())?;
@@ -156,11 +152,7 @@ fn wait_converged(cluster: &mut Cluster, probe: &EchoProbe) -> Result {
 }
 
 fn wait_unhealthy(cluster: &Cluster, edge: Edge) -> Result {
-    eventually(TIMEOUT, || {
-        let code = cluster.node(edge).cli(&["status", "--check"])?.code;
-        ensure!(code != Some(0), "`status --check` succeeds on {edge}, which has no majority");
-        Ok(())
-    })
+    eventually(TIMEOUT, || expect_check_fails(cluster.node(edge)))
 }
 
 fn partitions(env: &TestEnv) -> Result {

@@ -24,11 +24,7 @@ fn two_of_five(env: &TestEnv) -> Result {
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let (owner, leader) = (fixture.owner()?, fixture.cluster.leader()?);
     // Kill the owner and the leader, or any second node if the owner is the leader.
-    let other = if leader == owner {
-        fixture.cluster.edges().find(|edge| *edge != owner).unwrap_or(leader)
-    } else {
-        leader
-    };
+    let other = if leader == owner { fixture.cluster.other_than(&[owner])? } else { leader };
     let injected_at = Instant::now();
     fixture.cluster.kill(owner)?;
     fixture.cluster.kill(other)?;
@@ -56,7 +52,7 @@ fn majority_lost(env: &TestEnv) -> Result {
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     // Only the owner stays up.
     let owner = fixture.owner()?;
-    let others: Vec<_> = fixture.cluster.edges().filter(|edge| *edge != owner).collect();
+    let others = fixture.cluster.others(owner);
     for &edge in &others {
         fixture.cluster.kill(edge)?;
     }
@@ -105,8 +101,7 @@ fn partition(env: &TestEnv) -> Result {
         "owner partitioned: outage of {} ms",
         probe.longest_silence(injected_at).as_millis()
     ));
-    let output = fixture.cluster.node(owner).cli(&["status", "--check"])?;
-    ensure!(output.code != Some(0), "`status --check` succeeds on the partitioned node");
+    expect_check_fails(fixture.cluster.node(owner))?;
     check.sample(&fixture.cluster);
     fixture.cluster.heal()?;
     fixture.cluster.wait_ready()?;

@@ -2,7 +2,6 @@
 //! the owner killed during EAP and during a session.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use testbed_net::world::radius::{AccountingRecord, FreeRadius, NAME};
 
@@ -72,8 +71,7 @@ fn users(env: &TestEnv) -> Result {
     ensure!(records.count() == 1, "expected exactly one log line about the dead server");
 
     connected.client.load(&by_password("wonderland"))?;
-    expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
-        .context("a wrong password")?;
+    expect_login_refused(&connected.client, &connected.node, REFUSED).context("a wrong password")?;
     expect_diagnosis(&connected.node, "radius-rejected")?;
 
     for records in wait_sessions_ended(&server, 2)? {
@@ -96,7 +94,6 @@ fn users(env: &TestEnv) -> Result {
 }
 
 fn groups(env: &TestEnv) -> Result {
-    const REFUSED: &str = "received AUTHENTICATION_FAILED";
     let root = Ca::root("test");
     let gateway = Gateway { radius: vec![SERVER.to_string()], ..gateway(env, &root)? };
     let by_md5 = |it: Connection| Connection {
@@ -139,8 +136,7 @@ fn second_factor(env: &TestEnv) -> Result {
     let gateway = Gateway { radius: vec![SERVER.to_string()], ..gateway(env, &root)? };
     // strongSwan's default schedule.
     let patient = Settings { retransmit_timeout: 4.0, retransmit_tries: 5, ..settings() };
-    let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
-    let fixture = ClusterFixture::loaded(env, spec, &gateway, &patient)?;
+    let fixture = ClusterFixture::loaded(env, ClusterSpec::wan(), &gateway, &patient)?;
     fixture.cluster.any()?.apply(&gateway.toml().replace("timeout = \"1s\"", "timeout = \"100s\""))?;
     let (namespace, dir) = (&fixture.cluster.server, env.path("freeradius"));
     let _server =
@@ -148,10 +144,7 @@ fn second_factor(env: &TestEnv) -> Result {
     fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     fixture.client.initiate_within(ALICE, Duration::from_secs(110))?;
     // The fourth retransmission is due after 47 s.
-    ensure!(
-        fixture.client.log().contains("retransmit 4 of request"),
-        "the server did not delay its response"
-    );
+    fixture.client.expect_logged("retransmit 4 of request")?;
     fixture.ping()
 }
 
@@ -243,19 +236,12 @@ fn disconnect(env: &TestEnv) -> Result {
     let id = connect(&fixture, &server)?;
     let other = non_owner(&fixture)?;
     let response = request(&fixture, other, "disconnect", std::slice::from_ref(&user))?;
-    ensure!(
-        response.contains("Disconnect-NAK") && response.contains("Missing-Attribute"),
-        "without Event-Timestamp: {response}"
-    );
+    expect_text(&response, &["Disconnect-NAK", "Missing-Attribute"]).context("without Event-Timestamp")?;
     let elsewhere = format!("Acct-Session-Id = {}", "0".repeat(id.len()));
     let response = request(&fixture, other, "disconnect", &[elsewhere])?;
-    ensure!(
-        response.contains("Disconnect-NAK") && response.contains("Session-Context-Not-Found"),
-        "unknown session: {response}"
-    );
+    expect_text(&response, &["Disconnect-NAK", "Session-Context-Not-Found"]).context("unknown session")?;
     fixture.ping()?;
-    let response = request(&fixture, other, "disconnect", &[user, event_timestamp()])?;
-    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    expect_text(&request(&fixture, other, "disconnect", &[user, event_timestamp()])?, &["Disconnect-ACK"])?;
     let stop = wait_session_ended(&fixture, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Admin-Reset", "{stop:?}");
 
@@ -265,10 +251,8 @@ fn disconnect(env: &TestEnv) -> Result {
         let id = connect(&fixture, &server)?;
         let other = non_owner(&fixture)?;
         let select = |value: &str| [format!("{name} = {value}"), event_timestamp()];
-        let response = request(&fixture, other, "disconnect", &select(DEAD))?;
-        ensure!(response.contains("Session-Context-Not-Found"), "unknown {name}: {response}");
-        let response = request(&fixture, other, "disconnect", &select(&value))?;
-        ensure!(response.contains("Disconnect-ACK"), "{name}: {response}");
+        expect_text(&request(&fixture, other, "disconnect", &select(DEAD))?, &["Session-Context-Not-Found"])?;
+        expect_text(&request(&fixture, other, "disconnect", &select(&value))?, &["Disconnect-ACK"])?;
         wait_session_ended(&fixture, &server, &id)?;
     }
 
@@ -287,8 +271,7 @@ fn disconnect(env: &TestEnv) -> Result {
 
     // After the owner is killed, a surviving node handles the request. An unauthorized sender gets no response.
     let id = connect(&fixture, &server)?;
-    let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
+    fixture.cluster.kill(fixture.owner()?)?;
     eventually(Duration::from_secs(10), || fixture.ping())?;
     let other = non_owner(&fixture)?;
     let session = format!("Acct-Session-Id = {id}");
@@ -303,8 +286,7 @@ fn disconnect(env: &TestEnv) -> Result {
     let metrics = fixture.cluster.node(other).metrics()?;
     ensure!(metrics.contains("radius_stranger"), "unauthorized requests are not counted");
     fixture.ping()?;
-    let response = request(&fixture, other, "disconnect", &[session])?;
-    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    expect_text(&request(&fixture, other, "disconnect", &[session])?, &["Disconnect-ACK"])?;
     wait_session_ended(&fixture, &server, &id).map(drop)
 }
 
@@ -339,6 +321,5 @@ fn wait_session_ended(fixture: &ClusterFixture, server: &FreeRadius, id: &str) -
 }
 
 pub(super) fn event_timestamp() -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    format!("Event-Timestamp = {}", since.as_secs())
+    format!("Event-Timestamp = {}", now_s())
 }

@@ -1,11 +1,8 @@
 //! FreeRADIUS authorizes a user with restrictions that the gateway does not enforce.
 
-use std::net::Ipv4Addr;
-
 use raft::state::{Command, Configure};
 use raft::{Cluster, Opened};
 use testbed_net::world::radius::FreeRadius;
-use testbed_support::released::Release;
 
 use super::eap_mschapv2::{PASSWORD, settings};
 use super::radius::event_timestamp;
@@ -32,6 +29,10 @@ fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     Ok(Gateway { radius: vec![SERVER.to_string()], ..certified_gateway(env, root, Key::P256)? })
 }
 
+fn serve(namespace: &Netns, dir: &Path, root: &Ca, grants: &[&str]) -> Result<FreeRadius> {
+    FreeRadius::start(namespace, dir, root, (ALICE, PASSWORD), grants)
+}
+
 fn restrictions(env: &TestEnv) -> Result {
     FreeRadius::require_radclient()?;
     let root = Ca::root("test");
@@ -39,14 +40,11 @@ fn restrictions(env: &TestEnv) -> Result {
     let connected =
         Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     let Connected { client, node, world } = &connected;
-    let serve = |name: &str, grants: &[&str]| {
-        FreeRadius::start(&world.server, &env.path(name), &root, (ALICE, PASSWORD), grants)
-    };
 
     for grant in [FILTER, RULE, "Service-Type = Login-User", "Cisco-AVPair = \"ip:inacl#1=deny ip any any\""]
     {
         let name = grant.split(' ').next().context(grant)?;
-        let _server = serve(name, &[grant])?;
+        let _server = serve(&world.server, &env.path(name), &root, &[grant])?;
         expect_rejection(&connected, name)?;
     }
     node.wait_raised("radius-rejections", "warning")?;
@@ -55,7 +53,7 @@ fn restrictions(env: &TestEnv) -> Result {
     node.wait_cleared("radius-rejections")?;
     let offered =
         ["Service-Type = Framed-User", "Framed-Protocol = PPP", "Framed-Pool = \"clients\"", FILTER];
-    let server = serve("ignored", &offered)?;
+    let server = serve(&world.server, &env.path("ignored"), &root, &offered)?;
     client.initiate(ALICE)?;
     connected.ping()?;
 
@@ -65,13 +63,10 @@ fn restrictions(env: &TestEnv) -> Result {
             [user, "Session-Timeout = 600".to_owned(), restriction.to_owned(), event_timestamp()];
         server.send_request(&world.server, NODE_INSIDE.into(), "coa", &attributes)
     };
-    let response = change(RULE)?;
-    ensure!(response.contains("CoA-NAK") && response.contains("Unsupported-Attribute"), "{response}");
+    expect_text(&change(RULE)?, &["CoA-NAK", "Unsupported-Attribute"])?;
     let names_it = |line: &str| line.contains("RADIUS request refused") && line.contains("NAS-Filter-Rule");
     ensure!(node.log().lines().any(names_it), "the log does not name the refused attribute");
-    let response = change(FILTER)?;
-    ensure!(response.contains("CoA-ACK"), "{response}");
-    Ok(())
+    expect_text(&change(FILTER)?, &["CoA-ACK"])
 }
 
 fn upgrade(env: &TestEnv) -> Result {
@@ -83,13 +78,11 @@ fn upgrade(env: &TestEnv) -> Result {
     store_as_previous_release(&connected.node)?;
     connected.node.restart_and_wait()?;
     let Connected { client, node, world } = &connected;
-    let _server =
-        FreeRadius::start(&world.server, &env.path("freeradius"), &root, (ALICE, PASSWORD), &[FILTER])?;
+    let _server = serve(&world.server, &env.path("freeradius"), &root, &[FILTER])?;
     let expect_warning = || {
         client.initiate(ALICE)?;
         connected.ping()?;
-        let text = node.wait_raised("radius-unenforced", "warning")?;
-        ensure!(text.contains("Filter-Id"), "{text}");
+        expect_text(&node.wait_raised("radius-unenforced", "warning")?, &["Filter-Id"])?;
         client.terminate(ALICE)
     };
     expect_warning()?;
@@ -103,11 +96,7 @@ fn upgrade(env: &TestEnv) -> Result {
     let output = apply()?;
     ensure!(!output.contains("note:"), "a second apply repeats the notice:\n{output}");
 
-    let output = node.cli_ok(&["config", "rollback", "2"])?;
-    ensure!(
-        output.contains("admitted with a warning"),
-        "the rollback does not say what it restores:\n{output}"
-    );
+    expect_text(&node.cli_ok(&["config", "rollback", "2"])?, &["admitted with a warning"])?;
     expect_warning()
 }
 
@@ -117,21 +106,14 @@ fn beside_release(env: &TestEnv) -> Result {
     let gateway = gateway(env, &root)?;
     let spec = ClusterSpec { build: Build::Released(Release::FIRST), ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::loaded(env, spec, &gateway, &settings())?;
-    let _server = FreeRadius::start(
-        &fixture.cluster.server,
-        &env.path("freeradius"),
-        &root,
-        (ALICE, PASSWORD),
-        &[FILTER],
-    )?;
+    let _server = serve(&fixture.cluster.server, &env.path("freeradius"), &root, &[FILTER])?;
     fixture.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     let edges: Vec<Edge> = fixture.cluster.edges().collect();
     let (current, released) = (edges[0], edges[2]);
     let upgrade = |fixture: &mut ClusterFixture, edge: Edge| {
         fixture.cluster.stop(edge)?;
         fixture.cluster.install(edge, Build::Current);
-        fixture.cluster.restart(edge)?;
-        fixture.cluster.wait_ready()?;
+        fixture.cluster.restart_and_wait(edge)?;
         fixture.cluster.wait_settled()
     };
     edges[..2].iter().try_for_each(|edge| upgrade(&mut fixture, *edge))?;
@@ -186,8 +168,6 @@ fn expect_rejection(connected: &Connected, attribute: &str) -> Result {
     expect_login_refused(&connected.client, &connected.node, "").context(attribute)?;
     expect_diagnosis(&connected.node, "radius-restriction")?;
     eventually(Duration::from_secs(10), || {
-        let events = connected.node.cli_ok(&["events"])?;
-        ensure!(events.contains(&format!("sent {attribute},")), "no event names {attribute}:\n{events}");
-        Ok(())
+        expect_text(&connected.node.cli_ok(&["events"])?, &[&format!("sent {attribute},")])
     })
 }

@@ -1,11 +1,9 @@
 //! Reauthentication with strongSwan in both roles (RFC 4478). A TCP connection must survive it.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 
-use testbed_net::charon::IkeSa;
-
-use super::initiator::{BRANCH, branch, psk_config, start_branch, wait_established};
+use super::initiator::{BRANCH, default_branch, psk_config, wait_established};
 use crate::prelude::*;
 
 scenarios! {
@@ -78,11 +76,9 @@ fn same_address(env: &TestEnv, steering: &'static str) -> Result {
     let reauthenticate = |fixture: &ClusterFixture| -> Result {
         let old = fixture.client.only_sa(ALICE)?;
         fixture.client.reauthenticate(ALICE)?;
-        let (before, now) = (
-            &old.virtual_addresses,
-            wait_replaced(&fixture.client, &fixture.cluster, &old)?.virtual_addresses,
-        );
-        ensure!(now == *before, "the inner addresses changed from {before:?} to {now:?}");
+        let new = wait_replaced(&fixture.client, &fixture.cluster, &old)?;
+        let (before, now) = (old.virtual_addresses, new.virtual_addresses);
+        ensure!(now == before, "the inner addresses changed from {before:?} to {now:?}");
         conversation.check()
     };
     let first = fixture.owner()?;
@@ -94,8 +90,7 @@ fn same_address(env: &TestEnv, steering: &'static str) -> Result {
     }
     let owner = fixture.owner()?;
     ensure!(owner != first, "every IKE SA was on {first}");
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_served()?;
+    fixture.cluster.fail_over(owner)?;
     conversation.check()?;
     reauthenticate(&fixture)?;
     invariants.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
@@ -123,8 +118,7 @@ fn responder(env: &TestEnv) -> Result {
 
 fn initiator(env: &TestEnv) -> Result {
     let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &with_reauth(&psk_config("none")))?;
-    let peer = start_branch(&cluster.client, &cluster.path("branch"), &Settings::default())?;
-    peer.load(&branch())?;
+    let peer = default_branch(&cluster.client, &cluster.path("branch"))?;
     cluster.any()?.cli_ok(&["initiate", BRANCH])?;
     wait_established(&peer, cluster.any()?)?;
     let first = eventually(TIMEOUT, || peer.only_sa(BRANCH))?;

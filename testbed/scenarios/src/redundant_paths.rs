@@ -31,8 +31,7 @@ fn silence(env: &TestEnv) -> Result {
 /// Returns the longest silence of the tunnel.
 fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec { second_path: true, ..spec })?;
-    fixture.cluster.wait_balanced()?;
-    fixture.cluster.wait_no_moves()?;
+    fixture.cluster.wait_rebalanced()?;
     let holder = fixture.cluster.holder()?;
     fixture.reconnect_until(|owner| Ok(owner != holder))?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
@@ -82,14 +81,12 @@ fn restart(env: &TestEnv) -> Result {
     // Healing makes the new member count as present.
     cluster.heal()?;
     cluster.cut_path(LinkPath::First)?;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
 
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
     fixture.ping()?;
     let cluster = &mut fixture.cluster;
-    cluster.kill(second)?;
-    cluster.wait_served()?;
+    cluster.fail_over(second)?;
     let first_address = format!("{}/24", second.link());
     cluster.machine(second).ip(&format!("address del {first_address} dev {LINK_DEVICE}"))?;
     cluster.restart_and_rebalance(second)?;
@@ -113,8 +110,7 @@ fn refused(env: &TestEnv) -> Result {
     let fixture =
         ClusterFixture::connected(env, ClusterSpec { second_path: true, ..ClusterSpec::relaxed() })?;
     let cluster = &fixture.cluster;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
     let (node, before) = (cluster.follower()?, Epochs::of(cluster)?);
     let suspicions = || cluster.total("pontoon_false_suspicions_total", "");
     let (suspected, mark) = (suspicions()?, cluster.node(cluster.leader()?).log().len());
@@ -163,16 +159,8 @@ fn all_warn(cluster: &Cluster, path: LinkPath) -> Result {
     for node in cluster.edges().map(|edge| cluster.node(edge)) {
         let (text, table) = (node.health_text("path-down")?, node.cli_ok(&["members"])?);
         for edge in cluster.edges() {
-            ensure!(
-                text.contains(&format!("{edge} at {}", address(edge))),
-                "{} reports: {text}",
-                node.name()
-            );
-            ensure!(
-                table.contains(&format!("{} (DOWN for ", address(edge))),
-                "{} shows:\n{table}",
-                node.name()
-            );
+            expect_text(&text, &[&format!("{edge} at {}", address(edge))]).context(node.name())?;
+            expect_text(&table, &[&format!("{} (DOWN for ", address(edge))]).context(node.name())?;
         }
         let status = node.json(&["status"])?;
         ensure!(status["quorum"]["spare"] == 1, "{} shows {}", node.name(), status["quorum"]);

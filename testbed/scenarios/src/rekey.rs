@@ -6,7 +6,7 @@ use crate::prelude::*;
 
 scenarios! {
     /// Child SA rekeys by the client and the gateway, under traffic
-    "rekey::child" => child,
+    "rekey::child" => |env| under_traffic(env, rekey_child_by_client, rekey_child_by_gateway),
     /// IKE SA rekeys by the client and the gateway, under traffic
     "rekey::ike" => ike,
     /// 200 rekeys leave no residue in SAs, memory or log
@@ -16,10 +16,6 @@ scenarios! {
 /// Probe interval. `IN_FLIGHT` datagrams may be lost per rekey.
 const INTERVAL: Duration = Duration::from_millis(10);
 const IN_FLIGHT: u64 = 2;
-
-fn child(env: &TestEnv) -> Result {
-    under_traffic(env, rekey_child_by_client, rekey_child_by_gateway)
-}
 
 fn ike(env: &TestEnv) -> Result {
     under_traffic(env, |connected| connected.client.rekey_ike(ALICE), rekey_ike_by_gateway)
@@ -101,9 +97,8 @@ fn rekey_ike_by_gateway(connected: &Connected) -> Result {
 pub fn wait_single_sa_pair(connected: &Connected) -> Result {
     eventually(Duration::from_secs(5), || {
         let theirs = connected.client.only_sa(ALICE)?;
-        let ours = connected.node.sas()?;
-        ensure!(ours.len() == 1, "the gateway shows {} IKE SAs", ours.len());
-        let children = ours[0]["children"].as_array().context("children")?;
+        let ours = connected.node.only_sa()?;
+        let children = ours["children"].as_array().context("children")?;
         ensure!(children.len() == 1, "the gateway shows {} child SAs", children.len());
         let (spi, wanted) = (children[0]["spi_out"].as_str().unwrap_or(""), &theirs.child()?.spi_in);
         ensure!(

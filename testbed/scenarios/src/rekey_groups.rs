@@ -15,9 +15,8 @@ const IKE: &str = "aes256gcm16-prfsha256-x25519";
 
 /// A gateway with the default suites, and a client with this ESP proposal.
 fn connected(env: &TestEnv, esp: &str) -> Result<Connected> {
-    let modern = vec!["modern".to_owned()];
-    let gateway = Gateway { ike: modern.clone(), esp: modern, ..Gateway::default() };
-    Connected::with(env, &gateway, &Settings::default(), |connection| connection.suites(IKE, esp))
+    let gateway = Gateway::with_suites("modern", "modern");
+    Connected::with(env, &gateway, &Connection::client(ALICE).suites(IKE, esp))
 }
 
 fn other_group(env: &TestEnv) -> Result {
@@ -40,16 +39,12 @@ fn refused(env: &TestEnv) -> Result {
     let connected = connected(env, "aes256gcm16-modp1024")?;
     let spi = connected.client.only_sa(ALICE)?.child()?.spi_out.clone();
     connected.node.cli(&["rekey", &format!("{spi:0>8}")])?;
-    let line = eventually(TIMEOUT, || {
+    eventually(TIMEOUT, || {
         let log = connected.node.log();
-        log.lines()
-            .find(|line| line.contains("rekey-failed"))
-            .map(str::to_owned)
-            .context("no failed rekey is logged")
+        let line =
+            log.lines().find(|line| line.contains("rekey-failed")).context("no failed rekey is logged")?;
+        expect_text(line, &["WARN", "child=net", "peer_id=alice", "notify=NO_PROPOSAL_CHOSEN"])
     })?;
-    for word in ["WARN", "child=net", "peer_id=alice", "notify=NO_PROPOSAL_CHOSEN"] {
-        ensure!(line.contains(word), "no {word} in {line}");
-    }
     ensure!(connected.client.only_sa(ALICE)?.child()?.spi_out == spi, "the Child SA was replaced");
     eventually(TIMEOUT, || connected.ping())
 }

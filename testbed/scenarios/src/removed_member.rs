@@ -16,7 +16,7 @@ scenarios! {
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const DROPPED: &str = "pontoon_esp_dropped_packets_total";
-const REFUSED: &str = "pontoon_link_refused_total";
+const LINKS_REFUSED: &str = "pontoon_link_refused_total";
 
 /// The number of datagrams of each kind that are sent again.
 const COPIES: usize = 5;
@@ -53,7 +53,7 @@ fn removed(env: &TestEnv) -> Result {
     for edge in cluster.present() {
         eventually(TIMEOUT, || {
             let node = cluster.node(edge);
-            ensure!(node.metric(REFUSED, "not-member")? > 0.0, "{edge} has refused no connection");
+            ensure!(node.metric(LINKS_REFUSED, "not-member")? > 0.0, "{edge} has refused no connection");
             ensure!(node.metric(DROPPED, "mesh_session")? > 0.0, "{edge} has dropped no heartbeat");
             Ok(())
         })?;
@@ -81,8 +81,7 @@ fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, removal: u64) 
         status["quorum"]["up"] == 1 && status["config_revision"] == 1,
         "the removed node reports {status}"
     );
-    let mut health = status["health"].as_array().into_iter().flatten();
-    ensure!(health.any(|it| it["code"] == "removed"), "the node does not report its removal: {status}");
+    node.health_text("removed")?;
     let (_, applied, _) = cluster.digest(removed)?;
     ensure!(applied < removal, "the node has applied entry {applied}, but was removed by entry {removal}");
     Ok(())
@@ -91,8 +90,7 @@ fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, removal: u64) 
 /// Makes `from` relay the tunnel's packets to `to`, and returns `COPIES` datagrams of each of `KINDS`.
 fn record_datagrams(fixture: &ClusterFixture, from: Edge, to: Edge) -> Result<Vec<Vec<u8>>> {
     let cluster = &fixture.cluster;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
     cluster.block_forwarding()?;
     // Segment 0 carries the service addresses, so the tunnel must be in another.
     let segment = || fixture.segment();
@@ -135,13 +133,6 @@ fn expect_dropped(cluster: &Cluster, from: Edge, to: Edge, datagrams: &[Vec<u8>]
         copies.iter().try_for_each(|datagram| socket.send_to(datagram, target).map(drop))
     };
     cluster.machine(from).within(send)?.context("send")?;
-    eventually(TIMEOUT, || {
-        let counted = dropped().saturating_sub(before);
-        ensure!(
-            counted == datagrams.len(),
-            "{to} dropped {counted} of {} datagrams as {reason}",
-            datagrams.len()
-        );
-        Ok(())
-    })
+    let what = format!("datagrams that {to} dropped as {reason}");
+    wait_eq(TIMEOUT, &what, datagrams.len(), || Ok(dropped().saturating_sub(before)))
 }

@@ -7,15 +7,14 @@
 //! One round lets the recovery run and measures it. Another drops what the gateway sends to the client, which keeps the SAs
 //! stale, and checks health and the recording in that state. One capture covers all rounds.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 
-use testbed_checkers::{i1_no_repeats, i8_closed, pcap};
+use testbed_checkers::{i1_no_repeats, i8_closed};
 use testbed_net::fixtures::inner_networks;
-use testbed_net::world::capture::Capture;
 use testbed_net::world::echo;
 use testbed_support::outcome::Stop;
 
-use super::failover_replay::resend;
+use super::failover_replay::{is_esp, resend, sent_by_client};
 use crate::prelude::*;
 
 scenarios! {
@@ -110,8 +109,7 @@ fn lost_reconnect(env: &TestEnv) -> Result {
     let rekeying = Connection { rekey_seconds: env.choose(6, 60), reconnects: true, ..connection };
     let recorded = run.roll_back(|run| {
         run.fixture.client.terminate(ALICE)?;
-        run.fixture.client.load(&rekeying)?;
-        run.fixture.client.initiate(ALICE)
+        run.fixture.client.connect(&rekeying)
     })?;
     run.reconnect(&recorded)?;
     run.end()
@@ -128,7 +126,6 @@ fn short_timers() -> Settings {
 }
 
 /// The IP packets with ESP and IKE that the client has sent.
-#[derive(Default)]
 struct Recorded {
     packets: Vec<Vec<u8>>,
     esp: u64,
@@ -153,8 +150,7 @@ impl<'a> Run<'a> {
             ClusterFixture::loaded(env, ClusterSpec { nodes, ..ClusterSpec::relaxed() }, &gateway, settings)?;
         fixture.cluster.turn_offloads_off()?;
         let capture = fixture.cluster.capture(SnapLen::Whole)?;
-        fixture.client.load(connection)?;
-        fixture.client.initiate(ALICE)?;
+        fixture.client.connect(connection)?;
         fixture.ping()?;
         Ok(Run { env, capture, fixture })
     }
@@ -168,7 +164,7 @@ impl<'a> Run<'a> {
     }
 
     fn start(&mut self) -> Result<Instant> {
-        self.cluster().edges().try_for_each(|edge| self.fixture.cluster.restart(edge))?;
+        self.fixture.cluster.restart_all()?;
         Ok(Instant::now())
     }
 
@@ -191,21 +187,10 @@ impl<'a> Run<'a> {
         self.fixture.ping()?;
         history(self)?;
         self.fixture.ping()?;
-        let (file, ports) = (recording.stop()?, cluster.fabric.ports()?);
-        let mut recorded = Recorded::default();
-        pcap::for_each_frame(&file, |frame| {
-            let from_client = ports.get(&frame.via) == Some(&Port::new(Net::Outside, "client"));
-            // UDP to port 4500 that is longer than a keepalive.
-            let udp = frame.ip.get(9) == Some(&17) && frame.ip.get(22..24) == Some(&4500u16.to_be_bytes());
-            if let Some(marker) = frame.ip.get(28..32).filter(|_| from_client && udp) {
-                recorded.esp += u64::from(marker != [0; 4]);
-                recorded.packets.push(frame.ip.to_vec());
-            }
-            Ok(())
-        })?;
-        let all = recorded.packets.len() as u64;
-        ensure!(0 < recorded.esp && recorded.esp < all, "{} of {all} recorded packets are ESP", recorded.esp);
-        Ok(recorded)
+        let packets = sent_by_client(&self.fixture, &recording.stop()?)?;
+        let (esp, all) = (packets.iter().filter(|packet| is_esp(packet)).count(), packets.len());
+        ensure!(0 < esp && esp < all, "{esp} of {all} recorded packets are ESP");
+        Ok(Recorded { packets, esp: esp as u64 })
     }
 
     fn rekey_child(&self) -> Result {
@@ -227,14 +212,7 @@ impl<'a> Run<'a> {
         ensure!(after.spi_i != before.spi_i, "the IKE SA was not rekeyed");
         ensure!(after.virtual_addresses == before.virtual_addresses, "the client has other addresses");
         ensure!(!self.fixture.client.log_since(mark).contains("initiating IKE_SA"), "the client reconnected");
-        eventually(TIMEOUT, || {
-            let events = self.cluster().events()?;
-            ensure!(
-                events.iter().any(|(_, event)| event["what"] == "recovered"),
-                "no event reports the recovery"
-            );
-            Ok(())
-        })?;
+        wait_event(self.cluster(), TIMEOUT, |event| event["what"] == "recovered").context("the recovery")?;
         self.replay(recorded)?;
         // A Child SA that the client created in the lost history would interfere with `rekey_child`.
         self.fixture.client.terminate(ALICE)?;
@@ -259,11 +237,7 @@ impl<'a> Run<'a> {
             ensure!(sa["state"] == "stale" && sa["children"][0]["state"] == "stale", "not stale: {sa}");
             Ok(sa)
         })?;
-        eventually(TIMEOUT, || {
-            let status = self.cluster().any()?.json(&["status"])?;
-            ensure!(status["health"].to_string().contains("stale-sas"), "health is {}", status["health"]);
-            Ok(())
-        })?;
+        eventually(TIMEOUT, || self.cluster().any()?.health_text("stale-sas"))?;
         self.expect_unhealthy()?;
         self.fixture.cluster.wait_served()?;
 
@@ -331,11 +305,7 @@ impl<'a> Run<'a> {
 
     fn expect_unhealthy(&self) -> Result {
         for edge in self.cluster().present() {
-            eventually(TIMEOUT, || {
-                let output = self.cluster().node(edge).cli(&["status", "--check"])?;
-                ensure!(output.code != Some(0), "{edge} is healthy without traffic: {}", output.stdout);
-                Ok(())
-            })?;
+            eventually(TIMEOUT, || expect_check_fails(self.cluster().node(edge)))?;
         }
         Ok(())
     }
@@ -353,11 +323,7 @@ impl<'a> Run<'a> {
 
     /// Returns the gateway's only IKE SA.
     fn sa(&self) -> Result<Value> {
-        eventually(TIMEOUT, || {
-            let mut sas = self.cluster().any()?.sas()?;
-            ensure!(sas.len() == 1, "the gateway has {} IKE SAs", sas.len());
-            Ok(sas.remove(0))
-        })
+        eventually(TIMEOUT, || self.cluster().any()?.only_sa())
     }
 
     /// Returns the SPIs of that IKE SA and of its Child SAs.

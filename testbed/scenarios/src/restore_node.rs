@@ -2,7 +2,6 @@
 //! automatically.
 
 use testbed_net::world::cluster::restore::Backup;
-use testbed_support::released::Release;
 
 use crate::prelude::*;
 
@@ -32,8 +31,7 @@ fn one_restored(env: &TestEnv) -> Result {
         fixture.cluster.wait_ready()?;
         fixture.cluster.wait_settled()?;
 
-        fixture.cluster.kill(leader)?;
-        fixture.cluster.wait_settled()?;
+        fixture.cluster.kill_and_settle(leader)?;
         eventually(TIMEOUT, || fixture.ping())?;
         start(&mut fixture.cluster, leader)?;
     }
@@ -46,8 +44,7 @@ fn no_vote(env: &TestEnv) -> Result {
     let complete = fixture.cluster.leader()?;
     let [restored, lagging] = others(&fixture.cluster, complete)?;
     let backup = back_up(&mut fixture.cluster, restored)?;
-    fixture.cluster.kill(lagging)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(lagging)?;
     let revision = change_configuration(&fixture.cluster, complete)?;
     fixture.cluster.kill(complete)?;
     fixture.cluster.kill(restored)?;
@@ -55,13 +52,11 @@ fn no_vote(env: &TestEnv) -> Result {
     restore_and_restart(&mut fixture.cluster, &backup, false)?;
     fixture.cluster.restart(lagging)?;
     eventually(TIMEOUT, || {
-        let log = fixture.cluster.node(lagging).log();
-        ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
+        expect_text(&fixture.cluster.node(lagging).log(), &["waiting for the voters"])?;
         fixture.cluster.node(restored).health_text("log-unverified")
     })?;
     for edge in [restored, lagging] {
-        let output = fixture.cluster.node(edge).cli(&["status", "--check"])?;
-        ensure!(output.code != Some(0), "`status --check` on {edge} reports no problem");
+        expect_check_fails(fixture.cluster.node(edge))?;
     }
 
     start(&mut fixture.cluster, complete)?;
@@ -86,16 +81,11 @@ fn diverged(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || fixture.ping())?;
 
     fixture.cluster.heal()?;
-    eventually(TIMEOUT, || {
-        let log = fixture.cluster.node(survivor).log();
-        ensure!(log.contains("discarded a log"), "{survivor} still has the lost history");
-        Ok(())
-    })?;
+    eventually(TIMEOUT, || expect_text(&fixture.cluster.node(survivor).log(), &["discarded a log"]))?;
     fixture.cluster.wait_ready()?;
     fixture.cluster.wait_balanced()?;
     require_revision(&fixture.cluster, lost_revision - 1)?;
-    fixture.cluster.kill(restored[0])?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(restored[0])?;
     eventually(TIMEOUT, || fixture.ping())
 }
 
@@ -109,8 +99,7 @@ fn beside_release(env: &TestEnv) -> Result {
     let edges: Vec<Edge> = fixture.cluster.edges().collect();
     for &edge in &edges {
         // The others elect a leader and take over, in each mix of the two programs.
-        fixture.cluster.kill(edge)?;
-        fixture.cluster.wait_settled()?;
+        fixture.cluster.kill_and_settle(edge)?;
         eventually(TIMEOUT, || fixture.ping())?;
         fixture.cluster.install(edge, Build::Current);
         start(&mut fixture.cluster, edge)?;
@@ -132,8 +121,7 @@ fn beside_release(env: &TestEnv) -> Result {
 }
 
 fn others(cluster: &Cluster, edge: Edge) -> Result<[Edge; 2]> {
-    let others: Vec<Edge> = cluster.edges().filter(|other| *other != edge).collect();
-    others.try_into().ok().context("three nodes")
+    cluster.others(edge).try_into().ok().context("three nodes")
 }
 
 /// Stops a node, copies its `data_dir`, and starts it again, which makes the copy outdated.

@@ -5,8 +5,6 @@
 //! additional command. An upgrade from a release runs that release's own program.
 
 use raft::state::LATEST_VERSION;
-use testbed_net::fixtures::tunnels::Tunnels;
-use testbed_support::released::Release;
 
 use super::config_enforceable::run_on_file;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
@@ -47,8 +45,7 @@ fn upgrade(env: &TestEnv) -> Result {
 
         cluster.node(second).cli_ok(&["upgrade"])?;
         ensure!(version(cluster)? == CURRENT + 1, "the next version is not active");
-        let again = cluster.node(third).cli_ok(&["upgrade"])?;
-        ensure!(again.contains("nothing was done"), "a second upgrade printed {again}");
+        expect_text(&cluster.node(third).cli_ok(&["upgrade"])?, &["nothing was done"])?;
         wait_until!(TIMEOUT, uses_new_feature(cluster), "the new command was not used")?;
         wait_all_alive(probes)?;
 
@@ -130,21 +127,13 @@ fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) 
     cluster.install(member, Build::Current);
     cluster.restart(member)?;
     cluster.wait_failure_exit(member)?;
-    let log = cluster.node(member).log();
-    ensure!(
-        log.contains(&format!("supports only up to {CURRENT}")),
-        "the node does not report that it is too old: {}",
-        testbed_support::exec::tail(&log, 10)
-    );
+    expect_text(&cluster.node(member).log(), &[&format!("supports only up to {CURRENT}")])?;
     cluster.install(member, Build::Next);
-    cluster.restart(member)?;
-    cluster.wait_ready()?;
+    cluster.restart_and_wait(member)?;
 
     let host = cluster.present()[0];
     let token = cluster.node(host).cli_ok(&["token", "create"])?;
     let why = &format!("does not support cluster version {}", CURRENT + 1);
     expect_exit(cluster.node(new_node), &["join", &host.advertised(), "--token", token.trim()], 1, why)?;
-    let log = cluster.node(host).log();
-    ensure!(log.contains(why), "the member does not give the reason: {log}");
-    Ok(())
+    expect_text(&cluster.node(host).log(), &[why])
 }

@@ -1,8 +1,6 @@
 //! The choice of tunnel for a packet (docs/clients/routing.md), in each steering mode, with the tunnels on different nodes,
 //! before and after a takeover. Every peer is a strongSwan on the outside network.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use crate::prelude::*;
 
 scenarios! {
@@ -78,8 +76,7 @@ fn sites(env: &TestEnv, steering: &'static str) -> Result {
     if steering == "external" {
         is_forwarded_in_kernel(&cluster, entry, third)?;
     }
-    cluster.kill(second)?;
-    cluster.wait_served()?;
+    cluster.fail_over(second)?;
     check(&cluster).context("after the takeover")?;
 
     cluster.any()?.apply(&toml(30))?;
@@ -130,8 +127,7 @@ fn hosts(env: &TestEnv, steering: &'static str) -> Result {
         eventually(TIMEOUT, || ping(&cluster.server, "", &in_branch.to_string())).context("branch")
     };
     check(&cluster)?;
-    cluster.kill(second)?;
-    cluster.wait_served()?;
+    cluster.fail_over(second)?;
     place(&cluster, &alice, entry)?;
     check(&cluster).context("after the takeover")?;
     if steering == "shared-mac" {
@@ -149,11 +145,8 @@ fn hosts(env: &TestEnv, steering: &'static str) -> Result {
     ensure!(branch.charon.initiate("carol").is_err(), "a client took an address of another tunnel");
     branch.charon.wait_for_log(mark, "TS_UNACCEPTABLE", TIMEOUT)?;
     carol.charon.force_terminate("carol")?;
-    eventually(TIMEOUT, || {
-        let left = cluster.machine(entry).ip("route show table 214")?;
-        ensure!(left.is_empty(), "the routes to a disconnected client remain: {left}");
-        Ok(())
-    })
+    let routes = || cluster.machine(entry).ip("route show table 214");
+    wait_eq(TIMEOUT, "routes to a disconnected client", String::new(), routes)
 }
 
 /// A strongSwan host, named like its connection.

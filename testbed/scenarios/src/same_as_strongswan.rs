@@ -3,9 +3,6 @@
 
 mod cases;
 
-use std::net::Ipv4Addr;
-use std::path::Path;
-
 use cases::{Case, Expected, in_hex};
 use testbed_net::world::http::Server;
 
@@ -46,11 +43,8 @@ fn compare(env: &TestEnv, cases: fn(&Ca) -> Vec<Case>) -> Result {
     exec::require("swanctl")?;
     let (root, dir) = (Ca::root("test"), env.path("swanctl"));
     let own = root.issue("gateway", &["gw"], Key::P256);
-    let files = [("x509", &own.certificate), ("private", &own.key), ("x509ca", &root.certificate)];
-    for (folder, text) in files {
-        std::fs::create_dir_all(dir.join(folder)).context(folder)?;
-        std::fs::write(dir.join(folder).join("gw.pem"), text).context(folder)?;
-    }
+    write_files(&dir, &[("x509/gw.pem", &own.certificate), ("private/gw.pem", &own.key)])?;
+    write_files(&dir, &[("x509ca/gw.pem", &root.certificate)])?;
     let sides = [Side::new(env, "charon", &root)?, Side::new(env, "pontoon", &root)?];
     let [reference, ours] = sides.each_ref().map(|side| &side.world);
     let _charon = reference.start_strongswan(&Settings { crls: true, ..settings() })?;
@@ -89,9 +83,8 @@ fn load_into_charon(world: &World, dir: &Path) -> Result {
 impl Side {
     fn new(env: &TestEnv, name: &'static str, root: &Ca) -> Result<Side> {
         let world = World::new(env)?;
-        let now_s = testbed_support::now_us() / 1_000_000;
         let crl = Server::start(&world.server, CRL_PORT)?;
-        crl.publish(CRL_PATH, root.revoke(&[REVOKED_SERIAL], (now_s - 60, now_s + 3_600)));
+        crl.publish(CRL_PATH, root.revoke(&[REVOKED_SERIAL], (now_s() - 60, now_s() + 3_600)));
         let client = world.start_client(&settings())?;
         Ok(Side { name, client, _crl: crl, world })
     }
@@ -126,11 +119,8 @@ impl Side {
 
 fn utf8(env: &TestEnv) -> Result {
     const PASSWORD: &str = "Grüße aus Köln";
-    Charon::require_passwords()?;
     let root = Ca::root("test");
-    let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
-    let gateway = Gateway { certified: Some(certified.with_password(PASSWORD)?), ..Gateway::default() };
+    let gateway = password_gateway(env, &root, Key::P256, PASSWORD)?;
     let mut fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings())?;
     let by_key = "[connections.corp]\nlocal = { id = \"gw\", auth = \"psk\" }\npool = \"clients\"\n\
                   remote = { id = \"*@corp.org\", auth = \"psk\" }\nchildren.net.local_ts = \"10.10.0.0/24\"\n";
@@ -144,12 +134,10 @@ fn utf8(env: &TestEnv) -> Result {
         fixture.client.load(&connection)?;
         fixture.client.initiate(ALICE).context(name)?;
         fixture.ping()?;
-        let listed = fixture.cluster.any()?.cli_ok(&["sas", "--peer", name])?;
-        ensure!(listed.contains(name), "{name} is not listed:\n{listed}");
+        expect_text(&fixture.cluster.any()?.cli_ok(&["sas", "--peer", name])?, &[name])?;
     }
     let (before, owner) = (fixture.client.only_sa(ALICE)?, fixture.owner()?);
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(owner)?;
     eventually(TIMEOUT, || fixture.cluster.ping(server(false), 3))?;
     let sa = fixture.cluster.sa(&before)?;
     ensure!(sa["peer_id"] == "jürgen", "after the takeover: {sa}");

@@ -1,7 +1,5 @@
 //! The session history with a strongSwan client: what it records, and what it survives.
 
-use std::process::Command;
-
 use crate::prelude::*;
 
 scenarios! {
@@ -11,7 +9,6 @@ scenarios! {
     "sessions::store" => store,
 }
 
-const BOB: &str = "bob";
 const ADDRESS: &str = "10.99.0.7";
 const TRANSFER: u64 = 300_000;
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -94,9 +91,7 @@ fn rekeyed_and_moved(fixture: &ClusterFixture) -> Result<Value> {
     ensure!(has_bytes(&session, 3 * TRANSFER) && !has_bytes(&session, 4 * TRANSFER), "{session}");
     ensure!(session["nodes"] == json!([first.to_string(), second.to_string()]), "{session}");
     ensure!(session["reason"] == "deleted by the peer" && session["start_exact"] == true, "{session}");
-    let [up, down] =
-        [(first, "up"), (second, "down")].map(|(edge, what)| ike_events(cluster.node(edge), what));
-    let (up, down) = (up?, down?);
+    let (up, down) = (ike_events(cluster.node(first), "up")?, ike_events(cluster.node(second), "down")?);
     ensure!(up.len() == 1 && up[0]["inner_addresses"] == json!([ADDRESS]), "{up:?}");
     ensure!(down.len() == 1 && down[0]["partial"] == false && down[0]["duration_s"].is_u64(), "{down:?}");
     for field in ["inner_addresses", "bytes_in", "bytes_out"] {
@@ -117,8 +112,7 @@ fn taken_over(fixture: &mut ClusterFixture) -> Result<(Value, Edge)> {
     let before = imported(other)?;
     transfer_both_ways(&fixture.cluster.client, server(false), TRANSFER)?;
     wait_until!(TIMEOUT, imported(other)? > before, "the owner has not reported the bytes")?;
-    fixture.cluster.kill(owner)?;
-    fixture.cluster.wait_settled()?;
+    fixture.cluster.kill_and_settle(owner)?;
     fixture.ping()?;
     fixture.client.terminate(BOB)?;
     let node = fixture.cluster.node(other);
@@ -134,23 +128,14 @@ fn taken_over(fixture: &mut ClusterFixture) -> Result<(Value, Edge)> {
 fn store(env: &TestEnv) -> Result {
     let world = World::new(env)?;
     let data = world.mount_small_disk("size=64m")?;
-    let node = Pontoon::start(&world, &Gateway::default().toml())?;
-    let client = world.start_client(&Settings::default())?;
-    client.load(&Connection { mobike: true, ..Connection::client(ALICE) })?;
-    client.initiate(ALICE)?;
-    let mut connected = Connected { client, node, world };
+    let mobile = Connection { mobike: true, ..Connection::client(ALICE) };
+    let mut connected = Connected::in_world(world, &Gateway::default(), &mobile)?;
     connected.ping()?;
     expect_exit(&connected.node, &["sessions", "--at", "yesterday"], 2, "expected a time")?;
 
     // A second IKE SA of the same identity supersedes the first, which is reported once. Its settings differ, because
     // strongSwan would otherwise reuse the first.
-    connected.client.load(&Connection {
-        name: "again".into(),
-        dpd_seconds: 600,
-        mobike: true,
-        ..Connection::client(ALICE)
-    })?;
-    connected.client.initiate("again")?;
+    connected.client.connect(&Connection { name: "again".into(), dpd_seconds: 600, ..mobile })?;
     wait_until!(TIMEOUT, connected.node.sas()?.len() == 1, "the superseded SA remains")?;
     let down = ike_events(&connected.node, "down")?;
     ensure!(down.len() == 1 && down[0]["why"] == "the peer has connected again", "{down:?}");

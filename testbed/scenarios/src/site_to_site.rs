@@ -4,11 +4,8 @@
 //!   server 10.10.0.9 ── lyon: edge-1, -2, -3 ══ paris: edge-1, -2, -3 ── 10.20.0.9 server
 //! ```
 
-use std::path::Path;
-
 use testbed_checkers::i1_no_repeats;
 use testbed_checkers::pcap::{self, Packet};
-use testbed_net::fixtures::single_node::{ESP, IKE};
 use testbed_net::world::site::Site;
 
 use crate::prelude::*;
@@ -89,11 +86,10 @@ fn one_tunnel(clusters: &[Cluster; 2]) -> Result<[String; 2]> {
     let read_spis = || -> Result<[String; 2]> {
         let mut reported = Vec::new();
         for cluster in clusters {
-            let sas = cluster.any()?.sas()?;
-            ensure!(sas.len() == 1, "{} IKE SAs: {sas:?}", sas.len());
-            let children = sas[0]["children"].as_array().map_or(0, Vec::len);
-            ensure!(children == 1 && sas[0]["state"] == "established", "{:?}", sas[0]);
-            let spi = |of: &str| sas[0][of].as_str().map(str::to_owned).context("an SPI");
+            let sa = cluster.any()?.only_sa()?;
+            let children = sa["children"].as_array().map_or(0, Vec::len);
+            ensure!(children == 1 && sa["state"] == "established", "{sa}");
+            let spi = |of: &str| sa[of].as_str().map(str::to_owned).context("an SPI");
             reported.push([spi("spi_i")?, spi("spi_r")?]);
         }
         ensure!(reported[0] == reported[1], "the sites have different IKE SAs: {reported:?}");

@@ -1,10 +1,6 @@
 //! `start` per child, with strongSwan as the branch gateway.
 
-use std::net::Ipv4Addr;
-
-use ipsec::types::Segment;
-
-use super::initiator::{BRANCH, branch, psk_config, start_branch};
+use super::initiator::{BRANCH, branch, owner, psk_config, start_branch};
 use crate::prelude::*;
 
 scenarios! {
@@ -31,9 +27,7 @@ fn run(env: &TestEnv) -> Result {
         cluster.server.run("ping", &["-n", "-c", "1", "-W", "1", &host.to_string()])
     };
     expect_children(&cluster, &["net"])?;
-    let segment = usize::from(Segment::of_connection(BRANCH).0);
-    let owner = cluster.placement()?[segment].owner.context("the connection has no owner")?;
-    cluster.kill(owner)?;
+    cluster.kill(owner(&cluster)?)?;
     eventually(TIMEOUT, || ping(&cluster, VOICE))?;
     ensure!(ping(&cluster, LAB).is_err(), "a packet started the child lab");
     expect_children(&cluster, &["net", "voice"])?;

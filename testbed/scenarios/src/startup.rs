@@ -50,8 +50,7 @@ fn cold_start(env: &TestEnv) -> Result {
     reports_waiting(cluster.node(alone))?;
 
     cluster.restart(second)?;
-    cluster.restart(third)?;
-    cluster.wait_ready()?;
+    cluster.restart_and_wait(third)?;
     wait_spare(cluster, 1)?;
     fixture.ping()?;
     ensure!(fixture.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
@@ -60,8 +59,7 @@ fn cold_start(env: &TestEnv) -> Result {
 
 fn reports_waiting(node: &Pontoon) -> Result {
     node.health_text("no-quorum")?;
-    let starting = node.health_text("starting")?;
-    ensure!(starting.contains("waiting for a majority"), "the health text is: {starting}");
+    expect_text(&node.health_text("starting")?, &["waiting for a majority"])?;
     ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     expect_exit(node, &["wait", "--for", "ready", "--timeout", "1s"], 7, "")?;
     node.cli_ok(&["members"]).map(drop)
@@ -86,7 +84,7 @@ fn half_started(env: &TestEnv) -> Result {
 
     ensure!(!join.wait_exit(TIMEOUT)?.success(), "the join succeeded: {}", join.log());
     let ended = cluster.wait_failure_exit(joiner);
-    let vote = vote_of(&cluster, first, joiner)?;
+    let vote = &member_row(cluster.node(first), joiner)?["vote"];
     ensure!(vote == "learner", "{joiner} is a {vote} without its actors");
     ended?;
 
@@ -94,8 +92,4 @@ fn half_started(env: &TestEnv) -> Result {
     cluster.restart(joiner)?;
     wait_spare(&cluster, 1)?;
     cluster.wait_balanced()
-}
-
-fn vote_of(cluster: &Cluster, queried: Edge, edge: Edge) -> Result<String> {
-    Ok(member_row(cluster.node(queried), edge)?["vote"].as_str().context("no vote")?.to_owned())
 }

@@ -1,9 +1,5 @@
 //! The shipped unit under systemd, on a machine whose cluster address comes up after the service has started.
 
-use std::net::Ipv4Addr;
-
-use testbed_net::world::INNER_DEVICE;
-
 use super::systemd_service::{boot, configure_and_connect};
 use crate::prelude::*;
 

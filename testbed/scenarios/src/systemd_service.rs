@@ -1,11 +1,10 @@
 //! The daemon as a service: its notifications (`Type=notify`, `WatchdogSec=`), read from a test socket, and the packaged
 //! unit file with its hardening under real systemd.
 
-use std::net::Ipv4Addr;
 use std::os::unix::net::UnixDatagram;
 
+use testbed_net::world::pontoon;
 use testbed_net::world::systemd::{Systemd, UNIT, unpack};
-use testbed_net::world::{INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, pontoon};
 
 use crate::prelude::*;
 
@@ -77,7 +76,6 @@ fn systemd(env: &TestEnv) -> Result {
 /// Boots systemd on the gateway machine, with the files of a node whose cluster address is `advertise`.
 pub(super) fn boot(env: &TestEnv, world: &World, advertise: Ipv4Addr) -> Result<Systemd> {
     let files = world.path("etc");
-    std::fs::create_dir_all(&files).context(files.display())?;
     // The directories, socket and user come from the unit file.
     let node = format!(
         r#"name      = "edge-1"
@@ -90,11 +88,8 @@ device  = "{INNER_DEVICE}"
 address = ["{INSIDE}/24", "{INSIDE6}/64"]
 "#
     );
-    let texts =
-        [("node.toml", node), ("gateway.toml", Gateway::default().toml()), ("clients.psk", PSK.into())];
-    for (name, text) in texts {
-        std::fs::write(files.join(name), text).context(name)?;
-    }
+    let gateway = Gateway::default().toml();
+    write_files(&files, &[("node.toml", &node), ("gateway.toml", &gateway), ("clients.psk", PSK)])?;
     let package = world.path("package");
     match unpack(&package)? {
         Some(deb) => env.note(format_args!("installed from {}", deb.display())),

@@ -1,14 +1,14 @@
 //! `pontoon user` and `terminate --peer` against strongSwan, on a cluster whose configuration has no `[secrets]`.
 
 use std::io::{Read as _, Write as _};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use crypto::Secret;
 use node_api::UserAction;
 use node_control::wire::HexSecret;
 use node_control::{Client, call};
-use testbed_net::population::Population;
 use testbed_net::world::pontoon::program;
+use testbed_support::parallel::parallel_map;
 
 use super::eap_mschapv2;
 use crate::prelude::*;
@@ -41,16 +41,9 @@ struct Office {
 impl Office {
     /// The pool has two addresses, `FIXED` and 10.99.0.2.
     fn start(env: &TestEnv) -> Result<Office> {
-        Charon::require_passwords()?;
         let root = Ca::root("test");
-        let certified =
-            CertificateAuth::new(env.path("certificates"), &root.issue("gateway", &["gw"], Key::Rsa), &root)?;
-        let gateway = Gateway {
-            certified: Some(certified.with_password("the password in [secrets]")?),
-            pools: vec!["10.99.0.0/30".into()],
-            unique: "never",
-            ..Gateway::default()
-        };
+        let gateway = password_gateway(env, &root, Key::Rsa, "the password in [secrets]")?;
+        let gateway = Gateway { pools: vec!["10.99.0.0/30".into()], unique: "never", ..gateway };
         let cluster = Cluster::start(env, ClusterSpec::relaxed(), &without_secrets(&gateway))?;
         let client = cluster.start_client(&eap_mschapv2::settings())?;
         let password_file = cluster.path("password").display().to_string();
@@ -104,12 +97,8 @@ fn lifecycle(env: &TestEnv) -> Result {
     let [first, second, third] = edges(cluster)?.map(|edge| cluster.node(edge));
     office.expect_refused(ALICE, PASSWORD)?;
     expect_exit(first, &["user", "add", ALICE], 2, "stdin is not a terminal")?;
-    expect_exit(
-        first,
-        &["user", "add", ALICE, "--generate", "--address", "10.99.0.3"],
-        2,
-        "10.99.0.1 to 10.99.0.2",
-    )?;
+    let add_at = |name, address| ["user", "add", name, "--generate", "--address", address];
+    expect_exit(first, &add_at(ALICE, "10.99.0.3"), 2, "10.99.0.1 to 10.99.0.2")?;
     expect_exit(first, &["user", "passwd", ALICE, "--generate"], 5, "there is no user alice")?;
     office.add(second, "Alice", &["--address", FIXED])?;
     for node in [first, third] {
@@ -120,12 +109,7 @@ fn lifecycle(env: &TestEnv) -> Result {
         );
     }
     expect_exit(third, &["user", "add", ALICE, "--generate"], 1, "already exists")?;
-    expect_exit(
-        third,
-        &["user", "add", "bob", "--generate", "--address", FIXED],
-        1,
-        "fixed address of alice",
-    )?;
+    expect_exit(third, &add_at("bob", FIXED), 1, "fixed address of alice")?;
 
     // The fixed address is not leased to others, even if it is the last one.
     let generated = third.json(&["user", "add", "Jürgen", "--generate"])?["password"].take();
@@ -183,8 +167,7 @@ fn lifecycle(env: &TestEnv) -> Result {
         &file,
         without_secrets(&Gateway { pools: vec!["10.99.1.0/24".into()], ..office.gateway.clone() }),
     )?;
-    let applied = first.cli_ok(&["config", "apply", &file])?;
-    ensure!(applied.contains("can no longer lease: 1"), "config apply prints {applied}");
+    expect_text(&first.cli_ok(&["config", "apply", &file])?, &["can no longer lease: 1"])?;
     let address = office.log_in("phone", "jürgen", generated)?;
     let list = third.cli_ok(&["user", "list"])?;
     ensure!(address.starts_with("10.99.1.") && list.contains("in no pool"), "jürgen has {address}:\n{list}");
@@ -308,11 +291,8 @@ fn many_users(env: &TestEnv) -> Result {
         add_all(prefix, SAMPLES as usize).map(|()| started.elapsed() / SAMPLES)
     };
     let with_few = sample("first")?;
-    std::thread::scope(|scope| {
-        let add = |thread| scope.spawn(move || add_all(&format!("user{thread}"), total / THREADS));
-        let threads: Vec<_> = (0..THREADS).map(add).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a thread panicked")?)
-    })?;
+    let add = |thread: usize| add_all(&format!("user{thread}"), total / THREADS);
+    parallel_map(THREADS, 0..THREADS, add).into_iter().collect::<Result>()?;
     let (with_many, started) = (sample("last")?, Instant::now());
     let list = node.cli_ok(&["-o", "tsv", "user", "list"])?;
     env.note(format_args!(
@@ -332,11 +312,8 @@ fn many_users(env: &TestEnv) -> Result {
 /// Waits until the history has the end of the latest session of `peer`.
 fn session_has_ended(node: &Pontoon, peer: &str) -> Result {
     eventually(TIMEOUT, || {
-        let found = node.json(&["sessions", "--peer", peer])?;
-        ensure!(
-            found["sessions"][0]["end_exact"] == true && found["sessions"][0]["end"].is_string(),
-            "sessions reports {found}"
-        );
+        let latest = &node.json(&["sessions", "--peer", peer])?["sessions"][0];
+        ensure!(latest["end_exact"] == true && latest["end"].is_string(), "sessions reports {latest}");
         Ok(())
     })
 }
@@ -360,11 +337,7 @@ fn terminate(env: &TestEnv) -> Result {
     let took = started.elapsed();
     ensure!(closed["closed"] == tunnels - 1, "terminate reports {closed}");
     ensure!(first.sas()?.iter().all(|sa| sa["children"] == json!([])), "a Child SA remains");
-    eventually(TIMEOUT, || {
-        let left = first.sas()?.len();
-        ensure!(left == 0, "{left} peers have not confirmed the Delete");
-        Ok(())
-    })?;
+    wait_eq(TIMEOUT, "peers that have not confirmed the Delete", 0, || Ok(first.sas()?.len()))?;
     env.note(format_args!(
         "{tunnels} tunnels closed in {took:.1?}, and deleted in {:.1?}",
         started.elapsed()

@@ -3,21 +3,19 @@
 //! The keys come from the client's log, so the gateway need not export them. tshark and the checkers must also detect a
 //! fault injected into the capture that they just passed.
 
-use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
+use std::net::UdpSocket;
 
 use testbed_checkers::i2_within_blocks::{self, Grant};
 use testbed_checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
 use testbed_net::fixtures::{SLACK_US, inner_networks, networks};
-use testbed_net::world::capture::Capture;
-use testbed_net::world::{OUTER_DEVICE, account, echo};
+use testbed_net::world::{account, echo};
 use testbed_net::{keys, tshark};
 
 use crate::prelude::*;
 
 scenarios! {
     /// tshark and the checkers on AES-GCM, with injected faults
-    "wire::tshark_gcm" => gcm,
+    "wire::tshark_gcm" => |env| check_suite(env, "aes256gcm16-prfsha384-ecp384", "aes256gcm16", "aes128gcm16"),
     /// tshark and the checkers on AES-CBC with HMAC
     "wire::tshark_cbc" => cbc,
     /// tshark and the checkers on the Windows defaults: SHA-1 and modp1024
@@ -26,10 +24,6 @@ scenarios! {
     "wire::same_bytes" => identical_response,
     /// nothing leaves in clear: no SA, a crash, a stop
     "wire::no_cleartext" => fails_closed,
-}
-
-fn gcm(env: &TestEnv) -> Result {
-    check_suite(env, "aes256gcm16-prfsha384-ecp384", "aes256gcm16", "aes128gcm16")
 }
 
 fn cbc(env: &TestEnv) -> Result {
@@ -44,7 +38,7 @@ fn legacy(env: &TestEnv) -> Result {
 }
 
 fn check_suite(env: &TestEnv, ike: &str, ike_suite: &str, esp: &str) -> Result {
-    let gateway = Gateway { ike: vec![ike.to_owned()], esp: vec![esp.to_owned()], ..Gateway::default() };
+    let gateway = Gateway::with_suites(ike, esp);
     check_suite_with(env, &gateway, ike, ike_suite, esp)
 }
 
@@ -61,7 +55,7 @@ fn check_suite_with(env: &TestEnv, gateway: &Gateway, ike: &str, ike_suite: &str
     connected.client.rekey_ike(ALICE)?;
     let second = connected.client.only_sa(ALICE)?;
     connected.ping()?;
-    let leased = addresses(&second.virtual_addresses)?;
+    let leased = second.inner_addresses()?;
     connected.client.terminate(ALICE)?;
     let (outside, inside) = (outside.stop()?, inside.stop()?);
 
@@ -179,11 +173,8 @@ fn identical_response(env: &TestEnv) -> Result {
     std::thread::scope(|scope| -> Result {
         let client = &connected.client;
         let connecting = scope.spawn(|| client.initiate(ALICE));
-        eventually(Duration::from_secs(20), || {
-            let lost = world.client.run("nft", &["list table inet loss"])?;
-            ensure!(!lost.contains("counter packets 0 "), "no IKE_AUTH response was sent");
-            Ok(())
-        })?;
+        let lost = || world.client.counted_packets("table inet loss");
+        wait_until!(Duration::from_secs(20), lost()? > 0, "no IKE_AUTH response was sent")?;
         connected.node.kill()?;
         connected.node.restart_and_wait()?;
         world.client.run("nft", &["delete table inet loss"])?;
@@ -210,7 +201,7 @@ fn identical_response(env: &TestEnv) -> Result {
 /// kernel whose default route would send them out in clear.
 fn fails_closed(env: &TestEnv) -> Result {
     let mut connected = Connected::new(env)?;
-    let leased = addresses(&connected.client.only_sa(ALICE)?.virtual_addresses)?;
+    let leased = connected.client.only_sa(ALICE)?.inner_addresses()?;
     connected.world.server.ip(&format!("route add {POOL} via 10.10.0.2"))?;
     connected.world.server.ip(&format!("-6 route add {POOL6} via fd00:10::2"))?;
     connected.world.gateway.ip("-6 route add default dev eth0")?;
@@ -284,8 +275,4 @@ fn with_flipped_bits(file: &Path) -> Result<Vec<u8>> {
     }
     ensure!(ike_done && esp_done, "the capture holds no IKE or no ESP over UDP");
     Ok(bytes)
-}
-
-fn addresses(texts: &[String]) -> Result<Vec<IpAddr>> {
-    texts.iter().map(|text| text.parse().context(text)).collect()
 }

@@ -14,8 +14,6 @@ scenarios! {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Exit code of a command that is refused as unsafe (docs/reference/commands.md).
-const DANGEROUS: i32 = 6;
 
 fn spec() -> ClusterSpec {
     ClusterSpec { witness: true, ..ClusterSpec::relaxed() }
@@ -27,8 +25,7 @@ fn failover(env: &TestEnv) -> Result {
     let [first, second, witness] = edges(&fixture.cluster)?;
     check_unprivileged(&fixture.cluster, witness)?;
     for failed in [first, second, witness] {
-        fixture.cluster.kill(failed)?;
-        fixture.cluster.wait_served()?;
+        fixture.cluster.fail_over(failed)?;
         fixture.ping()?;
         fixture.cluster.restart_and_rebalance(failed)?;
         let segments = fixture.cluster.node(witness).cli_ok(&["-o", "tsv", "segments"])?;
@@ -44,9 +41,7 @@ fn check_unprivileged(cluster: &Cluster, witness: Edge) -> Result {
     let pid = cluster.node(witness).pid().context("the witness is not running")?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("process status")?;
     let user = format!("Uid:\t{0}\t{0}", unprivileged::USER);
-    for wanted in ["Name:\tpontoon", &user, "CapEff:\t0000000000000000"] {
-        ensure!(status.contains(wanted), "the witness's process lacks {wanted:?}:\n{status}");
-    }
+    expect_text(&status, &["Name:\tpontoon", &user, "CapEff:\t0000000000000000"])?;
     ensure!(!pontoon::has_tun(cluster.machine(witness)), "the witness has a TUN device");
     Ok(())
 }
@@ -54,8 +49,7 @@ fn check_unprivileged(cluster: &Cluster, witness: Edge) -> Result {
 fn elected(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, spec())?;
     let [first, second, witness] = edges(&fixture.cluster)?;
-    fixture.cluster.kill(second)?;
-    fixture.cluster.wait_served()?;
+    fixture.cluster.fail_over(second)?;
     // Only the first gateway and the witness store this exchange.
     fixture.client.rekey_child(ALICE)?;
     let check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
@@ -95,18 +89,16 @@ fn commands(env: &TestEnv) -> Result {
     cluster.node(witness).cli_ok(&["join", &first.advertised(), "--token", token.trim()])?;
     cluster.node(first).wait_status("2 of 2 nodes up: none may fail", TIMEOUT)?;
     for expected in ["the cluster tolerates one failure", "nothing was done"] {
-        let said = cluster.node(second).cli_ok(&["members", "promote", "edge-3"])?;
-        ensure!(said.contains(expected), "the promotion printed {said}");
+        expect_text(&cluster.node(second).cli_ok(&["members", "promote", "edge-3"])?, &[expected])?;
     }
 
     let node = cluster.node(witness);
     node.wait_ready()?;
     node.wait_status("3 of 3 nodes up: one more may fail      witness", TIMEOUT)?;
     eventually(TIMEOUT, || {
-        let status = node.json(&["status"])?;
+        let health = node.health()?;
         // The disk of a test machine may be slow.
-        let mut health = status["health"].as_array().into_iter().flatten();
-        ensure!(health.all(|it| it["code"] == "disk-slow"), "the witness reports {}", status["health"]);
+        ensure!(health.keys().all(|code| code == "disk-slow"), "the witness reports {health:?}");
         Ok(())
     })?;
     ensure!(node.json(&["members"])?["members"][2]["witness"] == true, "`members` does not name the witness");
@@ -139,11 +131,5 @@ fn check_role_is_fixed(cluster: &mut Cluster, gateway: Edge, witness_toml: &str)
     std::fs::write(file, text.replace(&witness.advertised(), &gateway.advertised())).context("node.toml")?;
     cluster.restart(gateway)?;
     cluster.wait_failure_exit(gateway)?;
-    let log = cluster.node(gateway).log();
-    ensure!(
-        log.contains("joined as a gateway"),
-        "the node does not give the reason: {}",
-        exec::tail(&log, 5)
-    );
-    Ok(())
+    expect_text(&cluster.node(gateway).log(), &["joined as a gateway"])
 }

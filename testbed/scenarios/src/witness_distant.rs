@@ -1,7 +1,5 @@
 //! A witness 25 ms away, in profile `lan`: it slows no set-up, and delays a takeover by at most four round trips.
 
-use testbed_net::world::fault::Fault;
-
 use crate::prelude::*;
 
 scenarios! {
@@ -62,8 +60,7 @@ fn median_setup(fixture: &ClusterFixture) -> Result<Duration> {
 /// Moves the tunnel to the leading or the following gateway, injects the fault there, and returns the outage.
 fn take_over(fixture: &mut ClusterFixture, probe: &EchoProbe, fault: Fault, leads: bool) -> Result<Duration> {
     let ClusterFixture { client, cluster } = fixture;
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
     let leader = cluster.leader()?;
     let victim = cluster.gateways().find(|edge| (*edge == leader) == leads).context("the witness leads")?;
     let survivor = cluster.gateways().find(|edge| *edge != victim).context("no second gateway")?;

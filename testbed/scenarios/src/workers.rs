@@ -42,8 +42,7 @@ fn moves(env: &TestEnv, steering: &'static str) -> Result {
     }
 
     let download = http::download_in_background(&fixture.cluster.client, job())?;
-    let owner = fixture.owner()?;
-    fixture.cluster.kill(owner)?;
+    fixture.cluster.kill(fixture.owner()?)?;
     http::finish(download)?;
     fixture.cluster.wait_settled()?;
     check.sample(&fixture.cluster);

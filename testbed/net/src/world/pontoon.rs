@@ -304,6 +304,13 @@ impl Pontoon {
         document["sas"].as_array().cloned().context("no list of SAs")
     }
 
+    /// Returns the IKE SA. Fails unless there is exactly one.
+    pub fn only_sa(&self) -> Result<Value> {
+        let mut sas = self.sas()?;
+        ensure!(sas.len() == 1, "the gateway has {} IKE SAs: {sas:?}", sas.len());
+        Ok(sas.remove(0))
+    }
+
     /// Returns the raised health codes with their texts.
     pub fn health(&self) -> Result<BTreeMap<String, String>> {
         health_codes(&self.json(&["status"])?)

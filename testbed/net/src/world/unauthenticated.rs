@@ -38,8 +38,7 @@ struct ObservedSa {
 
 /// Waits for an idle cluster, then sends unauthenticated traffic. Nothing else may use the cluster meanwhile.
 pub fn send_burst(cluster: &Cluster) -> Result<Burst> {
-    cluster.wait_balanced()?;
-    cluster.wait_no_moves()?;
+    cluster.wait_rebalanced()?;
     let observed: Vec<ObservedSa> = cluster.any()?.sas()?.iter().map(observed_sa).collect::<Result<_>>()?;
     let before = applied(cluster)?;
     let packets = cluster

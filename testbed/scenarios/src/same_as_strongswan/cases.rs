@@ -1,10 +1,7 @@
 //! The files and clients of the comparison with strongSwan. Each connection protects a network of its own size, so the
 //! prefix length that a client gets tells which connection admitted it. In a file, `;` stands for a line end.
 
-use std::net::Ipv4Addr;
-
 use rcgen::{CrlDistributionPoint, DnType, DnValue, SerialNumber};
-use testbed_net::fixtures::single_node::{ESP, IKE};
 
 use super::{CRL_PATH, CRL_PORT, REVOKED_SERIAL};
 use crate::prelude::*;

@@ -20,6 +20,21 @@ impl Cluster {
         self.nodes[edge.0].kill()
     }
 
+    /// Kills a node and waits until the others serve its segments.
+    pub fn fail_over(&mut self, edge: Edge) -> Result {
+        self.kill(edge).and_then(|()| self.wait_served())
+    }
+
+    /// Like `fail_over`, and waits until the other nodes have the same state.
+    pub fn kill_and_settle(&mut self, edge: Edge) -> Result {
+        self.kill(edge).and_then(|()| self.wait_settled())
+    }
+
+    /// Kills all present nodes.
+    pub fn kill_all(&mut self) -> Result {
+        self.present().into_iter().try_for_each(|edge| self.kill(edge))
+    }
+
     /// Stops a node with SIGTERM, as a service manager does, and waits for it to exit.
     pub fn stop(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].stop()?;
@@ -34,10 +49,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Restarts a killed node and waits until all present nodes are ready.
+    pub fn restart_and_wait(&mut self, edge: Edge) -> Result {
+        self.restart(edge).and_then(|()| self.wait_ready())
+    }
+
+    /// Restarts all nodes, without waiting for them.
+    pub fn restart_all(&mut self) -> Result {
+        self.edges().try_for_each(|edge| self.restart(edge))
+    }
+
     /// Restarts a killed node and waits until it owns segments again.
     pub fn restart_and_rebalance(&mut self, edge: Edge) -> Result {
-        self.restart(edge)?;
-        self.wait_ready()?;
+        self.restart_and_wait(edge)?;
         self.wait_balanced()
     }
 

@@ -107,6 +107,11 @@ impl ClusterSpec {
     pub fn relaxed() -> ClusterSpec {
         ClusterSpec { profile: "ci", ..ClusterSpec::default() }
     }
+
+    /// Returns a spec with the longest timeouts.
+    pub fn wan() -> ClusterSpec {
+        ClusterSpec { profile: "wan", ..ClusterSpec::default() }
+    }
 }
 
 /// A node of the test cluster, named `edge-N`.
@@ -426,6 +431,11 @@ impl Cluster {
             ensure!(self.epochs()? == before, "segments are still moving");
             Ok(())
         })
+    }
+
+    /// Waits until every present gateway owns a segment and no segment moves any more.
+    pub fn wait_rebalanced(&self) -> Result {
+        self.wait_balanced().and_then(|()| self.wait_no_moves())
     }
 
     /// Returns each present node's state digest at a common log index.
