@@ -16,8 +16,6 @@ mod pkcs12;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls_pki_types::PrivateKeyDer;
@@ -38,12 +36,16 @@ pub struct Contents {
 }
 
 /// The reason why a file cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContainerError {
+    #[error("the file contains no readable certificate or key (PEM, DER or PKCS #12)")]
     Malformed,
+    #[error("the file is encrypted, and no passphrase is given")]
     PassphraseMissing,
+    #[error("the passphrase is wrong, or the file is damaged")]
     PassphraseWrong,
     /// Names the algorithm or feature.
+    #[error("the file uses {0}, which is not supported")]
     Unsupported(String),
 }
 
@@ -161,20 +163,3 @@ pub fn pem(label: &str, der: &[u8]) -> Secret {
     text.extend(["-----END ", label, "-----\n"]);
     Secret::from(text.into_bytes())
 }
-
-impl fmt::Display for ContainerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ContainerError::Malformed => {
-                f.write_str("the file contains no readable certificate or key (PEM, DER or PKCS #12)")
-            }
-            ContainerError::PassphraseMissing => {
-                f.write_str("the file is encrypted, and no passphrase is given")
-            }
-            ContainerError::PassphraseWrong => f.write_str("the passphrase is wrong, or the file is damaged"),
-            ContainerError::Unsupported(what) => write!(f, "the file uses {what}, which is not supported"),
-        }
-    }
-}
-
-impl std::error::Error for ContainerError {}

@@ -132,11 +132,13 @@ enum Key {
 }
 
 /// The peer's public value is not in the group, or would reveal the shared secret.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("invalid public value for the group")]
 pub struct InvalidPublicValue;
 
 /// The input is not a valid private key for the group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("invalid private key for the group")]
 pub struct InvalidPrivateKey;
 
 impl PrivateKey {
@@ -236,18 +238,3 @@ impl fmt::Debug for PrivateKey {
         write!(f, "PrivateKey({:?})", self.group)
     }
 }
-
-impl fmt::Display for InvalidPublicValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("invalid public value for the group")
-    }
-}
-
-impl fmt::Display for InvalidPrivateKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("invalid private key for the group")
-    }
-}
-
-impl std::error::Error for InvalidPublicValue {}
-impl std::error::Error for InvalidPrivateKey {}

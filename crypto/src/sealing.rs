@@ -40,18 +40,22 @@ pub struct StorageKey {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; ID_LEN]);
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// Too short, or an unknown version.
+    #[error("not a sealed value of a known version")]
     Format,
     /// Sealed under another key.
+    #[error("sealed under another storage key ({0})")]
     Key(KeyId),
     /// Corrupted, or sealed for another context.
+    #[error("damaged, or sealed for another location")]
     Damaged,
 }
 
 /// The input does not have the 32 bytes of a storage key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("a storage key has {} bytes, not {len}", StorageKey::LEN)]
 pub struct InvalidStorageKey {
     pub len: usize,
 }
@@ -172,26 +176,6 @@ impl fmt::Display for KeyId {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::Format => f.write_str("not a sealed value of a known version"),
-            OpenError::Key(id) => write!(f, "sealed under another storage key ({id})"),
-            OpenError::Damaged => f.write_str("damaged, or sealed for another location"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
-
-impl fmt::Display for InvalidStorageKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a storage key has {} bytes, not {}", StorageKey::LEN, self.len)
-    }
-}
-
-impl std::error::Error for InvalidStorageKey {}
 
 #[cfg(test)]
 mod tests {

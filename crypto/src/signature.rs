@@ -56,13 +56,16 @@ pub enum KeyType {
 }
 
 /// An error from loading a private key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PrivateKeyError {
     /// No PEM section with a private key.
+    #[error("it contains no private key")]
     Absent,
     /// The private key is protected by a passphrase.
+    #[error("the key is encrypted")]
     Encrypted,
     /// An unsupported algorithm or curve, RSA below 2048 bits, or a corrupted key.
+    #[error("unsupported key: use RSA (2048 bits or more), ECDSA P-256, P-384 or P-521, or Ed25519")]
     Unsupported,
 }
 
@@ -266,20 +269,6 @@ impl fmt::Debug for VerifyingKey {
         write!(f, "VerifyingKey({:?})", self.kind)
     }
 }
-
-impl fmt::Display for PrivateKeyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            PrivateKeyError::Absent => "it contains no private key",
-            PrivateKeyError::Encrypted => "the key is encrypted",
-            PrivateKeyError::Unsupported => {
-                "unsupported key: use RSA (2048 bits or more), ECDSA P-256, P-384 or P-521, or Ed25519"
-            }
-        })
-    }
-}
-
-impl std::error::Error for PrivateKeyError {}
 
 #[cfg(test)]
 mod tests;

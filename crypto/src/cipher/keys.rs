@@ -44,29 +44,35 @@ enum Opener {
 }
 
 /// An error from constructing a key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeyError {
     /// The key material has the wrong length for the `Protection`.
+    #[error("key material has the wrong length")]
     Length,
     /// The epoch does not fit in the IV's 24-bit epoch field.
+    #[error("epoch exceeds 24 bits")]
     Epoch,
 }
 
 /// An error from sealing. The message may have been overwritten.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SealError {
     /// The buffer does not hold header, IV, whole blocks and ICV, or an ESN was given with a non-ESP header.
+    #[error("buffer layout does not match the cipher")]
     Layout,
     /// The IVs of this epoch are exhausted. A new key or epoch is required.
+    #[error("IVs exhausted for this key and epoch")]
     Exhausted,
 }
 
 /// An error from opening. The message contents are unspecified afterwards.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// The message is too short or not block-aligned, or an ESN was given with a non-ESP header.
+    #[error("invalid message length")]
     Layout,
     /// The ICV is wrong.
+    #[error("integrity check failed")]
     Integrity,
 }
 
@@ -440,36 +446,5 @@ impl fmt::Debug for OpenKey {
         write!(f, "OpenKey({})", self.protection)
     }
 }
-
-impl fmt::Display for KeyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            KeyError::Length => "key material has the wrong length",
-            KeyError::Epoch => "epoch exceeds 24 bits",
-        })
-    }
-}
-
-impl fmt::Display for SealError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            SealError::Layout => "buffer layout does not match the cipher",
-            SealError::Exhausted => "IVs exhausted for this key and epoch",
-        })
-    }
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            OpenError::Layout => "invalid message length",
-            OpenError::Integrity => "integrity check failed",
-        })
-    }
-}
-
-impl std::error::Error for KeyError {}
-impl std::error::Error for SealError {}
-impl std::error::Error for OpenError {}
 
 const _: () = assert!(AEAD_ICV_LEN == size_of::<super::stack::Tag>());

@@ -8,8 +8,6 @@
 //! With AES-CBC and HMAC the integrity check covers everything but the ICV; with an AEAD the part before the IV is the
 //! associated data. `crypto::cipher` implements both; this module handles the layout.
 
-use std::fmt;
-
 use crypto::cipher::{OpenKey, Protection, SealError, SealKey};
 
 use super::chain::Payloads;
@@ -32,13 +30,16 @@ pub struct Encrypted {
 }
 
 /// An error from opening an Encrypted payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The ICV is wrong or missing. The sender is unauthenticated, so the message must be dropped.
+    #[error("integrity check failed")]
     Integrity,
     /// The message is a fragment, whose content is not a complete payload chain.
+    #[error("message is a fragment")]
     Fragment,
     /// The message is authentic but its content is malformed. The peer may be notified.
+    #[error("inside SK: {0}")]
     Inner(ParseError),
 }
 
@@ -144,18 +145,6 @@ fn padding(protection: Protection, inner_len: usize) -> usize {
     let block = if protection.is_cbc() { protection.align() } else { 1 };
     (inner_len + 1).next_multiple_of(block) - (inner_len + 1)
 }
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::Integrity => f.write_str("integrity check failed"),
-            OpenError::Fragment => f.write_str("message is a fragment"),
-            OpenError::Inner(why) => write!(f, "inside SK: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 #[cfg(test)]
 mod tests {

@@ -1,26 +1,31 @@
 //! Parse errors, and the notifies that may be sent in response (RFC 7296, 2.5 and 2.21).
 
-use std::fmt;
-
 use super::notify::Notify;
 use super::registry::{NotifyType, PayloadType};
 use crate::spec::IKE_VERSION;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// Shorter than an IKE header.
+    #[error("shorter than an IKE header")]
     Truncated,
     /// The header's Length differs from the number of octets received.
+    #[error("header length is {declared} octets, received {received}")]
     Length { declared: u32, received: usize },
     /// Longer than `IKE_MESSAGE_LEN_MAX`.
+    #[error("message too long")]
     Oversized,
     /// A major version other than 2.
+    #[error("IKE version {0}")]
     UnsupportedVersion(u8),
     /// The initiator's SPI is zero.
+    #[error("the initiator's SPI is zero")]
     ZeroSpi,
     /// An unknown payload type, marked critical.
+    #[error("unknown critical payload {0}")]
     UnsupportedCritical(u8),
     /// A payload contradicts its own lengths, counts or allowed values.
+    #[error("{payload} payload: {what}")]
     InvalidSyntax { payload: PayloadType, what: &'static str },
 }
 
@@ -59,24 +64,6 @@ impl ParseError {
         }
     }
 }
-
-impl fmt::Display for ParseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ParseError::Truncated => f.write_str("shorter than an IKE header"),
-            ParseError::Length { declared, received } => {
-                write!(f, "header length is {declared} octets, received {received}")
-            }
-            ParseError::Oversized => f.write_str("message too long"),
-            ParseError::UnsupportedVersion(major) => write!(f, "IKE version {major}"),
-            ParseError::ZeroSpi => f.write_str("the initiator's SPI is zero"),
-            ParseError::UnsupportedCritical(kind) => write!(f, "unknown critical payload {kind}"),
-            ParseError::InvalidSyntax { payload, what } => write!(f, "{payload} payload: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for ParseError {}
 
 /// An error from a payload parser. The chain parser adds the payload type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
