@@ -27,28 +27,44 @@ pub use shared::{Batch, SHARED_OVERHEAD, SharedSealKey};
 
 use std::fmt;
 
-/// An encryption algorithm with its key length. Except for CCM, the AEADs have an ICV of 16 octets.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Cipher {
-    AesGcm128,
-    AesGcm256,
-    ChaCha20Poly1305,
-    AesCbc128,
-    AesCbc256,
-    AesGcm192,
-    AesCbc192,
-    AesCtr128,
-    AesCtr192,
-    AesCtr256,
-    AesCcm128Icv8,
-    AesCcm128Icv12,
-    AesCcm128Icv16,
-    AesCcm192Icv8,
-    AesCcm192Icv12,
-    AesCcm192Icv16,
-    AesCcm256Icv8,
-    AesCcm256Icv12,
-    AesCcm256Icv16,
+/// Declares `Cipher` from rows of its mode, key length in bytes and name.
+macro_rules! ciphers {
+    ($($variant:ident = $properties:expr,)*) => {
+        /// An encryption algorithm with its key length. Except for CCM, the AEADs have an ICV of 16 octets.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub enum Cipher { $($variant,)* }
+
+        impl Cipher {
+            pub const ALL: [Cipher; [$(Cipher::$variant),*].len()] = [$(Cipher::$variant),*];
+
+            #[inline]
+            fn properties(self) -> (Mode, usize, &'static str) {
+                match self { $(Cipher::$variant => $properties,)* }
+            }
+        }
+    };
+}
+
+ciphers! {
+    AesGcm128 = (Mode::Gcm, 16, "aes128gcm16"),
+    AesGcm256 = (Mode::Gcm, 32, "aes256gcm16"),
+    ChaCha20Poly1305 = (Mode::ChaCha, 32, "chacha20poly1305"),
+    AesCbc128 = (Mode::Cbc, 16, "aes128"),
+    AesCbc256 = (Mode::Cbc, 32, "aes256"),
+    AesGcm192 = (Mode::Gcm, 24, "aes192gcm16"),
+    AesCbc192 = (Mode::Cbc, 24, "aes192"),
+    AesCtr128 = (Mode::Ctr, 16, "aes128ctr"),
+    AesCtr192 = (Mode::Ctr, 24, "aes192ctr"),
+    AesCtr256 = (Mode::Ctr, 32, "aes256ctr"),
+    AesCcm128Icv8 = (Mode::Ccm(8), 16, "aes128ccm8"),
+    AesCcm128Icv12 = (Mode::Ccm(12), 16, "aes128ccm12"),
+    AesCcm128Icv16 = (Mode::Ccm(16), 16, "aes128ccm16"),
+    AesCcm192Icv8 = (Mode::Ccm(8), 24, "aes192ccm8"),
+    AesCcm192Icv12 = (Mode::Ccm(12), 24, "aes192ccm12"),
+    AesCcm192Icv16 = (Mode::Ccm(16), 24, "aes192ccm16"),
+    AesCcm256Icv8 = (Mode::Ccm(8), 32, "aes256ccm8"),
+    AesCcm256Icv12 = (Mode::Ccm(12), 32, "aes256ccm12"),
+    AesCcm256Icv16 = (Mode::Ccm(16), 32, "aes256ccm16"),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,28 +99,6 @@ pub struct Protection {
 }
 
 impl Cipher {
-    pub const ALL: [Cipher; 19] = [
-        Cipher::AesGcm128,
-        Cipher::AesGcm256,
-        Cipher::ChaCha20Poly1305,
-        Cipher::AesCbc128,
-        Cipher::AesCbc256,
-        Cipher::AesGcm192,
-        Cipher::AesCbc192,
-        Cipher::AesCtr128,
-        Cipher::AesCtr192,
-        Cipher::AesCtr256,
-        Cipher::AesCcm128Icv8,
-        Cipher::AesCcm128Icv12,
-        Cipher::AesCcm128Icv16,
-        Cipher::AesCcm192Icv8,
-        Cipher::AesCcm192Icv12,
-        Cipher::AesCcm192Icv16,
-        Cipher::AesCcm256Icv8,
-        Cipher::AesCcm256Icv12,
-        Cipher::AesCcm256Icv16,
-    ];
-
     pub fn is_aead(self) -> bool {
         !matches!(self.mode(), Mode::Cbc | Mode::Ctr)
     }
@@ -122,31 +116,6 @@ impl Cipher {
     /// Returns the key length in bytes, without salt.
     fn key_len(self) -> usize {
         self.properties().1
-    }
-
-    #[inline]
-    fn properties(self) -> (Mode, usize, &'static str) {
-        match self {
-            Cipher::AesGcm128 => (Mode::Gcm, 16, "aes128gcm16"),
-            Cipher::AesGcm192 => (Mode::Gcm, 24, "aes192gcm16"),
-            Cipher::AesGcm256 => (Mode::Gcm, 32, "aes256gcm16"),
-            Cipher::ChaCha20Poly1305 => (Mode::ChaCha, 32, "chacha20poly1305"),
-            Cipher::AesCbc128 => (Mode::Cbc, 16, "aes128"),
-            Cipher::AesCbc192 => (Mode::Cbc, 24, "aes192"),
-            Cipher::AesCbc256 => (Mode::Cbc, 32, "aes256"),
-            Cipher::AesCtr128 => (Mode::Ctr, 16, "aes128ctr"),
-            Cipher::AesCtr192 => (Mode::Ctr, 24, "aes192ctr"),
-            Cipher::AesCtr256 => (Mode::Ctr, 32, "aes256ctr"),
-            Cipher::AesCcm128Icv8 => (Mode::Ccm(8), 16, "aes128ccm8"),
-            Cipher::AesCcm128Icv12 => (Mode::Ccm(12), 16, "aes128ccm12"),
-            Cipher::AesCcm128Icv16 => (Mode::Ccm(16), 16, "aes128ccm16"),
-            Cipher::AesCcm192Icv8 => (Mode::Ccm(8), 24, "aes192ccm8"),
-            Cipher::AesCcm192Icv12 => (Mode::Ccm(12), 24, "aes192ccm12"),
-            Cipher::AesCcm192Icv16 => (Mode::Ccm(16), 24, "aes192ccm16"),
-            Cipher::AesCcm256Icv8 => (Mode::Ccm(8), 32, "aes256ccm8"),
-            Cipher::AesCcm256Icv12 => (Mode::Ccm(12), 32, "aes256ccm12"),
-            Cipher::AesCcm256Icv16 => (Mode::Ccm(16), 32, "aes256ccm16"),
-        }
     }
 }
 

@@ -25,6 +25,9 @@ pub enum Prf {
 const ROUNDS_MAX: usize = 255;
 
 impl Prf {
+    pub const ALL: [Prf; 6] =
+        [Prf::HmacSha1, Prf::HmacSha256, Prf::HmacSha384, Prf::HmacSha512, Prf::AesXcbc, Prf::AesCmac];
+
     /// The preferred key length in octets: that of SK_d, SK_pi and SK_pr. Every PRF takes keys of any length.
     pub fn key_len(self) -> usize {
         self.output_len()

@@ -19,6 +19,9 @@
 //! only then process the next input.
 #![forbid(unsafe_code)]
 
+#[macro_use]
+mod labels;
+
 pub mod admission;
 pub mod client;
 pub mod datagram;

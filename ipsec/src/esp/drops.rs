@@ -1,98 +1,52 @@
 //! Drop reasons. One enum covers both directions, so that metric labels, tests and documentation use the same names
 //! (RFC 4301, 4.4.2.1 and 5.2 require most of them).
 
-/// The reason for dropping a packet. Drops are counted, never logged individually.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum DropReason {
-    /// No SA has this SPI.
-    UnknownSpi,
-    /// The segment is not assigned to the running incarnation.
-    NotOwner,
-    /// The sequence number was seen before or is older than the window.
-    Replay,
-    /// The integrity check value is wrong.
-    Integrity,
-    /// The packet is too short, or has invalid lengths, padding or inner header.
-    Malformed,
-    /// The Next Header is neither IPv4 nor IPv6 on a tunnel SA.
-    NextHeader,
-    /// The inner packet is outside its SA's selectors.
-    Selectors,
-    /// A fragment without ports, on an SA that selects by port.
-    Fragment,
-    /// The outer header is marked Congestion Experienced, but the inner packet is not ECN-capable (RFC 6040, 4.2).
-    Ecn,
-    /// The SA is past its hard limit.
-    Expired,
-    /// A dummy packet (next header 59): no error, but nothing to deliver.
-    Dummy,
-    /// No SA selects this inner packet. It is never sent in cleartext.
-    NoPolicy,
-    /// The SA has no committed sequence number left and the queue is full.
-    Block,
-    /// The sequence number is beyond this epoch's claim; only with `replay = "strict"`.
-    Claim,
-    /// The packet exceeds the path MTU and must not be fragmented. The sender was notified.
-    TooBig,
-    /// A NAT keepalive; not an error.
-    Keepalive,
-    /// IKE messages arrive faster than the control plane accepts them.
-    IkeOverload,
-    /// No socket has the local address of the SA's path.
-    NoSocket,
-    /// The node has no lease. It must not process packets, because another node may have taken over.
-    NoLease,
-}
-
-impl DropReason {
-    /// All reasons, in discriminant order.
-    pub const ALL: [DropReason; 19] = [
-        DropReason::UnknownSpi,
-        DropReason::NotOwner,
-        DropReason::Replay,
-        DropReason::Integrity,
-        DropReason::Malformed,
-        DropReason::NextHeader,
-        DropReason::Selectors,
-        DropReason::Fragment,
-        DropReason::Ecn,
-        DropReason::Expired,
-        DropReason::Dummy,
-        DropReason::NoPolicy,
-        DropReason::Block,
-        DropReason::Claim,
-        DropReason::TooBig,
-        DropReason::Keepalive,
-        DropReason::IkeOverload,
-        DropReason::NoSocket,
-        DropReason::NoLease,
-    ];
-
-    /// Returns the metric label.
-    pub fn label(self) -> &'static str {
-        match self {
-            DropReason::UnknownSpi => "unknown_spi",
-            DropReason::NotOwner => "not_owner",
-            DropReason::Replay => "replay",
-            DropReason::Integrity => "integrity",
-            DropReason::Malformed => "malformed",
-            DropReason::NextHeader => "next_header",
-            DropReason::Selectors => "selectors",
-            DropReason::Fragment => "fragment",
-            DropReason::Ecn => "ecn",
-            DropReason::Expired => "expired",
-            DropReason::Dummy => "dummy",
-            DropReason::NoPolicy => "no_policy",
-            DropReason::Block => "block",
-            DropReason::Claim => "claim",
-            DropReason::TooBig => "too_big",
-            DropReason::Keepalive => "keepalive",
-            DropReason::IkeOverload => "ike_overload",
-            DropReason::NoSocket => "no_socket",
-            DropReason::NoLease => "no_lease",
-        }
+labelled! {
+    /// The reason for dropping a packet. Drops are counted, never logged individually.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    #[repr(u8)]
+    pub enum DropReason {
+        /// No SA has this SPI.
+        UnknownSpi = "unknown_spi",
+        /// The segment is not assigned to the running incarnation.
+        NotOwner = "not_owner",
+        /// The sequence number was seen before or is older than the window.
+        Replay = "replay",
+        /// The integrity check value is wrong.
+        Integrity = "integrity",
+        /// The packet is too short, or has invalid lengths, padding or inner header.
+        Malformed = "malformed",
+        /// The Next Header is neither IPv4 nor IPv6 on a tunnel SA.
+        NextHeader = "next_header",
+        /// The inner packet is outside its SA's selectors.
+        Selectors = "selectors",
+        /// A fragment without ports, on an SA that selects by port.
+        Fragment = "fragment",
+        /// The outer header is marked Congestion Experienced, but the inner packet is not ECN-capable (RFC 6040, 4.2).
+        Ecn = "ecn",
+        /// The SA is past its hard limit.
+        Expired = "expired",
+        /// A dummy packet (next header 59): no error, but nothing to deliver.
+        Dummy = "dummy",
+        /// No SA selects this inner packet. It is never sent in cleartext.
+        NoPolicy = "no_policy",
+        /// The SA has no committed sequence number left and the queue is full.
+        Block = "block",
+        /// The sequence number is beyond this epoch's claim; only with `replay = "strict"`.
+        Claim = "claim",
+        /// The packet exceeds the path MTU and must not be fragmented. The sender was notified.
+        TooBig = "too_big",
+        /// A NAT keepalive; not an error.
+        Keepalive = "keepalive",
+        /// IKE messages arrive faster than the control plane accepts them.
+        IkeOverload = "ike_overload",
+        /// No socket has the local address of the SA's path.
+        NoSocket = "no_socket",
+        /// The node has no lease. It must not process packets, because another node may have taken over.
+        NoLease = "no_lease",
     }
+    /// Returns the metric label.
+    pub fn label;
 }
 
 /// Drop counters by reason. They are plain integers, with one writer that publishes them once per batch.

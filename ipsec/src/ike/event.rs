@@ -8,104 +8,60 @@ use crate::record::{ChildRecord, CloseReason, EspSuite, IkeRecord, IkeSuite, Sid
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{ExchangeType, NotifyType};
 
-/// Why a datagram was dropped. A metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum DropReason {
-    Malformed,
-    /// A major version other than 2, with the rate limit for replies exhausted.
-    Version,
-    /// No IKE SA of this segment has these SPIs.
-    UnknownSpi,
-    /// A message ID below the window, or beyond it.
-    Window,
-    /// A response that matches no outstanding request.
-    Unsolicited,
-    /// The integrity check failed.
-    Integrity,
-    /// A duplicate fragment, or a non-first fragment of a retransmitted request.
-    Fragment,
-    /// A decision on this SA is not committed yet, and its message queue is full.
-    Busy,
-    /// The limit on half-open SAs or on pending RADIUS queries is reached.
-    Overload,
-    /// No connection is configured for this peer address. No reply is sent, so as not to reveal the gateway.
-    NoConnection,
-    /// The peer's public value is not a valid element of the group.
-    PublicValue,
-    /// A local failure: no free SPI was found, or a key could no longer be used.
-    Internal,
-    /// A request on a stale IKE SA, or a response that matches nothing sent since the discontinuity.
-    Stale,
-}
-
-impl DropReason {
-    pub const ALL: [DropReason; 13] = [
-        DropReason::Malformed,
-        DropReason::Version,
-        DropReason::UnknownSpi,
-        DropReason::Window,
-        DropReason::Unsolicited,
-        DropReason::Integrity,
-        DropReason::Fragment,
-        DropReason::Busy,
-        DropReason::Overload,
-        DropReason::NoConnection,
-        DropReason::PublicValue,
-        DropReason::Internal,
-        DropReason::Stale,
-    ];
-
-    pub fn label(self) -> &'static str {
-        match self {
-            DropReason::Malformed => "ike_malformed",
-            DropReason::Version => "ike_version",
-            DropReason::UnknownSpi => "ike_unknown_spi",
-            DropReason::Window => "ike_window",
-            DropReason::Unsolicited => "ike_unsolicited",
-            DropReason::Integrity => "ike_integrity",
-            DropReason::Fragment => "ike_fragment",
-            DropReason::Busy => "ike_busy",
-            DropReason::Overload => "ike_overload",
-            DropReason::NoConnection => "ike_no_connection",
-            DropReason::PublicValue => "ike_public_value",
-            DropReason::Internal => "ike_internal",
-            DropReason::Stale => "ike_stale",
-        }
+labelled! {
+    /// Why a datagram was dropped. A metric label.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum DropReason {
+        Malformed = "ike_malformed",
+        /// A major version other than 2, with the rate limit for replies exhausted.
+        Version = "ike_version",
+        /// No IKE SA of this segment has these SPIs.
+        UnknownSpi = "ike_unknown_spi",
+        /// A message ID below the window, or beyond it.
+        Window = "ike_window",
+        /// A response that matches no outstanding request.
+        Unsolicited = "ike_unsolicited",
+        /// The integrity check failed.
+        Integrity = "ike_integrity",
+        /// A duplicate fragment, or a non-first fragment of a retransmitted request.
+        Fragment = "ike_fragment",
+        /// A decision on this SA is not committed yet, and its message queue is full.
+        Busy = "ike_busy",
+        /// The limit on half-open SAs or on pending RADIUS queries is reached.
+        Overload = "ike_overload",
+        /// No connection is configured for this peer address. No reply is sent, so as not to reveal the gateway.
+        NoConnection = "ike_no_connection",
+        /// The peer's public value is not a valid element of the group.
+        PublicValue = "ike_public_value",
+        /// A local failure: no free SPI was found, or a key could no longer be used.
+        Internal = "ike_internal",
+        /// A request on a stale IKE SA, or a response that matches nothing sent since the discontinuity.
+        Stale = "ike_stale",
     }
+    /// Returns the metric label.
+    pub fn label;
 }
 
-/// The outcome of an exchange. A metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ExchangeResult {
-    Done,
-    /// Answered with the committed or cached reply.
-    Retransmitted,
-    Cookie,
-    InvalidKe,
-    NoProposal,
-    AuthenticationFailed,
-    /// Any other error notify.
-    Refused,
-    /// Our request was answered with an error.
-    PeerRefused,
-    /// Our request was never answered.
-    TimedOut,
-}
-
-impl ExchangeResult {
-    pub fn label(self) -> &'static str {
-        match self {
-            ExchangeResult::Done => "done",
-            ExchangeResult::Retransmitted => "retransmitted",
-            ExchangeResult::Cookie => "cookie",
-            ExchangeResult::InvalidKe => "invalid_ke",
-            ExchangeResult::NoProposal => "no_proposal",
-            ExchangeResult::AuthenticationFailed => "authentication_failed",
-            ExchangeResult::Refused => "refused",
-            ExchangeResult::PeerRefused => "peer_refused",
-            ExchangeResult::TimedOut => "timed_out",
-        }
+labelled! {
+    /// The outcome of an exchange. A metric label.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum ExchangeResult {
+        Done = "done",
+        /// Answered with the committed or cached reply.
+        Retransmitted = "retransmitted",
+        Cookie = "cookie",
+        InvalidKe = "invalid_ke",
+        NoProposal = "no_proposal",
+        AuthenticationFailed = "authentication_failed",
+        /// Any other error notify.
+        Refused = "refused",
+        /// Our request was answered with an error.
+        PeerRefused = "peer_refused",
+        /// Our request was never answered.
+        TimedOut = "timed_out",
     }
+    /// Returns the metric label.
+    pub fn label;
 }
 
 /// Identifies an IKE SA in events. Copied from the record, which may be deleted by then.

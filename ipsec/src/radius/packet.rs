@@ -42,20 +42,24 @@ pub struct Reply<'a> {
     attributes: Attributes,
 }
 
-/// The reason for discarding a datagram. Its sender is not authenticated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiscardReason {
-    Malformed,
-    /// It is not a response to this request.
-    Unsolicited,
-    /// The sender does not know the shared secret.
-    Forged,
-    /// It has no Message-Authenticator.
-    Unsigned,
-    /// Its Event-Timestamp is outside the accepted window.
-    Stale,
-    /// The source address is not that of a configured server.
-    UnknownSender,
+labelled! {
+    /// The reason for discarding a datagram. Its sender is not authenticated.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum DiscardReason {
+        Malformed = "radius_malformed",
+        /// It is not a response to this request.
+        Unsolicited = "radius_unasked",
+        /// The sender does not know the shared secret.
+        Forged = "radius_forged",
+        /// It has no Message-Authenticator.
+        Unsigned = "radius_unsigned",
+        /// Its Event-Timestamp is outside the accepted window.
+        Stale = "radius_stale",
+        /// The source address is not that of a configured server.
+        UnknownSender = "radius_stranger",
+    }
+    /// Returns the metric label.
+    pub fn label;
 }
 
 /// An authenticated request from a server, with uninterpreted attributes.
@@ -292,18 +296,4 @@ fn attribute_ranges(octets: &[u8], mut at: usize) -> Option<Attributes> {
         at = end;
     }
     Some(places)
-}
-
-impl DiscardReason {
-    /// Returns the metric label.
-    pub fn label(self) -> &'static str {
-        match self {
-            DiscardReason::Malformed => "radius_malformed",
-            DiscardReason::Unsolicited => "radius_unasked",
-            DiscardReason::Forged => "radius_forged",
-            DiscardReason::Unsigned => "radius_unsigned",
-            DiscardReason::Stale => "radius_stale",
-            DiscardReason::UnknownSender => "radius_stranger",
-        }
-    }
 }

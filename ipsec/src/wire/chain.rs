@@ -19,24 +19,50 @@ use crate::spec::{IKE_HEADER_LEN, PAYLOAD_HEADER_LEN};
 
 const CRITICAL: u8 = 0x80;
 
-/// A parsed payload.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Payload {
-    Sa(Sa),
-    Ke(Ke),
-    IdI(Id),
-    IdR(Id),
-    Cert(Cert),
-    CertReq(CertReq),
-    Auth(Auth),
-    Nonce(Nonce),
-    Notify(Notify),
-    Delete(Delete),
-    Vendor(Vendor),
-    TsI(Ts),
-    TsR(Ts),
-    Config(Config),
-    Eap(Eap),
+/// Declares `Payload` from `TYPE => Variant(Body)` rows. Each body has `parse` and `emit`.
+macro_rules! payloads {
+    ($($kind:ident => $variant:ident($body:ident),)*) => {
+        /// A parsed payload.
+        #[derive(Clone, Debug, PartialEq)]
+        pub enum Payload { $($variant($body),)* }
+
+        impl Payload {
+            pub fn kind(&self) -> PayloadType {
+                match self { $(Payload::$variant(_) => PayloadType::$kind,)* }
+            }
+
+            /// Parses the body of one payload. Returns `None` for an unknown type.
+            pub fn parse(kind: PayloadType, body: &[u8]) -> Result<Option<Payload>, Malformed> {
+                Ok(Some(match kind {
+                    $(PayloadType::$kind => Payload::$variant($body::parse(body)?),)*
+                    _ => return Ok(None),
+                }))
+            }
+
+            /// Appends the body, without the generic header.
+            pub fn emit_body(&self, out: &mut Vec<u8>) {
+                match self { $(Payload::$variant(inner) => inner.emit(out),)* }
+            }
+        }
+    };
+}
+
+payloads! {
+    SA => Sa(Sa),
+    KE => Ke(Ke),
+    IDi => IdI(Id),
+    IDr => IdR(Id),
+    CERT => Cert(Cert),
+    CERTREQ => CertReq(CertReq),
+    AUTH => Auth(Auth),
+    NONCE => Nonce(Nonce),
+    NOTIFY => Notify(Notify),
+    DELETE => Delete(Delete),
+    VENDOR => Vendor(Vendor),
+    TSi => TsI(Ts),
+    TSr => TsR(Ts),
+    CP => Config(Config),
+    EAP => Eap(Eap),
 }
 
 /// The payloads of a message, in wire order.
@@ -185,67 +211,6 @@ impl<'a> IntoIterator for &'a Payloads {
 }
 
 impl Payload {
-    pub fn kind(&self) -> PayloadType {
-        match self {
-            Payload::Sa(_) => PayloadType::SA,
-            Payload::Ke(_) => PayloadType::KE,
-            Payload::IdI(_) => PayloadType::IDi,
-            Payload::IdR(_) => PayloadType::IDr,
-            Payload::Cert(_) => PayloadType::CERT,
-            Payload::CertReq(_) => PayloadType::CERTREQ,
-            Payload::Auth(_) => PayloadType::AUTH,
-            Payload::Nonce(_) => PayloadType::NONCE,
-            Payload::Notify(_) => PayloadType::NOTIFY,
-            Payload::Delete(_) => PayloadType::DELETE,
-            Payload::Vendor(_) => PayloadType::VENDOR,
-            Payload::TsI(_) => PayloadType::TSi,
-            Payload::TsR(_) => PayloadType::TSr,
-            Payload::Config(_) => PayloadType::CP,
-            Payload::Eap(_) => PayloadType::EAP,
-        }
-    }
-
-    /// Parses the body of one payload. Returns `None` for an unknown type.
-    pub fn parse(kind: PayloadType, body: &[u8]) -> Result<Option<Payload>, Malformed> {
-        Ok(Some(match kind {
-            PayloadType::SA => Payload::Sa(Sa::parse(body)?),
-            PayloadType::KE => Payload::Ke(Ke::parse(body)?),
-            PayloadType::IDi => Payload::IdI(Id::parse(body)?),
-            PayloadType::IDr => Payload::IdR(Id::parse(body)?),
-            PayloadType::CERT => Payload::Cert(Cert::parse(body)?),
-            PayloadType::CERTREQ => Payload::CertReq(CertReq::parse(body)?),
-            PayloadType::AUTH => Payload::Auth(Auth::parse(body)?),
-            PayloadType::NONCE => Payload::Nonce(Nonce::parse(body)?),
-            PayloadType::NOTIFY => Payload::Notify(Notify::parse(body)?),
-            PayloadType::DELETE => Payload::Delete(Delete::parse(body)?),
-            PayloadType::VENDOR => Payload::Vendor(Vendor::parse(body)?),
-            PayloadType::TSi => Payload::TsI(Ts::parse(body)?),
-            PayloadType::TSr => Payload::TsR(Ts::parse(body)?),
-            PayloadType::CP => Payload::Config(Config::parse(body)?),
-            PayloadType::EAP => Payload::Eap(Eap::parse(body)?),
-            _ => return Ok(None),
-        }))
-    }
-
-    /// Appends the body, without the generic header.
-    pub fn emit_body(&self, out: &mut Vec<u8>) {
-        match self {
-            Payload::Sa(inner) => inner.emit(out),
-            Payload::Ke(inner) => inner.emit(out),
-            Payload::IdI(inner) | Payload::IdR(inner) => inner.emit(out),
-            Payload::Cert(inner) => inner.emit(out),
-            Payload::CertReq(inner) => inner.emit(out),
-            Payload::Auth(inner) => inner.emit(out),
-            Payload::Nonce(inner) => inner.emit(out),
-            Payload::Notify(inner) => inner.emit(out),
-            Payload::Delete(inner) => inner.emit(out),
-            Payload::Vendor(inner) => inner.emit(out),
-            Payload::TsI(inner) | Payload::TsR(inner) => inner.emit(out),
-            Payload::Config(inner) => inner.emit(out),
-            Payload::Eap(inner) => inner.emit(out),
-        }
-    }
-
     /// Returns whether a message may contain at most one payload of this type.
     fn is_single(&self) -> bool {
         !matches!(
@@ -260,27 +225,15 @@ impl Payload {
 }
 
 macro_rules! into_payload {
-    ($($type:ident => $variant:ident)*) => {
+    ($($type:ident),*) => {
         $(impl From<$type> for Payload {
             fn from(inner: $type) -> Payload {
-                Payload::$variant(inner)
+                Payload::$type(inner)
             }
         })*
     };
 }
-into_payload! {
-    Sa => Sa
-    Ke => Ke
-    Cert => Cert
-    CertReq => CertReq
-    Auth => Auth
-    Nonce => Nonce
-    Notify => Notify
-    Delete => Delete
-    Vendor => Vendor
-    Config => Config
-    Eap => Eap
-}
+into_payload!(Sa, Ke, Cert, CertReq, Auth, Nonce, Notify, Delete, Vendor, Config, Eap);
 
 /// Parses the cleartext payloads of a message; `first` comes from its header. Stops at SK or SKF, which must be last.
 //= IK-9

@@ -88,43 +88,24 @@ pub enum Class {
     Drop(DropReason),
 }
 
-/// The reason for dropping a datagram during classification.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum DropReason {
-    Empty,
-    /// Too short to classify.
-    Runt,
-    /// Shorter than an IKE header.
-    IkeTruncated,
-    /// Longer than `limits::IKE_MESSAGE_LEN_MAX`.
-    IkeOversized,
-    /// Shorter than the minimum ESP packet.
-    EspTruncated,
-    /// An ESP SPI in the reserved range 1 to 255.
-    EspReservedSpi,
-}
-
-impl DropReason {
-    pub const ALL: [DropReason; 6] = [
-        DropReason::Empty,
-        DropReason::Runt,
-        DropReason::IkeTruncated,
-        DropReason::IkeOversized,
-        DropReason::EspTruncated,
-        DropReason::EspReservedSpi,
-    ];
-
-    /// Returns the metric label.
-    pub fn name(self) -> &'static str {
-        match self {
-            DropReason::Empty => "empty",
-            DropReason::Runt => "runt",
-            DropReason::IkeTruncated => "ike_truncated",
-            DropReason::IkeOversized => "ike_oversized",
-            DropReason::EspTruncated => "esp_truncated",
-            DropReason::EspReservedSpi => "esp_reserved_spi",
-        }
+labelled! {
+    /// The reason for dropping a datagram during classification.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum DropReason {
+        Empty = "empty",
+        /// Too short to classify.
+        Runt = "runt",
+        /// Shorter than an IKE header.
+        IkeTruncated = "ike_truncated",
+        /// Longer than `limits::IKE_MESSAGE_LEN_MAX`.
+        IkeOversized = "ike_oversized",
+        /// Shorter than the minimum ESP packet.
+        EspTruncated = "esp_truncated",
+        /// An ESP SPI in the reserved range 1 to 255.
+        EspReservedSpi = "esp_reserved_spi",
     }
+    /// Returns the metric label.
+    pub fn name;
 }
 
 /// Classifies a datagram by its first octets and its length (RFC 3948, 2).

@@ -468,15 +468,7 @@ impl PrfId {
     }
 
     pub fn prf(self) -> Option<Prf> {
-        match self {
-            PrfId::HMAC_SHA1 => Some(Prf::HmacSha1),
-            PrfId::HMAC_SHA2_256 => Some(Prf::HmacSha256),
-            PrfId::HMAC_SHA2_384 => Some(Prf::HmacSha384),
-            PrfId::HMAC_SHA2_512 => Some(Prf::HmacSha512),
-            PrfId::AES128_XCBC => Some(Prf::AesXcbc),
-            PrfId::AES128_CMAC => Some(Prf::AesCmac),
-            _ => None,
-        }
+        Prf::ALL.into_iter().find(|prf| PrfId::of(*prf) == self)
     }
 }
 
@@ -494,15 +486,7 @@ impl IntegId {
 
     /// Returns `None` for NONE as well; whether NONE is valid depends on the proposal.
     pub fn integ(self) -> Option<Integ> {
-        match self {
-            IntegId::HMAC_SHA2_256_128 => Some(Integ::HmacSha256_128),
-            IntegId::HMAC_SHA2_384_192 => Some(Integ::HmacSha384_192),
-            IntegId::HMAC_SHA2_512_256 => Some(Integ::HmacSha512_256),
-            IntegId::HMAC_SHA1_96 => Some(Integ::HmacSha1_96),
-            IntegId::AES_XCBC_96 => Some(Integ::AesXcbc96),
-            IntegId::AES_CMAC_96 => Some(Integ::AesCmac96),
-            _ => None,
-        }
+        Integ::ALL.into_iter().find(|integ| IntegId::of(*integ) == self)
     }
 }
 
@@ -526,20 +510,7 @@ impl GroupId {
     /// Returns `None` for an unsupported group, which includes most weak groups that peers still offer.
     //= IK-30
     pub fn group(self) -> Option<Group> {
-        match self {
-            GroupId::MODP_1024 => Some(Group::Modp1024),
-            GroupId::MODP_2048 => Some(Group::Modp2048),
-            GroupId::MODP_3072 => Some(Group::Modp3072),
-            GroupId::MODP_4096 => Some(Group::Modp4096),
-            GroupId::ECP_256 => Some(Group::Ecp256),
-            GroupId::ECP_384 => Some(Group::Ecp384),
-            GroupId::ECP_521 => Some(Group::Ecp521),
-            GroupId::CURVE25519 => Some(Group::Curve25519),
-            GroupId::ML_KEM_512 => Some(Group::MlKem512),
-            GroupId::ML_KEM_768 => Some(Group::MlKem768),
-            GroupId::ML_KEM_1024 => Some(Group::MlKem1024),
-            _ => None,
-        }
+        Group::ALL.into_iter().find(|group| GroupId::of(*group) == self)
     }
 }
 
@@ -579,9 +550,7 @@ mod tests {
             let (id, length) = EncrId::of(cipher);
             assert_eq!(id.cipher(length), Some(cipher));
         }
-        for prf in
-            [Prf::HmacSha1, Prf::HmacSha256, Prf::HmacSha384, Prf::HmacSha512, Prf::AesXcbc, Prf::AesCmac]
-        {
+        for prf in Prf::ALL {
             assert_eq!(PrfId::of(prf).prf(), Some(prf));
         }
         for integ in Integ::ALL {
