@@ -8,7 +8,7 @@
 use crypto::Secret;
 use crypto::cipher::SealKey;
 use ipsec::datagram::Datagram;
-use ipsec::esp::{Arrival, Install, Origin, Replay, Table};
+use ipsec::esp::{Arrival, Install, Origin, Table};
 use ipsec::ike::{Endpoint, SaCommand};
 use ipsec::record::Guard;
 use ipsec::types::{Epoch, Incarnation, MessageId, Segment};
@@ -99,20 +99,9 @@ pub fn inbound(data: &[u8]) {
     let mut world = World::up(config(), policy());
     let record = world.established().remove(0);
     let (ike, child, path) = (record.spi, record.children[0].clone(), record.path);
-    let (mut table, replay, stats) = (Table::new(), Replay::Fresh, Default::default());
+    let mut table = Table::new();
     table.serve(ike.segment(), Epoch(1)).expect("the first epoch");
-    let install = Install {
-        ike,
-        child,
-        path,
-        routing: Default::default(),
-        rekey_octets: 0,
-        sizing: Default::default(),
-        replay,
-        stats,
-        tally: None,
-    };
-    table.install(install, &mut world.rng).expect("the Child SA is in this segment");
+    table.install(Install::new(ike, child, path), &mut world.rng).expect("the Child SA is in this segment");
     let mut sources = |mut packet: Vec<u8>, tos: u8| {
         let arrivals = [Arrival { range: 0..packet.len(), peer: path.peer, tos }];
         let (origin, mut sources) = (Origin { local: path.local, udp: true }, Vec::new());

@@ -343,14 +343,7 @@ fn dynamic_authorization(head: [u8; 2], attributes: &[u8], secret: &Secret) {
     }
 }
 
-const HEADER: Header = Header {
-    spi_i: Spi(1),
-    spi_r: Spi(2),
-    exchange: ExchangeType::INFORMATIONAL,
-    initiator: true,
-    response: false,
-    message_id: MessageId(3),
-};
+const HEADER: Header = Header::initiator_request(Spi(1), Spi(2), ExchangeType::INFORMATIONAL, MessageId(3));
 
 /// Parses one payload and checks that it round-trips.
 fn payload(kind: PayloadType, body: &[u8]) -> Option<Payload> {

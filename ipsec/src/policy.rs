@@ -558,13 +558,10 @@ impl std::fmt::Display for Network {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::samples::net;
 
     #[test]
     fn selectors_intersect_and_display() {
-        let net = |text: &str| {
-            let (address, prefix) = text.split_once('/').unwrap();
-            Selector::network(Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() })
-        };
         assert_eq!(net("10.0.0.0/8").intersect(&net("10.1.0.0/16")), Some(net("10.1.0.0/16")));
         assert_eq!(net("10.0.0.0/8").intersect(&net("11.0.0.0/8")), None);
         assert_eq!(net("0.0.0.0/0").intersect(&net("::/0")), None);

@@ -63,14 +63,7 @@ impl Client {
         if rounds > ROUNDS_MAX {
             return self.finish(EndReason::TooManyRounds);
         }
-        let header = Header {
-            spi_i: spi,
-            spi_r: Spi(0),
-            exchange: ExchangeType::IKE_SA_INIT,
-            initiator: true,
-            response: false,
-            message_id: MessageId(0),
-        };
+        let header = Header::ike_sa_init(spi);
         let mut payloads: Payloads = cookie.iter().cloned().map(Into::into).collect();
         payloads.push(self.ike_offer(None));
         payloads.push(Ke::new(private.group(), private.public()));

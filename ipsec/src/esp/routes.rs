@@ -125,16 +125,11 @@ fn last_of(first: u128, host: u32) -> u128 {
 mod tests {
     use super::*;
     use crate::esp::table::ChildIndex;
-    use crate::policy::Network;
+    use crate::record::samples::net;
     use proptest::prelude::*;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
-    }
-
-    fn net(text: &str) -> Selector {
-        let (address, prefix) = text.split_once('/').unwrap();
-        Selector::network(Network { address: ip(address), prefix: prefix.parse().unwrap() })
     }
 
     fn found(routes: &Routes<ChildIndex>, destination: &str) -> Vec<u32> {

@@ -166,12 +166,7 @@ pub(super) fn number(address: IpAddr) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Network;
-
-    fn net(text: &str) -> Selector {
-        let (address, prefix) = text.split_once('/').unwrap();
-        Selector::network(Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() })
-    }
+    use crate::record::samples::net;
 
     fn flow(source: &str, destination: &str, protocol: u8, ports: Ports) -> Flow {
         let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());

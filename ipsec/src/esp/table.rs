@@ -69,6 +69,22 @@ pub struct Install {
 }
 
 impl Install {
+    /// Returns the parameters for a new Child SA with default settings and its own counters.
+    pub fn new(ike: Spi, child: ChildRecord, path: Path) -> Install {
+        let (routing, sizing, stats) = Default::default();
+        Install {
+            ike,
+            child,
+            routing,
+            path,
+            rekey_octets: 0,
+            sizing,
+            replay: Replay::Fresh,
+            stats,
+            tally: None,
+        }
+    }
+
     /// Returns the destinations that are sent into the Child SA.
     pub fn destinations(&self) -> Cow<'_, [Selector]> {
         self.routing.destinations(&self.child.remote_ts)

@@ -426,14 +426,7 @@ impl<'a> Selection<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn net(text: &str) -> Selector {
-        let (address, prefix) = text.split_once('/').unwrap();
-        Selector::network(crate::policy::Network {
-            address: address.parse().unwrap(),
-            prefix: prefix.parse().unwrap(),
-        })
-    }
+    use crate::record::samples::net;
 
     /// The merged offer allows exactly the configured suites.
     //= test IK-35

@@ -28,26 +28,18 @@ impl From<pb::AuthLifetime> for AuthLifetime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
-    use crate::record::{Change, CloseReason, Guard, IkeRecord, Phase, Step, samples};
-    use crate::types::{Epoch, Incarnation, Revision, Segment};
+    use crate::record::{CloseReason, IkeRecord, Phase, Step, samples};
 
     #[test]
     fn golden_auth_lifetime() {
         let auth_lifetime = Some(AuthLifetime { until: Millis(900), renew_at: None });
         let record = IkeRecord { auth_lifetime, ..samples::record(7) };
-        let change = Change {
-            guard: Guard { segment: Segment(7), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: record.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Establish(Box::new(record)),
-                Step::LimitAuth(AuthLifetime { until: Millis(800), renew_at: Some(Millis(700)) }),
-                Step::SetPhase(Phase::Closing { why: CloseReason::Reauthenticated }),
-                Step::Remove { why: CloseReason::AuthExpired },
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("auth-lifetime.v2.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Establish(Box::new(record)),
+            Step::LimitAuth(AuthLifetime { until: Millis(800), renew_at: Some(Millis(700)) }),
+            Step::SetPhase(Phase::Closing { why: CloseReason::Reauthenticated }),
+            Step::Remove { why: CloseReason::AuthExpired },
+        ];
+        samples::assert_golden_change("auth-lifetime.v2.bin", 7, steps);
     }
 }

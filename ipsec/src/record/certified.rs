@@ -67,9 +67,7 @@ fn decode_profile(profile: pb::PathProfile) -> Result<PathProfile, DecodeError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
-    use crate::record::{Change, CloseReason, Guard, IkeRecord, Phase, Step, samples};
-    use crate::types::{Epoch, Incarnation, Millis, Revision, Segment};
+    use crate::record::{CloseReason, IkeRecord, Phase, Step, samples};
 
     #[test]
     fn profile_round_trips() {
@@ -85,18 +83,12 @@ mod tests {
     #[test]
     fn golden_certified() {
         let record = IkeRecord { certified: Some(samples::certified()), ..samples::record(7) };
-        let change = Change {
-            guard: Guard { segment: Segment(7), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: record.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Establish(Box::new(record)),
-                Step::Certified(Box::new(samples::certified())),
-                Step::SetPhase(Phase::Closing { why: CloseReason::Revoked }),
-                Step::Remove { why: CloseReason::Distrusted },
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("certified.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Establish(Box::new(record)),
+            Step::Certified(Box::new(samples::certified())),
+            Step::SetPhase(Phase::Closing { why: CloseReason::Revoked }),
+            Step::Remove { why: CloseReason::Distrusted },
+        ];
+        samples::assert_golden_change("certified.v1.bin", 7, steps);
     }
 }

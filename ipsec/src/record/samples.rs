@@ -3,7 +3,8 @@
 use crypto::certificate::{IssuerId, PathLink};
 
 use super::*;
-use crate::policy::Identity;
+use crate::policy::{Identity, Network};
+use crate::types::{Incarnation, Segment};
 
 pub fn record(segment: u8) -> IkeRecord {
     let spi = Spi((u64::from(segment) << 56) | 0x1234_5678);
@@ -89,7 +90,7 @@ pub fn mobility() -> Mobility {
 
 pub fn routability() -> Outstanding {
     let purpose = Purpose::Routability { cookie: vec![4; 16] };
-    Outstanding { message_id: MessageId(3), octets: vec![1; 90], purpose }
+    outstanding(3, purpose)
 }
 
 pub fn child(segment: u8) -> ChildRecord {
@@ -131,11 +132,7 @@ pub fn child_rekey() -> Outstanding {
         additional: AdditionalKe::NONE,
         collision: Some((vec![1; 32], ChildSpi(0x0100_1003))),
     };
-    Outstanding {
-        message_id: MessageId(3),
-        octets: vec![1; 90],
-        purpose: Purpose::RekeyChild(Box::new(rekey)),
-    }
+    outstanding(3, Purpose::RekeyChild(Box::new(rekey)))
 }
 
 pub fn ike_rekey() -> Outstanding {
@@ -145,7 +142,7 @@ pub fn ike_rekey() -> Outstanding {
         private: (Group::Modp2048, Secret::from(vec![9; 256])),
         collision: None,
     };
-    Outstanding { message_id: MessageId(3), octets: vec![1; 90], purpose: Purpose::RekeyIke(Box::new(rekey)) }
+    outstanding(3, Purpose::RekeyIke(Box::new(rekey)))
 }
 
 pub fn new_child() -> Outstanding {
@@ -156,7 +153,7 @@ pub fn new_child() -> Outstanding {
         private: Some((Group::Ecp256, Secret::from(vec![9; 32]))),
         additional: AdditionalKe::NONE,
     };
-    Outstanding { message_id: MessageId(2), octets: vec![1; 90], purpose: Purpose::NewChild(Box::new(child)) }
+    outstanding(2, Purpose::NewChild(Box::new(child)))
 }
 
 pub fn authentication() -> Outstanding {
@@ -169,7 +166,7 @@ pub fn authentication() -> Outstanding {
     };
     let ours = Authentication { init_response: vec![5; 200], nonce_r: vec![4; 32], int_auth: vec![], child };
     let purpose = Purpose::Authenticate(Box::new(ours));
-    Outstanding { message_id: MessageId(1), octets: vec![1; 90], purpose }
+    outstanding(1, purpose)
 }
 
 /// Three additional key exchanges, with gaps among the seven slots.
@@ -201,11 +198,24 @@ pub fn follow_up() -> Outstanding {
     let secrets = SharedSecrets::of(Secret::from(vec![8; 32]));
     let pending = PendingSa { sa, nonce_i: vec![1; 32], nonce_r: vec![2; 32], secrets, done: 0 };
     let follow_up = FollowUp { pending, private: Secret::from(vec![9; 64]), collision: Some(Spi(7)) };
-    Outstanding {
-        message_id: MessageId(3),
-        octets: vec![1; 90],
-        purpose: Purpose::FollowUp(Box::new(follow_up)),
-    }
+    outstanding(3, Purpose::FollowUp(Box::new(follow_up)))
+}
+
+/// Parses a prefix such as `10.0.0.0/8`.
+pub fn net(text: &str) -> Selector {
+    let (address, prefix) = text.split_once('/').unwrap();
+    Selector::network(Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() })
+}
+
+/// Asserts that a change to `record(segment)` encodes as in the golden file, and decodes again.
+pub fn assert_golden_change(file: &str, segment: u8, steps: Vec<Step>) {
+    let guard = Guard { segment: Segment(segment), epoch: Epoch(3), incarnation: Incarnation(9) };
+    let change = Change { guard, spi: record(segment).spi, revision: Revision(7), at: Millis(77), steps };
+    assert_eq!(Change::decode(&crate::golden::same(file, &change.encode())), Ok(change));
+}
+
+fn outstanding(message_id: u32, purpose: Purpose) -> Outstanding {
+    Outstanding { message_id: MessageId(message_id), octets: vec![1; 90], purpose }
 }
 
 fn aes256() -> Protection {

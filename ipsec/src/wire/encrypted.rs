@@ -164,14 +164,7 @@ mod tests {
     }
 
     fn message(vendor_len: usize) -> Message {
-        let header = Header {
-            spi_i: Spi(1),
-            spi_r: Spi(2),
-            exchange: ExchangeType::INFORMATIONAL,
-            initiator: true,
-            response: false,
-            message_id: MessageId(5),
-        };
+        let header = Header::initiator_request(Spi(1), Spi(2), ExchangeType::INFORMATIONAL, MessageId(5));
         Message::new(header).with(Notify::bare(NotifyType::COOKIE)).with(Vendor(vec![9; vendor_len]))
     }
 

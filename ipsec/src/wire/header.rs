@@ -30,6 +30,16 @@ pub struct Header {
 }
 
 impl Header {
+    /// Returns the header of a request from the original initiator of the IKE SA.
+    pub const fn initiator_request(spi_i: Spi, spi_r: Spi, exchange: ExchangeType, id: MessageId) -> Header {
+        Header { spi_i, spi_r, exchange, initiator: true, response: false, message_id: id }
+    }
+
+    /// Returns the header of an IKE_SA_INIT request.
+    pub const fn ike_sa_init(spi_i: Spi) -> Header {
+        Header::initiator_request(spi_i, Spi(0), ExchangeType::IKE_SA_INIT, MessageId(0))
+    }
+
     /// Parses and validates the header of a whole message. Also returns the type of the first payload.
     //= IK-2
     //= IK-3

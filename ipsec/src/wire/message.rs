@@ -118,14 +118,7 @@ mod tests {
     use crypto::cipher::{OpenKey, Protection};
     use crypto::rng::SeededRng;
 
-    const HEADER: Header = Header {
-        spi_i: Spi(1),
-        spi_r: Spi(2),
-        exchange: ExchangeType::IKE_AUTH,
-        initiator: true,
-        response: false,
-        message_id: MessageId(1),
-    };
+    const HEADER: Header = Header::initiator_request(Spi(1), Spi(2), ExchangeType::IKE_AUTH, MessageId(1));
 
     //= test IK-106
     //= test IK-109

@@ -20,14 +20,7 @@ use crate::common::world::{World, config};
 /// Builds an IKE_SA_INIT request with the given SA payload.
 fn init(sa: Sa, group: Group) -> Message {
     let mut rng = SeededRng::new(5);
-    let header = Header {
-        spi_i: Spi(rng.u64()),
-        spi_r: Spi(0),
-        exchange: ExchangeType::IKE_SA_INIT,
-        initiator: true,
-        response: false,
-        message_id: MessageId(0),
-    };
+    let header = Header::ike_sa_init(Spi(rng.u64()));
     let private = PrivateKey::generate(group, &mut rng);
     Message::new(header).with(sa).with(Ke::new(group, private.public())).with(Nonce::random(&mut rng))
 }
@@ -387,7 +380,7 @@ fn two_clients_behind_one_nat_get_separate_sas() {
 //= test ES-28
 #[test]
 fn esp_is_accepted_with_and_without_udp() {
-    use ipsec::esp::{Arrival, ChildStats, Flow, Install, Origin, Replay, Table};
+    use ipsec::esp::{Arrival, Flow, Install, Origin, Table};
     use ipsec::record::Block;
     use ipsec::types::{Epoch, EspSeq, Segment};
 
@@ -396,18 +389,7 @@ fn esp_is_accepted_with_and_without_udp() {
     let child = record.children[0].clone();
     let (spi_in, mut table) = (child.spi_in, Table::new());
     table.serve(Segment(5), Epoch(1)).unwrap();
-    let install = Install {
-        ike: record.spi,
-        child,
-        path: record.path,
-        routing: Default::default(),
-        rekey_octets: 0,
-        sizing: Default::default(),
-        replay: Replay::Fresh,
-        stats: std::sync::Arc::new(ChildStats::default()),
-        tally: None,
-    };
-    table.install(install, &mut world.rng).unwrap();
+    table.install(Install::new(record.spi, child, record.path), &mut world.rng).unwrap();
     let inner = common::world::inner_packet();
     let mut delivered = Vec::new();
     for udp in [true, false, true, false] {

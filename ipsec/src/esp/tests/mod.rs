@@ -9,7 +9,8 @@ use proptest::prelude::*;
 
 use super::samples::{ipv4, udp};
 use super::*;
-use crate::policy::{AdditionalKe, Network, Selector};
+use crate::policy::{AdditionalKe, Selector};
+use crate::record::samples::net;
 use crate::record::{Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
@@ -29,11 +30,6 @@ struct Endpoint {
     table: Table,
     origin: Origin,
     rng: SeededRng,
-}
-
-fn net(text: &str) -> Selector {
-    let (address, prefix) = text.split_once('/').unwrap();
-    Selector::network(Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() })
 }
 
 fn path() -> Path {
@@ -104,17 +100,7 @@ fn mirror(child: &ChildRecord) -> ChildRecord {
 }
 
 fn install(child: ChildRecord, path: Path) -> Install {
-    Install {
-        ike: IKE,
-        child,
-        path,
-        routing: Default::default(),
-        rekey_octets: 0,
-        sizing: Default::default(),
-        replay: Replay::Fresh,
-        stats: Arc::default(),
-        tally: None,
-    }
+    Install::new(IKE, child, path)
 }
 
 impl Endpoint {
@@ -413,20 +399,12 @@ fn fragments_pass_where_no_port_is_selected() {
     fragment[10..12].copy_from_slice(&sum.to_be_bytes());
     let packet = peer.seal(&fragment).unwrap();
     assert_eq!(us.open(&packet), Ok(fragment.clone()));
-    let dns = |record: ChildRecord, local: bool| {
-        let ports =
-            |selector: &Selector| Selector { protocol: 17, start_port: 53, end_port: 53, ..*selector };
-        let (mut record, own) = (record, |ts: &[Selector]| ts.iter().map(ports).collect::<Vec<_>>());
-        if local {
-            record.local_ts = own(&record.local_ts);
-        } else {
-            record.remote_ts = own(&record.remote_ts);
-        }
-        record
-    };
-    us.install(dns(child(gcm(), 5), true), path());
+    let dns = |selector: &Selector| Selector { protocol: 17, start_port: 53, end_port: 53, ..*selector };
+    let mut only_dns = child(gcm(), 5);
+    only_dns.local_ts = only_dns.local_ts.iter().map(dns).collect();
+    us.install(only_dns.clone(), path());
     let packet = peer.seal(&fragment).unwrap();
     assert_eq!(us.open(&packet), Err(DropReason::Fragment));
-    peer.install(dns(mirror(&child(gcm(), 5)), false), path());
+    peer.install(mirror(&only_dns), path());
     assert_eq!(peer.seal(&fragment), Err(DropReason::Fragment));
 }

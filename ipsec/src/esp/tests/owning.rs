@@ -195,6 +195,11 @@ fn plain_esp_is_accepted_but_does_not_change_path() {
     assert_eq!(*us.table.find(OURS).unwrap().path(), path());
 }
 
+/// Seals a packet and returns its SPI.
+fn used(us: &mut Endpoint) -> u32 {
+    u32::from_be_bytes(us.seal(&down()).unwrap()[..4].try_into().unwrap())
+}
+
 /// Returns the Child SA that a rekey creates to replace `OURS`.
 fn successor(initiator: Side) -> ChildRecord {
     ChildRecord {
@@ -211,10 +216,6 @@ fn successor(initiator: Side) -> ChildRecord {
 #[test]
 fn make_before_break() {
     let new_spi = successor(Side::Us).spi_in;
-    let used = |us: &mut Endpoint| {
-        let packet = us.seal(&down()).unwrap();
-        u32::from_be_bytes(packet[..4].try_into().unwrap())
-    };
     let (old, new) = (PEERS.0, successor(Side::Us).spi_out.0);
     let ready = |initiator| {
         let (mut us, _) = pair(gcm());
@@ -258,10 +259,6 @@ fn outbound_lookup_prefers_longest_prefix_then_newest_sa() {
         established_at: Millis(at),
         remote_ts: vec![net(remote)],
         ..child(gcm(), 9)
-    };
-    let used = |us: &mut Endpoint| {
-        let packet = us.seal(&down()).unwrap();
-        u32::from_be_bytes(packet[..4].try_into().unwrap())
     };
     us.install(other(0x0700_0900, 99, "10.9.0.0/16"), path());
     assert_eq!(used(&mut us), PEERS.0, "newer, but less specific");

@@ -62,14 +62,7 @@ impl Endpoint {
             let reason = Cause::PeerRefused.because("too many COOKIE or INVALID_KE_PAYLOAD responses");
             return self.init_failed(connection, (reason, None), ExchangeResult::PeerRefused, ctx);
         }
-        let header = Header {
-            spi_i: init.spi,
-            spi_r: Spi(0),
-            exchange: ExchangeType::IKE_SA_INIT,
-            initiator: true,
-            response: false,
-            message_id: MessageId(0),
-        };
+        let header = Header::ike_sa_init(init.spi);
         let (local, peer) = (init.request.local, init.request.peer);
         let mut payloads: Payloads = init.cookie.iter().cloned().map(Payload::from).collect();
         payloads.push(negotiate::ike_offer(&connection.ike));

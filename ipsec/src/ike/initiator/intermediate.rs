@@ -128,14 +128,7 @@ impl Intermediate {
 impl Negotiated {
     /// Returns the header of the next request.
     pub fn header(&self, exchange: ExchangeType) -> Header {
-        Header {
-            spi_i: self.spi,
-            spi_r: self.peer_spi,
-            exchange,
-            initiator: true,
-            response: false,
-            message_id: self.next,
-        }
+        Header::initiator_request(self.spi, self.peer_spi, exchange, self.next)
     }
 
     /// Returns the event for the exchange that has just completed.

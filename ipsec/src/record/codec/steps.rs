@@ -147,24 +147,17 @@ impl From<pb::PeerSupports> for PeerSupports {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
     use crate::record::samples;
 
     #[test]
     fn golden_mobility() {
         let record = IkeRecord { mobility: Some(samples::mobility()), ..samples::record(1) };
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: record.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Requested(Box::new(samples::routability())),
-                Step::SetMobility(samples::mobility()),
-                Step::AddIke(Box::new(record)),
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("mobility.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Requested(Box::new(samples::routability())),
+            Step::SetMobility(samples::mobility()),
+            Step::AddIke(Box::new(record)),
+        ];
+        samples::assert_golden_change("mobility.v1.bin", 1, steps);
     }
 
     #[test]
@@ -172,45 +165,27 @@ mod tests {
         let follow_up = Some(Box::new(samples::awaited()));
         let supports = PeerSupports { fragmentation: true, ..PeerSupports::default() };
         let record = IkeRecord { follow_up, peer_supports: supports, ..samples::record(1) };
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: record.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Requested(Box::new(samples::follow_up())),
-                Step::Await(Some(Box::new(samples::awaited()))),
-                Step::Await(None),
-                Step::SetKeys(Box::new(record.keys.clone()), Vec::new()),
-                Step::Authenticated(supports),
-                Step::AddIke(Box::new(record)),
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("follow-up.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Requested(Box::new(samples::follow_up())),
+            Step::Await(Some(Box::new(samples::awaited()))),
+            Step::Await(None),
+            Step::SetKeys(Box::new(record.keys.clone()), Vec::new()),
+            Step::Authenticated(supports),
+            Step::AddIke(Box::new(record)),
+        ];
+        samples::assert_golden_change("follow-up.v1.bin", 1, steps);
     }
 
     #[test]
     fn golden_session_limit() {
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: samples::record(1).spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![Step::LimitSession(Millis(1_700_000_900_000))],
-        };
-        assert_eq!(Change::decode(&golden::same("session-limit.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![Step::LimitSession(Millis(1_700_000_900_000))];
+        samples::assert_golden_change("session-limit.v1.bin", 1, steps);
     }
 
     #[test]
     fn golden_identified() {
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: samples::record(1).spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![Step::Identified(Identity::parse("paris.example.org"))],
-        };
-        assert_eq!(Change::decode(&golden::same("identified.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![Step::Identified(Identity::parse("paris.example.org"))];
+        samples::assert_golden_change("identified.v1.bin", 1, steps);
     }
 
     #[test]
@@ -218,18 +193,12 @@ mod tests {
         let supports = PeerSupports { message_id_sync: true, ..PeerSupports::default() };
         let synchronised = Some(MessageId(77));
         let record = IkeRecord { peer_supports: supports, synchronised, ..samples::record(1) };
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: record.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Synchronised { expected: MessageId(9), next_request: MessageId(8), skip: 1 << 33 },
-                Step::Authenticated(supports),
-                Step::AddIke(Box::new(record)),
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("synchronised.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Synchronised { expected: MessageId(9), next_request: MessageId(8), skip: 1 << 33 },
+            Step::Authenticated(supports),
+            Step::AddIke(Box::new(record)),
+        ];
+        samples::assert_golden_change("synchronised.v1.bin", 1, steps);
     }
 
     #[test]
@@ -240,23 +209,17 @@ mod tests {
             outstanding: Some(samples::authentication()),
             ..samples::record(1)
         };
-        let change = Change {
-            guard: Guard { segment: Segment(1), epoch: Epoch(3), incarnation: Incarnation(9) },
-            spi: connecting.spi,
-            revision: Revision(7),
-            at: Millis(77),
-            steps: vec![
-                Step::Establish(Box::new(connecting)),
-                Step::Authenticated(PeerSupports {
-                    tfc_padding: true,
-                    non_first_fragments: true,
-                    ..PeerSupports::default()
-                }),
-                Step::Requested(Box::new(samples::new_child())),
-                Step::SetPhase(Phase::Closing { why: CloseReason::NotAuthentic }),
-                Step::Remove { why: CloseReason::Refused },
-            ],
-        };
-        assert_eq!(Change::decode(&golden::same("start.v1.bin", &change.encode())), Ok(change));
+        let steps = vec![
+            Step::Establish(Box::new(connecting)),
+            Step::Authenticated(PeerSupports {
+                tfc_padding: true,
+                non_first_fragments: true,
+                ..PeerSupports::default()
+            }),
+            Step::Requested(Box::new(samples::new_child())),
+            Step::SetPhase(Phase::Closing { why: CloseReason::NotAuthentic }),
+            Step::Remove { why: CloseReason::Refused },
+        ];
+        samples::assert_golden_change("start.v1.bin", 1, steps);
     }
 }

@@ -15,14 +15,7 @@ use ipsec::wire::*;
 /// Offset of the body of a message's first payload.
 pub const BODY_AT: usize = IKE_HEADER_LEN + 4;
 
-const HEADER: Header = Header {
-    spi_i: Spi(0x0102_0304_0506_0708),
-    spi_r: Spi(0),
-    exchange: ExchangeType::IKE_SA_INIT,
-    initiator: true,
-    response: false,
-    message_id: MessageId(0),
-};
+const HEADER: Header = Header::ike_sa_init(Spi(0x0102_0304_0506_0708));
 
 /// Returns named, well-formed payloads of every kind.
 pub fn payloads() -> Vec<(&'static str, Payload)> {
