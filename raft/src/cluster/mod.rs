@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Returns a receipt for `change`, which does not depend on the outcome of `commit`. Call it before proposing.
-    pub fn receipt(&self, change: &Change) -> crate::Receipt {
+    pub fn receipt(&self, change: &Change) -> crate::adapter::Receipt {
         self.inner.published.receipts.subscribe(change)
     }
 

@@ -53,11 +53,11 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::pki::{Credentials, PkiError, Subject};
 use crypto::Secret;
 use peers::REMOVED;
 use tokio::sync::watch;
 
+use crate::pki::{Credentials, PkiError, Subject};
 use crate::progress::Transfer;
 use crate::state::{ClusterId, NodeId, State};
 use crate::store::snapshot::{SnapshotFile, Snapshots};

@@ -6,8 +6,7 @@ mod imports;
 
 use std::path::{Path, PathBuf};
 
-use testbed_support::files_below;
-use testbed_support::root;
+use testbed_support::{files_below, root};
 
 /// The folders that hold the crates.
 const CRATES: [&str; 5] = ["crypto", "ipsec", "raft", "node", "testbed"];
@@ -27,6 +26,10 @@ impl Source {
     /// Creates a file of non-test code, as input for a rule's own test.
     fn new(path: &str, text: &str) -> Source {
         Source { path: path.into(), text: text.into(), is_test: false }
+    }
+
+    fn is_in(&self, folder: &str) -> bool {
+        self.path.starts_with(folder)
     }
 
     /// Returns the numbered lines of code, without comments and unit tests.
@@ -83,16 +86,13 @@ type Rule = fn(&Source) -> Vec<String>;
 /// Fails with all violations that the rules find in the workspace.
 fn enforce(rules: &[Rule]) {
     let sources = sources();
-    assert_none(rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect());
-}
-
-fn assert_none(violations: Vec<String>) {
+    let violations: Vec<String> = rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect();
     assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
 }
 
-/// Reports the lines of code that contain one of `words`, if `applies_to` accepts the path of the file.
-fn forbidden(source: &Source, applies_to: impl Fn(&str) -> bool, words: &[&str]) -> Vec<String> {
-    if !applies_to(&source.path) {
+/// Reports the lines of code that contain one of `words`, if the rule `applies` to the file.
+fn forbidden(source: &Source, applies: bool, words: &[&str]) -> Vec<String> {
+    if !applies {
         return Vec::new();
     }
     let found = source.code().flat_map(|(at, line)| {
@@ -103,47 +103,44 @@ fn forbidden(source: &Source, applies_to: impl Fn(&str) -> bool, words: &[&str])
 
 /// Returns whether the line contains `word` other than as part of a longer identifier.
 fn has_word(line: &str, word: &str) -> bool {
-    let part_of_name = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         let after = line[at + word.len()..].chars().next();
-        let longer_before = word.starts_with(part_of_name) && before.is_some_and(part_of_name);
-        let longer_after = word.ends_with(part_of_name) && after.is_some_and(part_of_name);
+        let longer_before = word.starts_with(is_in_name) && before.is_some_and(is_in_name);
+        let longer_after = word.ends_with(is_in_name) && after.is_some_and(is_in_name);
         !longer_before && !longer_after
     })
+}
+
+fn is_in_name(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
 }
 
 const CLOCKS: [&str; 3] = ["Instant", "SystemTime", "std::time"];
 
 fn crypto_is_self_contained(source: &Source) -> Vec<String> {
-    forbidden(
-        source,
-        |path| path.starts_with("crypto/src/"),
-        &["ipsec::", "raft::", "node::", "tokio", "std::net"],
-    )
+    forbidden(source, source.is_in("crypto/src/"), &["ipsec::", "raft::", "node::", "tokio", "std::net"])
 }
 
 fn ipsec_has_no_io_and_no_clock(source: &Source) -> Vec<String> {
     let io = ["tokio", "UdpSocket", "TcpStream", "std::fs", "OsRng", "raft::", "node::", "openraft"];
-    forbidden(source, |path| path.starts_with("ipsec/src/"), &[&io[..], &CLOCKS].concat())
+    forbidden(source, source.is_in("ipsec/src/"), &[&io[..], &CLOCKS].concat())
 }
 
 fn state_is_pure(source: &Source) -> Vec<String> {
     let outside =
         ["openraft", "tokio", "sled", "OsRng", "std::fs", "std::net::UdpSocket", "HashMap", "HashSet"];
-    forbidden(source, |path| path.starts_with("raft/state"), &[&outside[..], &CLOCKS].concat())
+    forbidden(source, source.is_in("raft/state"), &[&outside[..], &CLOCKS].concat())
 }
 
 fn raft_uses_only_ipsec_data(source: &Source) -> Vec<String> {
-    if !source.path.starts_with("raft/") {
+    if !source.is_in("raft/") {
         return Vec::new();
     }
     let allowed = ["record", "types", "policy", "limits", "mutants", "tiny"];
     let violations = source.code().flat_map(|(at, line)| {
         line.match_indices("ipsec::")
-            .filter(|(start, _)| {
-                !line[..*start].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':')
-            })
+            .filter(|(start, _)| !line[..*start].ends_with(|c| is_in_name(c) || c == ':'))
             .filter(|(start, _)| {
                 let rest = &line[start + "ipsec::".len()..];
                 !allowed.iter().any(|module| rest.starts_with(module)) && !rest.starts_with('{')
@@ -156,47 +153,30 @@ fn raft_uses_only_ipsec_data(source: &Source) -> Vec<String> {
 
 /// The node classifies datagrams and counts drops. Only `ipsec` parses their contents.
 fn node_does_not_parse_ike(source: &Source) -> Vec<String> {
-    let parts = [
-        "Message",
-        "Header",
-        "Payload",
-        "Payloads",
-        "Notify",
-        "Sa",
-        "Encrypted",
-        "header",
-        "message",
-        "chain",
-    ];
-    let names: Vec<String> = parts.iter().map(|part| format!("wire::{part}")).collect();
+    let parts = "Message Header Payload Payloads Notify Sa Encrypted header message chain";
+    let names: Vec<String> = parts.split(' ').map(|part| format!("wire::{part}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    forbidden(source, |path| path.starts_with("node/"), &names)
+    forbidden(source, source.is_in("node/"), &names)
 }
 
 /// The only `unsafe` code outside `node_io`: the simulation's libc overrides, which are not part of the product.
 const SIMULATED_LIBC: &str = "testbed/sim/src/libc.rs";
 
 fn unsafe_only_in_io(source: &Source) -> Vec<String> {
-    forbidden(source, |path| !path.starts_with("node/io/") && path != SIMULATED_LIBC, &["unsafe"])
+    forbidden(source, !source.is_in("node/io/") && source.path != SIMULATED_LIBC, &["unsafe"])
 }
 
 /// Other modules, and the daemon's background tasks, receive only the handles that they use.
 fn daemon_type_stays_in_daemon(source: &Source) -> Vec<String> {
-    let allowed = |path: &str| {
-        path.starts_with("node/daemon/src/daemon/") && !path.starts_with("node/daemon/src/daemon/tasks/")
-    };
-    forbidden(source, |path| path.starts_with("node/") && !allowed(path), &["Daemon"])
+    let allowed = source.is_in("node/daemon/src/daemon/") && !source.is_in("node/daemon/src/daemon/tasks/");
+    forbidden(source, source.is_in("node/") && !allowed, &["Daemon"])
 }
 
 fn replies_are_opened_in_one_file(source: &Source) -> Vec<String> {
-    let allowed = |path: &str| path == "raft/src/cluster/mod.rs" || path == "ipsec/src/record/sealed.rs";
+    let allowed = source.path == "raft/src/cluster/mod.rs" || source.path == "ipsec/src/record/sealed.rs";
     // Keys, sockets and files also have `open`, so sealed replies are recognized by their type or variable name.
     let calls = ["Sealed::open", "sealed.open(", "replies.open(", "Sealed::<"];
-    forbidden(
-        source,
-        |path| (path.starts_with("raft/") || path.starts_with("node/")) && !allowed(path),
-        &calls,
-    )
+    forbidden(source, (source.is_in("raft/") || source.is_in("node/")) && !allowed, &calls)
 }
 
 fn files_are_short(source: &Source) -> Vec<String> {
