@@ -23,7 +23,7 @@ pub fn check(samples: &[Sample]) -> Report {
         }
         report.checked += 1;
         if before.digest != sample.digest {
-            report.violations.push(format!(
+            report.add(format!(
                 "at index {} {} has {} and {} has {}",
                 sample.applied, before.node, before.digest, sample.node, sample.digest
             ));

@@ -22,7 +22,7 @@ pub fn check(bursts: &[Burst]) -> Report {
         report.checked += packets;
         let entries = after.saturating_sub(*before);
         if entries * PACKETS_PER_ENTRY > *packets {
-            report.violations.push(format!(
+            report.add(format!(
                 "the log grew by {entries} entries, from {before}, during {packets} unauthenticated packets"
             ));
         }

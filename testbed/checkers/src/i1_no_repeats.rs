@@ -16,7 +16,7 @@ use super::{Report, fingerprint};
 
 /// Processes packets one at a time, so that captures can be large.
 #[derive(Debug, Default)]
-pub struct Checker {
+struct Checker {
     numbers: HashMap<(IpAddr, u32, u32), (usize, u64)>,
     ivs: HashMap<(IpAddr, u32, u64), (usize, u64)>,
     ike_ivs: HashMap<(u64, u64, bool, u64), (usize, u64)>,
@@ -24,16 +24,12 @@ pub struct Checker {
 }
 
 impl Checker {
-    pub fn observe(&mut self, packet: &Packet) {
+    fn observe(&mut self, packet: &Packet) {
         match &packet.payload {
             Payload::Esp(esp) => self.observe_esp(packet.destination, esp, packet.at_us),
             Payload::Ike(message) => self.observe_ike(message, packet.at_us),
             _ => {}
         }
-    }
-
-    pub fn finish(self) -> Report {
-        self.report
     }
 
     fn observe_esp(&mut self, to: IpAddr, esp: &[u8], at_us: u64) {
@@ -44,14 +40,10 @@ impl Checker {
         self.report.checked += 1;
         let print = fingerprint(esp);
         if *self.numbers.entry((to, spi, seq)).or_insert(print) != print {
-            self.report
-                .violations
-                .push(format!("SPI {spi:08x} number {seq} was sent twice, again at {at_us} us"));
+            self.report.add(format!("SPI {spi:08x} number {seq} was sent twice, again at {at_us} us"));
         }
         if *self.ivs.entry((to, spi, iv)).or_insert(print) != print {
-            self.report
-                .violations
-                .push(format!("SPI {spi:08x} IV {iv:016x} was sent twice, again at {at_us} us"));
+            self.report.add(format!("SPI {spi:08x} IV {iv:016x} was sent twice, again at {at_us} us"));
         }
     }
 
@@ -65,7 +57,7 @@ impl Checker {
         let print = fingerprint(message);
         let key = (header.spi_i, header.spi_r, header.from_initiator, iv);
         if *self.ike_ivs.entry(key).or_insert(print) != print {
-            self.report.violations.push(format!(
+            self.report.add(format!(
                 "IKE SA {:016x} IV {iv:016x} was sent twice, again at {at_us} us in message {}",
                 header.spi_i, header.message_id
             ));
@@ -101,7 +93,7 @@ pub fn check(packets: &[Packet]) -> Report {
 pub fn check_except(packets: &[Packet], corrupted: &Corrupted) -> Report {
     let mut checker = Checker::default();
     packets.iter().filter(|packet| !corrupted.contains(packet)).for_each(|packet| checker.observe(packet));
-    checker.finish()
+    checker.report
 }
 
 #[cfg(test)]

@@ -38,8 +38,8 @@ pub fn check(packets: &[Packet], us: IpAddr, grants: &[Grant], slack_us: u64) ->
         let grant =
             of_spi.get(&spi).and_then(|grants| grants.iter().filter(holds).min_by_key(|grant| grant.at_us));
         match grant {
-            None => report.violations.push(format!("SPI {spi:08x} number {seq} lies in no block")),
-            Some(grant) if grant.at_us > packet.at_us + slack_us => report.violations.push(format!(
+            None => report.add(format!("SPI {spi:08x} number {seq} lies in no block")),
+            Some(grant) if grant.at_us > packet.at_us + slack_us => report.add(format!(
                 "SPI {spi:08x} number {seq} was sent {} us before its block was committed",
                 grant.at_us - packet.at_us
             )),
@@ -74,10 +74,7 @@ mod tests {
         ] {
             let report = check(&[made::esp(at_us, spi, seq, 1, b"x")], made::US, &grants, 5);
             assert_eq!(report.checked, 1);
-            match wrong {
-                None => assert_eq!(report.violations, Vec::<String>::new(), "{spi} {seq} {at_us}"),
-                Some(wrong) => assert!(report.violations[0].contains(wrong), "{report:?}"),
-            }
+            report.assert_first(wrong);
         }
     }
 }

@@ -46,11 +46,11 @@ pub fn check(
         let key = (header.spi_i, header.spi_r, header.is_response, header.message_id, header.fragment);
         let print = fingerprint(message);
         if *seen.entry(key).or_insert(print) != print {
-            report.violations.push(format!("message {} of {:016x} changed", header.message_id, header.spi_i));
+            report.add(format!("message {} of {:016x} changed", header.message_id, header.spi_i));
         }
         let commit = commits.get(&(header.spi_i, header.spi_r, header.message_id));
         if let Some(&at_us) = commit.filter(|&&at_us| header.is_response && at_us > packet.at_us + slack_us) {
-            report.violations.push(format!(
+            report.add(format!(
                 "reply {} of {:016x} was sent {} us before its commit",
                 header.message_id,
                 header.spi_i,

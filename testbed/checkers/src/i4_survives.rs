@@ -13,8 +13,8 @@ pub fn check(expected: &[Sa], views: &[View]) -> Report {
         for sa in expected {
             report.checked += 1;
             match view.sas.iter().find(|seen| seen.ike == sa.ike) {
-                None => report.violations.push(format!("{}: {} is gone", view.source, name(sa))),
-                Some(seen) if seen.children != sa.children => report.violations.push(format!(
+                None => report.add(format!("{}: {} is gone", view.source, name(sa))),
+                Some(seen) if seen.children != sa.children => report.add(format!(
                     "{}: the children of {} are {:08x?}, expected {:08x?}",
                     view.source,
                     name(sa),
@@ -53,10 +53,7 @@ mod tests {
         ] {
             let report = check(&expected, &[View::new("edge-1", sas)]);
             assert_eq!(report.checked, 2);
-            match wrong {
-                None => assert_eq!(report.violations, Vec::<String>::new()),
-                Some(wrong) => assert!(report.violations[0].contains(wrong), "{report:?}"),
-            }
+            report.assert_first(wrong);
         }
     }
 }

@@ -38,9 +38,7 @@ pub fn check(packets: &[Packet], us: IpAddr, deleted: &[Deleted], views: &[View]
         };
         report.checked += 1;
         if let Some(&gone_us) = gone_us.filter(|&&gone_us| packet.at_us > gone_us) {
-            report
-                .violations
-                .push(format!("{what} was sent {} us after its deletion", packet.at_us - gone_us));
+            report.add(format!("{what} was sent {} us after its deletion", packet.at_us - gone_us));
         }
     }
     for view in views {
@@ -81,10 +79,7 @@ mod tests {
             (made::esp(99, 256, 5, 5, b"before"), vec![gone.sa.clone()], Some("again")),
         ] {
             let report = check(&[packet], made::US, std::slice::from_ref(&gone), &[View::new("edge-1", sas)]);
-            match wrong {
-                None => assert_eq!(report.violations, Vec::<String>::new()),
-                Some(wrong) => assert!(report.violations[0].contains(wrong), "{report:?}"),
-            }
+            report.assert_first(wrong);
         }
     }
 }

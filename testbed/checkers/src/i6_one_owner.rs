@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use super::Report;
-use super::pcap::{Packet, Payload, esp_header};
+use super::pcap::{AeadHeader, Packet, sent_aead};
 
 /// The period in which one machine sent on one SPI in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,12 +25,8 @@ pub struct SendPeriod {
 /// Returns the send periods, ordered by SPI and epoch.
 pub fn send_periods(packets: &[Packet], us: IpAddr) -> Vec<SendPeriod> {
     let mut found: BTreeMap<(u32, u32, u32), SendPeriod> = BTreeMap::new();
-    for packet in packets.iter().filter(|packet| packet.source == us) {
-        let Payload::Esp(esp) = &packet.payload else { continue };
-        let (Some((spi, _)), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) else {
-            continue;
-        };
-        let (epoch, via, at) = (u32::from_be_bytes([0, high, middle, low]), packet.via, packet.at_us);
+    for (packet, AeadHeader { spi, epoch, .. }) in sent_aead(packets, us) {
+        let (via, at) = (packet.via, packet.at_us);
         let fresh = SendPeriod { spi, epoch, via, first_us: at, last_us: at, packets: 0 };
         let period = found.entry((spi, epoch, via)).or_insert(fresh);
         (period.first_us, period.last_us) = (period.first_us.min(at), period.last_us.max(at));
@@ -48,19 +44,14 @@ pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Re
         Report { checked: periods.iter().map(|period| period.packets).sum(), violations: Vec::new() };
     for (one, other) in periods.iter().zip(periods.iter().skip(1)) {
         if (one.spi, one.epoch) == (other.spi, other.epoch) {
-            report.violations.push(format!(
+            report.add(format!(
                 "SPI {:08x}: epoch {} has two senders, {} and {}",
                 one.spi, one.epoch, one.via, other.via
             ));
         }
     }
     let mut late: HashMap<(u32, u32), Late> = HashMap::new();
-    for packet in packets.iter().filter(|packet| packet.source == us) {
-        let Payload::Esp(esp) = &packet.payload else { continue };
-        let (Some((spi, _)), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) else {
-            continue;
-        };
-        let epoch = u32::from_be_bytes([0, high, middle, low]);
+    for (packet, AeadHeader { spi, epoch, .. }) in sent_aead(packets, us) {
         let newer = periods.iter().filter(|period| period.spi == spi && period.epoch > epoch);
         if let Some(since) =
             newer.map(|period| period.first_us).filter(|&since| since + slack_us < packet.at_us).min()
@@ -71,7 +62,7 @@ pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Re
         }
     }
     for ((spi, epoch), late) in late.into_iter().filter(|(_, late)| late.packets > late_max) {
-        report.violations.push(format!(
+        report.add(format!(
             "SPI {spi:08x}: {} packets of epoch {epoch} after the next one, by up to {:.1} ms",
             late.packets,
             late.longest_us as f64 / 1e3

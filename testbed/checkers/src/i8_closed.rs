@@ -12,7 +12,7 @@ pub fn check_outside(packets: &[Packet], inner: &[Network]) -> Report {
         report.checked += 1;
         let leaks = |ip: IpAddr| inner.iter().any(|network| network.contains(ip));
         if leaks(packet.source) || leaks(packet.destination) {
-            report.violations.push(format!(
+            report.add(format!(
                 "{} -> {} in cleartext at {} us: {:?}",
                 packet.source,
                 packet.destination,
@@ -37,7 +37,7 @@ pub fn check_inside(
         let allowed = leased.contains(&packet.source)
             && protected.iter().any(|network| network.contains(packet.destination));
         if !allowed {
-            report.violations.push(format!("{} -> {} matches no SA", packet.source, packet.destination));
+            report.add(format!("{} -> {} matches no SA", packet.source, packet.destination));
         }
     }
     report

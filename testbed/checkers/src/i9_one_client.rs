@@ -15,7 +15,7 @@ pub fn check(views: &[View]) -> Report {
             report.checked += 1;
             let holder = *holders.entry(ip).or_insert(peer);
             if holder != peer {
-                report.violations.push(format!("{}: {ip} belongs to {holder} and to {peer}", view.source));
+                report.add(format!("{}: {ip} belongs to {holder} and to {peer}", view.source));
             }
         }
     }

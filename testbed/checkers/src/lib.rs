@@ -71,6 +71,19 @@ impl Report {
         let (count, checked) = (self.violations.len(), self.checked);
         Err(Stop::Broken(format!("{invariant}: {count} violations in {checked} packets:\n  {shown}")))
     }
+
+    fn add(&mut self, violation: String) {
+        self.violations.push(violation);
+    }
+
+    /// Asserts that the first violation contains `expected`, or that there is none.
+    #[cfg(test)]
+    fn assert_first(&self, expected: Option<&str>) {
+        match expected {
+            None => assert_eq!(self.violations, Vec::<String>::new()),
+            Some(expected) => assert!(self.violations[0].contains(expected), "{self:?}"),
+        }
+    }
 }
 
 /// An IP prefix, such as `10.99.0.0/16`. Deliberately independent of the type in the code under test.

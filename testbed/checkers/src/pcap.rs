@@ -46,10 +46,7 @@ pub fn read(path: &Path) -> Result<Vec<Packet>> {
 
 /// Calls `use_packet` for each packet, for files too large to hold in memory.
 pub fn for_each(path: &Path, mut use_packet: impl FnMut(Packet) -> Result) -> Result {
-    for_each_frame(path, |frame| match packet(&frame) {
-        Some(packet) => use_packet(packet),
-        None => Ok(()),
-    })
+    for_each_frame(path, |frame| packet(&frame).map_or(Ok(()), &mut use_packet))
 }
 
 /// A raw IP packet, possibly truncated by the capture.
@@ -95,7 +92,7 @@ pub fn for_each_frame(path: &Path, mut use_frame: impl FnMut(Frame<'_>) -> Resul
 fn ip_of(link: u32, frame: &[u8]) -> Result<Option<(u32, &[u8])>> {
     let (via, protocol, head) = match link {
         LINK_ETHERNET => (0, frame.get(12..14), 14),
-        LINK_SLL2 => (frame.get(4..8).map_or(0, |number| be_u32(number, 0)), frame.get(..2), 20),
+        LINK_SLL2 => (field(frame, 4).map_or(0, u32::from_be_bytes), frame.get(..2), 20),
         LINK_RAW => return Ok(Some((0, frame))),
         other => return Err(format!("link type {other}").into()),
     };
@@ -103,8 +100,9 @@ fn ip_of(link: u32, frame: &[u8]) -> Result<Option<(u32, &[u8])>> {
     Ok(frame.get(head..).filter(|_| is_ip).map(|ip| (via, ip)))
 }
 
-fn be_u32(octets: &[u8], at: usize) -> u32 {
-    u32::from_be_bytes([octets[at], octets[at + 1], octets[at + 2], octets[at + 3]])
+/// Returns the `N` octets at offset `at`.
+fn field<const N: usize>(octets: &[u8], at: usize) -> Option<[u8; N]> {
+    octets.get(at..)?.first_chunk().copied()
 }
 
 const LINK_ETHERNET: u32 = 1;
@@ -124,15 +122,15 @@ pub(crate) fn packet(frame: &Frame<'_>) -> Option<Packet> {
     let (source, destination, protocol, payload) = match ip.first()? >> 4 {
         4 => {
             let header = usize::from(ip[0] & 15) * 4;
-            let length = usize::from(u16::from_be_bytes([*ip.get(2)?, *ip.get(3)?]));
-            let later_fragment = u16::from_be_bytes([*ip.get(6)?, *ip.get(7)?]) & 0x1fff != 0;
+            let length = usize::from(u16::from_be_bytes(field(ip, 2)?));
+            let later_fragment = u16::from_be_bytes(field(ip, 6)?) & 0x1fff != 0;
             let source = Ipv4Addr::from(<[u8; 4]>::try_from(ip.get(12..16)?).ok()?);
             let destination = Ipv4Addr::from(<[u8; 4]>::try_from(ip.get(16..20)?).ok()?);
             let payload = if later_fragment { &[] } else { ip.get(header..until(length))? };
             (IpAddr::V4(source), IpAddr::V4(destination), ip[9], payload)
         }
         6 => {
-            let length = usize::from(u16::from_be_bytes([*ip.get(4)?, *ip.get(5)?]));
+            let length = usize::from(u16::from_be_bytes(field(ip, 4)?));
             let source = Ipv6Addr::from(<[u8; 16]>::try_from(ip.get(8..24)?).ok()?);
             let destination = Ipv6Addr::from(<[u8; 16]>::try_from(ip.get(24..40)?).ok()?);
             (IpAddr::V6(source), IpAddr::V6(destination), ip[6], ip.get(40..until(40 + length))?)
@@ -149,7 +147,7 @@ pub(crate) fn packet(frame: &Frame<'_>) -> Option<Packet> {
 
 /// RFC 3948, 2: after the UDP header of port 4500 four zero octets mark IKE; anything else is ESP.
 fn udp(datagram: &[u8]) -> Option<Payload> {
-    let port = |at: usize| Some(u16::from_be_bytes([*datagram.get(at)?, *datagram.get(at + 1)?]));
+    let port = |at: usize| Some(u16::from_be_bytes(field(datagram, at)?));
     let ports = [port(0)?, port(2)?];
     let body = datagram.get(8..)?;
     if ports.contains(&4500) {
@@ -197,13 +195,13 @@ impl IkeHeader {
                     break;
                 }
                 53 => {
-                    fragment = u16::from_be_bytes([*message.get(body)?, *message.get(body + 1)?]);
+                    fragment = u16::from_be_bytes(field(message, body)?);
                     iv = u64_at(body + 4);
                     break;
                 }
                 _ => {}
             }
-            let length = usize::from(u16::from_be_bytes([*message.get(at + 2)?, *message.get(at + 3)?]));
+            let length = usize::from(u16::from_be_bytes(field(message, at + 2)?));
             if length < 4 {
                 return None;
             }
@@ -229,10 +227,28 @@ pub fn esp_header(esp: &[u8]) -> Option<(u32, u32)> {
     Some((word(0)?, word(4)?))
 }
 
+/// The cleartext fields of an ESP packet with an AEAD suite.
+pub(crate) struct AeadHeader {
+    pub spi: u32,
+    pub seq: u32,
+    /// The upper 24 bits of the IV.
+    pub epoch: u32,
+}
+
+/// Returns the ESP packets sent from `us`, read as packets of an AEAD suite.
+pub(crate) fn sent_aead(packets: &[Packet], us: IpAddr) -> impl Iterator<Item = (&Packet, AeadHeader)> {
+    packets.iter().filter(move |packet| packet.source == us).filter_map(|packet| {
+        let Payload::Esp(esp) = &packet.payload else { return None };
+        let ((spi, seq), [high, middle, low]) = (esp_header(esp)?, field(esp, 8)?);
+        Some((packet, AeadHeader { spi, seq, epoch: u32::from_be_bytes([0, high, middle, low]) }))
+    })
+}
+
 #[cfg(test)]
 pub mod made {
     //! Packets for the tests of the checkers.
     use super::*;
+    use crate::i2_within_blocks::Grant;
 
     pub const US: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
     pub const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 10));
@@ -241,6 +257,14 @@ pub mod made {
         let head = [spi.to_be_bytes(), seq.to_be_bytes()].concat();
         let esp = [head, iv.to_be_bytes().to_vec(), body.to_vec()].concat();
         Packet { at_us, source: US, destination: PEER, payload: Payload::Esp(esp), via: 0 }
+    }
+
+    pub fn sent(epoch: u64, seq: u32) -> Packet {
+        esp(1, 256, seq, epoch << 40 | u64::from(seq), b"x")
+    }
+
+    pub fn grant(epoch: u32, first: u64, last: u64) -> Grant {
+        Grant { spi: 256, epoch, first, last, at_us: 1 }
     }
 
     pub fn ike(at_us: u64, exchange: u8, flags: u8, message_id: u32, iv: u64, body: &[u8]) -> Packet {
@@ -261,18 +285,17 @@ pub mod made {
 mod tests {
     use super::*;
 
-    fn file(link: u32, frames: &[Vec<u8>]) -> Vec<u8> {
-        let mut octets = [0xa1b2_c3d4u32, 0x0004_0002, 0, 0, 262_144, link]
-            .iter()
-            .flat_map(|word| word.to_le_bytes())
-            .collect::<Vec<u8>>();
+    fn through_file(link: u32, frames: &[Vec<u8>]) -> Vec<Packet> {
+        let mut octets = [0xa1b2_c3d4u32, 0x0004_0002, 0, 0, 262_144, link].map(u32::to_le_bytes).concat();
         for (number, frame) in frames.iter().enumerate() {
             for word in [number as u32, 5, frame.len() as u32, frame.len() as u32] {
                 octets.extend(word.to_le_bytes());
             }
             octets.extend(frame);
         }
-        octets
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), octets).unwrap();
+        read(file.path()).unwrap()
     }
 
     fn ipv4_udp(port: u16, body: &[u8]) -> Vec<u8> {
@@ -295,19 +318,10 @@ mod tests {
         let esp = [[0, 0, 1, 0], [0, 0, 0, 5], [9; 4]].concat();
         let frames =
             [ipv4_udp(500, &ike), ipv4_udp(4500, &marked), ipv4_udp(4500, &esp), ipv4_udp(4500, &[0xff])];
-        let path = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(path.path(), file(LINK_RAW, &frames)).unwrap();
-        let packets = read(path.path()).unwrap();
+        let packets = through_file(LINK_RAW, &frames);
         let found: Vec<&Payload> = packets.iter().map(|packet| &packet.payload).collect();
-        assert_eq!(
-            found,
-            [
-                &Payload::Ike(ike.clone()),
-                &Payload::Ike(ike.clone()),
-                &Payload::Esp(esp.clone()),
-                &Payload::Keepalive
-            ]
-        );
+        let message = Payload::Ike(ike.clone());
+        assert_eq!(found, [&message, &message, &Payload::Esp(esp.clone()), &Payload::Keepalive]);
         assert_eq!(packets[1].at_us, 1_000_005);
         assert_eq!(esp_header(&esp), Some((256, 5)));
         let header = IkeHeader::read(&ike).unwrap();
@@ -330,10 +344,8 @@ mod tests {
             cooked([8, 6], 7, &[1; 28]),
             cooked([8, 0], 9, &ipv4_udp(4500, &[0xff])),
         ];
-        let path = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(path.path(), file(LINK_SLL2, &frames)).unwrap();
         let found: Vec<(u32, Payload)> =
-            read(path.path()).unwrap().into_iter().map(|packet| (packet.via, packet.payload)).collect();
+            through_file(LINK_SLL2, &frames).into_iter().map(|packet| (packet.via, packet.payload)).collect();
         assert_eq!(found, [(7, Payload::Esp(esp)), (9, Payload::Keepalive)]);
     }
 

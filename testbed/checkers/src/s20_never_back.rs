@@ -15,7 +15,7 @@ pub fn check(history: &[MembersReport], absences: &[Absence]) -> Report {
         report.checked += 1;
         let highest = terms.entry(*id).or_default();
         if term < *highest {
-            report.violations.push(format!("{name} (node {id}) fell from term {highest} to {term}"));
+            report.add(format!("{name} (node {id}) fell from term {highest} to {term}"));
         }
         *highest = term.max(*highest);
     }

@@ -14,7 +14,7 @@ pub fn check(history: &[MembersReport], absences: &[Absence]) -> Report {
         report.checked += 1;
         let name = names.entry(member.id).or_insert(&member.name);
         if *name != member.name {
-            report.violations.push(format!("node {} is {name} and {}", member.id, member.name));
+            report.add(format!("node {} is {name} and {}", member.id, member.name));
         }
     }
     let nodes: BTreeSet<&str> = history.iter().map(|entry| entry.node.as_str()).collect();
@@ -43,33 +43,13 @@ mod tests {
     #[test]
     fn reused_ids_are_detected() {
         let (a, b, new_b) = (("a", 1, 1), ("b", 2, 1), ("b", 9, 1));
+        let after_removal = |last| vec![members_report("a", 1, &[a, b]), members_report("a", 2, &[a]), last];
         for (history, violations) in [
-            (
-                vec![
-                    members_report("a", 1, &[a, b]),
-                    members_report("a", 2, &[a]),
-                    members_report("a", 3, &[a, new_b]),
-                ],
-                0,
-            ),
-            (
-                vec![
-                    members_report("a", 1, &[a, b]),
-                    members_report("a", 2, &[a]),
-                    members_report("a", 3, &[a, b]),
-                ],
-                1,
-            ),
+            (after_removal(members_report("a", 3, &[a, new_b])), 0),
+            (after_removal(members_report("a", 3, &[a, b])), 1),
             (vec![members_report("a", 1, &[a, b]), members_report("c", 2, &[a, ("d", 2, 1)])], 1),
             // Another node may be behind.
-            (
-                vec![
-                    members_report("a", 1, &[a, b]),
-                    members_report("a", 2, &[a]),
-                    members_report("c", 3, &[a, b]),
-                ],
-                0,
-            ),
+            (after_removal(members_report("c", 3, &[a, b])), 0),
         ] {
             assert_eq!(check(&history, &[]).violations.len(), violations, "{history:?}");
         }

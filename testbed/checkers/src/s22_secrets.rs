@@ -72,7 +72,7 @@ impl Search {
             }
             let forms = octets[at..].first_chunk().and_then(|key: &[u8; KEY_LEN]| self.forms.get(key));
             for form in forms.into_iter().flatten().filter(|form| octets[at..].starts_with(&form.octets)) {
-                self.report.violations.push(format!("{} is in {place} at {at}", form.name));
+                self.report.add(format!("{} is in {place} at {at}", form.name));
             }
         }
     }

@@ -27,11 +27,11 @@ pub fn check(packets: &[Packet], us: IpAddr, rekeys: &[Rekey], grace_us: u64, la
     let mut gone: HashMap<u32, u64> = HashMap::new();
     for Rekey { client, gone: replaced, left, at_us } in rekeys {
         if left.len() != 1 {
-            report.violations.push(format!("{client}: {} children are left: {left:08x?}", left.len()));
+            report.add(format!("{client}: {} children are left: {left:08x?}", left.len()));
         }
         for spi in replaced {
             if left.contains(spi) {
-                report.violations.push(format!("{client}: {spi:08x} was replaced but still exists"));
+                report.add(format!("{client}: {spi:08x} was replaced but still exists"));
             }
             // The first report counts: charon lists deleted SAs for a few more seconds.
             gone.entry(*spi).or_insert(*at_us);
@@ -51,7 +51,7 @@ pub fn check(packets: &[Packet], us: IpAddr, rekeys: &[Rekey], grace_us: u64, la
         }
     }
     for (spi, (packets, longest_us)) in late.into_iter().filter(|(_, (packets, _))| *packets > late_max) {
-        report.violations.push(format!(
+        report.add(format!(
             "SPI {spi:08x}: {packets} packets after it was replaced, by up to {} ms",
             longest_us / 1_000
         ));
@@ -82,10 +82,7 @@ mod tests {
         ] {
             let run = |late_max| check(&late, made::US, std::slice::from_ref(&rekey), 10, late_max);
             assert!(run(0).checked > 0);
-            match wrong {
-                None => assert_eq!(run(0).violations, Vec::<String>::new()),
-                Some(wrong) => assert!(run(0).violations[0].contains(wrong), "{:?}", run(0)),
-            }
+            run(0).assert_first(wrong);
             assert_eq!(run(1).violations.is_empty(), rekey.left == [257], "{rekey:?}");
         }
     }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use super::Report;
 use super::i2_within_blocks::Grant;
-use super::pcap::{Packet, Payload, esp_header};
+use super::pcap::{AeadHeader, Packet, sent_aead};
 
 /// The first and last sequence number, by SPI and epoch.
 type Blocks = BTreeMap<(u32, u32), (u64, u64)>;
@@ -23,7 +23,7 @@ pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
     for &Grant { spi, epoch, first, last, .. } in grants.iter().filter(|grant| grant.first <= grant.last) {
         let block = blocks.entry((spi, epoch)).or_insert((first, last));
         if block.0 != first {
-            report.violations.push(format!(
+            report.add(format!(
                 "SPI {spi:08x}: the block of epoch {epoch} begins at {} and at {first}",
                 block.0
             ));
@@ -32,23 +32,16 @@ pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
     }
     for ((&(spi, old), earlier), (&(next, new), later)) in blocks.iter().zip(blocks.iter().skip(1)) {
         if spi == next && later.0 <= earlier.1 {
-            report.violations.push(format!(
+            report.add(format!(
                 "SPI {spi:08x}: epoch {new} begins at {}, and epoch {old} has numbers up to {}",
                 later.0, earlier.1
             ));
         }
     }
-    for packet in packets.iter().filter(|packet| packet.source == us) {
-        let Payload::Esp(esp) = &packet.payload else { continue };
-        let (Some((spi, seq)), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) else {
-            continue;
-        };
-        let epoch = u32::from_be_bytes([0, high, middle, low]);
+    for (_, AeadHeader { spi, seq, epoch }) in sent_aead(packets, us) {
         report.checked += 1;
         if !blocks.get(&(spi, epoch)).is_some_and(|(first, last)| (*first..=*last).contains(&seq.into())) {
-            report
-                .violations
-                .push(format!("SPI {spi:08x} number {seq} is outside the block of epoch {epoch}"));
+            report.add(format!("SPI {spi:08x} number {seq} is outside the block of epoch {epoch}"));
         }
     }
     report
@@ -56,16 +49,8 @@ pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use super::super::pcap::made;
+    use super::super::pcap::made::{self, grant, sent};
     use super::*;
-
-    fn grant(epoch: u32, first: u64, last: u64) -> Grant {
-        Grant { spi: 256, epoch, first, last, at_us: 1 }
-    }
-
-    fn sent(epoch: u64, seq: u32) -> Packet {
-        made::esp(1, 256, seq, epoch << 40 | u64::from(seq), b"x")
-    }
 
     #[test]
     fn valid_blocks_pass() {

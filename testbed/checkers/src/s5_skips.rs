@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use super::Report;
 use super::i2_within_blocks::Grant;
-use super::pcap::{Packet, Payload, esp_header};
+use super::pcap::{Packet, sent_aead};
 
 /// Blocks that an owner may leave unused: half of the current one, the next, and one more if a late grant made it
 /// repeat its request.
@@ -28,13 +28,7 @@ const REKEYED_BEFORE: u32 = 3 << 30;
 pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
     let blocks = largest_blocks(grants);
     // The epoch, by SPI and sequence number.
-    let mut sent: BTreeMap<(u32, u32), u32> = BTreeMap::new();
-    for packet in packets.iter().filter(|packet| packet.source == us) {
-        let Payload::Esp(esp) = &packet.payload else { continue };
-        if let (Some(place), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) {
-            sent.insert(place, u32::from_be_bytes([0, high, middle, low]));
-        }
-    }
+    let sent: BTreeMap<_, _> = sent_aead(packets, us).map(|(_, it)| ((it.spi, it.seq), it.epoch)).collect();
     let mut report = Report { checked: sent.len() as u64, ..Report::default() };
     for ((&(spi, seq), &old), (&(next_spi, next), &new)) in sent.iter().zip(sent.iter().skip(1)) {
         let skipped = u64::from(next.saturating_sub(seq)).saturating_sub(1);
@@ -44,7 +38,7 @@ pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
         let changes = u64::from(new.saturating_sub(old)).max(1);
         let most = blocks.get(&spi).copied().unwrap_or(0) * UNUSED_BLOCKS_MAX * changes;
         if skipped > most {
-            report.violations.push(format!(
+            report.add(format!(
                 "SPI {spi:08x}: {skipped} numbers are skipped after {seq}, from epoch {old} to {new}; \
                  the limit is {most}"
             ));
@@ -79,16 +73,8 @@ fn largest_blocks(grants: &[Grant]) -> HashMap<u32, u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::pcap::made;
+    use super::super::pcap::made::{self, grant, sent};
     use super::*;
-
-    fn grant(epoch: u32, first: u64, last: u64) -> Grant {
-        Grant { spi: 256, epoch, first, last, at_us: 1 }
-    }
-
-    fn sent(epoch: u64, seq: u32) -> Packet {
-        made::esp(1, 256, seq, epoch << 40 | u64::from(seq), b"x")
-    }
 
     #[test]
     fn each_extension_counts_as_one_block() {
@@ -112,13 +98,8 @@ mod tests {
         ] {
             let report = check(&grants, &packets, made::US);
             assert!(report.checked > 0);
-            match wrong {
-                None => assert_eq!(report.violations, Vec::<String>::new()),
-                Some(wrong) => {
-                    assert_eq!(report.violations.len(), 1, "{report:?}");
-                    assert!(report.violations[0].contains(wrong), "{report:?}");
-                }
-            }
+            assert!(report.violations.len() <= 1, "{report:?}");
+            report.assert_first(wrong);
         }
     }
 }

@@ -45,7 +45,7 @@ pub fn check(packets: &[Packet], us: IpAddr) -> Report {
                 .then(|| format!("is a request that follows {last_request}"))
         };
         if let Some(wrong) = wrong {
-            report.violations.push(format!("message {id} of {spi_i:016x} {wrong}"));
+            report.add(format!("message {id} of {spi_i:016x} {wrong}"));
         }
     }
     report
@@ -78,10 +78,7 @@ mod tests {
             (vec![theirs(8), ours(REPLY, 8), ours(REPLY, 9)], Some("without a request")),
         ] {
             let report = check(&packets, made::US);
-            match wrong {
-                None => assert_eq!(report.violations, Vec::<String>::new()),
-                Some(wrong) => assert!(report.violations[0].contains(wrong), "{report:?}"),
-            }
+            report.assert_first(wrong);
         }
     }
 }

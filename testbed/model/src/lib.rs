@@ -65,10 +65,7 @@ pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
     let ownerships = ownerships(extent).into_iter().map(|(name, bounds)| {
         report::explore(name, bounds.to_string(), Ownership { without: None, bounds, named: false })
     });
-    let changes = match extent {
-        Extent::Small => 1,
-        Extent::Full => 2,
-    };
+    let changes = if extent == Extent::Full { 2 } else { 1 };
     let memberships = (1..=changes).map(|changes| {
         let bounds = membership::Bounds { changes };
         report::explore("membership", bounds.to_string(), Membership { without: None, bounds })
@@ -148,12 +145,8 @@ pub fn run(extent: Extent) -> bool {
 }
 
 fn takeovers(extent: Extent) -> Vec<(&'static str, takeover::Bounds)> {
-    let base =
-        takeover::Bounds { epochs: 3, restarts: 0, unfences: 1, moves: false, elections: 0, pauses: false };
-    let restarts = match extent {
-        Extent::Small => 1,
-        Extent::Full => 2,
-    };
+    let base = takeover::Bounds { epochs: 3, unfences: 1, ..Default::default() };
+    let restarts = if extent == Extent::Full { 2 } else { 1 };
     vec![
         ("takeover", takeover::Bounds { restarts, ..base }),
         ("takeover", takeover::Bounds { moves: true, restarts: restarts - 1, ..base }),
@@ -163,23 +156,12 @@ fn takeovers(extent: Extent) -> Vec<(&'static str, takeover::Bounds)> {
 }
 
 fn moves(extent: Extent) -> [moves::Bounds; 2] {
-    let epochs = match extent {
-        Extent::Small => 3,
-        Extent::Full => 4,
-    };
+    let epochs = if extent == Extent::Full { 4 } else { 3 };
     [false, true].map(|broadcast| moves::Bounds { epochs, crashes: if broadcast { 0 } else { 1 }, broadcast })
 }
 
 fn ownerships(extent: Extent) -> Vec<(&'static str, ownership::Bounds)> {
-    let none = ownership::Bounds {
-        segments: 2,
-        epochs: 3,
-        restarts: 0,
-        sends: false,
-        reserves: 0,
-        revisions: 0,
-        decisions: 0,
-    };
+    let none = ownership::Bounds { segments: 2, epochs: 3, ..Default::default() };
     let numbers = ownership::Bounds { sends: true, ..none };
     let records = ownership::Bounds { revisions: 1, decisions: 2, ..none };
     let one = |bounds: ownership::Bounds| ownership::Bounds { segments: 1, ..bounds };

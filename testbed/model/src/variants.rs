@@ -3,6 +3,7 @@
 //! A model is correct with all rules. A variant disables one, and must then violate the property listed with it: a rule
 //! that can be disabled without effect is either unnecessary or not modelled.
 
+use super::takeover::SILENT;
 use super::{moves, numbers, records, recover, restore, takeover};
 
 /// One rule of the protocol.
@@ -84,85 +85,49 @@ const fn variant(without: Rule, instead: &'static str, breaks: &'static str) -> 
 }
 
 pub const OF_TAKEOVER: [Variant; 15] = [
-    variant(
-        Rule::LeaseFromSending,
-        "the lease is counted from the receipt of the acknowledgement",
-        takeover::SILENT,
-    ),
-    variant(
-        Rule::LeaseFromMajority,
-        "the lease comes from the leader: a stale one extends it",
-        takeover::SILENT,
-    ),
+    variant(Rule::LeaseFromSending, "the lease is counted from the receipt of the acknowledgement", SILENT),
+    variant(Rule::LeaseFromMajority, "the lease comes from the leader: a stale one extends it", SILENT),
     variant(
         Rule::LeaseFromMajority,
         "the lease comes from the leader: an election interrupts it",
         takeover::NOT_SILENCED,
     ),
-    variant(Rule::LeaderWaits, "the leader does not wait after the fence grants", takeover::SILENT),
-    variant(Rule::GranterNamed, "Assign does not name the granting voters' incarnations", takeover::SILENT),
-    variant(Rule::OwnerNamed, "Assign does not name the fenced incarnation", takeover::SILENT),
+    variant(Rule::LeaderWaits, "the leader does not wait after the fence grants", SILENT),
+    variant(Rule::GranterNamed, "Assign does not name the granting voters' incarnations", SILENT),
+    variant(Rule::OwnerNamed, "Assign does not name the fenced incarnation", SILENT),
     variant(
         Rule::ExitNamesIncarnation,
         "a node that was seen to exit counts as down after its restart",
-        takeover::SILENT,
+        SILENT,
     ),
     variant(
         Rule::GenerationNamed,
         "Assign does not name the fence generation: an unfence does not stop it",
-        takeover::SILENT,
+        SILENT,
     ),
-    variant(Rule::NewestFenceStays, "a late request replaces a newer fence", takeover::SILENT),
-    variant(Rule::FenceOutlivesAssign, "a fence ends when an Assign is applied", takeover::SILENT),
-    variant(
-        Rule::UptimeBoundsAckAge,
-        "a restarted voter reports that it never acknowledged",
-        takeover::SILENT,
-    ),
-    variant(Rule::OwnFenceIgnored, "the owner's own fence grant counts", takeover::SILENT),
-    variant(
-        Rule::OwnerAppliedLosses,
-        "an owner that has not applied a loss is acknowledged",
-        takeover::SILENT,
-    ),
-    variant(
-        Rule::CommittedFirst,
-        "a voter acknowledges before its incarnation is committed",
-        takeover::SILENT,
-    ),
-    variant(Rule::ClosedStaysClosed, "a segment closed for a move is reopened", takeover::SILENT),
+    variant(Rule::NewestFenceStays, "a late request replaces a newer fence", SILENT),
+    variant(Rule::FenceOutlivesAssign, "a fence ends when an Assign is applied", SILENT),
+    variant(Rule::UptimeBoundsAckAge, "a restarted voter reports that it never acknowledged", SILENT),
+    variant(Rule::OwnFenceIgnored, "the owner's own fence grant counts", SILENT),
+    variant(Rule::OwnerAppliedLosses, "an owner that has not applied a loss is acknowledged", SILENT),
+    variant(Rule::CommittedFirst, "a voter acknowledges before its incarnation is committed", SILENT),
+    variant(Rule::ClosedStaysClosed, "a segment closed for a move is reopened", SILENT),
 ];
 
 pub const OF_MEMBERSHIP: [Variant; 9] = [
-    variant(
-        Rule::VotersInClaim,
-        "a voter acknowledges an owner that uses an older membership",
-        takeover::SILENT,
-    ),
-    variant(Rule::VotersAcknowledge, "an acknowledgement from a former voter counts", takeover::SILENT),
-    variant(Rule::VotersGrantFence, "a fence grant from a former voter counts", takeover::SILENT),
-    variant(Rule::VotersSettled, "the leader does not wait after a change of voters", takeover::SILENT),
-    variant(
-        Rule::VotersNamed,
-        "Assign does not name the voters whose fence grants were counted",
-        takeover::SILENT,
-    ),
-    variant(Rule::LeaseFromEachSet, "a majority of the old voters is enough for a lease", takeover::SILENT),
-    variant(
-        Rule::FencesFromEachSet,
-        "fence grants from a majority of the old voters are enough",
-        takeover::SILENT,
-    ),
+    variant(Rule::VotersInClaim, "a voter acknowledges an owner that uses an older membership", SILENT),
+    variant(Rule::VotersAcknowledge, "an acknowledgement from a former voter counts", SILENT),
+    variant(Rule::VotersGrantFence, "a fence grant from a former voter counts", SILENT),
+    variant(Rule::VotersSettled, "the leader does not wait after a change of voters", SILENT),
+    variant(Rule::VotersNamed, "Assign does not name the voters whose fence grants were counted", SILENT),
+    variant(Rule::LeaseFromEachSet, "a majority of the old voters is enough for a lease", SILENT),
+    variant(Rule::FencesFromEachSet, "fence grants from a majority of the old voters are enough", SILENT),
     variant(
         Rule::FreshId,
         "a node that returns under an old name keeps the ID but has lost its fence",
-        takeover::SILENT,
+        SILENT,
     ),
-    variant(
-        Rule::AppliedBeforeVoters,
-        "an owner uses the new voters before it applies its loss",
-        takeover::SILENT,
-    ),
+    variant(Rule::AppliedBeforeVoters, "an owner uses the new voters before it applies its loss", SILENT),
 ];
 
 pub const OF_MOVES: [Variant; 3] = [
@@ -189,46 +154,25 @@ pub const OF_OWNERSHIP: [Variant; 5] = [
     variant(Rule::ReplyAfterCommit, "a reply is sent before its commit", records::REPLY_COMMITTED),
 ];
 
+const fn repeats_number(without: Rule, instead: &'static str) -> Variant {
+    variant(without, instead, restore::NUMBERS_ONCE)
+}
+
 pub const OF_RESTORE: [Variant; 13] = [
-    variant(Rule::MarkOutsideDisk, "the mark is restored with the disk", restore::NUMBERS_ONCE),
-    variant(Rule::VoteFromMark, "a restored node forgets the vote in its mark", restore::NUMBERS_ONCE),
-    variant(Rule::LeadershipEndsAtStart, "a restored leader keeps leading", restore::NUMBERS_ONCE),
-    variant(
-        Rule::CandidateJoined,
-        "a node campaigns in an era that it has not joined",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(
-        Rule::CandidateIntact,
-        "a node campaigns while its log ends before its mark",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(Rule::VoterJoined, "a node votes in an era that it has not joined", restore::NUMBERS_ONCE),
-    variant(
-        Rule::RequestReachesMark,
-        "a voter compares a vote request with its log but not its mark",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(
-        Rule::FollowerJoined,
-        "a node acknowledges a leader of an era that it has not joined",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(
-        Rule::LeaderConfirmed,
-        "a node joins a leader that no majority has confirmed",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(
-        Rule::MarkFromLeader,
-        "a joining node takes its own last entry as its mark",
-        restore::NUMBERS_ONCE,
-    ),
-    variant(Rule::EraUnique, "an era is founded twice", restore::NUMBERS_ONCE),
-    variant(
+    repeats_number(Rule::MarkOutsideDisk, "the mark is restored with the disk"),
+    repeats_number(Rule::VoteFromMark, "a restored node forgets the vote in its mark"),
+    repeats_number(Rule::LeadershipEndsAtStart, "a restored leader keeps leading"),
+    repeats_number(Rule::CandidateJoined, "a node campaigns in an era that it has not joined"),
+    repeats_number(Rule::CandidateIntact, "a node campaigns while its log ends before its mark"),
+    repeats_number(Rule::VoterJoined, "a node votes in an era that it has not joined"),
+    repeats_number(Rule::RequestReachesMark, "a voter compares a vote request with its log but not its mark"),
+    repeats_number(Rule::FollowerJoined, "a node acknowledges a leader of an era that it has not joined"),
+    repeats_number(Rule::LeaderConfirmed, "a node joins a leader that no majority has confirmed"),
+    repeats_number(Rule::MarkFromLeader, "a joining node takes its own last entry as its mark"),
+    repeats_number(Rule::EraUnique, "an era is founded twice"),
+    repeats_number(
         Rule::RequestEndsWithLink,
         "a founding vote request is delivered after the voter's reboot",
-        restore::NUMBERS_ONCE,
     ),
     variant(
         Rule::DivergedLogWiped,

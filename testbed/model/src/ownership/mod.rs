@@ -26,7 +26,7 @@ use super::records::{self, Decision, REVISIONS_MAX};
 use super::variants::Rule;
 
 /// The bounds of the exploration.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Bounds {
     pub segments: usize,
     pub epochs: u8,

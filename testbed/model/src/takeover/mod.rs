@@ -36,7 +36,7 @@ pub const SILENT: &str = "I6  no older owner may write once a newer one is commi
 pub const NOT_SILENCED: &str = "an unfenced owner that reaches a majority holds its lease";
 
 /// The bounds of the exploration.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Bounds {
     pub epochs: u8,
     pub restarts: u8,
