@@ -35,17 +35,23 @@ use super::version::{Cluster, supported_version, unsupported_version_message};
 pub(super) use crate::proto::snapshot as pb;
 
 /// The reason why a snapshot cannot be decoded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    Io(io::Error),
-    Decode(DecodeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
     /// The records are truncated, out of order, or continue after the end record.
+    #[error("the snapshot is truncated or out of order")]
     Incomplete,
     /// The state violates the named invariant.
+    #[error("the snapshot has {0}")]
     Invalid(&'static str),
     /// The decoded state differs from the one that was written.
+    #[error("the snapshot does not match its digest")]
     DigestMismatch,
     /// This binary does not support the snapshot's cluster version.
+    #[error("{}", unsupported_version_message(*.0))]
     Version(u32),
 }
 
@@ -510,30 +516,3 @@ impl From<pb::Cookies> for Cookies {
         }
     }
 }
-
-impl From<io::Error> for SnapshotError {
-    fn from(error: io::Error) -> Self {
-        SnapshotError::Io(error)
-    }
-}
-
-impl From<DecodeError> for SnapshotError {
-    fn from(error: DecodeError) -> Self {
-        SnapshotError::Decode(error)
-    }
-}
-
-impl std::fmt::Display for SnapshotError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SnapshotError::Io(error) => error.fmt(f),
-            SnapshotError::Decode(error) => error.fmt(f),
-            SnapshotError::Incomplete => f.write_str("the snapshot is truncated or out of order"),
-            SnapshotError::Invalid(what) => write!(f, "the snapshot has {what}"),
-            SnapshotError::DigestMismatch => f.write_str("the snapshot does not match its digest"),
-            SnapshotError::Version(version) => f.write_str(&unsupported_version_message(*version)),
-        }
-    }
-}
-
-impl std::error::Error for SnapshotError {}

@@ -26,9 +26,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             Step::SetPhase(Phase::Closing { why: CloseReason::Terminated }),
         ],
     };
-    let Command::Assign(assign) = assign(vec![(SEG, Epoch(2)), (Segment(255), Epoch(0))], A, RUN_A) else {
-        panic!("an assignment")
-    };
+    let assign = assignment(vec![(SEG, Epoch(2)), (Segment(255), Epoch(0))], A, RUN_A);
     let takeover = Takeover {
         from: Owner { node: NodeId(5), incarnation: RUN_B },
         fence_generation: 2,
@@ -76,9 +74,8 @@ fn world() -> World {
     let (mut world, b) = World::with_b();
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.99.0.1", "2001:db8::1"]);
     world.establish(spi(SEG, 2), child_spi(SEG, 2), "bob@example.org", &["10.99.0.2"]);
-    let command = world.sa(spi(SEG, 2), vec![Step::Remove { why: CloseReason::PeerDeleted }]);
-    world.apply_ok(command);
-    let Command::Assign(plain) = assign(vec![(SEG, Epoch(1))], b, RUN_B) else { panic!("an assignment") };
+    world.apply_ok(world.sa(spi(SEG, 2), vec![Step::Remove { why: CloseReason::PeerDeleted }]));
+    let plain = assignment(vec![(SEG, Epoch(1))], b, RUN_B);
     let from = Owner { node: A, incarnation: RUN_A };
     let takeover =
         Takeover { from, fence_generation: 0, granters: vec![(b, RUN_B)], voters: None, silent_ms: 57 };
@@ -106,9 +103,7 @@ fn golden_commands() {
 #[test]
 fn golden_snapshot() {
     let state = world().state;
-    let mut now = Vec::new();
-    state.encode_snapshot(&mut now).expect("writing to a Vec cannot fail");
-    let bytes = golden::same("snapshot.v1.bin", &now);
+    let bytes = golden::same("snapshot.v1.bin", &encoded_snapshot(&state));
     let old = State::decode_snapshot(&mut bytes.as_slice()).expect("an old snapshot decodes");
     assert_eq!(old.digest(), state.digest());
     assert_eq!(old.applied(), state.applied());

@@ -21,8 +21,7 @@ fn never_busy(_: IpAddr) -> bool {
 }
 
 fn delete_sa(world: &mut World, spi: Spi) {
-    let command = world.sa(spi, vec![Step::Remove { why: CloseReason::PeerDeleted }]);
-    world.apply_ok(command);
+    world.apply_ok(world.sa(spi, vec![Step::Remove { why: CloseReason::PeerDeleted }]));
 }
 
 #[test]

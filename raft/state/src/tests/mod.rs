@@ -70,6 +70,14 @@ impl World {
         (world, b)
     }
 
+    /// Like `new`, at cluster version 2. The node has restarted as `RUN_B`, which orphaned its segments.
+    fn upgraded() -> World {
+        let mut world = World::new();
+        world.apply_ok(start_supporting(2, RUN_A, A, RUN_B));
+        world.apply_ok(Command::SetClusterVersion(2));
+        world
+    }
+
     fn apply(&mut self, command: Command) -> Outcome {
         self.index += 1;
         let before = self.state.digest();
@@ -138,6 +146,16 @@ impl World {
     }
 }
 
+fn encoded_snapshot(state: &State) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
+    bytes
+}
+
+fn through_snapshot(state: &State) -> State {
+    State::decode_snapshot(&mut encoded_snapshot(state).as_slice()).expect("the snapshot decodes")
+}
+
 fn create() -> Command {
     Command::CreateCluster(CreateCluster {
         name: "bridge".into(),
@@ -178,21 +196,21 @@ fn token(it: TokenUse, role: Suffrage, uses: u32, expires_at: u64) -> Command {
 }
 
 fn start_after(expected: Incarnation, node: NodeId, incarnation: Incarnation) -> Command {
-    let NewMember { address, software, max_version, .. } = new_member("");
-    let start = ProcessStart { incarnation, address, software, max_version, at: Millis(3) };
+    start_supporting(1, expected, node, incarnation)
+}
+
+fn start_supporting(max_version: u32, expected: Incarnation, node: NodeId, run: Incarnation) -> Command {
+    let NewMember { address, software, .. } = new_member("");
+    let start = ProcessStart { incarnation: run, address, software, max_version, at: Millis(3) };
     Command::Incarnate { node, expected, start }
 }
 
 fn assign(segments: Vec<(Segment, Epoch)>, to: NodeId, incarnation: Incarnation) -> Command {
-    Command::Assign(Assign {
-        segments,
-        to,
-        incarnation,
-        standby: None,
-        cause: Cause::Created,
-        at: Millis(4),
-        takeover: None,
-    })
+    Command::Assign(assignment(segments, to, incarnation))
+}
+
+fn assignment(segments: Vec<(Segment, Epoch)>, to: NodeId, incarnation: Incarnation) -> Assign {
+    Assign { segments, to, incarnation, standby: None, cause: Cause::Created, at: Millis(4), takeover: None }
 }
 
 fn configure(expected_revision: u64, toml: &str) -> Command {

@@ -16,6 +16,7 @@ type Pick = (u8, u8, u8);
 const SEGMENTS: [Segment; 3] = [Segment(0), SEG, Segment(255)];
 
 /// A `World` and every sequence number that was ever granted.
+#[derive(Default)]
 struct History {
     world: World,
     nodes: Vec<NodeId>,
@@ -38,15 +39,7 @@ fn maybe_strict(spi_in: ChildSpi) -> ChildRecord {
 impl History {
     fn new() -> History {
         let (world, b) = World::with_b();
-        History {
-            world,
-            nodes: vec![A, b],
-            next_run: 0x1000,
-            next_spi: 1,
-            granted: BTreeMap::new(),
-            claimed: BTreeMap::new(),
-            ended: Vec::new(),
-        }
+        History { world, nodes: vec![A, b], next_run: 0x1000, next_spi: 1, ..History::default() }
     }
 
     fn step(&mut self, (action, target, variant): Pick) {
@@ -198,15 +191,7 @@ impl History {
             .collect();
         let standby = self.nodes.get(usize::from(variant) % 3).copied();
         let cause = Cause::NodeSilent;
-        Command::Assign(Assign {
-            segments,
-            to: node,
-            incarnation: running,
-            standby,
-            cause,
-            at: Millis(9),
-            takeover: None,
-        })
+        Command::Assign(Assign { standby, cause, at: Millis(9), ..assignment(segments, node, running) })
     }
 
     fn establish(&mut self, segment: Segment, target: u8, variant: u8) -> Command {
@@ -294,9 +279,7 @@ proptest! {
             before = now;
         }
         let state = &history.world.state;
-        let mut octets = Vec::new();
-        state.encode_snapshot(&mut octets).unwrap();
-        let mut again = State::decode_snapshot(&mut octets.as_slice()).unwrap();
+        let mut again = through_snapshot(state);
         prop_assert_eq!(again.digest(), state.digest());
         prop_assert_eq!(again.applied(), state.applied());
         // The restored replica behaves like the others.
@@ -331,8 +314,7 @@ fn corrupt_snapshots_are_rejected() {
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.99.0.1"]);
     world.apply_ok(configure(0, "version = 1"));
     world.apply_ok(rotate(0, 1));
-    let mut octets = Vec::new();
-    world.state.encode_snapshot(&mut octets).unwrap();
+    let octets = encoded_snapshot(&world.state);
     assert_eq!(State::decode_snapshot(&mut octets.as_slice()).unwrap().digest(), world.state.digest());
     // The digest excludes the applied index; the store's checksum covers it.
     let header = 4 + usize::from(octets[3]);

@@ -109,10 +109,7 @@ fn incarnations_are_unique_across_nodes() {
 #[test]
 fn invalid_assignments_are_refused() {
     let (mut world, b) = World::with_b();
-    let with_standby = |standby| {
-        let Command::Assign(assign) = assign(seg_at_epoch(1), b, RUN_B) else { panic!() };
-        Command::Assign(Assign { standby, ..assign })
-    };
+    let with_standby = |standby| Command::Assign(Assign { standby, ..assignment(seg_at_epoch(1), b, RUN_B) });
     let twice = vec![(SEG, Epoch(1)), (SEG, Epoch(1))];
     let unsorted = vec![(Segment(9), Epoch(1)), (SEG, Epoch(1))];
     let changed = |current| Refusal::EpochChanged { segment: SEG, current: Epoch(current) };
@@ -233,8 +230,7 @@ fn new_owner_starts_above_committed_claim() {
     // The proposer's value is ignored: a new Child SA always starts with the initial claim.
     let claimed = Some(Claimed { floor: EspSeq(7), ceiling: EspSeq(u64::MAX) });
     established.children = vec![ChildRecord { claimed, ..a_child(child) }];
-    let establish = world.sa(ike, vec![Step::Establish(Box::new(established))]);
-    world.apply_ok(establish);
+    world.apply_ok(world.sa(ike, vec![Step::Establish(Box::new(established))]));
     let claimed = |world: &World| {
         let Claimed { floor, ceiling } = world.state.find_child(child).unwrap().1.claimed.unwrap();
         (floor.0, ceiling.0)
@@ -266,19 +262,13 @@ fn reserve_skips_missing_child_sas() {
     let mut world = World::new();
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &[]);
     world.establish(spi(SEG, 2), child_spi(SEG, 2), "bob", &[]);
-    let requested = |ike, child, count| BlockRequest {
+    let requested = |(ike, child, count)| BlockRequest {
         ike: spi(SEG, ike),
         child: child_spi(SEG, child),
         count,
         upto: EspSeq(0),
     };
-    let children = vec![
-        requested(1, 1, 7),
-        requested(1, 9, 7),
-        requested(1, 2, 7),
-        requested(3, 3, 7),
-        requested(2, 2, 0),
-    ];
+    let children = [(1, 1, 7), (1, 9, 7), (1, 2, 7), (3, 3, 7), (2, 2, 0)].map(requested).into();
     let command = Command::Reserve(Reserve { guard: world.guard(SEG), children });
     let outcome = world.apply(command);
     let Ok(Effect::Reserved(reserved)) = outcome.result else { panic!() };
@@ -358,7 +348,7 @@ fn take_over(
     fence_generation: u64,
     granters: &[(NodeId, Incarnation)],
 ) -> Command {
-    let Command::Assign(plain) = assign(seg_at_epoch(epoch), to, incarnation) else { panic!() };
+    let plain = assignment(seg_at_epoch(epoch), to, incarnation);
     let from = Owner { node: from, incarnation: run };
     let takeover =
         Some(Takeover { from, fence_generation, granters: granters.to_vec(), voters: None, silent_ms: 57 });
@@ -369,16 +359,15 @@ fn take_over(
 fn takeover_is_refused_if_preconditions_changed() {
     let (mut world, b) = World::with_b();
     let Effect::Joined(c) = world.apply_ok(add("c")) else { panic!() };
-    let run_c = Incarnation(0xc1);
-    world.apply_ok(start_after(NONE, c, run_c));
-    let (a, b, c) = ((A, RUN_A), (b, RUN_B), (c, run_c));
+    world.apply_ok(start_after(NONE, c, RUN_C));
+    let (a, b, c) = ((A, RUN_A), (b, RUN_B), (c, RUN_C));
     for (command, refusal) in [
         (take_over(1, a, b, 1, &[b, c]), Refusal::FenceGenerationChanged { current: 0 }),
         (take_over(1, (A, RUN_B), b, 0, &[b, c]), Refusal::NotRunning),
         (take_over(1, (NodeId(999), RUN_A), b, 0, &[b, c]), Refusal::UnknownNode),
         (take_over(1, c, b, 0, &[b]), Refusal::WrongSegmentState { segment: SEG }),
         (take_over(1, a, b, 0, &[b, (c.0, RUN_A)]), Refusal::FenceGrantLost { node: c.0 }),
-        (take_over(1, a, b, 0, &[b, (NodeId(999), run_c)]), Refusal::FenceGrantLost { node: NodeId(999) }),
+        (take_over(1, a, b, 0, &[b, (NodeId(999), RUN_C)]), Refusal::FenceGrantLost { node: NodeId(999) }),
         (take_over(1, a, b, 0, &[a, b]), Refusal::FenceGrantLost { node: A }),
         (take_over(1, a, b, 0, &[c, b]), Refusal::BadGranters),
         (take_over(1, a, b, 0, &[b, b]), Refusal::BadGranters),
@@ -498,22 +487,16 @@ fn cookie_secrets() {
 #[test]
 fn version_rises_only_when_all_members_support_it() {
     let (mut world, b) = World::with_b();
-    let upgraded = |expected, node, incarnation, max_version| {
-        let Command::Incarnate { node, expected, start } = start_after(expected, node, incarnation) else {
-            panic!("a start")
-        };
-        Command::Incarnate { node, expected, start: ProcessStart { max_version, ..start } }
-    };
     let set = Command::SetClusterVersion(2);
     assert_eq!(world.apply_err(Command::SetClusterVersion(1)), Refusal::VersionNotHigher { current: 1 });
     assert_eq!(world.apply_err(set.clone()), Refusal::VersionNotSupported { node: A });
-    world.apply_ok(upgraded(RUN_A, A, Incarnation(0xa2), 2));
+    world.apply_ok(start_supporting(2, RUN_A, A, Incarnation(0xa2)));
     assert_eq!(world.apply_err(set.clone()), Refusal::VersionNotSupported { node: b });
-    world.apply_ok(upgraded(RUN_B, b, Incarnation(0xb2), 3));
+    world.apply_ok(start_supporting(3, RUN_B, b, Incarnation(0xb2)));
     world.apply_ok(set.clone());
     assert_eq!(world.apply_err(set), Refusal::VersionNotHigher { current: 2 });
     let too_old = Refusal::SoftwareTooOld { needs: 2 };
-    assert_eq!(world.apply_err(upgraded(Incarnation(0xb2), b, Incarnation(0xb3), 1)), too_old);
+    assert_eq!(world.apply_err(start_supporting(1, Incarnation(0xb2), b, Incarnation(0xb3))), too_old);
     assert_eq!(world.apply_err(add("c")), too_old);
 }
 

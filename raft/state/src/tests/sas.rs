@@ -56,8 +56,7 @@ fn queries_find_established_sas() {
 fn cloned_state_is_unaffected_by_apply() {
     let mut world = alice_and_bob();
     let held = world.state.clone();
-    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]);
-    let outcome = world.apply(command);
+    let outcome = world.apply(world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]));
     assert_eq!(outcome.touched, [Touched::Ike(ALICE)]);
     assert!(world.state.record(ALICE).is_none() && held.record(ALICE).is_some());
     assert!(world.state.find_child(child_spi(SEG, 1)).is_none());
@@ -67,19 +66,15 @@ fn cloned_state_is_unaffected_by_apply() {
 #[test]
 fn tombstone_prevents_spi_reuse() {
     let mut world = alice_and_bob();
-    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]);
-    world.apply_ok(command);
+    world.apply_ok(world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]));
     let again = world.sa(ALICE, vec![establish(record(ALICE, "alice", &[]))]);
     assert_eq!(refused(&mut world, again.clone()), R::SpiTaken);
     // The same holds on a node restored from a snapshot (I5).
     for state in [&mut world.state, &mut world.twin] {
-        let mut bytes = Vec::new();
-        state.encode_snapshot(&mut bytes).unwrap();
-        *state = State::decode_snapshot(&mut bytes.as_slice()).unwrap();
+        *state = through_snapshot(state);
     }
     assert_eq!(refused(&mut world, again), R::SpiTaken);
-    let other = world.sa(spi(SEG, 9), vec![establish(record(spi(SEG, 9), "alice", &[]))]);
-    world.apply_ok(other);
+    world.apply_ok(world.sa(spi(SEG, 9), vec![establish(record(spi(SEG, 9), "alice", &[]))]));
 }
 
 #[test]
@@ -132,8 +127,7 @@ fn child_spis_are_unique_in_the_cluster() {
         let command = world.sa(spi, steps);
         assert_eq!(refused(&mut world, command.clone()), refusal, "{command:?}");
     }
-    let command = world.sa(fresh, vec![with(&[3, 4])]);
-    world.apply_ok(command);
+    world.apply_ok(world.sa(fresh, vec![with(&[3, 4])]));
 }
 
 #[test]
@@ -164,8 +158,7 @@ fn an_ike_rekey_hands_over_children_and_leases() {
     let before = world.state.find_child(child_spi(SEG, 1)).unwrap().1.clone();
 
     let steps = vec![Step::AddIke(Box::new(record(new_ike, "alice", &[]))), Step::Inherit { by: new_ike }];
-    let command = world.sa(ALICE, steps);
-    let outcome = world.apply(command);
+    let outcome = world.apply(world.sa(ALICE, steps));
     assert_eq!(outcome.touched, [Touched::Ike(ALICE), Touched::Ike(new_ike)]);
     let (record, child) = world.state.find_child(child_spi(SEG, 1)).expect("the Child SA survives");
     assert_eq!((record.spi, child), (new_ike, &before), "same block, same numbers");
@@ -176,8 +169,7 @@ fn an_ike_rekey_hands_over_children_and_leases() {
     assert!(old.children.is_empty() && old.inner_addresses.is_empty());
 
     // Deleting the old IKE SA leaves the Child SA and the lease in place.
-    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Rekeyed }]);
-    world.apply_ok(command);
+    world.apply_ok(world.sa(ALICE, vec![Step::Remove { why: CloseReason::Rekeyed }]));
     assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(new_ike));
     assert!(world.state.find_child(child_spi(SEG, 1)).is_some());
 }
@@ -186,8 +178,7 @@ fn an_ike_rekey_hands_over_children_and_leases() {
 fn inherit_refuses_invalid_successor() {
     let mut world = alice_and_bob();
     let elsewhere = spi(Segment(8), 1);
-    let command = world.sa(elsewhere, vec![establish(record(elsewhere, "alice", &[]))]);
-    world.apply_ok(command);
+    world.apply_ok(world.sa(elsewhere, vec![establish(record(elsewhere, "alice", &[]))]));
     for by in [elsewhere, BOB, ALICE, spi(SEG, 99)] {
         let command = world.sa(ALICE, vec![Step::Inherit { by }]);
         refused(&mut world, command);
@@ -201,8 +192,7 @@ fn supersede_closes_older_sa() {
         let newer = spi(Segment(9), 1);
         let steps =
             vec![Step::Supersede { spi: ALICE, silently }, establish(record(newer, "alice", &["10.99.0.1"]))];
-        let command = world.sa(newer, steps);
-        let outcome = world.apply(command);
+        let outcome = world.apply(world.sa(newer, steps));
         assert_eq!(outcome.touched, [Touched::Ike(ALICE), Touched::Ike(newer)]);
         assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(newer));
         assert!(world.state.find_child(child_spi(SEG, 1)).is_none());
@@ -303,8 +293,6 @@ fn renewed_blocks_do_not_depend_on_when_records_are_read() {
     assert!(unread.snapshot().eq(world.state.snapshot()));
     assert_eq!((block(&before).epoch, block(&unread).epoch), (Epoch(1), Epoch(20)));
     assert_eq!(block(&unread).first.0, block(&before).last.0 + 18 * ipsec::limits::first_block() + 1);
-    let mut snapshot = Vec::new();
-    unread.encode_snapshot(&mut snapshot).expect("a vector takes any write");
-    let decoded = State::decode_snapshot(&mut &snapshot[..]).expect("the snapshot is valid");
+    let decoded = through_snapshot(&unread);
     assert_eq!(decoded.digest(), world.state.digest(), "cached hashes equal new ones");
 }

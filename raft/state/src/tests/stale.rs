@@ -74,9 +74,7 @@ fn snapshot_keeps_the_table_outside_the_digest() {
     restart(&mut world);
     world.establish(BOB, child_spi(SEG, 2), "bob", &[]);
     request(&mut world, ALICE);
-    let mut bytes = Vec::new();
-    world.state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
-    let read = State::decode_snapshot(&mut bytes.as_slice()).expect("the snapshot decodes");
+    let read = through_snapshot(&world.state);
     assert_eq!(read.stale(), world.state.stale());
     assert_eq!((read.stale().era(), read.stale().len()), (5, 2));
     assert_eq!(world.state.snapshot().last(), world.twin.snapshot().last(), "the same count and digest");

@@ -14,9 +14,7 @@ fn successor_has_one_member_and_only_stale_sas() {
     let old = world.state.clone();
     world.index += 1;
     world.state = old.successor(&new_cluster(b, "b"), world.index, 5).unwrap();
-    let mut bytes = Vec::new();
-    world.state.encode_snapshot(&mut bytes).unwrap();
-    world.twin = State::decode_snapshot(&mut bytes.as_slice()).unwrap();
+    world.twin = through_snapshot(&world.state);
 
     let state = &world.twin;
     let members: Vec<_> = state.members().iter().map(|it| (it.id, it.suffrage, it.draining)).collect();
@@ -27,14 +25,7 @@ fn successor_has_one_member_and_only_stale_sas() {
     assert!(state.stale().has_ike(ike) && state.stale().has_child(child));
     assert!(state.segments().iter().all(|(_, grant)| !grant.state.is_served()));
 
-    let start = ProcessStart {
-        incarnation: RUN_C,
-        address: "198.18.0.12:7400".into(),
-        software: "0.1.0".into(),
-        max_version: LATEST_VERSION,
-        at: Millis(11),
-    };
-    world.apply_ok(Command::Incarnate { node: b, expected: NONE, start });
+    world.apply_ok(start_supporting(LATEST_VERSION, NONE, b, RUN_C));
     world.apply_ok(assign(vec![(SEG, Epoch(1))], b, RUN_C));
     assert!(world.state.stale().has_child(child) && !world.state.stale().has_process(RUN_C));
 }
@@ -60,7 +51,5 @@ fn revocations_need_version_2_and_survive_snapshot_and_recovery() {
     let mut upgraded = world.state.successor(&new_cluster(b, "b"), world.index + 1, 5).unwrap();
     assert_eq!(upgraded.apply(world.index + 2, &command).result, Ok(Effect::Done));
     let recovered = upgraded.successor(&new_cluster(b, "b"), world.index + 3, 6).unwrap();
-    let mut bytes = Vec::new();
-    recovered.encode_snapshot(&mut bytes).unwrap();
-    assert!(State::decode_snapshot(&mut bytes.as_slice()).unwrap().certificates().iter().eq([&certificate]));
+    assert!(through_snapshot(&recovered).certificates().iter().eq([&certificate]));
 }

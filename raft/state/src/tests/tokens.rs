@@ -64,7 +64,7 @@ fn join_replaces_dead_member_atomically() {
     };
     assert_eq!(world.apply_err(again(Some(A))), Refusal::OwnsSegments);
     assert_eq!(world.apply_err(again(Some(NodeId(999)))), Refusal::NameTaken);
-    let Command::Assign(to_a) = assign(vec![(SEG, Epoch(1))], A, RUN_A) else { panic!() };
+    let to_a = assignment(vec![(SEG, Epoch(1))], A, RUN_A);
     world.apply_ok(Command::Assign(Assign { standby: Some(b), ..to_a }));
     let outcome = world.apply(again(Some(b)));
     let Ok(Effect::Joined(fresh)) = outcome.result else { panic!("{outcome:?}") };

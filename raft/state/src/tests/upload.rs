@@ -9,20 +9,6 @@ fn large(expected_revision: u64, len: usize) -> Vec<Command> {
     configure.commands(2)
 }
 
-fn upgraded() -> World {
-    let mut world = World::new();
-    let Command::Incarnate { node, expected, start } = world.start(A, RUN_B) else { panic!("a start") };
-    world.apply_ok(Command::Incarnate { node, expected, start: ProcessStart { max_version: 2, ..start } });
-    world.apply_ok(Command::SetClusterVersion(2));
-    world
-}
-
-fn through_snapshot(state: &State) -> State {
-    let mut bytes = Vec::new();
-    state.encode_snapshot(&mut bytes).unwrap();
-    State::decode_snapshot(&mut bytes.as_slice()).unwrap()
-}
-
 #[test]
 fn parts_need_cluster_version_2() {
     let Command::Configure(whole) = configure(0, &"#".repeat(1 << 20)) else { panic!("a configuration") };
@@ -33,7 +19,7 @@ fn parts_need_cluster_version_2() {
 
 #[test]
 fn upload_continues_after_a_snapshot_and_its_revision_survives_one() {
-    let mut world = upgraded();
+    let mut world = World::upgraded();
     let mut parts = large(0, 5 << 20);
     let last = parts.pop().unwrap();
     for part in parts {
@@ -50,7 +36,7 @@ fn upload_continues_after_a_snapshot_and_its_revision_survives_one() {
 
 #[test]
 fn parts_of_concurrent_uploads_are_never_mixed() {
-    let mut world = upgraded();
+    let mut world = World::upgraded();
     let (first, second) = (large(0, 600_000), large(0, 600_001));
     world.apply_ok(first[0].clone());
     world.apply_ok(second[0].clone());
@@ -63,13 +49,11 @@ fn parts_of_concurrent_uploads_are_never_mixed() {
 
 #[test]
 fn history_is_trimmed_by_size_but_allows_a_rollback() {
-    let mut state = upgraded().state;
+    let mut state = World::upgraded().state;
     let mut apply = |commands: Vec<Command>| {
-        commands
-            .iter()
-            .map(|command| state.apply(state.applied() + 1, command).result)
-            .collect::<Vec<_>>()
-            .pop()
+        let mut last = None;
+        commands.iter().for_each(|command| last = Some(state.apply(state.applied() + 1, command).result));
+        last
     };
     for revision in 1..=3 {
         assert_eq!(apply(large(revision - 1, 31 << 20)), Some(Ok(Effect::Configured(revision))));

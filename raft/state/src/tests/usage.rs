@@ -5,7 +5,7 @@ use ipsec::record::CloseReason;
 
 use super::*;
 
-fn gateway(revision: u64, pools: &[(&str, &[(&str, u8)])]) -> Gateway {
+pub(super) fn gateway(revision: u64, pools: &[(&str, &[(&str, u8)])]) -> Gateway {
     let pool = |&(name, networks): &(&str, &[(&str, u8)])| Pool {
         name: name.into(),
         addresses: networks.iter().map(|&(first, prefix)| Network { address: ip(first), prefix }).collect(),
@@ -27,11 +27,9 @@ fn counters_agree_with_the_records() {
         let mut record = record(spi_of(n), "alice", &[&format!("10.99.0.{n}"), &format!("fd00::{n}:0:1")]);
         record.connection = format!("c{}", n % 40);
         record.children = (0..n % 2).map(|_| a_child(child_spi(record.segment(), n))).collect();
-        let command = world.sa(record.spi, vec![Step::Establish(Box::new(record))]);
-        world.apply_ok(command);
+        world.apply_ok(world.sa(record.spi, vec![Step::Establish(Box::new(record))]));
         if n % 2 == 0 {
-            let command = world.sa(spi_of(n / 2), vec![Step::Remove { why: CloseReason::PeerDeleted }]);
-            world.apply_ok(command);
+            world.apply_ok(world.sa(spi_of(n / 2), vec![Step::Remove { why: CloseReason::PeerDeleted }]));
         }
         if n % 3 != 0 {
             continue;

@@ -1,20 +1,18 @@
 //! Tests of managed users, their fixed addresses, and the commands that close SAs without their owner.
 
 use crypto::mschapv2::PasswordHash;
-use ipsec::policy::{Gateway, Network, Pool, UserName};
+use ipsec::policy::UserName;
 use ipsec::record::{CloseReason, UsedSecret};
 
 use super::backup::new_cluster;
+use super::usage::gateway;
 use super::*;
 use crate::golden;
 
 const FIXED: &str = "10.99.0.7";
 
 fn upgraded() -> World {
-    let mut world = World::new();
-    let Command::Incarnate { node, expected, start } = world.start(A, RUN_B) else { panic!("a start") };
-    world.apply_ok(Command::Incarnate { node, expected, start: ProcessStart { max_version: 2, ..start } });
-    world.apply_ok(Command::SetClusterVersion(2));
+    let mut world = World::upgraded();
     world.apply_ok(assign(Segment::all().map(|segment| (segment, Epoch(1))).collect(), A, RUN_B));
     world
 }
@@ -49,16 +47,15 @@ fn phase(world: &World, n: u64) -> Phase {
     world.state.record(spi(SEG, n)).unwrap().phase
 }
 
+fn terminate(selection: Selection) -> Command {
+    Command::Terminate(Terminate { segments: [SEG].into(), selection, at: Millis(1_000) })
+}
+
 #[test]
 fn golden_users() {
     let action = UserAction::Add { password: PasswordHash::of("clientPass"), addresses: vec![ip(FIXED)] };
-    let terminate = Terminate {
-        segments: [SEG].into(),
-        selection: Selection::Peer(Identity::parse("anna")),
-        at: Millis(1_000),
-    };
     let mut world = upgraded();
-    for command in [change("anna", action, true), Command::Terminate(terminate)] {
+    for command in [change("anna", action, true), terminate(Selection::Peer(Identity::parse("anna")))] {
         golden::same(&format!("command-{}.v2.bin", command.kind()), &command.encode());
         world.apply_ok(command);
     }
@@ -68,12 +65,7 @@ fn golden_users() {
 
 #[test]
 fn commands_need_version_2() {
-    let terminate = Command::Terminate(Terminate {
-        segments: [SEG].into(),
-        selection: Selection::Connection("staff".into()),
-        at: Millis(1_000),
-    });
-    for command in [add_user("anna", &[]), terminate] {
+    for command in [add_user("anna", &[]), terminate(Selection::Connection("staff".into()))] {
         assert_eq!(World::new().apply_err(command), Refusal::VersionTooLow { needs: 2, current: 1 });
     }
 }
@@ -152,16 +144,10 @@ fn fixed_address_is_never_held_by_another_established_peer() {
 
 #[test]
 fn pool_counts_follow_the_fixed_addresses() {
-    let addresses = vec![Network { address: ip("10.99.0.0"), prefix: 24 }];
-    let pool =
-        Pool { name: "staff".into(), addresses, ranges: Vec::new(), dns: Vec::new(), domains: Vec::new() };
     let (mut world, mut counter) = (upgraded(), LeaseCounter::default());
     let mut step = |world: &mut World, command: Command, revision: u64| {
         world.apply_ok(command);
-        counter.follow(
-            &Gateway { revision, pools: vec![pool.clone()], ..Gateway::default() },
-            world.state.leases(),
-        );
+        counter.follow(&gateway(revision, &[("staff", &[("10.99.0.0", 24)])]), world.state.leases());
         counter.follow_fixed(world.state.users(), world.state.leases());
         (counter.pools()[0].fixed, counter.pools()[0].fixed_leased)
     };
@@ -181,11 +167,9 @@ fn users_survive_snapshot_backup_recovery_and_configuration() {
     world.apply_ok(login(&world, 1, "jürgen", &[FIXED]));
     let before = world.state.clone();
     world.apply_ok(configure(0, "version = 1"));
-    let mut snapshot = Vec::new();
-    world.state.encode_snapshot(&mut snapshot).unwrap();
     let backup = Backup::decode(Backup::of(&world.state, Millis(9)).unwrap().encode().as_bytes()).unwrap();
     for state in [
-        State::decode_snapshot(&mut snapshot.as_slice()).unwrap(),
+        through_snapshot(&world.state),
         State::from_backup(&backup, &new_cluster(NodeId(1), "z")).unwrap(),
         world.state.successor(&new_cluster(A, "a"), world.index + 1, 5).unwrap(),
     ] {
@@ -208,8 +192,7 @@ fn terminate_closes_the_selected_sas_of_one_segment() {
         (Selection::Peer(Identity::parse("anna")), 2),
         (Selection::Connection("staff".into()), 1),
     ] {
-        let command = Command::Terminate(Terminate { segments: [SEG].into(), selection, at: Millis(1_000) });
-        assert_eq!(world.apply_ok(command), Effect::Closed(closed));
+        assert_eq!(world.apply_ok(terminate(selection)), Effect::Closed(closed));
     }
     assert_eq!(phase(&world, 3), Phase::Closing { why: CloseReason::Terminated });
     assert_eq!(world.state.sas().children_len(), 1);
@@ -220,9 +203,7 @@ fn terminate_closes_the_selected_sas_of_one_segment() {
 fn session_ends_when_the_log_closes_its_sa() {
     let (mut world, sa) = (upgraded(), spi(SEG, 1));
     world.establish(sa, child_spi(SEG, 1), "anna", &[FIXED]);
-    let selection = Selection::Peer(Identity::parse("anna"));
-    let outcome =
-        world.apply(Command::Terminate(Terminate { segments: [SEG].into(), selection, at: Millis(5) }));
+    let outcome = world.apply(terminate(Selection::Peer(Identity::parse("anna"))));
     let carrier = world.state.carrier(world.state.record(sa).unwrap());
     assert_eq!(world.state.closures(&outcome.touched), [Transition::Ended(carrier, CloseReason::Terminated)]);
 }

@@ -7,24 +7,17 @@ fn joining(name: &str) -> AddMember {
     AddMember { member: NewMember { max_version: 2, ..add.member }, ..add }
 }
 
-fn start_upgraded(world: &mut World, node: NodeId, incarnation: Incarnation) {
-    let Command::Incarnate { expected, start, .. } = world.start(node, incarnation) else {
-        panic!("a start")
-    };
-    world.apply_ok(Command::Incarnate { node, expected, start: ProcessStart { max_version: 2, ..start } });
-}
-
 /// Returns a cluster of version 2 with the gateway `A` and a running witness, and no assigned segments.
 fn with_witness() -> (World, NodeId) {
     let mut world = World { index: 1, ..World::default() };
     world.apply_ok(create());
     world.apply_ok(token(OPEN, Suffrage::Voter, u32::MAX, u64::MAX));
-    start_upgraded(&mut world, A, RUN_A);
+    world.apply_ok(start_supporting(2, NONE, A, RUN_A));
     let add = Command::AddWitness(joining("w"));
     assert_eq!(world.apply_err(add.clone()), Refusal::VersionTooLow { needs: 2, current: 1 });
     world.apply_ok(Command::SetClusterVersion(2));
     let Effect::Joined(witness) = world.apply_ok(add) else { panic!("expected Joined") };
-    start_upgraded(&mut world, witness, RUN_B);
+    world.apply_ok(start_supporting(2, NONE, witness, RUN_B));
     (world, witness)
 }
 
@@ -58,8 +51,6 @@ fn role_survives_repeated_join_and_snapshot() {
     let (mut world, witness) = with_witness();
     assert_eq!(world.apply_ok(Command::AddMember(joining("w"))), Effect::Joined(witness));
     assert_eq!(world.apply_ok(Command::AddWitness(joining("a"))), Effect::Joined(A));
-    let mut bytes = Vec::new();
-    world.state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
-    let restored = State::decode_snapshot(&mut bytes.as_slice()).expect("the snapshot decodes");
+    let restored = through_snapshot(&world.state);
     assert_eq!([A, witness].map(|node| restored.members().is_witness(node)), [false, true]);
 }
