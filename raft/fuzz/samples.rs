@@ -11,16 +11,11 @@ use prost::Message;
 use crate::join::{JoinToken, message};
 use crate::pki::NodeKey;
 use crate::proto::store as pb;
-use crate::state::{Command, NodeId};
-use crate::store::{Entry, LogId, Members, Payload, Peer, Vote};
-use crate::transport::message::{Body, Frame, Hello};
-use crate::transport::{
-    Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
-    Transferred,
-};
+use crate::state::Command;
+use crate::store::{Members, Payload, Peer};
 
 pub fn write(fuzz: &Path) {
-    for (target, name, bytes) in frames().into_iter().chain(joins()).chain(records()) {
+    for (target, name, bytes) in frames(fuzz).into_iter().chain(joins()).chain(records()) {
         let path = fuzz.join("corpus").join(target).join(name);
         if !path.exists() {
             std::fs::write(&path, bytes).expect("the corpus can be written");
@@ -45,52 +40,14 @@ fn records() -> Vec<Sample> {
     payloads().iter().enumerate().map(record).collect()
 }
 
-fn frames() -> Vec<Sample> {
-    let id = |index: u64| LogId { term: 3, node: 2, index };
-    let (last, vote) = (Some(id(40)), Vote { term: 3, node: 2, committed: true });
-    let entries = payloads().into_iter().zip(41..).map(|(payload, at)| Entry { id: id(at), payload });
-    let vote_request = RequestVote { vote, last, transfer: true, marked: false };
-    let command = Arc::new(Command::SetClusterVersion(2).encode().into());
-    let requests = [
-        Request::Append(Append {
-            vote,
-            previous: last,
-            entries: entries.collect(),
-            committed: last,
-            proof: None,
-        }),
-        Request::Vote(vote_request),
-        Request::PreVote(vote_request),
-        Request::TransferLeader(TransferLeader { from: vote, to: NodeId(3), last }),
-        Request::Propose(command),
-        Request::Barrier,
-        Request::Digest(300),
-    ];
-    let leader = Some((NodeId(2), Peer { name: "edge-2".into(), address: "h:1".into() }));
-    let replies = [
-        Reply::Append(Appended::Part(last)),
-        Reply::Append(Appended::HigherVote(vote)),
-        Reply::Vote(RequestVoteReply { vote, granted: true, last, integrity: None }),
-        Reply::TransferLeader(Transferred::NotFlushed { expected: last, actual: None }),
-        Reply::Digest(Some([7; 32])),
-        Reply::Proposed(Ok(41)),
-        Reply::Proposed(Err(ProposalFailure::NotLeader(leader))),
-    ];
-    let hello = Hello {
-        version_min: 1,
-        version_max: 1,
-        cluster: vec![1; 16],
-        from: 2,
-        to: 3,
-        lane: 1,
-        max_cluster_version: 1,
-        addresses: String::new(),
+/// Returns the golden frames, which cover every message of the links, without their length prefix.
+fn frames(fuzz: &Path) -> Vec<Sample> {
+    let files = std::fs::read_dir(fuzz.join("../tests/golden/links")).expect("the golden files exist");
+    let frame = |file: std::fs::DirEntry| {
+        let mut bytes = std::fs::read(file.path()).expect("the file is readable");
+        ("frame", file.file_name().to_string_lossy().into_owned(), bytes.split_off(4))
     };
-    let bodies = requests.iter().map(Body::from).chain(replies.iter().map(Body::from));
-    let frame = |(number, body): (usize, Body)| {
-        ("frame", format!("body-{number}"), Frame::new(number as u64, body).encode_to_vec())
-    };
-    bodies.chain([Body::Hello(hello), Body::RpcRequest(vec![2, 8, 1])]).enumerate().map(frame).collect()
+    files.flatten().map(frame).collect()
 }
 
 fn joins() -> Vec<Sample> {

@@ -41,6 +41,8 @@ mod proto;
 #[path = "../tests/it/common/standalone.rs"]
 mod standalone;
 pub mod store;
+#[cfg(test)]
+mod test_support;
 pub mod transport;
 mod types;
 

@@ -299,6 +299,7 @@ fn tls(error: rustls::Error) -> PkiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::credentials;
 
     const CLUSTER: ClusterId = ClusterId([0x0a; 16]);
 
@@ -341,16 +342,10 @@ mod tests {
         Ok(subject_of(&chain[0]).unwrap())
     }
 
-    fn member(ca: &Ca, cluster: ClusterId, node: u64) -> Credentials {
-        let key = NodeKey::generate().unwrap();
-        let certificate = issue(cluster, ca, NodeId(node), &key.public()).unwrap();
-        Credentials { ca_certificate: ca.certificate.clone(), certificate, key: key.to_pkcs8() }
-    }
-
     #[test]
     fn handshake_authenticates_both_sides() {
         let ca = create_ca(CLUSTER).unwrap();
-        let (a, b) = (member(&ca, CLUSTER, 1), member(&ca, CLUSTER, 5));
+        let (a, b) = (credentials(&ca, CLUSTER, 1), credentials(&ca, CLUSTER, 5));
         assert_eq!(handshake(&a, &b, NodeId(1)).unwrap(), b.subject().unwrap());
         // A node other than the dialled one answers at the address.
         let refused = handshake(&a, &b, NodeId(2)).unwrap_err();
@@ -360,7 +355,7 @@ mod tests {
     #[test]
     fn certificate_from_another_ca_is_rejected() {
         let (ca, other) = (create_ca(CLUSTER).unwrap(), create_ca(CLUSTER).unwrap());
-        let (ours, theirs) = (member(&ca, CLUSTER, 1), member(&other, CLUSTER, 2));
+        let (ours, theirs) = (credentials(&ca, CLUSTER, 1), credentials(&other, CLUSTER, 2));
         handshake(&theirs, &ours, NodeId(2)).expect_err("the server's certificate is foreign");
         // The client trusts the server's CA but presents a certificate from another.
         let forged = Credentials { ca_certificate: ca.certificate.clone(), ..theirs };

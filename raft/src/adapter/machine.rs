@@ -495,9 +495,10 @@ mod tests {
     use ipsec::types::{Epoch, Incarnation, Millis, Segment};
 
     use super::*;
-    use crate::state::{Assign, Cause, ClusterId, NodeId, Owner, Takeover, VotersAt};
+    use crate::state::{Assign, Cause, NodeId, Owner, Takeover, VotersAt};
     use crate::store::Peer;
-    use crate::store::identity::{DataDir, Identity, Phase};
+    use crate::store::identity::Phase;
+    use crate::test_support::{identity, open_machine, temp_data_dir};
 
     const RUN: Incarnation = Incarnation(7);
 
@@ -518,18 +519,8 @@ mod tests {
     /// Without a cluster, `State` refuses everything with `NoCluster`, which shows that the command reached it.
     #[test]
     fn fence_grants_must_match_current_voters() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-        let identity = Identity {
-            cluster: ClusterId([1; 16]),
-            cluster_name: "c1".into(),
-            node: NodeId(1),
-            me: Peer::default(),
-            phase: Phase::Founding,
-        };
-        let keyring = Arc::new(data_dir.bind(&identity).unwrap());
-        let snapshots = Snapshots::open(&data_dir.file("snapshots"), &identity, keyring).unwrap();
-        let mut machine = StateMachine::open(Arc::new(snapshots), Published::new()).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
+        let mut machine = open_machine(&data_dir, &identity(1, Phase::Founding), Published::new());
 
         let id = |index: u64| LogId { term: 2, node: 1, index };
         let voters = |ids: &[u64]| {

@@ -2,26 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crypto::Secret;
-use ipsec::types::Millis;
 
-use super::{Proposal, Published, RaftNode, StateMachine};
+use super::{Proposal, Published, RaftNode};
 use crate::continuity::{Continuity, Origin};
-use crate::metrics::Timings;
-use crate::state::{
-    Ca, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, RotateCookieSecret, supported_version,
-};
-use crate::store::identity::{DataDir, Identity, Phase};
-use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::store::{DiskLog, Engine, Peer, Vote};
+use crate::state::{Command, NodeId};
+use crate::store::identity::{DataDir, Phase};
+use crate::store::snapshot::SnapshotFile;
+use crate::store::{Engine, Peer, Vote};
+use crate::test_support::*;
 use crate::timing;
 use crate::transport::{BoxFuture, Lane, Link, LinkError, Links, Reply, Request};
-use crate::types::{ProposeError, Role};
+use crate::types::ProposeError;
 
 const ALL: [u64; 3] = [1, 2, 3];
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 struct TestNetwork {
@@ -97,27 +93,11 @@ impl TestCluster {
         let wire = Arc::new(TestNetwork::default());
         let (mut nodes, mut published, mut dirs) = (Vec::new(), Vec::new(), Vec::new());
         for id in 1..=3 {
-            let dir = tempfile::tempdir().unwrap();
-            let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-            let identity = Identity {
-                cluster: ClusterId([1; 16]),
-                cluster_name: "three".into(),
-                node: NodeId(id),
-                me: peer(id),
-                phase: Phase::Founding,
-            };
-            let keyring = Arc::new(data_dir.bind(&identity).unwrap());
-            let log = DiskLog::open(
-                &data_dir,
-                &identity,
-                keyring.clone(),
-                Arc::new(Timings::default()),
-                Engine::Wal,
-            )
-            .unwrap();
-            let snapshots = Snapshots::open(&data_dir.file("snapshots"), &identity, keyring).unwrap();
+            let (dir, data_dir) = temp_data_dir();
+            let identity = identity(id, Phase::Founding);
+            let log = open_log(&data_dir, &identity, Engine::Wal).unwrap();
             let view = Published::new();
-            let machine = StateMachine::open(Arc::new(snapshots), view.clone()).unwrap();
+            let machine = open_machine(&data_dir, &identity, view.clone());
             let links = Arc::new(TestLinks { wire: wire.clone(), from: id });
             let (continuity, log) =
                 Continuity::open(None, &identity, Origin::New, Arc::new(log), None).await.unwrap();
@@ -129,9 +109,10 @@ impl TestCluster {
         }
         assert!(wire.nodes.set(nodes).is_ok());
         let three = TestCluster { wire, published, _dirs: dirs };
+        let peer = |id| identity(id, Phase::Founding).me;
         let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, peer(id))).collect();
         three.node(1).raft.initialize(members).await.unwrap();
-        three.commit(&ALL, create()).await;
+        three.commit(&ALL, Command::CreateCluster(create_cluster(peer(1)))).await;
         three
     }
 
@@ -154,19 +135,8 @@ impl TestCluster {
         answer.unwrap_or(Err(ProposeError::Unknown)).map(|answer| answer.0.unwrap().index)
     }
 
-    /// Waits until all of `ids` agree on a leader among them, and returns it.
     async fn leader_among(&self, ids: &[u64]) -> u64 {
-        let mut found = None;
-        eventually("a leader", || {
-            let leaders: BTreeSet<_> = ids.iter().map(|&id| self.node(id).status().leader).collect();
-            found = leaders.first().copied().flatten().map(|leader| leader.0);
-            leaders.len() == 1
-                && found.is_some_and(|leader| {
-                    ids.contains(&leader) && self.node(leader).status().role == Role::Leader
-                })
-        })
-        .await;
-        found.unwrap()
+        agreed_leader(ids, |id| self.node(id).status()).await
     }
 
     /// Proposes to the leader among `ids` until the command is committed. Leaders may change on a busy machine; a
@@ -206,149 +176,104 @@ impl TestCluster {
     }
 }
 
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_leader_commits_nothing_and_rejoins() {
+    let three = TestCluster::start().await;
+    three.commit(&ALL, rotate(0)).await;
+    three.converged().await;
+    let old = three.leader_among(&ALL).await;
 
-fn peer(id: u64) -> Peer {
-    Peer { name: format!("n{id}"), address: format!("198.18.0.1{id}:7400") }
-}
+    three.cut(old);
+    let outcome = three.propose(old, rotate(1)).await;
+    assert!(matches!(outcome, Err(ProposeError::Unknown | ProposeError::NotLeader(_))), "{outcome:?}");
+    let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
+    three.commit(&others, rotate(1)).await;
+    // Its lease has expired by now, so it refuses before appending anything.
+    let outcome = three.propose(old, rotate(2)).await;
+    assert!(matches!(outcome, Err(ProposeError::NotLeader(_))), "{outcome:?}");
 
-fn create() -> Command {
-    let founder_member = NewMember {
-        name: "n1".into(),
-        address: "198.18.0.11:7400".into(),
-        software: "test".into(),
-        max_version: supported_version(),
-    };
-    let (name, id, at) = ("three".into(), ClusterId([1; 16]), Millis(1));
-    let ca = Ca { certificate: vec![1], key: Secret::from([1; 32]) };
-    let (founder, founder_key) = (NodeId(1), KeyHash([1; 32]));
-    Command::CreateCluster(CreateCluster { name, id, founder, founder_member, founder_key, ca, at })
-}
-
-fn rotate(version: u32) -> Command {
-    let secret = Secret::from([version as u8; 32]);
-    Command::RotateCookieSecret(RotateCookieSecret { expected_version: version, secret, at: Millis(1) })
-}
-
-fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(test);
-}
-
-#[test]
-fn partitioned_leader_commits_nothing_and_rejoins() {
-    run(async {
-        let three = TestCluster::start().await;
-        three.commit(&ALL, rotate(0)).await;
-        three.converged().await;
-        let old = three.leader_among(&ALL).await;
-
-        three.cut(old);
-        let outcome = three.propose(old, rotate(1)).await;
-        assert!(matches!(outcome, Err(ProposeError::Unknown | ProposeError::NotLeader(_))), "{outcome:?}");
-        let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
-        three.commit(&others, rotate(1)).await;
-        // Its lease has expired by now, so it refuses before appending anything.
-        let outcome = three.propose(old, rotate(2)).await;
-        assert!(matches!(outcome, Err(ProposeError::NotLeader(_))), "{outcome:?}");
-
-        three.heal();
-        three.commit(&ALL, rotate(1)).await;
-        three.converged().await;
-        assert_eq!(three.published[0].state().cookies().version, 2);
-        three.stop().await;
-    });
+    three.heal();
+    three.commit(&ALL, rotate(1)).await;
+    three.converged().await;
+    assert_eq!(three.published[0].state().cookies().version, 2);
+    three.stop().await;
 }
 
 /// The leader must stop its heartbeats, or the other nodes would never start an election.
-#[test]
-fn leader_without_acknowledgements_steps_down() {
-    run(async {
-        let three = TestCluster::start().await;
-        three.commit(&ALL, rotate(0)).await;
-        let old = three.leader_among(&ALL).await;
-        three.wire.send_only.set(old).unwrap();
-        let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
-        three.commit(&others, rotate(1)).await;
-        three.stop().await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_without_acknowledgements_steps_down() {
+    let three = TestCluster::start().await;
+    three.commit(&ALL, rotate(0)).await;
+    let old = three.leader_among(&ALL).await;
+    three.wire.send_only.set(old).unwrap();
+    let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
+    three.commit(&others, rotate(1)).await;
+    three.stop().await;
 }
 
 /// A campaign during the leader's lease has no effect, unless it replaces a failed leader. `cargo figures handover`
 /// measures how long that takes.
-#[test]
-fn failed_leader_is_replaced_during_its_lease() {
-    run(async {
-        let three = TestCluster::start().await;
-        let old = three.leader_among(&ALL).await;
-        three.commit(&ALL, rotate(0)).await;
-        let next = old % 3 + 1;
-        let term = three.node(next).status().term;
-        three.node(next).campaign().await.unwrap();
-        assert_eq!(three.leader_among(&ALL).await, old);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_leader_is_replaced_during_its_lease() {
+    let three = TestCluster::start().await;
+    let old = three.leader_among(&ALL).await;
+    three.commit(&ALL, rotate(0)).await;
+    let next = old % 3 + 1;
+    let term = three.node(next).status().term;
+    three.node(next).campaign().await.unwrap();
+    assert_eq!(three.leader_among(&ALL).await, old);
 
-        three.cut(old);
-        assert!(three.node(next).replace_leader(NodeId(next)).await.is_err(), "that node is not the leader");
-        three.node(next).replace_leader(NodeId(old)).await.unwrap();
-        let others = ALL.map(|id| if id == old { next } else { id });
-        let new = three.leader_among(&others).await;
-        assert!(three.node(new).status().term > term);
-        three.commit(&others, rotate(1)).await;
-        three.heal();
-        three.converged().await;
-        three.stop().await;
-    });
+    three.cut(old);
+    assert!(three.node(next).replace_leader(NodeId(next)).await.is_err(), "that node is not the leader");
+    three.node(next).replace_leader(NodeId(old)).await.unwrap();
+    let others = ALL.map(|id| if id == old { next } else { id });
+    let new = three.leader_among(&others).await;
+    assert!(three.node(new).status().term > term);
+    three.commit(&others, rotate(1)).await;
+    three.heal();
+    three.converged().await;
+    three.stop().await;
 }
 
 /// Fails with openraft's default `pre_vote`, which grants without asking the peer.
-#[test]
-fn partitioned_follower_does_not_raise_term() {
-    run(async {
-        let three = TestCluster::start().await;
-        let leader = three.leader_among(&ALL).await;
-        let isolated = leader % 3 + 1;
-        three.cut(isolated);
-        // Let messages in flight arrive.
-        tokio::time::sleep(timing::CI.election_max).await;
-        let term = three.node(isolated).status().term;
-        tokio::time::sleep(8 * timing::CI.election_max).await;
-        assert_eq!(three.node(isolated).status().term, term, "the isolated node voted for itself");
-        three.heal();
-        three.commit(&ALL, rotate(0)).await;
-        three.converged().await;
-        three.stop().await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_follower_does_not_raise_term() {
+    let three = TestCluster::start().await;
+    let leader = three.leader_among(&ALL).await;
+    let isolated = leader % 3 + 1;
+    three.cut(isolated);
+    // Let messages in flight arrive.
+    tokio::time::sleep(timing::CI.election_max).await;
+    let term = three.node(isolated).status().term;
+    tokio::time::sleep(8 * timing::CI.election_max).await;
+    assert_eq!(three.node(isolated).status().term, term, "the isolated node voted for itself");
+    three.heal();
+    three.commit(&ALL, rotate(0)).await;
+    three.converged().await;
+    three.stop().await;
 }
 
-#[test]
-fn lagging_node_catches_up_by_snapshot() {
-    run(async {
-        let three = TestCluster::start().await;
-        three.converged().await;
-        let away = three.leader_among(&ALL).await % 3 + 1;
-        let others = ALL.map(|id| if id == away { away % 3 + 1 } else { id });
-        three.cut(away);
-        let mut index = 0;
-        for version in 0..50 {
-            index = three.commit(&others, rotate(version)).await;
-        }
-        for id in others {
-            eventually("all applied", || three.node(id).status().applied >= Some(index)).await;
-            three.node(id).snapshot().await.unwrap();
-            three.node(id).snapshot_covers(index, TIMEOUT).await.unwrap();
-            three.node(id).purge(index, TIMEOUT).await.unwrap();
-        }
-        three.heal();
-        three.commit(&ALL, rotate(50)).await;
-        three.converged().await;
-        let status = three.node(away).status();
-        assert!(status.snapshot >= Some(index), "{status:?}");
-        three.stop().await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_node_catches_up_by_snapshot() {
+    let three = TestCluster::start().await;
+    three.converged().await;
+    let away = three.leader_among(&ALL).await % 3 + 1;
+    let others = ALL.map(|id| if id == away { away % 3 + 1 } else { id });
+    three.cut(away);
+    let mut index = 0;
+    for version in 0..50 {
+        index = three.commit(&others, rotate(version)).await;
+    }
+    for id in others {
+        eventually("all applied", || three.node(id).status().applied >= Some(index)).await;
+        three.node(id).snapshot().await.unwrap();
+        three.node(id).snapshot_covers(index, TIMEOUT).await.unwrap();
+        three.node(id).purge(index, TIMEOUT).await.unwrap();
+    }
+    three.heal();
+    three.commit(&ALL, rotate(50)).await;
+    three.converged().await;
+    let status = three.node(away).status();
+    assert!(status.snapshot >= Some(index), "{status:?}");
+    three.stop().await;
 }

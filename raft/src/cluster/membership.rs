@@ -216,14 +216,15 @@ impl Cluster {
 mod tests {
     use super::*;
     use crate::state::{
-        AddMember, Ca, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash, NewMember, State,
-        TokenId, TokenProof, TokenUse,
+        AddMember, Command, CreateToken, Effect, KeyHash, State, TokenId, TokenProof, TokenUse,
     };
+    use crate::test_support::{create_cluster, new_member};
     use ipsec::types::Millis;
 
     const TOKEN: TokenUse = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
 
     /// A replicated state, Raft's membership, and the caught-up nodes.
+    #[derive(Default)]
     struct World {
         state: State,
         membership: RaftMembership,
@@ -233,35 +234,24 @@ mod tests {
     impl World {
         /// Creates a cluster whose founder is the only member and voter.
         fn new() -> World {
-            let mut world = World {
-                state: State::default(),
-                membership: RaftMembership::default(),
-                caught_up: BTreeSet::new(),
-            };
+            let mut world = World::default();
             // A refused command advances the applied index, so that `CreateCluster` comes after the founder's id.
             world.state.apply(1, &Command::SetClusterVersion(1)).result.unwrap_err();
-            world.apply(Command::CreateCluster(CreateCluster {
-                name: "c".into(),
-                id: ClusterId([1; 16]),
-                founder: NodeId(1),
-                founder_member: member("a"),
-                founder_key: KeyHash([0; 32]),
-                ca: Ca { certificate: vec![1], key: crypto::Secret::from([1; 32]) },
-                at: Millis(1),
-            }));
+            world.apply(Command::CreateCluster(create_cluster(peer("a"))));
             let TokenUse { id, proof } = TOKEN;
-            let (role, uses, expires_at) = (Suffrage::Voter, 99, Millis(u64::MAX));
-            world.apply(Command::CreateToken(CreateToken {
-                id,
-                proof,
-                role,
-                uses,
-                expires_at,
-                at: Millis(1),
-            }));
-            world.membership.voters = vec![ids(&[1])];
+            let (role, expires_at, at) = (Suffrage::Voter, Millis(u64::MAX), Millis(1));
+            world.apply(Command::CreateToken(CreateToken { id, proof, role, uses: 99, expires_at, at }));
+            world.membership.voters = vec![voters(&[NodeId(1)])];
             world.membership.nodes = BTreeMap::from([(NodeId(1), peer("a"))]);
             world
+        }
+
+        fn with_second_voter() -> (World, NodeId) {
+            let mut world = World::new();
+            let b = world.add("b", None);
+            world.caught_up.insert(b);
+            while world.step().is_some() {}
+            (world, b)
         }
 
         fn apply(&mut self, command: Command) -> Effect {
@@ -271,7 +261,8 @@ mod tests {
 
         fn add(&mut self, name: &str, replaces: Option<NodeId>) -> NodeId {
             let key = KeyHash(crypto::hash::sha256(&[&self.state.applied().to_be_bytes()]));
-            let add = AddMember { member: member(name), key, token: TOKEN, replaces, at: Millis(2) };
+            let add =
+                AddMember { member: new_member(peer(name)), key, token: TOKEN, replaces, at: Millis(2) };
             let Effect::Joined(node) = self.apply(Command::AddMember(add)) else { panic!("expected Joined") };
             node
         }
@@ -299,16 +290,8 @@ mod tests {
         }
     }
 
-    fn member(name: &str) -> NewMember {
-        NewMember { name: name.into(), address: "h:1".into(), software: "1".into(), max_version: 1 }
-    }
-
     fn peer(name: &str) -> Peer {
         Peer { name: name.into(), address: "h:1".into() }
-    }
-
-    fn ids(numbers: &[u64]) -> BTreeSet<NodeId> {
-        numbers.iter().copied().map(NodeId).collect()
     }
 
     fn voters(of: &[NodeId]) -> BTreeSet<NodeId> {
@@ -331,10 +314,7 @@ mod tests {
     /// One leader starts the change and the next completes it.
     #[test]
     fn demoted_voter_stays_learner_after_interrupted_change() {
-        let mut world = World::new();
-        let b = world.add("b", None);
-        world.caught_up.insert(b);
-        while world.step().is_some() {}
+        let (mut world, b) = World::with_second_voter();
         world.apply(Command::SetSuffrage { node: NodeId(1), suffrage: Suffrage::Learner });
         let before = world.membership.voters[0].clone();
         let end = MembershipChange::SetVoters { voters: voters(&[b]), retain: true };
@@ -349,10 +329,7 @@ mod tests {
 
     #[test]
     fn voter_is_replaced_in_one_membership_change() {
-        let mut world = World::new();
-        let b = world.add("b", None);
-        world.caught_up.insert(b);
-        while world.step().is_some() {}
+        let (mut world, b) = World::with_second_voter();
         let successor = world.add("b", Some(b));
         assert_eq!(world.step(), Some(MembershipChange::AddLearner(successor, peer("b"))));
         assert_eq!(world.step(), None, "the replaced member keeps its vote until then");
@@ -365,13 +342,10 @@ mod tests {
 
     #[test]
     fn demoted_member_becomes_learner_and_removed_member_is_dropped() {
-        let mut world = World::new();
-        let b = world.add("b", None);
-        world.caught_up.insert(b);
-        while world.step().is_some() {}
+        let (mut world, b) = World::with_second_voter();
         world.caught_up.clear();
         world.apply(Command::SetSuffrage { node: b, suffrage: Suffrage::Learner });
-        let change = MembershipChange::SetVoters { voters: ids(&[1]), retain: true };
+        let change = MembershipChange::SetVoters { voters: voters(&[NodeId(1)]), retain: true };
         assert_eq!(world.step(), Some(change));
         assert_eq!(world.step(), None);
         world.apply(Command::RemoveMember { node: b });
@@ -385,7 +359,7 @@ mod tests {
         let b = world.add("b", None);
         world.membership.nodes.insert(b, peer("b"));
         // The leader that started the change is gone, and with it the set of caught-up nodes.
-        world.membership.voters = vec![ids(&[1]), voters(&[NodeId(1), b])];
+        world.membership.voters = vec![voters(&[NodeId(1)]), voters(&[NodeId(1), b])];
         let change = MembershipChange::SetVoters { voters: voters(&[NodeId(1), b]), retain: false };
         assert_eq!(world.step(), Some(change));
         assert_eq!(world.step(), None);

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use super::rules::first_term;
 use super::*;
-use crate::metrics::Timings;
-use crate::state::ClusterId;
 use crate::store::identity::{DataDir, Phase};
-use crate::store::{Completion, DiskLog, Engine, Entry, Payload, Peer};
+use crate::store::{Completion, Engine, Entry, Payload};
+use crate::test_support::{identity, open_log};
 use crate::transport::LeaderProof;
 
 const LEADER: Vote = Vote { term: 3, node: 2, committed: true };
@@ -65,12 +64,8 @@ impl Host {
 
     async fn start(&self, origin: Origin) -> Running {
         let dir = DataDir::acquire(&self.path("data"), None).unwrap();
-        let (cluster, cluster_name, me) = (ClusterId([1; 16]), "c".into(), Peer::default());
-        let identity = Identity { cluster, cluster_name, node: NodeId(1), me, phase: Phase::Joining };
-        let keyring = Arc::new(dir.bind(&identity).unwrap());
-        let log = Arc::new(
-            DiskLog::open(&dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal).unwrap(),
-        );
+        let identity = identity(1, Phase::Joining);
+        let log = Arc::new(open_log(&dir, &identity, Engine::Wal).unwrap());
         let opened = Continuity::open(Some(&self.path("run")), &identity, origin, log, None).await;
         let (continuity, log) = opened.unwrap();
         Running { continuity, log, _dir: dir }

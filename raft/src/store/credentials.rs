@@ -115,11 +115,11 @@ impl From<pb::Credentials> for StoredCredentials {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::temp_data_dir;
 
     #[test]
     fn credentials_round_trip_and_are_encrypted() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
         let keyring = data_dir.keyring().unwrap();
         assert!(load(&data_dir, &keyring).unwrap_err().is_damage());
         let credentials = Credentials {
@@ -142,8 +142,7 @@ mod tests {
 
     #[test]
     fn joining_key_is_reused_only_for_same_cluster() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
         let first = joining_key(&data_dir, &[1; 32]).unwrap();
         assert_eq!(joining_key(&data_dir, &[1; 32]).unwrap().public(), first.public());
         assert_ne!(joining_key(&data_dir, &[2; 32]).unwrap().public(), first.public());

@@ -8,59 +8,36 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use crypto::Secret;
-use ipsec::types::Millis;
 
 use super::credentials::{self, StoredCredentials};
-use super::identity::{DataDir, Identity, Phase};
+use super::identity::{DataDir, Phase};
 use super::record::Sealer;
 use super::seal::KEY_FILE;
 use super::sled::pieces::{self, Assembler, GENESIS};
-use super::snapshot::{Meta, Snapshots};
-use super::{DiskLog, Engine, Entry, LogId, LogStore, Members, Payload, Peer, StoreError};
+use super::snapshot::Meta;
+use super::{Engine, Entry, LogId, LogStore, Members, Payload, StoreError};
 use crate::golden;
 use crate::pki::Credentials;
-use crate::state::{Ca, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, State};
+use crate::state::{Command, CreateCluster, NodeId, State};
+use crate::test_support::{CLUSTER, create_cluster, identity, open_log, open_snapshots, temp_data_dir};
 
 const LAST: LogId = LogId { term: 2, node: 1, index: 30 };
 
-fn identity() -> Identity {
-    Identity {
-        cluster: ClusterId([7; 16]),
-        cluster_name: "lyon".into(),
-        node: NodeId(1),
-        me: peer(),
-        phase: Phase::Member,
-    }
-}
-
-fn peer() -> Peer {
-    Peer { name: "edge-1".into(), address: "198.18.0.11:7400".into() }
-}
-
 fn members() -> Members {
-    Members { voters: vec![[1].into()], nodes: [(1, peer())].into() }
+    Members { voters: vec![[1].into()], nodes: [(1, identity(1, Phase::Member).me)].into() }
 }
 
 fn state() -> State {
-    let Peer { name, address } = peer();
     let mut state = State::default();
-    let create = CreateCluster {
-        name: "lyon".into(),
-        id: ClusterId([7; 16]),
-        founder: NodeId(1),
-        founder_member: NewMember { name, address, software: "0.1.0".into(), max_version: 1 },
-        founder_key: KeyHash([1; 32]),
-        ca: Ca { certificate: vec![0x30; 40], key: Secret::from([2; 32]) },
-        at: Millis(1),
-    };
+    let mut create = create_cluster(identity(1, Phase::Member).me);
+    create.founder_member.max_version = 1;
     state.apply(2, &Command::CreateCluster(create)).result.expect("CreateCluster is the first command");
     state
 }
 
 /// Returns a data directory with the golden storage key.
 fn golden_dir() -> (tempfile::TempDir, DataDir) {
-    let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::acquire(dir.path(), None).unwrap();
+    let (dir, held) = temp_data_dir();
     held.keyring().unwrap();
     let key = held.file(KEY_FILE);
     fs::write(&key, golden::then("disk/storage-key.v1.txt", &fs::read(&key).unwrap())).unwrap();
@@ -77,9 +54,9 @@ fn replace_with_golden(held: &DataDir, name: &str, golden: &str) {
 #[test]
 fn golden_identity_and_credentials() {
     let (_dir, held) = golden_dir();
-    let keyring = held.bind(&identity()).unwrap();
+    let keyring = held.bind(&identity(1, Phase::Member)).unwrap();
     replace_with_golden(&held, "identity", "disk/identity.v1.bin");
-    assert_eq!(held.identity().unwrap().unwrap().0, identity());
+    assert_eq!(held.identity().unwrap().unwrap().0, identity(1, Phase::Member));
     let credentials = Credentials {
         ca_certificate: b"a certificate".to_vec(),
         certificate: b"another".to_vec(),
@@ -97,8 +74,7 @@ fn golden_identity_and_credentials() {
 #[test]
 fn golden_snapshot_file() {
     let (_dir, held) = golden_dir();
-    let keyring = Arc::new(held.keyring().unwrap());
-    let snapshots = Snapshots::open(&held.file("snapshots"), &identity(), keyring).unwrap();
+    let snapshots = open_snapshots(&held, &identity(1, Phase::Member));
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LogId { index: 0, ..LAST }) };
     snapshots.create(meta.clone(), |out| state().encode_snapshot(out)).unwrap();
     let name = "snapshots/snap-00000000000000000030-00000000000000000002-00000000000000000001";
@@ -115,20 +91,14 @@ fn entries() -> Vec<Entry> {
     payloads.into_iter().enumerate().map(entry).collect()
 }
 
-/// Opens the log of a directory, creating it if `phase` allows.
-fn open(held: &DataDir, phase: Phase, engine: Engine) -> Result<DiskLog, StoreError> {
-    let identity = Identity { phase, ..identity() };
-    DiskLog::open(held, &identity, Arc::new(held.keyring()?), Arc::default(), engine)
-}
-
 #[test]
 fn golden_write_ahead_log() {
     let (_dir, held) = golden_dir();
-    let log = open(&held, Phase::Founding, Engine::Wal).unwrap();
+    let log = open_log(&held, &identity(1, Phase::Founding), Engine::Wal).unwrap();
     log.append(entries(), Box::new(|outcome| outcome.unwrap()));
     drop(log);
     replace_with_golden(&held, "log/0000000000000001.wal", "disk/log.v1.wal");
-    let old = open(&held, Phase::Member, Engine::Wal).unwrap();
+    let old = open_log(&held, &identity(1, Phase::Member), Engine::Wal).unwrap();
     assert_eq!(old.read(0..u64::MAX).unwrap(), entries());
 }
 
@@ -136,11 +106,7 @@ fn golden_write_ahead_log() {
 #[test]
 fn golden_pieces_in_sled() {
     let (_dir, held) = golden_dir();
-    let sealer = Sealer {
-        keyring: Arc::new(held.keyring().unwrap()),
-        cluster: identity().cluster,
-        node: identity().node,
-    };
+    let sealer = Sealer { keyring: Arc::new(held.keyring().unwrap()), cluster: CLUSTER, node: NodeId(1) };
     let entries = entries();
     let (mut now, mut before) = (Vec::new(), GENESIS);
     for entry in &entries {
@@ -169,7 +135,7 @@ fn golden_pieces_in_sled() {
 #[test]
 fn newer_format_is_not_damage() {
     let (_dir, held) = golden_dir();
-    drop(open(&held, Phase::Founding, Engine::Sled).unwrap());
+    drop(open_log(&held, &identity(1, Phase::Founding), Engine::Sled).unwrap());
     let mut value = pieces::frame(b'E', &[b"of another form"]);
     value[2] += 1;
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&value[2..4]), &value[8..]);
@@ -184,7 +150,7 @@ fn newer_format_is_not_damage() {
     db.insert(pieces::entry_key(0), value).unwrap();
     db.flush().unwrap();
     drop(db);
-    let error = open(&held, Phase::Member, Engine::Sled).map(drop).unwrap_err();
+    let error = open_log(&held, &identity(1, Phase::Member), Engine::Sled).map(drop).unwrap_err();
     assert!(matches!(error, StoreError::Version { found: 2, known: 1, .. }), "{error}");
     assert!(!error.is_damage());
 }

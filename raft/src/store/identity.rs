@@ -340,21 +340,11 @@ fn key_check_context(cluster: &[u8], node: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn identity() -> Identity {
-        Identity {
-            cluster: ClusterId([7; 16]),
-            cluster_name: "c1".into(),
-            node: NodeId(1),
-            me: Peer { name: "n1".into(), address: "198.18.0.11:7400".into() },
-            phase: Phase::Founding,
-        }
-    }
+    use crate::test_support::{identity, temp_data_dir};
 
     #[test]
     fn data_dir_is_locked_by_one_process() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (dir, data_dir) = temp_data_dir();
         let second = DataDir::acquire(dir.path(), None).unwrap_err();
         let StoreError::InUse { holder, .. } = &second else { panic!("{second}") };
         assert_eq!(holder, &format!("process {}", std::process::id()));
@@ -364,21 +354,19 @@ mod tests {
 
     #[test]
     fn identity_round_trips() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
         assert!(data_dir.identity().unwrap().is_none());
-        data_dir.bind(&identity()).unwrap();
-        assert_eq!(data_dir.identity().unwrap().unwrap().0, identity());
-        let settled = Identity { phase: Phase::Member, ..identity() };
+        data_dir.bind(&identity(1, Phase::Founding)).unwrap();
+        assert_eq!(data_dir.identity().unwrap().unwrap().0, identity(1, Phase::Founding));
+        let settled = identity(1, Phase::Member);
         data_dir.bind(&settled).unwrap();
         assert_eq!(data_dir.identity().unwrap().unwrap().0, settled);
     }
 
     #[test]
     fn identity_corruption_is_detected() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-        data_dir.bind(&identity()).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
+        data_dir.bind(&identity(1, Phase::Founding)).unwrap();
         let file = data_dir.file("identity");
         let good = fs::read(&file).unwrap();
         for bit in 0..good.len() * 8 {
@@ -395,9 +383,8 @@ mod tests {
 
     #[test]
     fn wrong_key_is_not_damage_and_missing_key_is_not_recreated() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-        data_dir.bind(&identity()).unwrap();
+        let (dir, data_dir) = temp_data_dir();
+        data_dir.bind(&identity(1, Phase::Founding)).unwrap();
         let key = data_dir.file(KEY_FILE);
         fs::remove_file(&key).unwrap();
         let missing = data_dir.identity().unwrap_err();
@@ -410,9 +397,8 @@ mod tests {
 
     #[test]
     fn quarantine_survives_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-        data_dir.bind(&identity()).unwrap();
+        let (dir, data_dir) = temp_data_dir();
+        data_dir.bind(&identity(1, Phase::Founding)).unwrap();
         data_dir.quarantine(StoreError::damaged(dir.path(), "entry 7 is gone"));
         drop(data_dir);
         let refused = DataDir::acquire(dir.path(), None).unwrap_err();
@@ -422,9 +408,8 @@ mod tests {
 
     #[test]
     fn leave_resets_directory_even_if_interrupted() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
-        data_dir.bind(&Identity { phase: Phase::Joining, ..identity() }).unwrap();
+        let (dir, data_dir) = temp_data_dir();
+        data_dir.bind(&identity(1, Phase::Joining)).unwrap();
         assert_eq!(data_dir.identity().unwrap().unwrap().0.phase, Phase::Joining);
         fs::create_dir(data_dir.file("log")).unwrap();
         fs::write(data_dir.file("log").join("db"), b"entries").unwrap();
@@ -440,8 +425,7 @@ mod tests {
 
     #[test]
     fn log_without_identity_is_reported_as_damaged() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (_dir, data_dir) = temp_data_dir();
         fs::create_dir(data_dir.file("log")).unwrap();
         assert!(data_dir.identity().unwrap_err().is_damage());
     }

@@ -473,25 +473,11 @@ fn damaged(path: &Path, what: &str) -> StoreError {
 mod tests {
     use super::super::identity::Phase;
     use super::*;
-    use crate::state::{ClusterId, NodeId};
+    use crate::test_support::{identity, open_snapshots, temp_data_dir};
 
-    struct Fixture {
-        dir: tempfile::TempDir,
-        snapshots: Snapshots,
-    }
-
-    fn fixture() -> Fixture {
-        let dir = tempfile::tempdir().unwrap();
-        let keyring = Arc::new(Keyring::open(&dir.path().join("k"), true, dir.path()).unwrap());
-        let identity = Identity {
-            cluster: ClusterId([1; 16]),
-            cluster_name: "c".into(),
-            node: NodeId(1),
-            me: crate::store::Peer::default(),
-            phase: Phase::Member,
-        };
-        let snapshots = Snapshots::open(&dir.path().join("snapshots"), &identity, keyring).unwrap();
-        Fixture { dir, snapshots }
+    fn fixture() -> (tempfile::TempDir, Snapshots) {
+        let (dir, data_dir) = temp_data_dir();
+        (dir, open_snapshots(&data_dir, &identity(1, Phase::Member)))
     }
 
     fn meta(index: u64) -> Meta {
@@ -506,7 +492,7 @@ mod tests {
 
     #[test]
     fn snapshots_of_any_size_round_trip_and_only_newest_is_kept() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         for (index, len) in [0, 1, PIECE_LEN - 1, PIECE_LEN, PIECE_LEN + 1, 5 * PIECE_LEN].iter().enumerate()
         {
             let state: Vec<u8> = (0..*len).map(|i| (i / 7) as u8).collect();
@@ -521,7 +507,7 @@ mod tests {
 
     #[test]
     fn held_snapshot_stays_readable_after_replacement() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let held = snapshots.create(meta(1), |out| out.write_all(b"old")).unwrap();
         snapshots.create(meta(2), |out| out.write_all(b"new")).unwrap();
         assert_eq!(read(&held).unwrap(), b"old");
@@ -530,7 +516,7 @@ mod tests {
 
     #[test]
     fn bit_flips_and_truncation_are_detected() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let made = snapshots.create(meta(3), |out| out.write_all(b"the state")).unwrap();
         let good = fs::read(&made.path).unwrap();
         let try_read = || snapshots.latest().map_err(io::Error::from).and_then(|file| read(&file.unwrap()));
@@ -552,7 +538,7 @@ mod tests {
 
     #[test]
     fn missing_last_piece_is_detected() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let state = vec![7; 3 * PIECE_LEN];
         let made = snapshots.create(meta(3), |out| out.write_all(&state)).unwrap();
         let bytes = fs::read(&made.path).unwrap();
@@ -564,7 +550,7 @@ mod tests {
 
     #[test]
     fn failed_write_keeps_previous_snapshot() {
-        let Fixture { snapshots, dir } = fixture();
+        let (dir, snapshots) = fixture();
         snapshots.create(meta(1), |out| out.write_all(b"good")).unwrap();
         let full = |_: &mut dyn Write| Err(io::Error::from(io::ErrorKind::StorageFull));
         let error = snapshots.create(meta(2), full).unwrap_err();

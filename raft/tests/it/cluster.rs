@@ -1,24 +1,21 @@
 //! Tests of a single-member cluster: creation, restart, snapshot and purge.
 
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
 
 use ipsec::record::{self, Change, Guard, Sealed};
 use ipsec::types::{Epoch, Incarnation, Millis, Revision, Segment, Spi};
 use raft::state::{Effect, Refusal};
+use raft::store::Engine;
 use raft::{Applied, ProposeError, Role};
 
-use crate::common::{init_cluster, reopen, rotate, runtime, secret, serial};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::{files, init_cluster, reopen, restart, rotate, runtime, secret, serial, with_node};
 
 #[test]
 fn founder_leads_single_node_cluster() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+        let cluster = init_cluster(dir.path(), Engine::Wal).await;
         let state = cluster.state();
         assert_eq!(state.cluster().unwrap().name, "c1");
         assert_eq!(state.members().get(cluster.node()).unwrap().name, "n1");
@@ -44,14 +41,12 @@ fn founder_leads_single_node_cluster() {
 fn proposal_returns_after_effect_is_published() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         for version in 0..200 {
             let committed = cluster.propose(rotate(version, secret(version))).await.unwrap();
             assert!(cluster.state().applied() >= committed.index);
             assert!(cluster.state().cookies().secret(version + 1).is_some());
         }
-        cluster.shutdown().await;
     });
 }
 
@@ -60,13 +55,11 @@ fn proposal_returns_after_effect_is_published() {
 fn refused_change_does_not_open_reply() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         let guard = Guard { segment: Segment(0), epoch: Epoch(1), incarnation: Incarnation(1) };
         let change = Change { guard, spi: Spi(1), revision: Revision(0), at: Millis(1), steps: Vec::new() };
         let refused = cluster.commit(change, Sealed::new("the reply")).await.unwrap_err();
         assert_eq!(refused, ProposeError::Refused(Refusal::Record(record::Refusal::Deposed)));
-        cluster.shutdown().await;
     });
 }
 
@@ -74,8 +67,7 @@ fn refused_change_does_not_open_reply() {
 fn ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    let (digest, applied, version) = runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    let (digest, applied, version) = with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         let mut version = 0;
         // In each wave of 100 proposals, the first succeeds and the others are refused as stale.
         for wave in 0..100 {
@@ -91,17 +83,13 @@ fn ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart() {
         let status = cluster.status();
         assert!(status.purged >= Some(5_900), "{status:?}");
         let state = cluster.state();
-        cluster.shutdown().await;
         (state.digest(), state.applied(), version)
     });
     assert_eq!(version, 100);
-    runtime().block_on(async {
-        let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(TIMEOUT).await.unwrap();
+    with_node(restart(dir.path()), async |cluster| {
         let state = cluster.state();
         assert_eq!((state.digest(), state.applied()), (digest, applied));
         cluster.propose(rotate(version, secret(version))).await.unwrap();
-        cluster.shutdown().await;
     });
 }
 
@@ -112,8 +100,7 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     let keys = || fs::read_to_string(dir.path().join("storage.key")).unwrap();
-    let (digest, first) = runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    let (digest, first) = with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         let first = keys();
         cluster.propose(rotate(0, secret(1))).await.unwrap();
         let second = cluster.begin_generation().await.unwrap();
@@ -122,27 +109,20 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
         cluster.end_old_generations(&second).await.unwrap();
         cluster.begin_generation().await.unwrap();
         let digest = cluster.state().digest();
-        cluster.shutdown().await;
         (digest, first)
     });
     assert!(!keys().contains(&first));
-    runtime().block_on(async {
+    with_node(restart(dir.path()), async |cluster| {
         // The node was stopped in the middle of a rotation.
-        let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(TIMEOUT).await.unwrap();
         assert_eq!(cluster.state().digest(), digest);
         let next = cluster.begin_generation().await.unwrap();
         assert_eq!(keys().lines().count(), 3);
         cluster.end_old_generations(&next).await.unwrap();
         assert_eq!(keys().lines().count(), 1);
         cluster.propose(rotate(2, secret(3))).await.unwrap();
-        cluster.shutdown().await;
     });
-    runtime().block_on(async {
-        let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(TIMEOUT).await.unwrap();
+    with_node(restart(dir.path()), async |cluster| {
         assert!(cluster.state().cookies().secret(3).is_some());
-        cluster.shutdown().await;
     });
 }
 
@@ -150,11 +130,9 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
 fn two_processes_never_open_one_directory() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         let error = reopen(dir.path()).await.unwrap_err();
         assert!(error.to_string().contains("in use by process"), "{error}");
-        cluster.shutdown().await;
     });
 }
 
@@ -163,8 +141,7 @@ fn two_processes_never_open_one_directory() {
 fn no_file_contains_cleartext_secret() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         for version in 0..60 {
             cluster.propose(rotate(version, secret(version))).await.unwrap();
             if version == 30 {
@@ -172,39 +149,25 @@ fn no_file_contains_cleartext_secret() {
             }
         }
         cluster.compact(10).await.unwrap();
-        cluster.shutdown().await;
     });
-    let mut seen = 0;
-    walk(dir.path(), &mut |path, bytes| {
-        seen += 1;
+    let mut files = files(dir.path());
+    for path in &files {
+        let bytes = fs::read(path).unwrap();
         for version in 0..60 {
             // A match of eight consecutive bytes is too unlikely to be chance.
             let secret = secret(version);
             let found = bytes.windows(8).any(|window| secret.windows(8).any(|part| part == window));
             assert!(!found, "secret {version} is in {}", path.display());
         }
-    });
-    assert!(seen >= 5, "only {seen} files were searched");
+    }
+    assert!(files.len() >= 5, "only {files:?} were searched");
     // Check that the search works: the key file holds its key in hex.
     let key = fs::read(dir.path().join("storage.key")).unwrap();
     let digits = key.strip_suffix(b"\n").unwrap().rsplit(|&byte| byte == b' ').next().unwrap().to_vec();
-    let mut holders = Vec::new();
-    walk(dir.path(), &mut |path, bytes| {
-        let raw: Vec<u8> = (0..32).map(|at| hex(&digits[2 * at..2 * at + 2])).collect();
-        if bytes.windows(64).any(|window| window == digits) || bytes.windows(32).any(|window| window == raw) {
-            holders.push(path.file_name().unwrap().to_owned());
-        }
+    let raw = hex::decode(&digits).unwrap();
+    files.retain(|path| {
+        let bytes = fs::read(path).unwrap();
+        bytes.windows(64).any(|window| window == digits) || bytes.windows(32).any(|window| window == raw)
     });
-    assert_eq!(holders, ["storage.key"]);
-}
-
-fn hex(pair: &[u8]) -> u8 {
-    u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()
-}
-
-fn walk(dir: &Path, visit: &mut dyn FnMut(&Path, &[u8])) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() { walk(&path, visit) } else { visit(&path, &fs::read(&path).unwrap()) }
-    }
+    assert_eq!(files, [dir.path().join("storage.key")]);
 }

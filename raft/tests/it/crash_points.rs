@@ -13,7 +13,6 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
-use raft::metrics::Timings;
 use raft::store::disk::{Disk, DiskFile};
 use raft::store::identity::{DataDir, Phase};
 use raft::store::{DiskLog, Engine, LogId, LogStore, StoreError, Vote};
@@ -29,6 +28,7 @@ struct Progress {
 }
 
 /// The state of the disk before an operation.
+#[derive(Debug)]
 struct Moment {
     power: MemoryDisk,
     progress: Progress,
@@ -42,18 +42,13 @@ struct SimulatedDisk {
     shared: Arc<Mutex<DiskState>>,
 }
 
+#[derive(Debug)]
 struct DiskState {
     power: MemoryDisk,
     progress: Progress,
     moments: Option<Vec<Moment>>,
     /// The next sync fails.
     failing: bool,
-}
-
-impl std::fmt::Debug for DiskState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DiskState").field("progress", &self.progress).finish_non_exhaustive()
-    }
 }
 
 impl DiskState {
@@ -204,14 +199,7 @@ impl Member {
 
     fn open(&self, disk: Arc<SimulatedDisk>, phase: Phase) -> Result<DiskLog, StoreError> {
         let keyring = Arc::new(self.data_dir.keyring()?);
-        DiskLog::open_on(
-            disk,
-            &self.data_dir,
-            &identity(phase),
-            keyring,
-            Arc::new(Timings::default()),
-            Engine::Wal,
-        )
+        DiskLog::open_on(disk, &self.data_dir, &identity(phase), keyring, Arc::default(), Engine::Wal)
     }
 
     /// Returns a disk with a newly created log.

@@ -10,7 +10,7 @@ use crypto::rng::{Rng, SeededRng};
 use raft::store::Engine;
 use raft::{OpenError, Opened};
 
-use crate::common::{init_cluster, init_cluster_with, reopen, rotate, runtime, secret, serial};
+use crate::common::{files, init_cluster, reopen, restart, rotate, runtime, secret, serial, with_node};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -23,7 +23,7 @@ struct Golden {
 fn golden(engine: Engine) -> Golden {
     let dir = tempfile::tempdir().unwrap();
     let digest = runtime().block_on(async {
-        let cluster = init_cluster_with(dir.path(), engine).await;
+        let cluster = init_cluster(dir.path(), engine).await;
         for version in 0..400 {
             cluster.propose(rotate(version, secret(version))).await.unwrap();
             if version == 200 {
@@ -83,16 +83,6 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
-    }
-    found.sort();
-    found
-}
-
 fn names(golden: &Golden) -> Vec<PathBuf> {
     let root = golden.dir.path();
     files(root).iter().map(|path| path.strip_prefix(root).unwrap().to_owned()).collect()
@@ -111,17 +101,16 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 
 #[test]
 fn bit_flip_in_wal_is_harmless_or_detected() {
-    let _alone = serial();
     flip_bits(Engine::Wal);
 }
 
 #[test]
 fn bit_flip_in_sled_is_harmless_or_detected() {
-    let _alone = serial();
     flip_bits(Engine::Sled);
 }
 
 fn flip_bits(engine: Engine) {
+    let _alone = serial();
     let golden = golden(engine);
     assert_eq!(open_damaged(&golden, &|_| {}), OpenResult::Intact);
     let mut rng = SeededRng::new(1);
@@ -153,17 +142,16 @@ fn flip_bits(engine: Engine) {
 
 #[test]
 fn truncation_in_wal_is_detected() {
-    let _alone = serial();
     truncate_files(Engine::Wal);
 }
 
 #[test]
 fn truncation_in_sled_is_detected() {
-    let _alone = serial();
     truncate_files(Engine::Sled);
 }
 
 fn truncate_files(engine: Engine) {
+    let _alone = serial();
     let golden = golden(engine);
     let mut rng = SeededRng::new(2);
     for name in names(&golden) {
@@ -229,17 +217,12 @@ fn log_restored_from_backup_is_detected() {
 fn restore_log(engine: Engine) {
     let dir = tempfile::tempdir().unwrap();
     let backup = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster_with(dir.path(), engine).await;
+    with_node(init_cluster(dir.path(), engine), async |cluster| {
         cluster.propose(rotate(0, secret(0))).await.unwrap();
-        cluster.shutdown().await;
     });
     copy(&dir.path().join("log"), backup.path());
-    runtime().block_on(async {
-        let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(TIMEOUT).await.unwrap();
+    with_node(restart(dir.path()), async |cluster| {
         cluster.propose(rotate(1, secret(1))).await.unwrap();
-        cluster.shutdown().await;
     });
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     copy(backup.path(), &dir.path().join("log"));
@@ -253,7 +236,7 @@ fn a_log_of_another_cluster_is_refused() {
     let _alone = serial();
     let (ours, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     for dir in [&ours, &other] {
-        runtime().block_on(async { init_cluster(dir.path()).await.shutdown().await });
+        runtime().block_on(async { init_cluster(dir.path(), Engine::Wal).await.shutdown().await });
     }
     fs::remove_dir_all(ours.path().join("log")).unwrap();
     copy(&other.path().join("log"), &ours.path().join("log"));

@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use raft::store::Engine;
 
 use crate::common::commits::{assert_clean_exit, check, configure_child, run_if_child};
-use crate::common::{init_cluster_with, runtime, serial};
+use crate::common::{init_cluster, runtime, serial};
 
 #[test]
 fn file_limit_stops_node_without_data_loss() {
@@ -20,7 +20,7 @@ fn file_limit_stops_node_without_data_loss() {
 fn limit_files(engine: Engine) {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async { init_cluster_with(dir.path(), engine).await.shutdown().await });
+    runtime().block_on(async { init_cluster(dir.path(), engine).await.shutdown().await });
     // The limit is in blocks of 1,024 bytes. SIGXFSZ is ignored, so that the write fails instead.
     let output =
         run("trap '' XFSZ; ulimit -f 3000; \"$0\" \"$@\"; exec \"$0\" \"$@\"", dir.path(), engine, &[]);

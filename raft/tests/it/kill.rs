@@ -8,21 +8,19 @@
 //! override the count and the seed.
 
 use std::sync::mpsc::Receiver;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crypto::rng::{Rng, SeededRng};
 use raft::store::Engine;
 use raft::store::identity::Phase;
 
-use crate::common::child::{ChildHistory, ChildTask, open, run_child};
+use crate::common::child::{ChildHistory, open, run_child, work_if_child};
 use crate::common::model::{LogContents, Model, bind};
 use crate::common::serial;
 
 #[test]
 fn acknowledged_writes_survive_sigkill() {
-    if let Some(task) = ChildTask::from_env() {
-        task.run();
-    }
+    work_if_child();
     kill(Engine::Wal, number("PONTOON_KILL_ROUNDS", 200));
 }
 
@@ -46,10 +44,7 @@ fn kill(engine: Engine, rounds: u64) {
         let after = Duration::from_micros(u64::from(rng.u32() % 250_000));
         let moment = |_: &mut _, opened: &Receiver<()>| {
             opened.recv_timeout(Duration::from_secs(60)).expect("the child opens the store");
-            let started = Instant::now();
-            while started.elapsed() < after {
-                std::thread::sleep(Duration::from_micros(200));
-            }
+            std::thread::sleep(after);
         };
         let test = "kill::acknowledged_writes_survive_sigkill";
         let ChildHistory { operations, acknowledged } =

@@ -12,11 +12,11 @@ use crypto::rng::{Rng, SeededRng};
 use raft::store::Engine;
 use raft::store::identity::Phase;
 
-use crate::common::child::{ChildHistory, ChildTask, open, run_child};
+use crate::common::child::{ChildHistory, open, run_child, work_if_child};
 use crate::common::commits::{assert_clean_exit, check, configure_child, run_if_child};
 use crate::common::model::{LogContents, Model, bind};
 use crate::common::mount::{DiskFault, Mounted};
-use crate::common::{init_cluster_with, runtime, serial};
+use crate::common::{init_cluster, runtime, serial};
 
 /// Mounts a disk, or returns `None` if this host cannot.
 fn mounted(test: &str) -> Option<Mounted> {
@@ -30,9 +30,7 @@ fn sync_names(disk: &Mounted) {
 
 #[test]
 fn acknowledged_writes_survive_power_cut() {
-    if let Some(task) = ChildTask::from_env() {
-        task.run();
-    }
+    work_if_child();
     let _alone = serial();
     let Some(disk) = mounted("acknowledged_writes_survive_power_cut") else { return };
     let mut rng = SeededRng::new(1);
@@ -77,7 +75,7 @@ fn failing_disk_stops_node_without_data_loss() {
     let _alone = serial();
     let Some(disk) = mounted("failing_disk_stops_node_without_data_loss") else { return };
     let mut rng = SeededRng::new(2);
-    runtime().block_on(async { init_cluster_with(&disk.path(), Engine::Wal).await.shutdown().await });
+    runtime().block_on(async { init_cluster(&disk.path(), Engine::Wal).await.shutdown().await });
     sync_names(&disk);
     for (fault, reason) in [
         (DiskFault::FailSync(20), "Input/output error"),
@@ -127,7 +125,7 @@ fn sled_behaviour_on_failing_disks_is_reported() {
     let _alone = serial();
     let test = "power_cut::sled_behaviour_on_failing_disks_is_reported";
     let Some(disk) = mounted(test) else { return };
-    runtime().block_on(async { init_cluster_with(&disk.path(), Engine::Sled).await.shutdown().await });
+    runtime().block_on(async { init_cluster(&disk.path(), Engine::Sled).await.shutdown().await });
     sync_names(&disk);
     check(&disk.path(), 0);
     for fault in [DiskFault::FailSync(30), DiskFault::Full(30), DiskFault::Broken(30)] {

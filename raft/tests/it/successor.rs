@@ -6,9 +6,8 @@ use std::path::Path;
 use ipsec::types::Millis;
 use raft::state::{Backup, Command, Configure};
 use raft::store::Engine;
-use raft::{Cluster, Opened};
 
-use crate::common::{init_cluster_with, me, options, reopen, runtime, serial};
+use crate::common::{init_cluster, me, open_empty, reopen, runtime, serial};
 
 fn configure(expected_revision: u64) -> Command {
     let (toml, comment, by) = ("version = 1".into(), String::new(), "n1".into());
@@ -35,7 +34,7 @@ fn recovery_completes_after_a_crash_at_any_step() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         runtime().block_on(async {
-            let old = init_cluster_with(dir, engine).await;
+            let old = init_cluster(dir, engine).await;
             old.propose(configure(0)).await.unwrap();
             old.compact(0).await.unwrap();
             old.propose(configure(1)).await.unwrap();
@@ -62,7 +61,7 @@ fn failed_recovery_changes_nothing() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = init_cluster_with(dir.path(), Engine::Wal).await;
+        let cluster = init_cluster(dir.path(), Engine::Wal).await;
         let id = cluster.identity().cluster;
         // The temporary file cannot be created.
         fs::create_dir(dir.path().join("seed.tmp")).unwrap();
@@ -78,13 +77,11 @@ fn restored_cluster_continues_the_history_under_a_new_id() {
     let _alone = serial();
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     runtime().block_on(async {
-        let old = init_cluster_with(first.path(), Engine::Wal).await;
+        let old = init_cluster(first.path(), Engine::Wal).await;
         old.propose(configure(0)).await.unwrap();
         let backup = Backup::of(&old.state(), Millis(2)).unwrap();
         old.shutdown().await;
-        let Opened::Uninitialized(empty) = Cluster::open(options(second.path())).await.unwrap() else {
-            panic!("the directory is not empty");
-        };
+        let empty = open_empty(second.path(), Engine::Wal).await;
         let new = empty.restore(&backup, me("n9"), Millis(3)).await.unwrap();
         assert_eq!(new.identity().cluster_name, "c1");
         assert_ne!(new.ca_fingerprint(), old.ca_fingerprint());

@@ -5,13 +5,18 @@
 //! version.
 
 use raft::state::{Command, LATEST_VERSION, NewMember, State, supported_version};
-use raft::store::StoreError;
-use raft::{Cluster, Fatal, OpenError, Opened, ProposeError};
+use raft::store::{Engine, StoreError};
+use raft::{Cluster, Fatal, OpenError, ProposeError};
 
-use crate::common::{init_cluster, me, options, reopen, rotate, runtime, secret, serial};
+use crate::common::{init_cluster, me, open_empty, reopen, rotate, runtime, secret, serial, with_node};
 
 /// A command as encoded by the next version.
 const SWEEP_TOKENS: &[u8] = include_bytes!("../../state/tests/golden/command-sweep-tokens.v3.bin");
+
+async fn init_as_newer(dir: &std::path::Path) -> Cluster {
+    let newer = NewMember { max_version: supported_version() + 1, ..me("n1") };
+    open_empty(dir, Engine::Wal).await.init("c1", newer, ipsec::types::Millis(1)).await.unwrap()
+}
 
 fn is_too_old(error: &StoreError) -> bool {
     let why = format!(
@@ -28,11 +33,7 @@ fn too_old_binary_stops_and_leaves_data_intact() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let Opened::Uninitialized(uninitialized) = Cluster::open(options(dir.path())).await.unwrap() else {
-            panic!()
-        };
-        let newer = NewMember { max_version: supported_version() + 1, ..me("n1") };
-        let cluster = uninitialized.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
+        let cluster = init_as_newer(dir.path()).await;
         cluster.propose(rotate(0, secret(1))).await.unwrap();
         let stopped = cluster.propose(Command::SetClusterVersion(supported_version() + 1)).await;
         assert!(matches!(stopped, Err(ProposeError::Fatal(_))), "{stopped:?}");
@@ -62,15 +63,7 @@ fn too_old_binary_stops_and_leaves_data_intact() {
 fn newer_snapshot_is_refused_with_version_error() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    let mut state = runtime().block_on(async {
-        let Opened::Uninitialized(uninitialized) = Cluster::open(options(dir.path())).await.unwrap() else {
-            panic!()
-        };
-        let newer = NewMember { max_version: supported_version() + 1, ..me("n1") };
-        let cluster = uninitialized.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
-        cluster.shutdown().await;
-        State::clone(&cluster.state())
-    });
+    let mut state = with_node(init_as_newer(dir.path()), async |cluster| State::clone(&cluster.state()));
     let read = |state: &State| {
         let mut bytes = Vec::new();
         state.encode_snapshot(&mut bytes).unwrap();
@@ -90,13 +83,11 @@ fn next_version_command_is_rejected_by_current_version() {
     }
     assert_eq!(Command::decode(SWEEP_TOKENS), Err(raft::state::DecodeError::Unknown));
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
-        let cluster = init_cluster(dir.path()).await;
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         let forwarded = raft::transport::Request::Propose(std::sync::Arc::new(SWEEP_TOKENS.to_vec().into()));
         let refused = cluster.serve(forwarded).await.unwrap_err();
         assert!(refused.contains("does not support"), "the command must not enter the log: {refused}");
         cluster.propose(rotate(0, secret(1))).await.unwrap();
-        cluster.shutdown().await;
     });
 }
 
@@ -107,12 +98,10 @@ fn check_as_next_version() {
     let command = Command::decode(SWEEP_TOKENS).unwrap();
     assert_eq!((command.min_version(), command.encode().as_slice()), (supported_version(), SWEEP_TOKENS));
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async {
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
         // A new cluster starts at its founder's version.
-        let cluster = init_cluster(dir.path()).await;
         assert_eq!(cluster.state().cluster().unwrap().version, supported_version());
         assert_eq!(cluster.propose(command.clone()).await.unwrap().effect, Effect::Unchanged);
-        cluster.shutdown().await;
     });
     let too_low = Refusal::VersionTooLow { needs: supported_version(), current: 1 };
     assert_eq!(State::default().check_supported(&command), Err(too_low));

@@ -7,10 +7,9 @@ use std::sync::{Arc, mpsc};
 use crypto::Secret;
 
 use super::frame::{Builder, Change, Frame, GENESIS, SECTOR, changes};
-use crate::metrics::Timings;
-use crate::state::{ClusterId, NodeId};
-use crate::store::identity::{DataDir, Identity, Phase};
-use crate::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, Peer, StoreError, Vote};
+use crate::store::identity::{DataDir, Phase};
+use crate::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, StoreError, Vote};
+use crate::test_support::{identity, open_log, temp_data_dir};
 
 struct Fixture {
     data_dir: DataDir,
@@ -27,23 +26,14 @@ fn entry(index: u64, len: usize) -> Entry {
 
 impl Fixture {
     fn new() -> Fixture {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let (dir, data_dir) = temp_data_dir();
         let fixture = Fixture { data_dir, dir };
         drop(fixture.open(Phase::Founding).unwrap());
         fixture
     }
 
     fn open(&self, phase: Phase) -> Result<DiskLog, StoreError> {
-        let identity = Identity {
-            cluster: ClusterId([1; 16]),
-            cluster_name: "c1".into(),
-            node: NodeId(1),
-            me: Peer::default(),
-            phase,
-        };
-        let keyring = Arc::new(self.data_dir.keyring()?);
-        DiskLog::open(&self.data_dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal)
+        open_log(&self.data_dir, &identity(1, phase), Engine::Wal)
     }
 
     fn segments(&self) -> Vec<PathBuf> {
@@ -99,11 +89,7 @@ fn batch_larger_than_one_frame_round_trips() {
     let log = fixture.open(Phase::Member).unwrap();
     assert_eq!(
         log.read(0..4).unwrap(),
-        [8 << 20, 8 << 20, 8 << 20, 0]
-            .iter()
-            .zip(0..)
-            .map(|(len, index)| entry(index, *len))
-            .collect::<Vec<_>>()
+        [entry(0, 8 << 20), entry(1, 8 << 20), entry(2, 8 << 20), entry(3, 0)]
     );
 }
 

@@ -29,35 +29,17 @@ fn requests() -> Vec<(&'static str, Request)> {
     ];
     let entry = |(at, payload)| Entry { id: LogId { index: 301 + at as u64, ..LAST }, payload };
     let entries = payloads.into_iter().enumerate().map(entry).collect();
-    let vote_request = RequestVote { vote: VOTE, last: Some(LAST), transfer: true, marked: false };
+    let last = Some(LAST);
+    let vote_request = RequestVote { vote: VOTE, last, transfer: true, marked: false };
+    let empty = Append { vote: VOTE, previous: None, entries: Vec::new(), committed: None, proof: None };
+    let proof = Some(LeaderProof { sent_at: 9, confirmed_at: Some(8), last });
     vec![
-        (
-            "append",
-            Request::Append(Append {
-                vote: VOTE,
-                previous: Some(LAST),
-                entries,
-                committed: Some(LAST),
-                proof: None,
-            }),
-        ),
-        (
-            "append-with-proof",
-            Request::Append(Append {
-                vote: VOTE,
-                previous: None,
-                entries: Vec::new(),
-                committed: None,
-                proof: Some(LeaderProof { sent_at: 9, confirmed_at: Some(8), last: Some(LAST) }),
-            }),
-        ),
+        ("append", Request::Append(Append { previous: last, entries, committed: last, ..empty })),
+        ("append-with-proof", Request::Append(Append { proof, ..empty })),
         ("vote", Request::Vote(vote_request)),
         ("vote-marked", Request::Vote(RequestVote { marked: true, ..vote_request })),
         ("pre-vote", Request::PreVote(vote_request)),
-        (
-            "transfer-leader",
-            Request::TransferLeader(TransferLeader { from: VOTE, to: NodeId(3), last: Some(LAST) }),
-        ),
+        ("transfer-leader", Request::TransferLeader(TransferLeader { from: VOTE, to: NodeId(3), last })),
         ("propose", Request::Propose(Arc::new(Secret::from_slice(b"a command")))),
         ("barrier", Request::Barrier),
         ("digest", Request::Digest(301)),
@@ -66,6 +48,8 @@ fn requests() -> Vec<(&'static str, Request)> {
 
 fn replies() -> Vec<(&'static str, Reply)> {
     let leader = (NodeId(2), Peer { name: "n2".into(), address: "198.18.0.12:7400".into() });
+    let voted =
+        |granted, last, integrity| Reply::Vote(RequestVoteReply { vote: VOTE, granted, last, integrity });
     let changed = Transferred::VoteChanged { expected: VOTE, actual: Vote { term: 8, ..VOTE } };
     let not_flushed = Transferred::NotFlushed { expected: Some(LAST), actual: None };
     vec![
@@ -73,19 +57,8 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("appended-part", Reply::Append(Appended::Part(Some(LAST)))),
         ("appended-conflict", Reply::Append(Appended::Conflict)),
         ("appended-higher-vote", Reply::Append(Appended::HigherVote(VOTE))),
-        (
-            "voted",
-            Reply::Vote(RequestVoteReply { vote: VOTE, granted: true, last: Some(LAST), integrity: None }),
-        ),
-        (
-            "voted-behind",
-            Reply::Vote(RequestVoteReply {
-                vote: VOTE,
-                granted: false,
-                last: None,
-                integrity: Some(Integrity::Behind { era: 3, mark: LAST }),
-            }),
-        ),
+        ("voted", voted(true, Some(LAST), None)),
+        ("voted-behind", voted(false, None, Some(Integrity::Behind { era: 3, mark: LAST }))),
         ("transferred", Reply::TransferLeader(Transferred::Accepted)),
         ("transferred-vote-changed", Reply::TransferLeader(changed)),
         ("transferred-not-flushed", Reply::TransferLeader(not_flushed)),
@@ -136,21 +109,15 @@ async fn check_golden(name: &str, body: Body) -> Body {
     old
 }
 
-#[test]
-fn golden_messages() {
-    run(async {
-        for (name, request) in requests() {
-            assert_eq!(
-                Request::try_from(check_golden(name, Body::from(&request)).await),
-                Ok(request),
-                "{name}"
-            );
-        }
-        for (name, reply) in replies() {
-            assert_eq!(Reply::try_from(check_golden(name, Body::from(&reply)).await), Ok(reply), "{name}");
-        }
-        for (name, body) in others() {
-            check_golden(name, body).await;
-        }
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn golden_messages() {
+    for (name, request) in requests() {
+        assert_eq!(Request::try_from(check_golden(name, Body::from(&request)).await), Ok(request), "{name}");
+    }
+    for (name, reply) in replies() {
+        assert_eq!(Reply::try_from(check_golden(name, Body::from(&reply)).await), Ok(reply), "{name}");
+    }
+    for (name, body) in others() {
+        check_golden(name, body).await;
+    }
 }

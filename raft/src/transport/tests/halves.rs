@@ -289,14 +289,7 @@ impl Group {
         self.trap.victim.send_replace(None);
         for node in std::mem::take(&mut self.dead) {
             let Member { cluster, port: TrappedLinks { links, credentials, .. }, .. } = &self.members[&node];
-            links.set_credentials(credentials.get().unwrap()).unwrap();
-            let Identity { cluster: id, node, .. } = *cluster.identity();
-            links.attach(Attachment {
-                id,
-                node,
-                membership: cluster.membership(),
-                cluster: cluster.handler(),
-            });
+            attach(links, cluster, credentials.get().unwrap(), cluster.membership());
         }
         assert_eq!(&self.await_voters(voters.len()).await, voters);
         let states = || self.living().map(|node| self.members[node].cluster.state());
@@ -319,14 +312,7 @@ impl Group {
 async fn open(trap: &Arc<Trap>, dir: &tempfile::TempDir) -> (TrappedLinks, crate::Uninitialized) {
     let links = TlsLinks::bind(loopback(), &timing::CI).await.unwrap();
     let port = TrappedLinks { links, trap: trap.clone(), node: Arc::default(), credentials: Arc::default() };
-    let options = Options {
-        data_dir: dir.path().to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Default::default(),
-        timing: timing::CI,
-        links: Arc::new(port.clone()),
-    };
+    let options = Options { links: Arc::new(port.clone()), ..standalone::options(dir.path(), timing::CI) };
     let Opened::Uninitialized(uninitialized) = Cluster::open(options).await.unwrap() else {
         panic!("expected an uninitialized node")
     };
@@ -334,66 +320,56 @@ async fn open(trap: &Arc<Trap>, dir: &tempfile::TempDir) -> (TrappedLinks, crate
 }
 
 fn me(name: &str, port: &TrappedLinks) -> NewMember {
-    let address = port.links.address().to_string();
-    NewMember { name: name.into(), address, software: "test".into(), max_version: supported_version() }
+    new_member(Peer { name: name.into(), address: port.links.address().to_string() })
 }
 
-#[test]
-fn a_join_is_finished_by_the_next_leader() {
-    run(async {
-        let mut group = Group::start(3).await;
-        for (count, crash_point) in [(4, CrashPoint::Unreplicated), (5, CrashPoint::Replicated)] {
-            let name = format!("n{count}");
-            group.arm_trap(crash_point);
-            let (key, admission) = group.join(&name).await;
-            group.await_leader_crash().await;
-            let voters = group.await_voters(count).await;
-            assert!(voters.contains(&admission.node), "{crash_point:?}");
-            // A repeated join returns the same member.
-            let me = NewMember {
-                name,
-                address: admission.me.address.clone(),
-                software: "test".into(),
-                max_version: supported_version(),
-            };
-            assert_eq!(group.request_join(&me, &key).await.node, admission.node, "{crash_point:?}");
-            group.revive_crashed(&voters).await;
-        }
-        group.stop().await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_is_finished_by_the_next_leader() {
+    let mut group = Group::start(3).await;
+    for (count, crash_point) in [(4, CrashPoint::Unreplicated), (5, CrashPoint::Replicated)] {
+        let name = format!("n{count}");
+        group.arm_trap(crash_point);
+        let (key, admission) = group.join(&name).await;
+        group.await_leader_crash().await;
+        let voters = group.await_voters(count).await;
+        assert!(voters.contains(&admission.node), "{crash_point:?}");
+        // A repeated join returns the same member.
+        let me = new_member(Peer { name, ..admission.me.clone() });
+        assert_eq!(group.request_join(&me, &key).await.node, admission.node, "{crash_point:?}");
+        group.revive_crashed(&voters).await;
+    }
+    group.stop().await;
 }
 
-#[test]
-fn a_removal_and_a_leave_are_finished_by_the_next_leader() {
-    run(async {
-        let mut group = Group::start(5).await;
-        // `members remove` of a permanently lost node.
-        let gone = *group.living().last().unwrap();
-        group.members[&gone].port.links.detach();
-        group.dead.insert(gone);
-        group.arm_trap(CrashPoint::Replicated);
-        let remove = |node| Command::RemoveMember { node: NodeId(node) };
-        // The response may be lost when the leader crashes.
-        let _ = group.propose(remove(gone)).await;
-        group.await_leader_crash().await;
-        let voters = group.await_voters(4).await;
-        assert!(!voters.contains(&NodeId(gone)));
-        assert_eq!(group.propose(remove(gone)).await, Err(Refusal::UnknownNode), "the repeated command");
-        group.dead.remove(&gone);
-        group.members.remove(&gone).unwrap().cluster.shutdown().await;
-        group.revive_crashed(&voters).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_and_a_leave_are_finished_by_the_next_leader() {
+    let mut group = Group::start(5).await;
+    // `members remove` of a permanently lost node.
+    let gone = *group.living().last().unwrap();
+    group.members[&gone].port.links.detach();
+    group.dead.insert(gone);
+    group.arm_trap(CrashPoint::Replicated);
+    let remove = |node| Command::RemoveMember { node: NodeId(node) };
+    // The response may be lost when the leader crashes.
+    let _ = group.propose(remove(gone)).await;
+    group.await_leader_crash().await;
+    let voters = group.await_voters(4).await;
+    assert!(!voters.contains(&NodeId(gone)));
+    assert_eq!(group.propose(remove(gone)).await, Err(Refusal::UnknownNode), "the repeated command");
+    group.dead.remove(&gone);
+    group.members.remove(&gone).unwrap().cluster.shutdown().await;
+    group.revive_crashed(&voters).await;
 
-        // `leave` first demotes the node, then removes it, which takes a single entry.
-        let leaves = *group.living().last().unwrap();
-        let resign = Command::SetSuffrage { node: NodeId(leaves), suffrage: Suffrage::Learner };
-        group.arm_trap(CrashPoint::Unreplicated);
-        let _ = group.propose(resign.clone()).await;
-        group.await_leader_crash().await;
-        let voters = group.await_voters(3).await;
-        assert!(!voters.contains(&NodeId(leaves)));
-        assert_eq!(group.propose(resign).await, Ok(Effect::Unchanged), "the repeated command");
-        group.revive_crashed(&voters).await;
-        assert_eq!(group.propose(remove(leaves)).await, Ok(Effect::Done));
-        group.stop().await;
-    });
+    // `leave` first demotes the node, then removes it, which takes a single entry.
+    let leaves = *group.living().last().unwrap();
+    let resign = Command::SetSuffrage { node: NodeId(leaves), suffrage: Suffrage::Learner };
+    group.arm_trap(CrashPoint::Unreplicated);
+    let _ = group.propose(resign.clone()).await;
+    group.await_leader_crash().await;
+    let voters = group.await_voters(3).await;
+    assert!(!voters.contains(&NodeId(leaves)));
+    assert_eq!(group.propose(resign).await, Ok(Effect::Unchanged), "the repeated command");
+    group.revive_crashed(&voters).await;
+    assert_eq!(group.propose(remove(leaves)).await, Ok(Effect::Done));
+    group.stop().await;
 }

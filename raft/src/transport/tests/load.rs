@@ -1,8 +1,6 @@
 //! Tests Raft and its links under control plane load.
 
-use super::super::{Lane, Request, RequestVote};
 use super::*;
-use crate::store::Vote;
 
 const DURATION: Duration = Duration::from_secs(3);
 
@@ -20,11 +18,7 @@ fn a_busy_control_plane_delays_no_heartbeat() {
         let mut took = Vec::new();
         let started = Instant::now();
         while started.elapsed() < DURATION {
-            let vote = Vote { term: 0, node: 0, committed: false };
-            let request = Request::PreVote(RequestVote { vote, last: None, transfer: false, marked: false });
-            let sent_at = Instant::now();
-            link.call(request, Duration::from_secs(5)).await.unwrap();
-            took.push(sent_at.elapsed());
+            took.push(round_trip(&*link).await);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         took.sort();

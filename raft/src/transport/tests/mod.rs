@@ -10,29 +10,26 @@ mod relay;
 mod unauthenticated;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use ipsec::types::Millis;
+use tokio::sync::watch::Receiver;
 
-use super::{Attachment, LinkRefusal, LinkState, Links, TlsLinks};
-use crate::cluster::{Cluster, Opened, Options};
-use crate::metrics::Timings;
-use crate::pki::{Credentials, NodeKey};
-use crate::state::{
-    Ca, ClusterId, Command, CreateCluster, NewMember, NodeId, RotateCookieSecret, supported_version,
+use super::{
+    Attachment, Lane, Link, LinkRefusal, LinkState, Links, MemberMap, Request, RequestVote, TlsLinks,
 };
+use crate::cluster::{Cluster, Opened, Options};
+use crate::pki::Credentials;
+use crate::state::{Ca, ClusterId, Command, CreateCluster, NewMember, NodeId, supported_version};
 use crate::store::credentials::StoredCredentials;
 use crate::store::identity::{DataDir, Identity, Phase};
-use crate::store::{self, DiskLog, Engine, Peer};
+use crate::store::{self, Engine, Peer};
+use crate::test_support::*;
 use crate::types::Role;
-use crate::{pki, timing};
-
-const CLUSTER: ClusterId = ClusterId([7; 16]);
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{pki, standalone, timing};
 
 /// One member.
 struct TestNode {
@@ -75,9 +72,11 @@ impl TestCluster {
             nodes.push(TestNode::open(id, me, links, credentials(&ca, CLUSTER, id)).await);
         }
         nodes[0].cluster.inner.raft.initialize(members).await.unwrap();
-        let nodes = TestCluster { nodes, ca };
-        nodes.first().propose(create(&nodes)).await.unwrap();
-        nodes
+        let founder_key = nodes[0].credentials.subject().unwrap().key;
+        let founder = peer(1, nodes[0].links.address());
+        let create = CreateCluster { founder_key, ca: ca.clone(), ..create_cluster(founder) };
+        nodes[0].cluster.propose(Command::CreateCluster(create)).await.unwrap();
+        TestCluster { nodes, ca }
     }
 
     fn first(&self) -> &Cluster {
@@ -109,17 +108,8 @@ impl TestCluster {
         .await;
     }
 
-    /// Waits until all of `ids` agree on a leader among them, and returns it.
     async fn leader_among(&self, ids: &[u64]) -> u64 {
-        let mut found = None;
-        eventually("a leader", || {
-            let leaders: BTreeSet<_> = ids.iter().map(|&id| self.node(id).status().leader).collect();
-            found = leaders.first().copied().flatten().map(|leader| leader.0);
-            leaders.len() == 1
-                && found.is_some_and(|id| ids.contains(&id) && self.node(id).status().role == Role::Leader)
-        })
-        .await;
-        found.unwrap()
+        agreed_leader(ids, |id| self.node(id).status()).await
     }
 
     /// Waits until all nodes have applied the same index, checking that equal indices have equal states (I10).
@@ -145,10 +135,7 @@ impl TestCluster {
 
     fn reconnect(&self, id: u64) {
         let TestNode { cluster, links, credentials, .. } = &self.nodes[id as usize - 1];
-        links.set_credentials(credentials).unwrap();
-        let Identity { cluster: cluster_id, node, .. } = *cluster.identity();
-        let (membership, weak) = (cluster.membership(), cluster.handler());
-        links.attach(Attachment { id: cluster_id, node, membership, cluster: weak });
+        attach(links, cluster, credentials, cluster.membership());
     }
 
     async fn stop(self) {
@@ -163,14 +150,8 @@ impl TestNode {
         let dir = tempfile::tempdir().unwrap();
         create_log(dir.path(), id, &me, &credentials);
         links.set_credentials(&credentials).unwrap();
-        let options = Options {
-            data_dir: dir.path().to_owned(),
-            storage_key_file: None,
-            mark_dir: None,
-            engine: Engine::Wal,
-            timing: timing::CI,
-            links: Arc::new(links.clone()),
-        };
+        let options =
+            Options { links: Arc::new(links.clone()), ..standalone::options(dir.path(), timing::CI) };
         let Opened::Member(cluster) = Cluster::open(options).await.unwrap() else { panic!("a member") };
         TestNode { cluster, links, credentials, _dir: dir }
     }
@@ -179,25 +160,13 @@ impl TestNode {
 /// Creates a member's empty log. Here all nodes start together, instead of one founding and the others joining.
 fn create_log(dir: &std::path::Path, id: u64, me: &Peer, credentials: &Credentials) {
     let data_dir = DataDir::acquire(dir, None).unwrap();
-    let mut identity = Identity {
-        cluster: CLUSTER,
-        cluster_name: "three".into(),
-        node: NodeId(id),
-        me: me.clone(),
-        phase: Phase::Founding,
-    };
-    let keyring = Arc::new(data_dir.bind(&identity).unwrap());
+    let mut identity = Identity { me: me.clone(), ..identity(id, Phase::Founding) };
+    let keyring = data_dir.bind(&identity).unwrap();
     let stored = StoredCredentials::new(credentials.clone());
     store::credentials::save(&data_dir, &keyring, &stored).unwrap();
-    drop(DiskLog::open(&data_dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal).unwrap());
+    drop(open_log(&data_dir, &identity, Engine::Wal).unwrap());
     identity.phase = Phase::Member;
     data_dir.bind(&identity).unwrap();
-}
-
-fn credentials(ca: &Ca, cluster: ClusterId, id: u64) -> Credentials {
-    let key = NodeKey::generate().unwrap();
-    let certificate = pki::issue(cluster, ca, NodeId(id), &key.public()).unwrap();
-    Credentials { ca_certificate: ca.certificate.clone(), certificate, key: key.to_pkcs8() }
 }
 
 fn peer(id: u64, address: SocketAddr) -> Peer {
@@ -208,39 +177,17 @@ fn loopback() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-fn create(sites: &TestCluster) -> Command {
-    let founder_member = NewMember {
-        name: "n1".into(),
-        address: sites.links(1).address().to_string(),
-        software: "test".into(),
-        max_version: supported_version(),
-    };
-    Command::CreateCluster(CreateCluster {
-        name: "three".into(),
-        id: CLUSTER,
-        founder: NodeId(1),
-        founder_member,
-        founder_key: sites.nodes[0].credentials.subject().unwrap().key,
-        ca: sites.ca.clone(),
-        at: Millis(1),
-    })
+/// Makes `links` connect and serve as the node `cluster`.
+fn attach(links: &TlsLinks, cluster: &Cluster, credentials: &Credentials, membership: Receiver<MemberMap>) {
+    links.set_credentials(credentials).unwrap();
+    let Identity { cluster: id, node, .. } = *cluster.identity();
+    links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
 }
 
-/// Returns a command that succeeds only if `version` is the current cookie version.
-fn rotate(version: u32) -> Command {
-    let secret = Secret::from([version as u8; 32]);
-    Command::RotateCookieSecret(RotateCookieSecret { expected_version: version, secret, at: Millis(1) })
-}
-
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+/// Measures the round trip of a pre-vote that changes nothing.
+async fn round_trip(link: &dyn Link) -> Duration {
+    let request = RequestVote { vote: store::Vote::default(), last: None, transfer: false, marked: false };
     let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(test);
+    link.call(Request::PreVote(request), Duration::from_secs(5)).await.unwrap();
+    started.elapsed()
 }

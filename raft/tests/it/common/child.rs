@@ -7,17 +7,16 @@
 //!   reports each acknowledgement         ─> …kills the child
 //! ```
 //!
-//! The child is the test binary itself, running a test that starts with `ChildTask::from_env`.
+//! The child is the test binary itself, running a test that starts with `work_if_child`.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex};
 
 use crypto::rng::{Rng, SeededRng};
-use raft::metrics::Timings;
 use raft::store::identity::DataDir;
 use raft::store::{Bounds, DiskLog, Engine, LogId, LogStore, StoreError, Vote};
 
@@ -88,21 +87,10 @@ pub fn run_child(
     reader.join().unwrap()
 }
 
-/// The parameters of a child process.
-pub struct ChildTask {
-    dir: PathBuf,
-    seed: u64,
-}
-
-impl ChildTask {
-    pub fn from_env() -> Option<ChildTask> {
-        let dir = std::env::var_os(DIR)?;
-        Some(ChildTask { dir: dir.into(), seed: std::env::var(SEED).unwrap().parse().unwrap() })
-    }
-
-    /// Operates on the log until the process is killed.
-    pub fn run(&self) -> ! {
-        work(&self.dir, self.seed)
+/// If this process is a child, operates on the log until the process is killed.
+pub fn work_if_child() {
+    if let Some(dir) = std::env::var_os(DIR) {
+        work(Path::new(&dir), std::env::var(SEED).unwrap().parse().unwrap());
     }
 }
 
@@ -116,8 +104,7 @@ pub struct OpenLog {
 pub fn open(dir: &Path, engine: Engine) -> Result<OpenLog, StoreError> {
     let opened = DataDir::acquire(dir, None)?;
     let (identity, keyring) = opened.identity()?.expect("an identity");
-    let timings = Arc::new(Timings::default());
-    let log = DiskLog::open(&opened, &identity, Arc::new(keyring), timings, engine)?;
+    let log = DiskLog::open(&opened, &identity, Arc::new(keyring), Arc::default(), engine)?;
     Ok(OpenLog { log, _dir: opened })
 }
 

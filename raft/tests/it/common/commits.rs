@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use raft::ProposeError;
 use raft::state::Configure;
 use raft::store::Engine;
-use raft::{OpenError, ProposeError};
 
-use super::{init_cluster_with, reopen, rotate, runtime, secret};
+use super::{init_cluster, reopen, restart, rotate, runtime, secret, with_node};
 
 const CHILD: &str = "PONTOON_COMMITS_CHILD";
 const IN_SLED: &str = "PONTOON_COMMITS_IN_SLED";
@@ -46,18 +46,12 @@ pub fn assert_clean_exit(output: &Output, reason: &str) -> u32 {
     assert_eq!(output.status.code(), Some(1), "{shown}");
     let end = text.lines().find_map(|line| line.strip_prefix(ENDED)).unwrap_or_else(|| panic!("{shown}"));
     assert!(end.contains(reason), "{end}");
-    let acknowledged = text
-        .lines()
-        .filter_map(|line| line.strip_prefix(ACKNOWLEDGED))
-        .next_back()
-        .expect("something was acknowledged");
-    acknowledged.parse().unwrap()
+    let last = text.lines().rev().find_map(|line| line.strip_prefix(ACKNOWLEDGED));
+    last.expect("something was acknowledged").parse().unwrap()
 }
 
 pub fn check(dir: &Path, acknowledged: u32) {
-    runtime().block_on(async {
-        let cluster = reopen(dir).await.unwrap();
-        cluster.recovered(Duration::from_secs(20)).await.unwrap();
+    with_node(restart(dir), async |cluster| {
         let version = cluster.state().cookies().version;
         assert!(
             version >= acknowledged,
@@ -65,7 +59,6 @@ pub fn check(dir: &Path, acknowledged: u32) {
         );
         assert!(version <= acknowledged + 1, "more than was proposed");
         cluster.propose(rotate(version, secret(version))).await.unwrap();
-        cluster.shutdown().await;
     });
 }
 
@@ -74,10 +67,9 @@ fn child(dir: &Path) -> ! {
     let end = runtime().block_on(async {
         let engine = if std::env::var_os(IN_SLED).is_some() { Engine::Sled } else { Engine::Wal };
         let initialized = dir.join("identity").exists();
-        let opened = if initialized { reopen(dir).await } else { Ok(init_cluster_with(dir, engine).await) };
+        let opened = if initialized { reopen(dir).await } else { Ok(init_cluster(dir, engine).await) };
         let cluster = match opened {
             Ok(cluster) => cluster,
-            Err(OpenError::Store(error)) => return error.to_string(),
             Err(error) => return error.to_string(),
         };
         let recovered = cluster.recovered(Duration::from_secs(20)).await;

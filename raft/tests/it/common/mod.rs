@@ -7,14 +7,15 @@ pub mod mount;
 pub mod power;
 mod standalone;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use crypto::Secret;
 use ipsec::types::Millis;
 use raft::state::{Command, NewMember, RotateCookieSecret};
 use raft::store::Engine;
-use raft::{Cluster, OpenError, Opened, Options, timing};
+use raft::{Cluster, OpenError, Opened, Options, Uninitialized, timing};
 
 pub fn options(dir: &Path) -> Options {
     standalone::options(dir, timing::CI)
@@ -29,17 +30,32 @@ pub fn me(name: &str) -> NewMember {
     }
 }
 
-pub async fn init_cluster(dir: &Path) -> Cluster {
-    init_cluster_with(dir, Engine::default()).await
+pub async fn open_empty(dir: &Path, engine: Engine) -> Uninitialized {
+    match Cluster::open(Options { engine, ..options(dir) }).await.unwrap() {
+        Opened::Uninitialized(uninitialized) => uninitialized,
+        Opened::Member(_) => panic!("{} is already initialized", dir.display()),
+    }
 }
 
-pub async fn init_cluster_with(dir: &Path, engine: Engine) -> Cluster {
-    let Opened::Uninitialized(uninitialized) =
-        Cluster::open(Options { engine, ..options(dir) }).await.unwrap()
-    else {
-        panic!("{} is already initialized", dir.display());
-    };
-    uninitialized.init("c1", me("n1"), Millis(1)).await.unwrap()
+pub async fn init_cluster(dir: &Path, engine: Engine) -> Cluster {
+    open_empty(dir, engine).await.init("c1", me("n1"), Millis(1)).await.unwrap()
+}
+
+/// Runs `work` on the node that `start` returns, on a new runtime, and shuts the node down.
+pub fn with_node<T>(start: impl Future<Output = Cluster>, work: impl AsyncFnOnce(&Cluster) -> T) -> T {
+    runtime().block_on(async {
+        let cluster = start.await;
+        let result = work(&cluster).await;
+        cluster.shutdown().await;
+        result
+    })
+}
+
+/// Reopens a node and waits until it has applied its log.
+pub async fn restart(dir: &Path) -> Cluster {
+    let cluster = reopen(dir).await.unwrap();
+    cluster.recovered(Duration::from_secs(20)).await.unwrap();
+    cluster
 }
 
 pub async fn reopen(dir: &Path) -> Result<Cluster, OpenError> {
@@ -73,4 +89,15 @@ pub fn serial() -> MutexGuard<'static, ()> {
 /// Returns a multi-threaded runtime like the node's.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+}
+
+/// Returns all files below `dir`, sorted.
+pub fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+    }
+    found.sort();
+    found
 }
