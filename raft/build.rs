@@ -14,6 +14,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "wal.proto",
     ];
     let descriptors = protox::compile(files, ["proto"])?;
-    prost_build::compile_fds(descriptors)?;
+    prost_build::Config::new()
+        .type_attribute(".pontoon.store.LogId", "#[derive(PartialOrd, Ord)]")
+        .type_attribute(".pontoon.store.Vote", "#[derive(PartialOrd, Ord)]")
+        .compile_fds(descriptors)?;
     Ok(())
 }

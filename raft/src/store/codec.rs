@@ -1,4 +1,4 @@
-//! Conversions between Raft's data (log ids, votes, members and payloads) and the messages of `proto/log.proto`.
+//! Conversions between Raft's data (members and payloads) and the messages of `proto/log.proto`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crypto::Secret;
 use prost::Message;
 
-use super::{LogId, Members, Payload, Peer, Vote};
+use super::{Members, Payload, Peer};
 use crate::proto::store as pb;
 
 /// The reason why bytes are not a valid message.
@@ -14,30 +14,6 @@ use crate::proto::store as pb;
 pub enum DecodeError {
     #[error("invalid message: {0}")]
     Protobuf(#[from] prost::DecodeError),
-}
-
-impl From<LogId> for pb::LogId {
-    fn from(id: LogId) -> Self {
-        pb::LogId { term: id.term, node: id.node, index: id.index }
-    }
-}
-
-impl From<pb::LogId> for LogId {
-    fn from(id: pb::LogId) -> Self {
-        LogId { term: id.term, node: id.node, index: id.index }
-    }
-}
-
-impl From<Vote> for pb::Vote {
-    fn from(vote: Vote) -> Self {
-        pb::Vote { term: vote.term, node: vote.node, committed: vote.committed }
-    }
-}
-
-impl From<pb::Vote> for Vote {
-    fn from(vote: pb::Vote) -> Self {
-        Vote { term: vote.term, node: vote.node, committed: vote.committed }
-    }
 }
 
 impl From<&Members> for pb::Members {

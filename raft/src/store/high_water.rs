@@ -117,12 +117,12 @@ fn encode(number: u64, mark: HighWaterMark) -> [u8; SLOT_LEN] {
     bytes.extend_from_slice(&VERSION.to_be_bytes());
     bytes.extend_from_slice(&[0; 4]);
     bytes.extend_from_slice(&number.to_be_bytes());
-    let last = mark.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
+    let last = mark.last.unwrap_or_default();
     bytes.push(u8::from(mark.last.is_some()));
     for value in [last.term, last.node, last.index] {
         bytes.extend_from_slice(&value.to_be_bytes());
     }
-    let vote = mark.vote.unwrap_or(Vote { term: 0, node: 0, committed: false });
+    let vote = mark.vote.unwrap_or_default();
     bytes.push(u8::from(mark.vote.is_some()));
     for value in [vote.term, vote.node] {
         bytes.extend_from_slice(&value.to_be_bytes());

@@ -40,6 +40,7 @@ mod tail;
 pub(crate) mod wal;
 mod writer;
 
+pub use crate::proto::store::{LogId, Vote};
 pub use engine::Engine;
 pub use error::StoreError;
 pub use log::{DiskLog, StopReason};
@@ -56,29 +57,12 @@ use crate::state::VotersAt;
 use identity::{DataDir, Identity};
 use seal::Keyring;
 
-/// The id of a log entry: the leader that wrote it, and its index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LogId {
-    pub term: u64,
-    /// The leader that wrote it. Two leaders of one term are ordered by their ids.
-    pub node: u64,
-    pub index: u64,
-}
-
 impl LogId {
     /// Converts the id of a membership entry to the type that the replicated state uses.
     pub fn voters_at(self) -> VotersAt {
         let LogId { term, node, index } = self;
         VotersAt { term, node, index }
     }
-}
-
-/// The candidate that this node voted for or, if `committed` (granted by a majority), the leader that it follows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Vote {
-    pub term: u64,
-    pub node: u64,
-    pub committed: bool,
 }
 
 /// One entry of the log.

@@ -31,7 +31,7 @@ impl Record {
     /// Decodes a record. The error describes the defect.
     pub fn decode(bytes: &[u8]) -> Result<Record, &'static str> {
         let message = pb::Record::decode(bytes).map_err(|_| "is malformed")?;
-        Ok(Record { id: message.id.ok_or("has no log id")?.into(), sealed: message.sealed })
+        Ok(Record { id: message.id.ok_or("has no log id")?, sealed: message.sealed })
     }
 }
 
@@ -39,7 +39,7 @@ impl Sealer {
     /// Returns the encoded record, or its length as the error if it is too long.
     pub fn seal(&self, entry: &Entry) -> Result<Vec<u8>, usize> {
         let sealed = self.keyring.seal(&self.context(entry.id), entry.payload.encode().as_bytes());
-        let record = pb::Record { id: Some(entry.id.into()), sealed }.encode_to_vec();
+        let record = pb::Record { id: Some(entry.id), sealed }.encode_to_vec();
         if record.len() > RECORD_LEN_MAX { Err(record.len()) } else { Ok(record) }
     }
 

@@ -191,9 +191,9 @@ impl Snapshots {
         let message = pb::SnapshotHeader::decode(header.as_slice())
             .map_err(|_| damaged(&path, "has a malformed header"))?;
         let meta = Meta {
-            last: message.last.map(LogId::from),
+            last: message.last,
             members: message.members.clone().map(Members::from).unwrap_or_default(),
-            members_at: message.members_at.map(LogId::from),
+            members_at: message.members_at,
         };
         if path.file_name().is_none_or(|name| name.to_string_lossy() != file_name(&meta)) {
             return Err(damaged(&path, "does not match its file name"));
@@ -206,9 +206,9 @@ impl Snapshots {
         let mut file_id = vec![0; 16];
         OsRng.fill(&mut file_id);
         let message = pb::SnapshotHeader {
-            last: meta.last.map(Into::into),
+            last: meta.last,
             members: Some((&meta.members).into()),
-            members_at: meta.members_at.map(Into::into),
+            members_at: meta.members_at,
             file_id,
         };
         let header = message.encode_to_vec();
@@ -289,7 +289,7 @@ impl SnapshotFile {
 
 /// Returns a file name that sorts by index, then term, then node.
 fn file_name(meta: &Meta) -> String {
-    let id = meta.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
+    let id = meta.last.unwrap_or_default();
     format!("{PREFIX}{:020}-{:020}-{:020}", id.index, id.term, id.node)
 }
 

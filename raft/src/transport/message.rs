@@ -8,8 +8,8 @@ use crypto::Secret;
 use prost::Message;
 
 use super::{
-    Append, Appended, LeaderProof, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply,
-    TransferLeader, Transferred,
+    Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
+    Transferred,
 };
 use crate::proto::transport::appended::Kind as AppendedKind;
 pub use crate::proto::transport::frame::Body;
@@ -19,7 +19,7 @@ pub use crate::proto::transport::{Empty, Frame, Hello, SnapshotBegin, SnapshotEn
 use crate::proto::{store as pb_store, transport as pb};
 use crate::state::NodeId;
 use crate::store::snapshot::Meta;
-use crate::store::{Entry, LogId, Peer, Vote};
+use crate::store::{Entry, Peer, Vote};
 use crate::types::Integrity;
 
 /// A malformed or unexpected message.
@@ -64,9 +64,9 @@ impl From<&Request> for Body {
             Request::Vote(vote_request) => Body::Vote(vote_request.into()),
             Request::PreVote(vote_request) => Body::PreVote(vote_request.into()),
             Request::TransferLeader(transfer) => Body::TransferLeader(pb::TransferLeader {
-                from: Some(transfer.from.into()),
+                from: Some(transfer.from),
                 to: transfer.to.0,
-                last: transfer.last.map(Into::into),
+                last: transfer.last,
             }),
             Request::Propose(command) => Body::Propose(command.as_bytes().to_vec()),
             Request::Barrier => Body::Barrier(Empty {}),
@@ -86,7 +86,7 @@ impl TryFrom<Body> for Request {
             Body::TransferLeader(transfer) => Request::TransferLeader(TransferLeader {
                 from: or_default(transfer.from),
                 to: NodeId(transfer.to),
-                last: transfer.last.map(Into::into),
+                last: transfer.last,
             }),
             Body::Propose(bytes) => Request::Propose(Arc::new(Secret::from(bytes))),
             Body::Barrier(Empty {}) => Request::Barrier,
@@ -102,15 +102,15 @@ impl From<&Reply> for Body {
             Reply::Append(appended) => Body::Appended(pb::Appended {
                 kind: Some(match *appended {
                     Appended::All => AppendedKind::All(Empty {}),
-                    Appended::Part(upto) => AppendedKind::Part(pb::MaybeLogId { id: upto.map(Into::into) }),
+                    Appended::Part(upto) => AppendedKind::Part(pb::MaybeLogId { id: upto }),
                     Appended::Conflict => AppendedKind::Conflict(Empty {}),
-                    Appended::HigherVote(vote) => AppendedKind::HigherVote(vote.into()),
+                    Appended::HigherVote(vote) => AppendedKind::HigherVote(vote),
                 }),
             }),
             Reply::Vote(answer) => Body::Voted(pb::RequestVoteReply {
-                vote: Some(answer.vote.into()),
+                vote: Some(answer.vote),
                 granted: answer.granted,
-                last: answer.last.map(Into::into),
+                last: answer.last,
                 integrity: answer.integrity.map(Into::into),
             }),
             Reply::TransferLeader(transferred) => Body::Transferred(pb::Transferred {
@@ -118,15 +118,12 @@ impl From<&Reply> for Body {
                     Transferred::Accepted => TransferredKind::Accepted(Empty {}),
                     Transferred::VoteChanged { expected, actual } => {
                         TransferredKind::VoteChanged(pb::VoteChanged {
-                            expected: Some(expected.into()),
-                            actual: Some(actual.into()),
+                            expected: Some(expected),
+                            actual: Some(actual),
                         })
                     }
                     Transferred::NotFlushed { expected, actual } => {
-                        TransferredKind::NotFlushed(pb::NotFlushed {
-                            expected: expected.map(Into::into),
-                            actual: actual.map(Into::into),
-                        })
+                        TransferredKind::NotFlushed(pb::NotFlushed { expected, actual })
                     }
                 }),
             }),
@@ -157,14 +154,14 @@ impl TryFrom<Body> for Reply {
         Ok(match body {
             Body::Appended(message) => Reply::Append(match message.kind.ok_or(EMPTY)? {
                 AppendedKind::All(Empty {}) => Appended::All,
-                AppendedKind::Part(upto) => Appended::Part(upto.id.map(Into::into)),
+                AppendedKind::Part(upto) => Appended::Part(upto.id),
                 AppendedKind::Conflict(Empty {}) => Appended::Conflict,
-                AppendedKind::HigherVote(vote) => Appended::HigherVote(vote.into()),
+                AppendedKind::HigherVote(vote) => Appended::HigherVote(vote),
             }),
             Body::Voted(answer) => Reply::Vote(RequestVoteReply {
                 vote: or_default(answer.vote),
                 granted: answer.granted,
-                last: answer.last.map(Into::into),
+                last: answer.last,
                 integrity: answer.integrity.map(Into::into),
             }),
             Body::Transferred(message) => Reply::TransferLeader(match message.kind.ok_or(EMPTY)? {
@@ -173,10 +170,9 @@ impl TryFrom<Body> for Reply {
                     expected: or_default(votes.expected),
                     actual: or_default(votes.actual),
                 },
-                TransferredKind::NotFlushed(ids) => Transferred::NotFlushed {
-                    expected: ids.expected.map(Into::into),
-                    actual: ids.actual.map(Into::into),
-                },
+                TransferredKind::NotFlushed(ids) => {
+                    Transferred::NotFlushed { expected: ids.expected, actual: ids.actual }
+                }
             }),
             Body::DigestIs(bytes) if bytes.is_empty() => Reply::Digest(None),
             Body::DigestIs(bytes) => {
@@ -200,18 +196,13 @@ impl TryFrom<Body> for Reply {
 
 impl From<&Append> for pb::Append {
     fn from(append: &Append) -> Self {
-        let entry =
-            |entry: &Entry| pb::Entry { id: Some(entry.id.into()), payload: Some((&entry.payload).into()) };
+        let entry = |entry: &Entry| pb::Entry { id: Some(entry.id), payload: Some((&entry.payload).into()) };
         pb::Append {
-            vote: Some(append.vote.into()),
-            previous: append.previous.map(Into::into),
+            vote: Some(append.vote),
+            previous: append.previous,
             entries: append.entries.iter().map(entry).collect(),
-            committed: append.committed.map(Into::into),
-            proof: append.proof.map(|LeaderProof { sent_at, confirmed_at, last }| pb::LeaderProof {
-                sent_at,
-                confirmed_at,
-                last: last.map(Into::into),
-            }),
+            committed: append.committed,
+            proof: append.proof,
         }
     }
 }
@@ -221,14 +212,10 @@ impl From<pb::Append> for Append {
         let entry = |entry: pb::Entry| Entry { id: or_default(entry.id), payload: or_default(entry.payload) };
         Append {
             vote: or_default(message.vote),
-            previous: message.previous.map(Into::into),
+            previous: message.previous,
             entries: message.entries.into_iter().map(entry).collect(),
-            committed: message.committed.map(Into::into),
-            proof: message.proof.map(|pb::LeaderProof { sent_at, confirmed_at, last }| LeaderProof {
-                sent_at,
-                confirmed_at,
-                last: last.map(Into::into),
-            }),
+            committed: message.committed,
+            proof: message.proof,
         }
     }
 }
@@ -236,8 +223,8 @@ impl From<pb::Append> for Append {
 impl From<&RequestVote> for pb::RequestVote {
     fn from(vote_request: &RequestVote) -> Self {
         pb::RequestVote {
-            vote: Some(vote_request.vote.into()),
-            last: vote_request.last.map(Into::into),
+            vote: Some(vote_request.vote),
+            last: vote_request.last,
             transfer: vote_request.transfer,
             marked: vote_request.marked,
         }
@@ -247,7 +234,7 @@ impl From<&RequestVote> for pb::RequestVote {
 impl From<pb::RequestVote> for RequestVote {
     fn from(message: pb::RequestVote) -> Self {
         let pb::RequestVote { vote, last, transfer, marked } = message;
-        RequestVote { vote: or_default(vote), last: last.map(Into::into), transfer, marked }
+        RequestVote { vote: or_default(vote), last, transfer, marked }
     }
 }
 
@@ -255,7 +242,7 @@ impl From<Integrity> for pb::Integrity {
     fn from(integrity: Integrity) -> Self {
         match integrity {
             Integrity::Intact { era } => pb::Integrity { era: Some(era), mark: None },
-            Integrity::Behind { era, mark } => pb::Integrity { era: Some(era), mark: Some(mark.into()) },
+            Integrity::Behind { era, mark } => pb::Integrity { era: Some(era), mark: Some(mark) },
             Integrity::Unverified => pb::Integrity { era: None, mark: None },
         }
     }
@@ -265,7 +252,7 @@ impl From<pb::Integrity> for Integrity {
     fn from(message: pb::Integrity) -> Self {
         match (message.era, message.mark) {
             (Some(era), None) => Integrity::Intact { era },
-            (Some(era), Some(mark)) => Integrity::Behind { era, mark: mark.into() },
+            (Some(era), Some(mark)) => Integrity::Behind { era, mark },
             (None, _) => Integrity::Unverified,
         }
     }
@@ -274,20 +261,16 @@ impl From<pb::Integrity> for Integrity {
 impl SnapshotBegin {
     pub fn new(vote: Vote, meta: &Meta) -> SnapshotBegin {
         SnapshotBegin {
-            vote: Some(vote.into()),
-            last: meta.last.map(Into::into),
+            vote: Some(vote),
+            last: meta.last,
             members: Some((&meta.members).into()),
-            members_at: meta.members_at.map(Into::into),
+            members_at: meta.members_at,
             file_len: None,
         }
     }
 
     pub fn into_parts(self) -> (Vote, Meta) {
-        let meta = Meta {
-            last: self.last.map(LogId::from),
-            members: or_default(self.members),
-            members_at: self.members_at.map(LogId::from),
-        };
+        let meta = Meta { last: self.last, members: or_default(self.members), members_at: self.members_at };
         (or_default(self.vote), meta)
     }
 }

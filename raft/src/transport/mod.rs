@@ -38,6 +38,7 @@ mod tests;
 mod tls;
 mod wire;
 
+pub use crate::proto::transport::LeaderProof;
 pub use accept::{JoinHandler, JoinStream};
 pub use counters::{LinkCounters, LinkRefusal};
 pub(crate) use frame::APPEND_LEN_MAX;
@@ -243,17 +244,6 @@ pub struct Append {
     pub committed: Option<LogId>,
     /// `None` from a release without high-water marks.
     pub proof: Option<LeaderProof>,
-}
-
-/// Lets a node without a high-water mark verify that the sender still leads (`continuity`). Times are microseconds on the
-/// sender's monotonic clock, and are compared only with each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderProof {
-    pub sent_at: u64,
-    /// The send time of the latest message that a majority has acknowledged.
-    pub confirmed_at: Option<u64>,
-    /// The end of the sender's log.
-    pub last: Option<LogId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

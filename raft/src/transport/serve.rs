@@ -195,7 +195,7 @@ impl ConnectionServer {
                 if let Some((_, incoming)) = self.incoming.take().filter(|(current, _)| *current == id) {
                     let install = async move {
                         match incoming.install(end, cluster).await {
-                            Ok(vote) => Body::SnapshotTaken(vote.into()),
+                            Ok(vote) => Body::SnapshotTaken(vote),
                             Err(why) => Body::Failed(why),
                         }
                     };

@@ -73,7 +73,7 @@ pub async fn send(
         }
     };
     match response {
-        Ok(Body::SnapshotTaken(vote)) => Ok(vote.into()),
+        Ok(Body::SnapshotTaken(vote)) => Ok(vote),
         Ok(Body::Failed(why)) => Err(LinkError::Failed(why)),
         Ok(_) => Err(LinkError::Failed("the response does not match the request".into())),
         Err(_) => Err(LinkError::Failed(wire.close_reason())),

@@ -17,7 +17,6 @@ use super::pieces::{
 };
 use super::writer::{SledLog, SledReader, SledWriter};
 use crate::metrics::Timings;
-use crate::proto::store as pb;
 use crate::store::engine::Opened;
 use crate::store::error::StoreError;
 use crate::store::identity::sync_dir;
@@ -176,17 +175,15 @@ fn verify(dir: &Path, db: &sled::Db, sealer: &Sealer, may_create: bool) -> Resul
     let vote = get(VOTE)?
         .map(|value| {
             let body = unframe(b'V', &value).map_err(|why| damaged(format!("the vote {why}")))?;
-            pb::Vote::decode(body).map_err(|_| damaged("the vote is malformed".into()))
+            Vote::decode(body).map_err(|_| damaged("the vote is malformed".into()))
         })
-        .transpose()?
-        .map(Vote::from);
+        .transpose()?;
     let committed = get(COMMITTED)?
         .map(|value| {
             let body = unframe(b'C', &value).map_err(|why| damaged(format!("the committed id {why}")))?;
-            pb::LogId::decode(body).map_err(|_| damaged("the committed id is malformed".into()))
+            LogId::decode(body).map_err(|_| damaged("the committed id is malformed".into()))
         })
-        .transpose()?
-        .map(LogId::from);
+        .transpose()?;
 
     let mut chain = Chain { first: None, last: purged };
     chain.verify(db, dir)?;

@@ -121,14 +121,14 @@ pub fn unframe(kind: u8, value: &[u8]) -> Result<&[u8], String> {
 
 impl End {
     pub fn encode(&self) -> Vec<u8> {
-        let message = pb::ChainEnd { id: Some(self.id.into()), digest: self.digest.to_vec() };
+        let message = pb::ChainEnd { id: Some(self.id), digest: self.digest.to_vec() };
         frame(b'T', &[&message.encode_to_vec()])
     }
 
     pub fn decode(value: &[u8]) -> Result<End, String> {
         let message = pb::ChainEnd::decode(unframe(b'T', value)?).map_err(|error| error.to_string())?;
         let digest = message.digest.try_into().map_err(|_| "has a digest of the wrong length")?;
-        Ok(End { id: message.id.ok_or("has no log id")?.into(), digest })
+        Ok(End { id: message.id.ok_or("has no log id")?, digest })
     }
 
     /// Returns the end of a log whose last entries exist only in a snapshot.

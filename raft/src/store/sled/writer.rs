@@ -18,7 +18,6 @@ use super::pieces::{
     frame,
 };
 use crate::metrics::Timings;
-use crate::proto::store as pb;
 use crate::store::engine::{EngineReader, EngineWriter, HardState};
 use crate::store::error::StoreError;
 use crate::store::record::{RECORD_LEN_MAX, Sealer};
@@ -141,10 +140,10 @@ impl EngineWriter for SledWriter {
             batch.insert(TAIL, last.encode());
         }
         if let Some(vote) = hard_state.vote.filter(|_| hard_state.vote != self.hard_state.vote) {
-            batch.insert(VOTE, frame(b'V', &[&pb::Vote::from(vote).encode_to_vec()]));
+            batch.insert(VOTE, frame(b'V', &[&vote.encode_to_vec()]));
         }
         if let Some(id) = hard_state.committed.filter(|_| hard_state.committed != self.hard_state.committed) {
-            batch.insert(COMMITTED, frame(b'C', &[&pb::LogId::from(id).encode_to_vec()]));
+            batch.insert(COMMITTED, frame(b'C', &[&id.encode_to_vec()]));
         }
         self.commit(batch)?;
         self.last = last;

@@ -93,10 +93,10 @@ impl Builder {
 
     /// Adds a record other than an entry.
     pub fn change(&mut self, change: &Change) {
-        let mark = |id: Option<LogId>| pb::WalMark { id: id.map(Into::into) }.encode_to_vec();
+        let mark = |id: Option<LogId>| pb::WalMark { id }.encode_to_vec();
         match change {
             Change::Begin(begin) => self.put(b'B', &begin.message().encode_to_vec()),
-            Change::Vote(vote) => self.put(b'V', &pb::Vote::from(*vote).encode_to_vec()),
+            Change::Vote(vote) => self.put(b'V', &vote.encode_to_vec()),
             Change::Committed(id) => self.put(b'C', &mark(*id)),
             Change::Truncate(after) => self.put(b'T', &mark(*after)),
             Change::Purge(upto) => self.put(b'P', &mark(Some(*upto))),
@@ -191,16 +191,10 @@ fn split(rest: &[u8]) -> Result<(u8, &[u8], &[u8]), &'static str> {
 }
 
 fn change(kind: u8, bytes: &[u8]) -> Result<Change, &'static str> {
-    let mark = || match pb::WalMark::decode(bytes) {
-        Ok(message) => Ok(message.id.map(LogId::from)),
-        Err(_) => Err("has a malformed log id"),
-    };
+    let mark = || pb::WalMark::decode(bytes).map(|mark| mark.id).map_err(|_| "has a malformed log id");
     match kind {
         b'E' => Ok(Change::Entry(Record::decode(bytes)?.id)),
-        b'V' => match pb::Vote::decode(bytes) {
-            Ok(vote) => Ok(Change::Vote(vote.into())),
-            Err(_) => Err("has a malformed vote"),
-        },
+        b'V' => Vote::decode(bytes).map(Change::Vote).map_err(|_| "has a malformed vote"),
         b'C' => Ok(Change::Committed(mark()?)),
         b'T' => Ok(Change::Truncate(mark()?)),
         b'P' => Ok(Change::Purge(mark()?.ok_or("has a purge record without a log id")?)),
@@ -216,26 +210,18 @@ impl SegmentHeader {
             node: self.node.0,
             segment: self.segment,
             first: self.first,
-            purged: self.bounds.purged.map(Into::into),
-            last: self.bounds.last.map(Into::into),
-            vote: self.bounds.vote.map(Into::into),
-            committed: self.bounds.committed.map(Into::into),
+            purged: self.bounds.purged,
+            last: self.bounds.last,
+            vote: self.bounds.vote,
+            committed: self.bounds.committed,
         }
     }
 
     fn decode(bytes: &[u8]) -> Result<SegmentHeader, &'static str> {
-        let message = pb::WalHeader::decode(bytes).map_err(|_| "has a malformed segment header")?;
-        Ok(SegmentHeader {
-            cluster: ClusterId(message.cluster.try_into().map_err(|_| "has an invalid cluster id")?),
-            node: NodeId(message.node),
-            segment: message.segment,
-            first: message.first,
-            bounds: Bounds {
-                purged: message.purged.map(Into::into),
-                last: message.last.map(Into::into),
-                vote: message.vote.map(Into::into),
-                committed: message.committed.map(Into::into),
-            },
-        })
+        let pb::WalHeader { cluster, node, segment, first, purged, last, vote, committed } =
+            pb::WalHeader::decode(bytes).map_err(|_| "has a malformed segment header")?;
+        let cluster = ClusterId(cluster.try_into().map_err(|_| "has an invalid cluster id")?);
+        let bounds = Bounds { purged, last, vote, committed };
+        Ok(SegmentHeader { cluster, node: NodeId(node), segment, first, bounds })
     }
 }

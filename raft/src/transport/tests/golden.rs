@@ -96,7 +96,7 @@ fn others() -> Vec<(&'static str, Body)> {
         ("answer", Body::RpcResponse(vec![3, 2, 1])),
         ("snapshot-piece", Body::SnapshotPiece(piece)),
         ("snapshot-end", Body::SnapshotEnd(SnapshotEnd { length: 20, digest: vec![9; 32] })),
-        ("snapshot-taken", Body::SnapshotTaken(VOTE.into())),
+        ("snapshot-taken", Body::SnapshotTaken(VOTE)),
     ]
 }
 
