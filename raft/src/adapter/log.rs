@@ -46,7 +46,8 @@ impl RaftLogReader<TypeConfig> for Log {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(start, end)
+        let entries = self.store.read(start..end)?;
+        entries.into_iter().map(|entry| or_entry(entry).map_err(io::Error::other)).collect()
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<OrEntry>, io::Error> {
@@ -71,13 +72,6 @@ impl RaftLogReader<TypeConfig> for Log {
 
     async fn read_vote(&mut self) -> Result<Option<OrVote>, io::Error> {
         Ok(self.store.bounds().vote.map(or_vote))
-    }
-}
-
-impl Log {
-    fn read(&self, start: u64, end: u64) -> Result<Vec<OrEntry>, io::Error> {
-        let entries = self.store.read(start..end)?;
-        entries.into_iter().map(|entry| or_entry(entry).map_err(io::Error::other)).collect()
     }
 }
 

@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::{Stream, StreamExt};
 use ipsec::types::Incarnation;
+use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use openraft::{OptionalSend, RaftTypeConfig};
 use tokio::sync::{broadcast, oneshot, watch};
 
 use super::journal::{JournalEntry, JournalWriter};
@@ -484,11 +484,6 @@ fn notification(outcome: &Outcome) -> Option<Applied> {
     let touched = outcome.result.is_ok() && !outcome.touched.is_empty();
     touched.then(|| Applied::Command { index: outcome.index, touched: outcome.touched.as_slice().into() })
 }
-
-const _: fn() = || {
-    fn is_type_config<C: RaftTypeConfig>() {}
-    is_type_config::<TypeConfig>();
-};
 
 #[cfg(test)]
 mod tests {

@@ -28,43 +28,26 @@ use crate::transport::{Append, Appended, Lane, Link, LinkError, Links, Reply, Re
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-pub struct Network {
-    links: Arc<dyn Links>,
-    guard: Arc<ContinuityGuard>,
+#[derive(Clone)]
+pub(super) struct Network {
+    pub links: Arc<dyn Links>,
+    pub guard: Arc<ContinuityGuard>,
     /// The timeout for appends. It is generous, because a slow remote disk is not a failure and a dead connection has
     /// its own timeout.
-    append_timeout: Duration,
+    pub append_timeout: Duration,
 }
 
 /// openraft's client for one node and lane.
-pub struct PeerClient {
-    links: Arc<dyn Links>,
-    guard: Arc<ContinuityGuard>,
+pub(super) struct PeerClient {
+    network: Network,
     to: NodeId,
     peer: Peer,
     lane: Lane,
-    append_timeout: Duration,
 }
 
 impl Network {
-    pub(super) fn new(
-        links: Arc<dyn Links>,
-        guard: Arc<ContinuityGuard>,
-        append_timeout: Duration,
-    ) -> Network {
-        Network { links, guard, append_timeout }
-    }
-
     fn client(&self, to: u64, peer: &Peer, lane: Lane) -> PeerClient {
-        let (guard, append_timeout) = (self.guard.clone(), self.append_timeout);
-        PeerClient {
-            links: self.links.clone(),
-            guard,
-            to: NodeId(to),
-            peer: peer.clone(),
-            lane,
-            append_timeout,
-        }
+        PeerClient { network: self.clone(), to: NodeId(to), peer: peer.clone(), lane }
     }
 }
 
@@ -86,7 +69,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 impl PeerClient {
     fn link(&self, lane: Lane) -> Result<Arc<dyn Link>, LinkError> {
-        self.links
+        self.network
+            .links
             .link(self.to, &self.peer, lane)
             .ok_or_else(|| LinkError::Unreachable(format!("no link to node {} ({})", self.to, self.peer)))
     }
@@ -114,10 +98,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         // openraft allows only one heartbeat interval, which a remote flush may exceed.
-        let timeout = if self.lane == Lane::Append { self.append_timeout } else { option.hard_ttl() };
-        let append = Append { proof: Some(self.guard.proof(vote(&request.vote))), ..append(request) };
+        let timeout = if self.lane == Lane::Append { self.network.append_timeout } else { option.hard_ttl() };
+        let append = Append { proof: Some(self.network.guard.proof(vote(&request.vote))), ..append(request) };
         if self.lane == Lane::Append
-            && let Some(known) = self.guard.voter_logs.known_part(self.to, &append)
+            && let Some(known) = self.network.guard.voter_logs.known_part(self.to, &append)
         {
             return Ok(or_appended(Appended::Part(Some(known))));
         }
@@ -134,12 +118,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if !self.guard.continuity.may_request_vote(&request_vote(&request)) {
+        if !self.network.guard.continuity.may_request_vote(&request_vote(&request)) {
             return Err(not_a_candidate());
         }
         match self.call(Lane::Urgent, Request::Vote(request_vote(&request)), option.hard_ttl()).await? {
             Reply::Vote(answer) => {
-                self.guard.voter_logs.record(self.to, &request_vote(&request), &answer);
+                self.network.guard.voter_logs.record(self.to, &request_vote(&request), &answer);
                 Ok(or_vote_reply(answer))
             }
             _ => Err(wrong_response()),
@@ -151,7 +135,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if !self.guard.continuity.may_campaign() {
+        if !self.network.guard.continuity.may_campaign() {
             return Err(not_a_candidate());
         }
         if Mutant::NoPreVote.is_injected() {

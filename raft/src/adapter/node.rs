@@ -25,7 +25,7 @@ use crate::continuity::Continuity;
 use crate::state::NodeId;
 use crate::store::identity::Identity;
 use crate::store::snapshot::SnapshotFile;
-use crate::store::{LogId, LogStore, Peer, Vote};
+use crate::store::{LogStore, Peer, Vote};
 use crate::timing::Timing;
 use crate::transport::{Links, Reply, Request};
 use crate::types::{MembershipChange, ProposeError, RaftMembership, RaftStatus, Role};
@@ -49,7 +49,7 @@ impl RaftNode {
         let (node, config) =
             (identity.node.0, config(&identity.cluster_name, timing, continuity.may_campaign()));
         let guard = ContinuityGuard::new(continuity);
-        let network = Network::new(links, guard.clone(), timing.proposal);
+        let network = Network { links, guard: guard.clone(), append_timeout: timing.proposal };
         let (holdoff, timing) = (CampaignHoldoff::new(timing.heartbeat), *timing);
         Box::pin(async move {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
@@ -328,13 +328,7 @@ fn status(metrics: &openraft::RaftMetrics<TypeConfig>) -> RaftStatus {
             .iter()
             .map(|set| set.iter().copied().map(NodeId).collect())
             .collect(),
-        voters_at: metrics
-            .membership_config
-            .log_id()
-            .as_ref()
-            .map(log_id)
-            .map(LogId::voters_at)
-            .unwrap_or_default(),
+        voters_at: metrics.membership_config.log_id().as_ref().map(log_id).unwrap_or_default().voters_at(),
         voters: voters.into_iter().map(NodeId).collect(),
         learners: membership.learner_ids().map(NodeId).collect(),
         quorum_acked: metrics.last_quorum_acked.map(|at| at.elapsed()),

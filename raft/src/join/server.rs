@@ -98,19 +98,9 @@ impl JoinServer {
     }
 
     async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
-        let Request {
-            version,
-            token,
-            secret,
-            name,
-            address,
-            addresses,
-            software,
-            max_version,
-            public_key,
-            witness,
-        } = request;
-        let address = if addresses.is_empty() { address } else { addresses };
+        let Request { version, token, secret, name, software, max_version, public_key, witness, .. } =
+            request;
+        let address = if request.addresses.is_empty() { request.address } else { request.addresses };
         let proof = token::proof(&Secret::from(secret));
         if !(VERSION..=WITNESS_VERSION).contains(&version) {
             return Err(Rejection::permanent(format!(

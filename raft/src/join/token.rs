@@ -114,13 +114,7 @@ impl fmt::Debug for JoinToken {
 
 /// Decodes lower-case digits only, so that a token has a single form.
 fn unhex(digits: &str) -> Option<Vec<u8>> {
-    let value = |digit: u8| match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    };
-    let (pairs, []) = digits.as_bytes().as_chunks::<2>() else { return None };
-    pairs.iter().map(|&[high, low]| Some(value(high)? << 4 | value(low)?)).collect()
+    hex::decode(digits).ok().filter(|_| !digits.contains(char::is_uppercase))
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ impl HighWaterFile {
     pub fn reset(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
         self.put(mark)?;
         self.put(mark)?;
-        self.sync()
+        self.file.sync().map_err(StoreError::io("sync", &self.path))
     }
 
     fn put(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
@@ -95,10 +95,6 @@ impl HighWaterFile {
         self.number = number;
         self.mark = mark;
         Ok(())
-    }
-
-    fn sync(&self) -> Result<(), StoreError> {
-        self.file.sync().map_err(StoreError::io("sync", &self.path))
     }
 
     fn read(&self, slot: u64) -> Result<Option<(u64, HighWaterMark)>, StoreError> {
@@ -135,16 +131,8 @@ fn encode(number: u64, mark: HighWaterMark) -> [u8; SLOT_LEN] {
 
 /// Decodes a slot. Returns `None` if it was never written or is torn.
 fn decode(bytes: &[u8; SLOT_LEN], path: &Path) -> Result<Option<(u64, HighWaterMark)>, StoreError> {
-    let number_at = |at: usize| {
-        let mut value = [0; 8];
-        value.copy_from_slice(&bytes[at..at + 8]);
-        u64::from_be_bytes(value)
-    };
-    let short_at = |at: usize| {
-        let mut value = [0; 4];
-        value.copy_from_slice(&bytes[at..at + 4]);
-        u32::from_be_bytes(value)
-    };
+    let number_at = |at: usize| u64::from_be_bytes(std::array::from_fn(|octet| bytes[at + octet]));
+    let short_at = |at: usize| u32::from_be_bytes(std::array::from_fn(|octet| bytes[at + octet]));
     if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[16..]) != short_at(12) {
         return Ok(None);
     }

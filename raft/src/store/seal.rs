@@ -197,16 +197,11 @@ fn parse(text: &[u8]) -> Result<Vec<StorageKey>, &'static str> {
             .strip_prefix(MAGIC.as_bytes())
             .and_then(|rest| rest.strip_prefix(b" "))
             .ok_or("does not begin with `pontoon-storage-key-1`")?;
-        let bytes = Secret::from(unhex(digits.trim_ascii()).ok_or("contains invalid hex digits")?);
+        let bytes =
+            Secret::from(hex::decode(digits.trim_ascii()).map_err(|_| "contains invalid hex digits")?);
         keys.push(StorageKey::from_bytes(bytes.as_bytes()).map_err(|_| "has a key of the wrong length")?);
     }
     if keys.is_empty() { Err("contains no key") } else { Ok(keys) }
-}
-
-fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
-    let value = |digit: &u8| char::from(*digit).to_digit(16).map(|value| value as u8);
-    let (pairs, []) = digits.as_chunks::<2>() else { return None };
-    pairs.iter().map(|[high, low]| Some(value(high)? << 4 | value(low)?)).collect()
 }
 
 fn unusable(file: &Path, why: &str) -> StoreError {

@@ -276,15 +276,6 @@ impl SnapshotFile {
             Err(error) => Err(StoreError::SoftwareTooOld { why: error.to_string() }),
         }
     }
-
-    /// Returns the size of the file in bytes, or zero if it is unknown.
-    pub fn len(&self) -> u64 {
-        self.file.metadata().map_or(0, |metadata| metadata.len())
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }
 
 /// Returns a file name that sorts by index, then term, then node.

@@ -11,7 +11,6 @@
 //! counted, logged, and reported to the peer if it speaks this protocol.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -66,12 +65,6 @@ struct Refusal {
 impl Refusal {
     fn new(reason: LinkRefusal, why: impl Into<String>) -> Refusal {
         Refusal { reason, why: why.into() }
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
     }
 }
 
@@ -185,15 +178,15 @@ impl Inbound {
             return Err(Refusal::new(LinkRefusal::OtherCluster, why));
         }
         match offered_alpn(&start) {
-            Alpn::Member => {
+            Some(ALPN_MEMBER) => {
                 let stream = start.into_stream(configs.member.clone()).await.map_err(failed)?;
                 self.greet(stream, me).await
             }
-            Alpn::Join => {
+            Some(ALPN_JOIN) => {
                 let stream = start.into_stream(configs.join.clone()).await.map_err(failed)?;
                 Ok(Admitted::Joiner(stream))
             }
-            Alpn::Other => {
+            _ => {
                 // The handshake fails with an alert that informs the peer.
                 drop(start.into_stream(configs.member.clone()).await);
                 Err(Refusal::new(LinkRefusal::Protocol, "the peer offers no supported protocol"))
@@ -311,20 +304,9 @@ enum Admitted {
     Joiner(JoinStream),
 }
 
-enum Alpn {
-    Member,
-    Join,
-    Other,
-}
-
-fn offered_alpn(start: &StartHandshake<TcpStream>) -> Alpn {
-    let hello = start.client_hello();
-    let mut offered = hello.alpn().into_iter().flatten();
-    match offered.find(|name| *name == ALPN_MEMBER || *name == ALPN_JOIN) {
-        Some(name) if name == ALPN_MEMBER => Alpn::Member,
-        Some(_) => Alpn::Join,
-        None => Alpn::Other,
-    }
+/// Returns the first of the peer's protocols that this node supports.
+fn offered_alpn(start: &StartHandshake<TcpStream>) -> Option<&'static [u8]> {
+    start.client_hello().alpn()?.find_map(|name| [ALPN_MEMBER, ALPN_JOIN].into_iter().find(|it| *it == name))
 }
 
 #[cfg(test)]

@@ -12,10 +12,10 @@
 //!
 //! A member with several addresses is dialled at one after another, without waiting for a silent one to time out.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use crypto::Secret;
 use futures_util::StreamExt;
@@ -58,22 +58,16 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 const PATH_FAILED: &str = "the path has failed";
 
 /// The reason why a connection attempt failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum DialError {
     /// No process listens at the address.
+    #[error("connection refused")]
     Refused,
+    #[error("{0}")]
     Network(String),
     /// This node rejected the peer's identity, or the peer rejected this node.
+    #[error("{0}")]
     Rejected(String),
-}
-
-impl fmt::Display for DialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DialError::Refused => f.write_str("connection refused"),
-            DialError::Network(why) | DialError::Rejected(why) => f.write_str(why),
-        }
-    }
 }
 
 /// Keeps the lane connected until the task is aborted.

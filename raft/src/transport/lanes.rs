@@ -12,6 +12,7 @@ use crate::state::NodeId;
 use crate::store::Peer;
 
 /// The connections to one member.
+#[derive(Default)]
 pub struct Lanes {
     pub node: NodeId,
     pub peer: Peer,
@@ -24,14 +25,7 @@ pub struct Lanes {
 
 impl Lanes {
     pub fn new(node: NodeId, peer: &Peer) -> Lanes {
-        Lanes {
-            node,
-            peer: peer.clone(),
-            wires: Default::default(),
-            nudges: Default::default(),
-            switched_at: Mutex::default(),
-            connected: Notify::new(),
-        }
+        Lanes { node, peer: peer.clone(), ..Lanes::default() }
     }
 
     pub fn wire(&self, lane: Lane) -> Option<Arc<Wire>> {

@@ -48,15 +48,9 @@ impl PeerLink {
 
 pub type Peers = Arc<BTreeMap<NodeId, PeerLink>>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PeerTable {
     peers: watch::Sender<Peers>,
-}
-
-impl Default for PeerTable {
-    fn default() -> Self {
-        PeerTable { peers: watch::Sender::new(Peers::default()) }
-    }
 }
 
 impl PeerTable {

@@ -25,7 +25,7 @@ use super::message::{Body, SnapshotBegin, SnapshotEnd, SnapshotPiece};
 use super::wire::Wire;
 use super::{Handler, LinkError};
 use crate::progress::Transfer;
-use crate::store::snapshot::{Meta, SnapshotFile, Snapshots};
+use crate::store::snapshot::SnapshotFile;
 use crate::store::{StoreError, Vote};
 
 /// Bytes in one piece, which is also the smallest burst.
@@ -153,7 +153,8 @@ impl Incoming {
         let (snapshots, progress) = cluster.begin_snapshot(begin.file_len);
         let (vote, meta) = begin.into_parts();
         let (pieces, queue) = mpsc::channel(PIECES_AHEAD);
-        let written = tokio::task::spawn_blocking(move || write_pieces(meta, queue, &snapshots));
+        let mut reader = Pieces { queue, piece: Secret::default(), at: 0, ended: false };
+        let written = tokio::task::spawn_blocking(move || snapshots.receive(meta, &mut reader));
         Incoming { vote, sum: Checksum::default(), pieces, written, progress, last_piece: Instant::now() }
     }
 
@@ -198,15 +199,6 @@ impl Incoming {
             Err(error) => error.to_string(),
         }
     }
-}
-
-fn write_pieces(
-    meta: Meta,
-    queue: mpsc::Receiver<Option<Secret>>,
-    snapshots: &Snapshots,
-) -> Result<SnapshotFile, StoreError> {
-    let mut pieces = Pieces { queue, piece: Secret::default(), at: 0, ended: false };
-    snapshots.receive(meta, &mut pieces)
 }
 
 /// A reader over the pieces. It fails if the queue closes before the end marker.

@@ -34,7 +34,7 @@ use super::notice::FormerIdentity;
 use super::paths::{PathState, PathTable};
 use super::peers::{LinkState, PeerTable, Peers};
 use super::session::{KEY_LEN, Session, Sessions};
-use super::wire::{Liveness, Wire};
+use super::wire::Liveness;
 use super::{
     Attachment, BoxFuture, Handler, JoinHandler, Lane, Link, LinkError, Links, MemberMap, accept, dial,
     listener,
@@ -242,7 +242,7 @@ impl TlsLinks {
 
 impl Links for TlsLinks {
     fn link(&self, to: NodeId, _: &Peer, lane: Lane) -> Option<Arc<dyn Link>> {
-        self.shared.wire(to, lane).map(|wire| wire as Arc<dyn Link>)
+        self.shared.lanes(to)?.open_wire(lane).map(|wire| wire as Arc<dyn Link>)
     }
 
     fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
@@ -378,10 +378,6 @@ impl LinksContext {
 
     fn lanes(&self, node: NodeId) -> Option<Arc<Lanes>> {
         self.member_state().peers.get(&node).map(|dialled| dialled.lanes.clone())
-    }
-
-    pub fn wire(&self, node: NodeId, lane: Lane) -> Option<Arc<Wire>> {
-        self.lanes(node)?.open_wire(lane)
     }
 
     /// Returns this node's subject and TLS configurations. Returns `None` while the log is still being opened, because
