@@ -51,8 +51,8 @@ use crate::store::credentials::{self, StoredCredentials};
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::seal::Keyring;
 use crate::store::seed::Seed;
-use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::store::{Engine, LogEngine, LogStore, Peer, StopReason, StoreError, Vote};
+use crate::store::snapshot::Snapshots;
+use crate::store::{Engine, LogEngine, LogStore, Peer, StopReason, StoreError};
 use crate::timing::Timing;
 use crate::transport::{Attachment, Links, MemberMap, ProposalFailure, Reply, Request};
 
@@ -381,11 +381,6 @@ impl Cluster {
             Err(ProposeError::NotLeader(leader)) => Err(ProposalFailure::NotLeader(leader)),
             Err(_) => Err(ProposalFailure::Unknown),
         }))
-    }
-
-    /// Installs a snapshot from the leader with `vote`, and returns this node's vote afterwards.
-    pub async fn install_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> Result<Vote, String> {
-        self.inner.raft.install_snapshot(vote, snapshot).await
     }
 
     /// Resolves when this node has stopped permanently. The process must then exit, or its peers would consider it

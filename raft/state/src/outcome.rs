@@ -3,7 +3,6 @@
 //! Every node computes the same outcome at the same index. The proposer uses it as its result, and the actors use
 //! `touched` to decide what to reread.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use ipsec::record::{self, Block};
@@ -64,109 +63,125 @@ pub struct Reserved {
 }
 
 /// The reason why a command was refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// An SA change or another guarded command was refused.
+    #[error("{0}")]
     Record(record::Refusal),
     /// `CreateCluster` has not been applied yet.
+    #[error("the cluster is not initialized")]
     NoCluster,
+    #[error("the cluster already exists")]
     AlreadyCreated,
+    #[error("a name must be 1 to 64 printable characters without spaces")]
     BadName,
+    #[error("an address must be 1 to 256 printable characters without spaces")]
     BadAddress,
+    #[error("another member has that name")]
     NameTaken,
+    #[error("the cluster has reached its member limit")]
     TooManyMembers,
+    #[error("the last member cannot be removed")]
     LastMember,
     /// No voter would remain.
+    #[error("the last voter cannot be removed or demoted")]
     LastVoter,
     /// All remaining voters would be witnesses.
+    #[error("the last gateway cannot be removed, demoted or replaced by a witness")]
     LastGateway,
     /// The owner or standby would be a witness.
+    #[error("a witness cannot be an owner or a standby")]
     Witness,
     /// Another member has that key.
+    #[error("another member has that key")]
     KeyTaken,
+    #[error("the token is unknown to the cluster")]
     TokenUnknown,
+    #[error("the token has expired")]
     TokenExpired,
+    #[error("the token is used up")]
     TokenUsedUp,
     /// The token has no uses, no lifetime, or a duplicate id.
+    #[error("a token needs at least one use, a lifetime and a unique id")]
     BadToken,
+    #[error("too many tokens; wait until some expire")]
     TooManyTokens,
+    #[error("no such member")]
     UnknownNode,
     /// The incarnation is zero, belongs to another node, or appears in a grant.
+    #[error("the incarnation is zero or was used before")]
     BadIncarnation,
     /// Another process of the node has started since the proposal.
-    IncarnationChanged {
-        current: Incarnation,
-    },
+    #[error("the node has restarted as process {current}")]
+    IncarnationChanged { current: Incarnation },
     /// The given incarnation is not the node's running process.
+    #[error("another process of that node is running")]
     NotRunning,
     /// The node's segments must be reassigned first.
+    #[error("the node still owns segments")]
     OwnsSegments,
-    SoftwareTooOld {
-        needs: u32,
-    },
+    #[error("the node's software does not support cluster version {needs}")]
+    SoftwareTooOld { needs: u32 },
     /// The node was unfenced since the proposal.
-    FenceGenerationChanged {
-        current: u64,
-    },
+    #[error("the node was unfenced; its fence generation is now {current}")]
+    FenceGenerationChanged { current: u64 },
     /// The granting node has restarted, or is the fenced node itself.
-    FenceGrantLost {
-        node: NodeId,
-    },
+    #[error("node {node} has restarted and lost its fence grant")]
+    FenceGrantLost { node: NodeId },
     /// The list of granters is not sorted.
+    #[error("the list of fence granters is not sorted")]
     BadGranters,
     /// The voters have changed since the fence grants were counted.
+    #[error("the set of voters has changed")]
     VotersChanged,
     /// The list of segments is empty or not sorted.
+    #[error("the segment list is empty or not sorted")]
     BadSegments,
     /// The segment was reassigned since the proposal.
-    EpochChanged {
-        segment: Segment,
-        current: Epoch,
-    },
+    #[error("segment {segment} has advanced to epoch {current}")]
+    EpochChanged { segment: Segment, current: Epoch },
     /// 2^24 epochs are used up.
-    EpochsExhausted {
-        segment: Segment,
-    },
+    #[error("segment {segment} has exhausted its epochs")]
+    EpochsExhausted { segment: Segment },
     /// The segment's state does not allow the command.
-    WrongSegmentState {
-        segment: Segment,
-    },
+    #[error("the state of segment {segment} does not allow this change")]
+    WrongSegmentState { segment: Segment },
     /// The standby is the owner itself.
+    #[error("the standby is the owner")]
     StandbyIsOwner,
-    ConfigurationChanged {
-        current: u64,
-    },
+    #[error("the configuration has changed to revision {current}")]
+    ConfigurationChanged { current: u64 },
     /// The name is empty or too long, or there are two fixed addresses of one family.
+    #[error("a user needs a name, and has at most one fixed address of each family")]
     BadUser,
+    #[error("the user already exists")]
     UserExists,
+    #[error("no such user")]
     UnknownUser,
+    #[error("the cluster has reached its user limit")]
     TooManyUsers,
     /// The address is the fixed address of another user.
-    AddressFixed {
-        address: IpAddr,
-    },
+    #[error("{address} is the fixed address of another user")]
+    AddressFixed { address: IpAddr },
     /// An established IKE SA of another peer holds the address.
-    AddressLeased {
-        address: IpAddr,
-    },
+    #[error("{address} is leased to another peer")]
+    AddressLeased { address: IpAddr },
+    #[error("the size limit is exceeded")]
     TooLarge,
     /// Another configuration has replaced the earlier parts of this one.
+    #[error("another configuration was applied at the same time")]
     UploadReplaced,
-    CookieSecretChanged {
-        current: u32,
-    },
+    #[error("the cookie secret has changed to version {current}")]
+    CookieSecretChanged { current: u32 },
+    #[error("the cookie secret must be a new 32-byte value")]
     BadCookieSecret,
-    VersionNotHigher {
-        current: u32,
-    },
-    VersionNotSupported {
-        node: NodeId,
-    },
+    #[error("the cluster is already at version {current}")]
+    VersionNotHigher { current: u32 },
+    #[error("node {node} does not support that version")]
+    VersionNotSupported { node: NodeId },
     /// The command requires a later cluster version.
-    VersionTooLow {
-        needs: u32,
-        current: u32,
-    },
+    #[error("requires cluster version {needs}; the current version is {current}")]
+    VersionTooLow { needs: u32, current: u32 },
 }
 
 impl From<record::Refusal> for Refusal {
@@ -174,84 +189,3 @@ impl From<record::Refusal> for Refusal {
         Refusal::Record(refusal)
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Refusal::Record(refusal) => return refusal.fmt(f),
-            Refusal::SoftwareTooOld { needs } => {
-                return write!(f, "the node's software does not support cluster version {needs}");
-            }
-            Refusal::EpochChanged { segment, current } => {
-                return write!(f, "segment {segment} has advanced to epoch {current}");
-            }
-            Refusal::EpochsExhausted { segment } => {
-                return write!(f, "segment {segment} has exhausted its epochs");
-            }
-            Refusal::WrongSegmentState { segment } => {
-                return write!(f, "the state of segment {segment} does not allow this change");
-            }
-            Refusal::ConfigurationChanged { current } => {
-                return write!(f, "the configuration has changed to revision {current}");
-            }
-            Refusal::CookieSecretChanged { current } => {
-                return write!(f, "the cookie secret has changed to version {current}");
-            }
-            Refusal::IncarnationChanged { current } => {
-                return write!(f, "the node has restarted as process {current}");
-            }
-            Refusal::FenceGenerationChanged { current } => {
-                return write!(f, "the node was unfenced; its fence generation is now {current}");
-            }
-            Refusal::FenceGrantLost { node } => {
-                return write!(f, "node {node} has restarted and lost its fence grant");
-            }
-            Refusal::VersionNotHigher { current } => {
-                return write!(f, "the cluster is already at version {current}");
-            }
-            Refusal::VersionNotSupported { node } => {
-                return write!(f, "node {node} does not support that version");
-            }
-            Refusal::VersionTooLow { needs, current } => {
-                return write!(f, "requires cluster version {needs}; the current version is {current}");
-            }
-            Refusal::AddressFixed { address } => {
-                return write!(f, "{address} is the fixed address of another user");
-            }
-            Refusal::AddressLeased { address } => return write!(f, "{address} is leased to another peer"),
-            Refusal::BadUser => "a user needs a name, and has at most one fixed address of each family",
-            Refusal::UserExists => "the user already exists",
-            Refusal::UnknownUser => "no such user",
-            Refusal::TooManyUsers => "the cluster has reached its user limit",
-            Refusal::NoCluster => "the cluster is not initialized",
-            Refusal::AlreadyCreated => "the cluster already exists",
-            Refusal::BadName => "a name must be 1 to 64 printable characters without spaces",
-            Refusal::BadAddress => "an address must be 1 to 256 printable characters without spaces",
-            Refusal::NameTaken => "another member has that name",
-            Refusal::TooManyMembers => "the cluster has reached its member limit",
-            Refusal::LastMember => "the last member cannot be removed",
-            Refusal::LastVoter => "the last voter cannot be removed or demoted",
-            Refusal::LastGateway => "the last gateway cannot be removed, demoted or replaced by a witness",
-            Refusal::Witness => "a witness cannot be an owner or a standby",
-            Refusal::KeyTaken => "another member has that key",
-            Refusal::TokenUnknown => "the token is unknown to the cluster",
-            Refusal::TokenExpired => "the token has expired",
-            Refusal::TokenUsedUp => "the token is used up",
-            Refusal::BadToken => "a token needs at least one use, a lifetime and a unique id",
-            Refusal::TooManyTokens => "too many tokens; wait until some expire",
-            Refusal::UnknownNode => "no such member",
-            Refusal::BadIncarnation => "the incarnation is zero or was used before",
-            Refusal::NotRunning => "another process of that node is running",
-            Refusal::OwnsSegments => "the node still owns segments",
-            Refusal::BadSegments => "the segment list is empty or not sorted",
-            Refusal::BadGranters => "the list of fence granters is not sorted",
-            Refusal::VotersChanged => "the set of voters has changed",
-            Refusal::StandbyIsOwner => "the standby is the owner",
-            Refusal::UploadReplaced => "another configuration was applied at the same time",
-            Refusal::TooLarge => "the size limit is exceeded",
-            Refusal::BadCookieSecret => "the cookie secret must be a new 32-byte value",
-        })
-    }
-}
-
-impl std::error::Error for Refusal {}
