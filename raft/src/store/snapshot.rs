@@ -191,9 +191,9 @@ impl Snapshots {
         let message = pb::SnapshotHeader::decode(header.as_slice())
             .map_err(|_| damaged(&path, "has a malformed header"))?;
         let meta = Meta {
-            last: message.last.map(LogId::from),
+            last: message.last,
             members: message.members.clone().map(Members::from).unwrap_or_default(),
-            members_at: message.members_at.map(LogId::from),
+            members_at: message.members_at,
         };
         if path.file_name().is_none_or(|name| name.to_string_lossy() != file_name(&meta)) {
             return Err(damaged(&path, "does not match its file name"));
@@ -206,9 +206,9 @@ impl Snapshots {
         let mut file_id = vec![0; 16];
         OsRng.fill(&mut file_id);
         let message = pb::SnapshotHeader {
-            last: meta.last.map(Into::into),
+            last: meta.last,
             members: Some((&meta.members).into()),
-            members_at: meta.members_at.map(Into::into),
+            members_at: meta.members_at,
             file_id,
         };
         let header = message.encode_to_vec();
@@ -276,20 +276,11 @@ impl SnapshotFile {
             Err(error) => Err(StoreError::SoftwareTooOld { why: error.to_string() }),
         }
     }
-
-    /// Returns the size of the file in bytes, or zero if it is unknown.
-    pub fn len(&self) -> u64 {
-        self.file.metadata().map_or(0, |metadata| metadata.len())
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }
 
 /// Returns a file name that sorts by index, then term, then node.
 fn file_name(meta: &Meta) -> String {
-    let id = meta.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
+    let id = meta.last.unwrap_or_default();
     format!("{PREFIX}{:020}-{:020}-{:020}", id.index, id.term, id.node)
 }
 
@@ -473,25 +464,11 @@ fn damaged(path: &Path, what: &str) -> StoreError {
 mod tests {
     use super::super::identity::Phase;
     use super::*;
-    use crate::state::{ClusterId, NodeId};
+    use crate::test_support::{identity, open_snapshots, temp_data_dir};
 
-    struct Fixture {
-        dir: tempfile::TempDir,
-        snapshots: Snapshots,
-    }
-
-    fn fixture() -> Fixture {
-        let dir = tempfile::tempdir().unwrap();
-        let keyring = Arc::new(Keyring::open(&dir.path().join("k"), true, dir.path()).unwrap());
-        let identity = Identity {
-            cluster: ClusterId([1; 16]),
-            cluster_name: "c".into(),
-            node: NodeId(1),
-            me: crate::store::Peer::default(),
-            phase: Phase::Member,
-        };
-        let snapshots = Snapshots::open(&dir.path().join("snapshots"), &identity, keyring).unwrap();
-        Fixture { dir, snapshots }
+    fn fixture() -> (tempfile::TempDir, Snapshots) {
+        let (dir, data_dir) = temp_data_dir();
+        (dir, open_snapshots(&data_dir, &identity(1, Phase::Member)))
     }
 
     fn meta(index: u64) -> Meta {
@@ -506,7 +483,7 @@ mod tests {
 
     #[test]
     fn snapshots_of_any_size_round_trip_and_only_newest_is_kept() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         for (index, len) in [0, 1, PIECE_LEN - 1, PIECE_LEN, PIECE_LEN + 1, 5 * PIECE_LEN].iter().enumerate()
         {
             let state: Vec<u8> = (0..*len).map(|i| (i / 7) as u8).collect();
@@ -521,7 +498,7 @@ mod tests {
 
     #[test]
     fn held_snapshot_stays_readable_after_replacement() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let held = snapshots.create(meta(1), |out| out.write_all(b"old")).unwrap();
         snapshots.create(meta(2), |out| out.write_all(b"new")).unwrap();
         assert_eq!(read(&held).unwrap(), b"old");
@@ -530,7 +507,7 @@ mod tests {
 
     #[test]
     fn bit_flips_and_truncation_are_detected() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let made = snapshots.create(meta(3), |out| out.write_all(b"the state")).unwrap();
         let good = fs::read(&made.path).unwrap();
         let try_read = || snapshots.latest().map_err(io::Error::from).and_then(|file| read(&file.unwrap()));
@@ -552,7 +529,7 @@ mod tests {
 
     #[test]
     fn missing_last_piece_is_detected() {
-        let Fixture { snapshots, dir: _dir } = fixture();
+        let (_dir, snapshots) = fixture();
         let state = vec![7; 3 * PIECE_LEN];
         let made = snapshots.create(meta(3), |out| out.write_all(&state)).unwrap();
         let bytes = fs::read(&made.path).unwrap();
@@ -564,7 +541,7 @@ mod tests {
 
     #[test]
     fn failed_write_keeps_previous_snapshot() {
-        let Fixture { snapshots, dir } = fixture();
+        let (dir, snapshots) = fixture();
         snapshots.create(meta(1), |out| out.write_all(b"good")).unwrap();
         let full = |_: &mut dyn Write| Err(io::Error::from(io::ErrorKind::StorageFull));
         let error = snapshots.create(meta(2), full).unwrap_err();
