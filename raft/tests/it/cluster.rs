@@ -130,7 +130,7 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
 fn two_processes_never_open_one_directory() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
+    with_node(init_cluster(dir.path(), Engine::Wal), async |_| {
         let error = reopen(dir.path()).await.unwrap_err();
         assert!(error.to_string().contains("in use by process"), "{error}");
     });

@@ -239,7 +239,7 @@ pub(crate) struct AeadHeader {
 pub(crate) fn sent_aead(packets: &[Packet], us: IpAddr) -> impl Iterator<Item = (&Packet, AeadHeader)> {
     packets.iter().filter(move |packet| packet.source == us).filter_map(|packet| {
         let Payload::Esp(esp) = &packet.payload else { return None };
-        let ((spi, seq), [high, middle, low]) = (esp_header(esp)?, field(esp, 8)?);
+        let ((spi, seq), [high, middle, low]) = (esp_header(esp)?, field::<3>(esp, 8)?);
         Some((packet, AeadHeader { spi, seq, epoch: u32::from_be_bytes([0, high, middle, low]) }))
     })
 }
