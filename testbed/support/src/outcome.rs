@@ -3,6 +3,7 @@
 //! A skip always names the missing prerequisite, and `verify` prints it. A host stall may excuse a missed deadline, but
 //! never a violated invariant.
 
+use std::any::Any;
 use std::fmt;
 use std::process::ExitCode;
 
@@ -27,14 +28,17 @@ pub fn exit_code(passed: Result<bool>) -> ExitCode {
     }
 }
 
-/// Adds context to an error.
+/// Adds context to an error. A violated invariant stays one.
 pub trait Context<T> {
     fn context(self, what: impl fmt::Display) -> Result<T>;
 }
 
-impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
+impl<T, E: fmt::Display + Any> Context<T> for std::result::Result<T, E> {
     fn context(self, what: impl fmt::Display) -> Result<T> {
-        self.map_err(|error| Stop::Failed(format!("{what}: {error}")))
+        self.map_err(|error| match (&error as &dyn Any).downcast_ref() {
+            Some(Stop::Broken(_)) => Stop::Broken(format!("{what}: {error}")),
+            _ => Stop::Failed(format!("{what}: {error}")),
+        })
     }
 }
 
@@ -85,4 +89,15 @@ macro_rules! ensure {
             return Err($crate::outcome::Stop::Failed(format!($($sentence)+)));
         }
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn context_keeps_a_violated_invariant() {
+        let violated: Result = Err(Stop::Broken("I1".into()));
+        assert!(matches!(violated.context("round 2"), Err(Stop::Broken(why)) if why == "round 2: I1"));
+    }
 }
