@@ -79,6 +79,8 @@ services:
     image: pontoon/server
     build: {<<: *build, target: server}
     cap_add: [NET_ADMIN]
+    # As process 1, busybox httpd ignores SIGTERM.
+    stop_signal: SIGKILL
     healthcheck:
       test: [CMD, busybox, wget, -q, -O, /dev/null, "http://10.10.0.9/file.sha256"]
       interval: 2s
