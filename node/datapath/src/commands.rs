@@ -1,14 +1,13 @@
 //! Executes the control side's commands on a worker.
 
 use crypto::rng::OsRng;
-use ipsec::esp::{DropReason, Flow};
+use ipsec::esp::{DropReason, Flow, TableError};
 use ipsec::types::{Millis, Segment};
 use node_io::clock::Clock;
 
 use super::handle::SharedMacSides;
 use super::held::Forwarded;
 use super::message::{ClosedSegment, WorkerCommand};
-use super::outbound::SinglePacket;
 use super::relay::{Owner, RelayDrop};
 use super::worker::WorkerCore;
 
@@ -17,17 +16,22 @@ impl<C: Clock> WorkerCore<C> {
     /// date.
     pub(super) fn execute(&mut self, command: WorkerCommand, now: Millis) {
         self.install_for_command(&command, now);
-        let outcome = match command {
+        if let Err(refused) = self.try_execute(command, now) {
+            tracing::debug!(?refused, "datapath command not executed");
+        }
+    }
+
+    fn try_execute(&mut self, command: WorkerCommand, now: Millis) -> Result<(), TableError> {
+        match command {
             WorkerCommand::Serve { segment, epoch } => {
                 self.served_changed = true;
-                self.table.serve(segment, epoch)
+                self.table.serve(segment, epoch)?;
             }
-            WorkerCommand::Inherit { segment, sas } => return self.inherit(segment, sas, now),
+            WorkerCommand::Inherit { segment, sas } => self.inherit(segment, sas, now),
             WorkerCommand::Unserve { segment } => {
                 self.served_changed = true;
                 self.table.unserve(segment);
                 self.early.release_segment(segment);
-                Ok(())
             }
             WorkerCommand::Install(install) => {
                 let (child, remote) = (install.child.spi_in, install.destinations().into_owned());
@@ -35,68 +39,50 @@ impl<C: Clock> WorkerCore<C> {
                 self.early.release(child);
                 self.resume(child, now);
                 self.release_trapped(&remote, now);
-                outcome
+                outcome?;
             }
             WorkerCommand::Grant { child, block } => {
                 let outcome = self.table.grant(child, block, &mut OsRng);
                 self.resume(child, now);
-                outcome
+                outcome?;
             }
             WorkerCommand::Remove { child } => {
                 let lost = self.waiting.take(child).count();
                 self.stats.drops.add(DropReason::Block, lost as u64);
-                self.table.remove(child)
+                self.table.remove(child)?;
             }
             WorkerCommand::Expect { ike, child } => {
                 let lost = self.early.expect(ike, child);
                 self.stats.drops.add(DropReason::UnknownSpi, lost);
-                Ok(())
             }
-            WorkerCommand::Moved { ike, path } => {
-                self.table.set_ike_path(ike, path);
-                Ok(())
-            }
-            WorkerCommand::Confirm { child } => self.table.confirm(child),
-            WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge),
-            WorkerCommand::PathMtu { ike, octets } => {
-                self.update_path_mtu(ike, octets, now);
-                Ok(())
-            }
+            WorkerCommand::Moved { ike, path } => self.table.set_ike_path(ike, path),
+            WorkerCommand::Confirm { child } => self.table.confirm(child)?,
+            WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge)?,
+            WorkerCommand::PathMtu { ike, octets } => self.update_path_mtu(ike, octets, now),
             WorkerCommand::Send(datagrams) => {
-                datagrams.iter().for_each(|datagram| self.send_ike(now, datagram));
-                Ok(())
+                datagrams.iter().for_each(|datagram| self.send_ike(now, datagram))
             }
-            WorkerCommand::Keepalive(paths) => {
-                paths.iter().for_each(|path| self.send_keepalive(path));
-                Ok(())
-            }
-            WorkerCommand::Link(link) => {
-                self.relay.set_link(link);
-                Ok(())
-            }
+            WorkerCommand::Keepalive(paths) => paths.iter().for_each(|path| self.send_keepalive(path)),
+            WorkerCommand::Link(link) => self.relay.set_link(link),
             WorkerCommand::Owners(owners) => {
                 for (segment, owner) in owners {
                     self.relay.set_owner(segment, owner);
                     self.redirect_held(segment, owner);
                 }
-                Ok(())
             }
             WorkerCommand::Open { segment, epoch, opened } => {
                 self.served_changed = true;
                 self.held.open(segment, epoch, now, opened);
-                Ok(())
             }
             WorkerCommand::Release { segment, forwarded } => {
                 let duplicates = self.held.release(segment, forwarded);
                 self.stats.relay[RelayDrop::SeenByAll as usize] += duplicates;
-                Ok(())
             }
             WorkerCommand::Abandon { segment } => {
                 self.served_changed = true;
                 let lost = self.held.abandon(segment);
                 self.stats.relay[RelayDrop::Held as usize] += lost;
                 self.watched.end(segment);
-                Ok(())
             }
             WorkerCommand::Watch { segment, key, watched } => {
                 if self.shared_mac.inside {
@@ -104,29 +90,23 @@ impl<C: Clock> WorkerCore<C> {
                 }
                 // A caller that stopped waiting also abandons the migration.
                 let _ = watched.send(());
-                Ok(())
             }
             WorkerCommand::Close { segment, next, closed } => {
                 // If the caller is gone, the segment is served again with a new epoch.
                 let _ = closed.send(self.close(segment, next, now));
-                Ok(())
             }
             WorkerCommand::Ping(reply) | WorkerCommand::CatchUp(reply) => {
                 // The caller may have stopped waiting.
                 let _ = reply.send(());
-                Ok(())
             }
-            WorkerCommand::Tap(tap) => return self.taps.add(*tap),
-            WorkerCommand::Untap { id } => return self.taps.remove(id),
+            WorkerCommand::Tap(tap) => self.taps.add(*tap),
+            WorkerCommand::Untap { id } => self.taps.remove(id),
             WorkerCommand::Traps(traps) => {
                 let lost = self.traps.set(traps);
                 self.stats.drops.add(DropReason::NoPolicy, lost);
-                Ok(())
             }
-        };
-        if let Err(refused) = outcome {
-            tracing::debug!(?refused, "datapath command not executed");
         }
+        Ok(())
     }
 
     /// Stops serving the segment, and relays its packets that wait for sequence numbers to `next`.
@@ -144,7 +124,7 @@ impl<C: Clock> WorkerCore<C> {
                     forwarded.record(&packet);
                 }
                 match Flow::of(&packet) {
-                    Ok(flow) => self.relay_inner(segment, &flow, &mut SinglePacket(Some(&packet))),
+                    Ok(flow) => self.relay_inner(segment, &flow, &packet),
                     Err(_) => self.stats.drops.count(DropReason::Malformed),
                 }
             }

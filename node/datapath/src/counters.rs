@@ -20,7 +20,7 @@ const IO: usize = io::Drop::ALL.len();
 const RELAY: usize = RelayDrop::ALL.len();
 
 /// The counters of one worker.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Counters {
     pub(super) edges: super::child_stats::EdgeList,
     pub packets_in: AtomicU64,
@@ -28,8 +28,6 @@ pub struct Counters {
     pub octets_in: AtomicU64,
     pub packets_out: AtomicU64,
     pub octets_out: AtomicU64,
-    pub ike_in: AtomicU64,
-    pub ike_out: AtomicU64,
     /// Number of times that a packet had to wait for a block of sequence numbers.
     pub block_waits: AtomicU64,
     /// Packets currently waiting for such a block.
@@ -48,30 +46,6 @@ pub struct Counters {
     relay: [AtomicU64; RELAY],
 }
 
-impl Default for Counters {
-    fn default() -> Self {
-        Counters {
-            edges: Default::default(),
-            packets_in: AtomicU64::new(0),
-            octets_in: AtomicU64::new(0),
-            packets_out: AtomicU64::new(0),
-            octets_out: AtomicU64::new(0),
-            ike_in: AtomicU64::new(0),
-            ike_out: AtomicU64::new(0),
-            block_waits: AtomicU64::new(0),
-            waiting: AtomicU64::new(0),
-            relayed: AtomicU64::new(0),
-            handed_off: AtomicU64::new(0),
-            relay_lost: Arc::default(),
-            traffic: Arc::default(),
-            relay: [const { AtomicU64::new(0) }; RELAY],
-            esp: [const { AtomicU64::new(0) }; ESP],
-            wire: [const { AtomicU64::new(0) }; WIRE],
-            io: [const { AtomicU64::new(0) }; IO],
-        }
-    }
-}
-
 /// A worker's private, cumulative counters.
 #[derive(Debug, Default)]
 pub(super) struct LocalCounters {
@@ -79,8 +53,6 @@ pub(super) struct LocalCounters {
     pub octets_in: u64,
     pub packets_out: u64,
     pub octets_out: u64,
-    pub ike_in: u64,
-    pub ike_out: u64,
     pub block_waits: u64,
     pub relayed: u64,
     pub handed_off: u64,
@@ -113,8 +85,6 @@ impl Counters {
             (&self.octets_in, stats.octets_in),
             (&self.packets_out, stats.packets_out),
             (&self.octets_out, stats.octets_out),
-            (&self.ike_in, stats.ike_in),
-            (&self.ike_out, stats.ike_out),
             (&self.block_waits, stats.block_waits),
             (&self.waiting, waiting as u64),
             (&self.relayed, stats.relayed),

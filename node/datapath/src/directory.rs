@@ -48,14 +48,8 @@ impl Directory {
         let changed: Vec<(Spi, Box<[Child]>)> = sas
             .into_iter()
             .map(|(spi, children)| {
-                (
-                    spi,
-                    children
-                        .into_iter()
-                        .filter(|(child, _)| sends(child))
-                        .map(Child::of)
-                        .collect::<Box<[Child]>>(),
-                )
+                let sending = children.into_iter().filter(|(child, _)| sends(child));
+                (spi, sending.map(Child::of).collect::<Box<[Child]>>())
             })
             .filter(|(spi, children)| index.children(*spi) != &children[..])
             .collect();

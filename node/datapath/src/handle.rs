@@ -45,7 +45,8 @@ pub struct SharedMacSides {
 pub type Reports = mpsc::Receiver<WorkerReport>;
 
 /// The worker has exited: its thread failed, or the process is stopping.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the datapath worker has stopped")]
 pub struct Stopped;
 
 /// A handle for sending commands to the workers. The workers exit when the last clone is dropped.
@@ -320,11 +321,3 @@ impl fmt::Debug for Worker {
         f.debug_struct("Worker").field("ports", &self.ports).finish_non_exhaustive()
     }
 }
-
-impl fmt::Display for Stopped {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the datapath worker has stopped")
-    }
-}
-
-impl std::error::Error for Stopped {}

@@ -127,7 +127,7 @@ impl HeldPackets {
         let mut duplicates = 0;
         let mut known: HashMap<Digest, usize> = HashMap::new();
         forwarded.digests.into_iter().for_each(|digest| *known.entry(digest).or_default() += 1);
-        let mut frames = Frames { octets: Vec::new(), ranges: Vec::new() };
+        let mut frames = Frames::default();
         for Packet { frame, seen_inside } in queue.packets {
             self.bytes -= frame.len();
             if seen_inside && !known.is_empty() {
@@ -138,9 +138,7 @@ impl HeldPackets {
                     continue;
                 }
             }
-            let start = frames.octets.len();
-            frames.octets.extend_from_slice(&frame);
-            frames.ranges.push(start..frames.octets.len());
+            frames.push(&frame);
         }
         if !frames.ranges.is_empty() {
             self.released.push(frames);
@@ -240,9 +238,7 @@ mod tests {
         let (mut held, _receiver) = opened();
         let header =
             Header { payload: RelayPayload::Inner, hops: 1, tos: 0, segment: SEGMENT, epoch: Epoch(3) };
-        let mut frame = vec![0; header.emitted_len()];
-        header.emit(&mut frame);
-        frame.extend_from_slice(b"one");
+        let frame = header.frame(b"one");
         assert!(held.hold_frame(&header, &frame));
         assert!(!held.hold_frame(&Header { epoch: Epoch(4), ..header }, &frame), "of a later epoch");
         let key = [5; 32];

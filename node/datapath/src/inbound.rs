@@ -53,40 +53,29 @@ impl<C: Clock> EventLoop<C> {
         for datagram in datagrams {
             let octets = &arena[datagram.range()];
             let class = ports::classify(carries, octets);
+            let (peer, tos) = (datagram.peer, datagram.tos);
+            let payload = || RelayPayload::Outer { carries, peer, local: local.ip() };
             let segment = match class {
                 Class::Esp { spi } => Some(spi.segment()),
                 Class::Ike { at } => ike::segment_of(datagram.peer, &octets[at..]),
                 Class::Keepalive | Class::Drop(_) => None,
             };
             if let Some(segment) = segment.filter(|segment| !core.serves(*segment)) {
-                let payload = RelayPayload::Outer { carries, peer: datagram.peer, local: local.ip() };
                 // The socket filter checks only the first packet of an aggregate, so the owner may not have received
                 // the others.
                 let seen_by_all =
                     core.shared_mac.outside && !datagram.aggregated && core.admitted.contains(segment, now);
-                core.pass_on(segment, payload, datagram.tos, seen_by_all, octets);
+                core.pass_on(segment, payload(), tos, seen_by_all, octets);
                 continue;
             }
-            let (peer, tos) = (datagram.peer, datagram.tos);
             if let Class::Esp { spi } = class
                 && core.early.is_expected(spi)
             {
-                core.buffer_early(
-                    spi,
-                    now,
-                    RelayPayload::Outer { carries, peer, local: local.ip() },
-                    tos,
-                    octets,
-                );
+                core.buffer_early(spi, now, payload(), tos, octets);
                 continue;
             }
-            core.taps.offer(now, class, octets, || Envelope {
-                sender: Side::Peer,
-                carries,
-                local,
-                peer,
-                tos,
-            });
+            let envelope = || Envelope { sender: Side::Peer, carries, local, peer, tos };
+            core.taps.offer(now, class, octets, envelope);
             match class {
                 Class::Esp { .. } => self.arrivals.push(Arrival { range: datagram.range(), peer, tos }),
                 class => self.inbox.accept(class, local, peer, octets, &mut core.stats),
@@ -153,7 +142,6 @@ impl Inbox {
     ) {
         match class {
             Class::Ike { at } => {
-                stats.ike_in += 1;
                 if !self.push(local, peer, &octets[at..]) {
                     stats.drops.count(DropReason::IkeOverload);
                 }

@@ -106,16 +106,21 @@ impl<C: Clock> WorkerCore<C> {
         }
     }
 
+    /// Like `send`, for one packet that is not parsed yet.
+    pub fn send_single(&mut self, now: Millis, packet: &[u8], is_relayed: bool) {
+        match Flow::of(packet) {
+            Ok(flow) => self.send(now, &flow, &mut SinglePacket { packet: Some(packet), is_relayed }),
+            Err(_) => self.stats.drops.count(DropReason::Malformed),
+        }
+    }
+
     /// Sends the packets that waited for sequence numbers of `child`.
     pub fn resume(&mut self, child: ChildSpi, now: Millis) {
         if !self.waiting.contains(child) {
             return;
         }
         for packet in self.waiting.take(child) {
-            match Flow::of(&packet) {
-                Ok(flow) => self.send(now, &flow, &mut SinglePacket(Some(&packet))),
-                Err(_) => self.stats.drops.count(DropReason::Malformed),
-            }
+            self.send_single(now, &packet, false);
         }
     }
 
@@ -195,40 +200,27 @@ impl Packets for Segments<'_> {
     }
 }
 
-pub(super) struct SinglePacket<'a>(pub Option<&'a [u8]>);
+struct SinglePacket<'a> {
+    packet: Option<&'a [u8]>,
+    /// The packet was relayed from another node.
+    is_relayed: bool,
+}
 
 impl Packets for SinglePacket<'_> {
     fn next(&mut self) -> Option<&[u8]> {
-        self.0.take()
+        self.packet.take()
     }
 
     fn longest(&self) -> usize {
-        self.0.map_or(0, <[u8]>::len)
+        self.packet.map_or(0, <[u8]>::len)
     }
 
     fn remaining(&self) -> usize {
-        usize::from(self.0.is_some())
-    }
-}
-
-/// A packet relayed from another node.
-pub(super) struct RelayedPacket<'a>(pub SinglePacket<'a>);
-
-impl Packets for RelayedPacket<'_> {
-    fn next(&mut self) -> Option<&[u8]> {
-        self.0.next()
-    }
-
-    fn longest(&self) -> usize {
-        self.0.longest()
-    }
-
-    fn remaining(&self) -> usize {
-        self.0.remaining()
+        usize::from(self.packet.is_some())
     }
 
     fn is_relayed(&self) -> bool {
-        true
+        self.is_relayed
     }
 }
 

@@ -11,15 +11,16 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 use node_io::clock::{Clock, ManualClock};
 use node_io::fake::{FakeInside, FakeOutside, InsideHandle, OutsideHandle};
 use node_io::{Offload, Poller, Route, VirtioNetHdr};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use self::records::{OURS, PEERS, address, child, net, path, peer};
 use super::counters::Counters;
 use super::directory::Directory;
 use super::handle::{REPORTS_MAX, SharedMacSides, Worker};
-use super::message::{WorkerCommand, WorkerReport};
+use super::message::{ClosedSegment, WorkerCommand, WorkerReport};
 use super::ports::{Port, PortKind};
-use super::relay::{Inlet, inlet};
+use super::relay::frame::{HOPS_MAX, Header, RelayPayload};
+use super::relay::{Inlet, Owner, RelayDrop, inlet};
 use super::worker::{EventLoop, Next, Queues, Sources};
 use crate::lease::{Lease, LeaseSnapshot};
 
@@ -37,6 +38,8 @@ mod workers;
 const SEGMENT: Segment = Segment(7);
 const EPOCH: Epoch = Epoch(3);
 const IKE: Spi = Spi(0x0700_0000_0000_0001);
+const INNER: Header =
+    Header { payload: RelayPayload::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
 
 /// A worker with its fake I/O, clock and client.
 struct TestWorker {
@@ -73,6 +76,10 @@ fn install(child: ChildRecord, path: Path) -> Install {
     }
 }
 
+fn install_command(block: Block) -> WorkerCommand {
+    WorkerCommand::Install(Box::new(install(child(block), path())))
+}
+
 /// Returns the client's end of the tunnel.
 fn client() -> Table {
     let ours = child(block(100_000));
@@ -103,13 +110,15 @@ impl TestWorker {
         worker
     }
 
-    /// Creates the workers of one node.
+    /// Creates the workers of one node, each with a lease.
     fn of_one_node<const N: usize>() -> [TestWorker; N] {
         let channel = |_| inlet::channel(Poller::new().unwrap().waker(), Arc::default(), Arc::default());
         let (queues, mut outlets): (Vec<_>, Vec<_>) = (0..N).map(channel).unzip();
         let (inlet, directory) = (Inlet::new(queues), Directory::default());
         std::array::from_fn(|index| {
-            TestWorker::with(index, inlet.clone(), outlets.remove(0), directory.clone())
+            let mut worker = TestWorker::with(index, inlet.clone(), outlets.remove(0), directory.clone());
+            worker.hold_lease(Millis(u64::MAX));
+            worker
         })
     }
 
@@ -164,11 +173,15 @@ impl TestWorker {
 
     /// Creates a worker with a lease, all segments, and a Child SA with sequence numbers up to `last`.
     fn serving(last: u64) -> TestWorker {
+        TestWorker::serving_all(install_command(block(last)))
+    }
+
+    /// Creates a worker that serves all segments and has executed `command`.
+    fn serving_all(command: WorkerCommand) -> TestWorker {
         let mut env = TestWorker::new();
-        env.hold_lease(Millis(u64::MAX));
         let mut commands: Vec<_> =
             Segment::all().map(|segment| WorkerCommand::Serve { segment, epoch: EPOCH }).collect();
-        commands.push(WorkerCommand::Install(Box::new(install(child(block(last)), path()))));
+        commands.push(command);
         env.execute(commands);
         env
     }
@@ -186,6 +199,42 @@ impl TestWorker {
 
     fn run_once(&mut self) -> Next {
         self.event_loop.run_once(Sources::All).unwrap()
+    }
+
+    /// Processes a datagram from the client on port 4500.
+    fn receive_outer(&mut self, datagram: &[u8]) {
+        self.nat_t.deliver(peer(), datagram);
+        self.run_once();
+    }
+
+    /// Processes the client's next ESP packet.
+    fn receive_upstream(&mut self, payload: usize) {
+        let packet = self.client_seals(&upstream(payload));
+        self.receive_outer(&packet);
+    }
+
+    /// Processes a packet from the TUN device.
+    fn receive_inner(&mut self, packet: &[u8]) {
+        self.inside.deliver(packet);
+        self.run_once();
+    }
+
+    fn install(&mut self, install: Install) {
+        self.execute(vec![WorkerCommand::Install(Box::new(install))]);
+    }
+
+    fn set_owner(&mut self, owner: Option<Owner>) {
+        self.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owner)])]);
+    }
+
+    fn close(&mut self, next: Owner) -> ClosedSegment {
+        let (closed, mut reply) = oneshot::channel();
+        self.execute(vec![WorkerCommand::Close { segment: SEGMENT, next, closed }]);
+        reply.try_recv().expect("the worker returns the segment's state")
+    }
+
+    fn relay_dropped(&self, reason: RelayDrop) -> u64 {
+        self.counters.relay_dropped(reason)
     }
 
     fn dropped(&self, reason: DropReason) -> u64 {
@@ -288,8 +337,7 @@ fn raw_esp_uses_its_own_socket() {
     );
     let plain = Path { local: address("192.0.2.1:500"), peer: address("198.51.100.9:500"), ..path() };
     env.execute(vec![WorkerCommand::Moved { ike: IKE, path: plain }]);
-    env.inside.deliver(&downstream(10));
-    env.run_once();
+    env.receive_inner(&downstream(10));
     let sent = env.esp.take();
     assert_eq!((sent.len(), sent[0].0.peer.ip()), (1, plain.peer.ip()));
     assert_eq!(sent[0].1[..4], PEERS.0.to_be_bytes());
@@ -362,18 +410,13 @@ fn non_esp_marker_is_stripped_and_added() {
 #[test]
 fn install_takes_effect_before_following_reply() {
     let mut env = TestWorker::new();
-    env.hold_lease(Millis(u64::MAX));
     env.execute(vec![WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH }]);
     let packet = env.client_seals(&upstream(10));
     let reply = Datagram::new(path().local, path().peer, ike_message(9, 2));
-    let commands = vec![
-        WorkerCommand::Install(Box::new(install(child(block(10)), path()))),
-        WorkerCommand::Send(vec![reply]),
-    ];
+    let commands = vec![install_command(block(10)), WorkerCommand::Send(vec![reply])];
     env.commands.try_send(commands).unwrap();
     // The client's first packet is already queued when the commands are executed.
-    env.nat_t.deliver(peer(), &packet);
-    env.run_once();
+    env.receive_outer(&packet);
     assert_eq!((env.nat_t.take().len(), env.inside.take().len()), (1, 1));
 }
 
@@ -414,8 +457,7 @@ fn packets_wait_for_sequence_numbers_in_order_until_timeout() {
 fn no_packet_is_sent_without_lease() {
     let mut env = TestWorker::serving(1_000);
     (env.lease, env.event_loop.core.lease) = LeaseSnapshot::until(Millis(2_000), Millis(1_000));
-    env.inside.deliver(&downstream(1));
-    env.run_once();
+    env.receive_inner(&downstream(1));
     assert_eq!(env.client_opens().len(), 1);
     env.clock.advance(1_000);
     env.inside.deliver(&downstream(2));
@@ -433,8 +475,7 @@ fn no_packet_is_sent_without_lease() {
     env.run_once();
     assert!(env.nat_t.take().is_empty() && env.inside.take().is_empty());
     assert_eq!(env.dropped(DropReason::NoLease), 5);
-    env.inside.deliver(&downstream(4));
-    env.run_once();
+    env.receive_inner(&downstream(4));
     assert_eq!(env.client_opens().len(), 1);
 }
 
@@ -472,19 +513,16 @@ fn late_replay_checkpoint_is_applied() {
 #[test]
 fn oversized_packets_are_fragmented_or_answered_with_icmp() {
     let mut env = TestWorker::serving(1_000);
-    env.inside.deliver(&downstream(1_472));
-    env.run_once();
+    env.receive_inner(&downstream(1_472));
     let replies = env.inside.take();
     assert_eq!(replies.len(), 1);
     assert_eq!((replies[0][9], &replies[0][20..22]), (1, &[3, 4][..]), "fragmentation needed");
     let mtu = usize::from(u16::from_be_bytes([replies[0][26], replies[0][27]]));
     assert_eq!(env.dropped(DropReason::TooBig), 1);
-    env.inside.deliver(&downstream(mtu - 28));
-    env.run_once();
+    env.receive_inner(&downstream(mtu - 28));
     assert_eq!(env.client_opens().len(), 1, "a packet of the reported MTU fits");
 
-    env.inside.deliver(&udp([10, 1, 2, 3], [10, 9, 0, 7], 1_472, false));
-    env.run_once();
+    env.receive_inner(&udp([10, 1, 2, 3], [10, 9, 0, 7], 1_472, false));
     let parts = env.client_opens();
     assert_eq!(parts.len(), 2);
     assert_eq!(parts.iter().map(|part| part.len() - 20).sum::<usize>(), 1_480);
@@ -498,8 +536,7 @@ fn packets_without_sa_are_dropped() {
     env.inside.deliver(&udp([10, 1, 2, 3], [10, 9, 0, 8], 10, true));
     env.inside.deliver(&udp([10, 2, 2, 3], [10, 9, 0, 7], 10, true));
     env.execute(vec![WorkerCommand::Remove { child: OURS }]);
-    env.inside.deliver(&downstream(10));
-    env.run_once();
+    env.receive_inner(&downstream(10));
     assert_eq!(env.dropped(DropReason::NoPolicy), 3);
     assert!(env.nat_t.take().is_empty() && env.esp.take().is_empty() && env.ike.take().is_empty());
 }

@@ -16,7 +16,7 @@ use ipsec::policy::{Child, Connection, Gateway, Selector, Start};
 use ipsec::types::{Millis, Segment};
 use node_io::clock::Clock;
 
-use super::outbound::{Packets, SinglePacket};
+use super::outbound::Packets;
 use super::relay::RelayDrop;
 use super::waiting::WaitQueues;
 use super::worker::WorkerCore;
@@ -117,7 +117,11 @@ impl<C: Clock> WorkerCore<C> {
             // A relayed packet is not relayed again: it could loop between two nodes with different configurations.
             match packets.is_relayed() {
                 true => self.stats.relay[RelayDrop::Hops as usize] += packets.remaining() as u64,
-                false => self.relay_inner(segment, flow, packets),
+                false => {
+                    while let Some(packet) = packets.next() {
+                        self.relay_inner(segment, flow, packet);
+                    }
+                }
             }
             return true;
         }
@@ -141,10 +145,7 @@ impl<C: Clock> WorkerCore<C> {
                 continue;
             }
             for packet in self.traps.waiting.take(index) {
-                match Flow::of(&packet) {
-                    Ok(flow) => self.send(now, &flow, &mut SinglePacket(Some(&packet))),
-                    Err(_) => self.stats.drops.count(DropReason::Malformed),
-                }
+                self.send_single(now, &packet, false);
             }
         }
     }

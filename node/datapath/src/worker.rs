@@ -461,7 +461,6 @@ impl<C: Clock> WorkerCore<C> {
         let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos: IKE_TOS };
         self.taps.offer(now, Class::Ike { at: marker.len() }, slot, envelope);
         port.batch.commit(Route { peer: datagram.peer, tos: IKE_TOS }, len);
-        self.stats.ike_out += 1;
     }
 
     pub(super) fn send_keepalive(&mut self, path: &Path) {

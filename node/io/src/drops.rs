@@ -1,77 +1,66 @@
 //! Drop reasons of the I/O layer. An enum, so that metric labels and test assertions use the same values.
 
-/// A drop reason, counted per datagram or per inner packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Drop {
-    /// Received: truncated because it exceeds the 64 KiB datagram limit, or an aggregate with more datagrams than any
-    /// kernel produces.
-    Oversized,
-    /// Received: the kernel truncated the control data, so the size of the aggregated datagrams is unknown.
-    ControlTruncated,
-    /// Received: no payload.
-    Empty,
-    /// Received on a raw socket: incomplete IPv4 header.
-    BadHeader,
-    /// Received: invalid source address, or source port 0.
-    BadSource,
-    /// Lost in the kernel because the receive buffer was full.
-    ReceiveQueue,
-    /// Dropped in the kernel while the segment filter is installed, usually because another node owns the segment. The
-    /// kernel does not distinguish these drops from receive buffer overflows.
-    Filtered,
-    /// Not sent: the send buffer stayed full.
-    SendQueue,
-    /// Not sent: no route to the peer.
-    Unreachable,
-    /// Not sent: the local firewall refused it.
-    Refused,
-    /// Not sent: too large for the path or for the protocol.
-    TooLarge,
-    /// Not sent: any other error of the system call.
-    SendFailed,
-    /// The device delivered data that is not an IP packet with a consistent offload header.
-    BadSuperPacket,
-    /// The device rejected the packet.
-    DeviceRefused,
+/// Declares an enum from `Variant = "label"` pairs, with `ALL` and the named method that returns the label.
+#[macro_export]
+macro_rules! labelled {
+    (
+        $(#[$attribute:meta])*
+        pub enum $name:ident { $($(#[$doc:meta])* $variant:ident = $label:literal,)* }
+        $(#[$method_doc:meta])*
+        pub fn $method:ident;
+    ) => {
+        $(#[$attribute])*
+        pub enum $name { $($(#[$doc])* $variant,)* }
+
+        impl $name {
+            /// All variants, in discriminant order.
+            pub const ALL: [$name; [$($label),*].len()] = [$($name::$variant),*];
+
+            $(#[$method_doc])*
+            pub fn $method(self) -> &'static str {
+                match self { $($name::$variant => $label,)* }
+            }
+        }
+    };
 }
 
-impl Drop {
-    pub const ALL: [Drop; 14] = [
-        Drop::Oversized,
-        Drop::ControlTruncated,
-        Drop::Empty,
-        Drop::BadHeader,
-        Drop::BadSource,
-        Drop::ReceiveQueue,
-        Drop::Filtered,
-        Drop::SendQueue,
-        Drop::Unreachable,
-        Drop::Refused,
-        Drop::TooLarge,
-        Drop::SendFailed,
-        Drop::BadSuperPacket,
-        Drop::DeviceRefused,
-    ];
-
-    /// The label in metrics and in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Drop::Oversized => "oversized",
-            Drop::ControlTruncated => "control_truncated",
-            Drop::Empty => "empty",
-            Drop::BadHeader => "bad_header",
-            Drop::BadSource => "bad_source",
-            Drop::ReceiveQueue => "receive_queue",
-            Drop::Filtered => "filtered",
-            Drop::SendQueue => "send_queue",
-            Drop::Unreachable => "unreachable",
-            Drop::Refused => "refused",
-            Drop::TooLarge => "too_large",
-            Drop::SendFailed => "send_failed",
-            Drop::BadSuperPacket => "bad_super_packet",
-            Drop::DeviceRefused => "device_refused",
-        }
+labelled! {
+    /// A drop reason, counted per datagram or per inner packet.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub enum Drop {
+        /// Received: truncated because it exceeds the 64 KiB datagram limit, or an aggregate with more datagrams than any
+        /// kernel produces.
+        Oversized = "oversized",
+        /// Received: the kernel truncated the control data, so the size of the aggregated datagrams is unknown.
+        ControlTruncated = "control_truncated",
+        /// Received: no payload.
+        Empty = "empty",
+        /// Received on a raw socket: incomplete IPv4 header.
+        BadHeader = "bad_header",
+        /// Received: invalid source address, or source port 0.
+        BadSource = "bad_source",
+        /// Lost in the kernel because the receive buffer was full.
+        ReceiveQueue = "receive_queue",
+        /// Dropped in the kernel while the segment filter is installed, usually because another node owns the segment. The
+        /// kernel does not distinguish these drops from receive buffer overflows.
+        Filtered = "filtered",
+        /// Not sent: the send buffer stayed full.
+        SendQueue = "send_queue",
+        /// Not sent: no route to the peer.
+        Unreachable = "unreachable",
+        /// Not sent: the local firewall refused it.
+        Refused = "refused",
+        /// Not sent: too large for the path or for the protocol.
+        TooLarge = "too_large",
+        /// Not sent: any other error of the system call.
+        SendFailed = "send_failed",
+        /// The device delivered data that is not an IP packet with a consistent offload header.
+        BadSuperPacket = "bad_super_packet",
+        /// The device rejected the packet.
+        DeviceRefused = "device_refused",
     }
+    /// The label in metrics and in JSON.
+    pub fn as_str;
 }
 
 /// One worker's non-atomic counters, one per drop reason.

@@ -47,7 +47,6 @@ struct Aggregate {
 #[derive(Debug)]
 pub struct FakeOutside {
     shared: SharedQueues<Aggregate, Sent>,
-    kept: Arc<Mutex<Option<KeptSegments>>>,
     drops: Drops,
 }
 
@@ -55,15 +54,12 @@ pub struct FakeOutside {
 #[derive(Clone, Debug)]
 pub struct OutsideHandle {
     shared: SharedQueues<Aggregate, Sent>,
-    kept: Arc<Mutex<Option<KeptSegments>>>,
 }
 
 impl FakeOutside {
     pub fn new() -> (FakeOutside, OutsideHandle) {
-        let (shared, kept) = (SharedQueues::default(), Arc::default());
-        let handle = OutsideHandle { shared, kept };
-        let OutsideHandle { shared, kept } = handle.clone();
-        (FakeOutside { shared, kept, drops: Drops::default() }, handle)
+        let shared = SharedQueues::default();
+        (FakeOutside { shared: shared.clone(), drops: Drops::default() }, OutsideHandle { shared })
     }
 }
 
@@ -76,11 +72,6 @@ impl OutsideHandle {
     /// Queues datagrams of `stride` bytes as one aggregate.
     pub fn deliver_aggregate(&self, from: Route, octets: &[u8], stride: usize) {
         lock(&self.shared).to_code.push_back(Aggregate { from, octets: octets.to_vec(), stride });
-    }
-
-    /// Returns the segment filter that the code under test installed, if any.
-    pub fn kept(&self) -> Option<KeptSegments> {
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the datagrams sent since the last call.
@@ -112,8 +103,7 @@ impl Outside for FakeOutside {
         sent
     }
 
-    fn set_filter(&mut self, kept: &KeptSegments, _marked: bool) -> io::Result<()> {
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(*kept);
+    fn set_filter(&mut self, _kept: &KeptSegments, _marked: bool) -> io::Result<()> {
         Ok(())
     }
 
@@ -156,18 +146,13 @@ impl InsideHandle {
         lock(&self.0).to_code.push_back((header, packet.to_vec()));
     }
 
-    /// Returns the packets written since the last call, without splitting super-packets.
-    pub fn take_super(&self) -> Vec<(VirtioNetHdr, Vec<u8>)> {
-        std::mem::take(&mut lock(&self.0).from_code)
-    }
-
     /// Returns the packets written since the last call, with super-packets split.
     ///
     /// # Panics
     /// If the code wrote a super-packet that cannot be split.
     pub fn take(&self) -> Vec<Vec<u8>> {
         let mut packets = Vec::new();
-        for (header, mut packet) in self.take_super() {
+        for (header, mut packet) in std::mem::take(&mut lock(&self.0).from_code) {
             let mut segments =
                 super::Segments::new(header, &mut packet).expect("the coalescer builds valid super-packets");
             while let Some(segment) = segments.next() {

@@ -37,10 +37,6 @@ impl KeptSegments {
     pub fn or_unicast(self, segments: impl Iterator<Item = Segment>) -> KeptSegments {
         KeptSegments { unicast: Some(KeptSegments::of(segments).bits), ..self }
     }
-
-    pub fn contains(&self, segment: Segment) -> bool {
-        self.bits[usize::from(segment.0 / 32)] & 1 << (segment.0 % 32) != 0
-    }
 }
 
 /// The offset of the packet's type (SKF_AD_OFF + SKF_AD_PKTTYPE), and its value for a multicast frame.

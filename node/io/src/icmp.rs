@@ -3,11 +3,10 @@
 //! The kernel also processes these errors and fragments accordingly, but only on the node that received them.
 
 use std::io::{self, Read};
-use std::mem;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 
 use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Maximum message size that is read. Routers quote at most 1,280 bytes, and only the headers are needed.
@@ -37,10 +36,10 @@ impl IcmpSocket {
         if ipv6 {
             let mut blocked = [u32::MAX; 8];
             blocked[0] &= !(1 << PACKET_TOO_BIG);
-            set_icmp_filter(&socket, libc::IPPROTO_ICMPV6, &blocked)?;
+            super::socket::set(&socket, libc::IPPROTO_ICMPV6, FILTER, blocked)?;
             socket.set_freebind_v6(true)?;
         } else {
-            set_icmp_filter(&socket, SOL_RAW, &!(1u32 << DESTINATION_UNREACHABLE))?;
+            super::socket::set(&socket, SOL_RAW, FILTER, !(1u32 << DESTINATION_UNREACHABLE))?;
             socket.set_freebind_v4(true)?;
         }
         socket.bind(&address.into())?;
@@ -51,24 +50,11 @@ impl IcmpSocket {
 
     /// Waits for a message and returns the part of `buffer` that holds it, starting at the ICMP header.
     pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
-        let len = loop {
-            let mut ready = self.socket.readable().await?;
-            if let Ok(result) = ready.try_io(|socket| socket.get_ref().read(buffer)) {
-                break result?;
-            }
-        };
+        let len = self.socket.async_io(Interest::READABLE, |mut socket| socket.read(buffer)).await?;
         let message = &buffer[..len];
         // A raw IPv4 socket also returns the IP header.
         let header =
             if self.ipv6 { 0 } else { usize::from(message.first().map_or(0, |first| first & 15)) * 4 };
         Ok(message.get(header..).unwrap_or_default())
     }
-}
-
-fn set_icmp_filter<T>(socket: &Socket, level: libc::c_int, value: &T) -> io::Result<()> {
-    let len = mem::size_of::<T>() as libc::socklen_t;
-    // SAFETY: the pointer and the length describe `value`, which lives until the call returns; the kernel only reads it.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, FILTER, std::ptr::from_ref(value).cast(), len) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

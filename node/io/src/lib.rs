@@ -39,7 +39,7 @@ pub use filter::{KeptSegments, Steering, worker_of};
 pub use linkwatch::LinkWatch;
 pub use offload::{Coalescer, Malformed, Offload, Segments, VirtioNetHdr};
 pub use poll::{Poller, Waker};
-pub use raw::EspSocket;
+pub use raw::open_esp;
 pub use socket::OpenError;
 pub use tun::{TunDevice, TunOptions};
 pub use udp::{UdpHandle, UdpSocket};

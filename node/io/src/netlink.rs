@@ -4,7 +4,6 @@
 
 pub mod policy;
 
-use std::fmt;
 use std::future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -30,6 +29,7 @@ const ADDRESS_READY_TIMEOUT: Duration = Duration::from_secs(1);
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// An rtnetlink connection, bound to the network namespace in which it was opened.
+#[derive(Debug)]
 pub struct Netlink {
     handle: Handle,
     connection: JoinHandle<()>,
@@ -87,7 +87,8 @@ pub struct RouteEntry {
 }
 
 /// A request that the kernel refused.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {operation}: {source}")]
 pub struct NetlinkError {
     pub operation: String,
     pub source: io::Error,
@@ -171,10 +172,7 @@ impl Netlink {
 
     /// Returns true if packets to `ip` are delivered locally.
     async fn is_local(&self, ip: IpAddr) -> Result<bool, NetlinkError> {
-        let message = match ip {
-            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, 32).build(),
-            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ip, 128).build(),
-        };
+        let message = route_to(ip, host_prefix(ip));
         match self.handle.route().get(message).execute().try_next().await {
             Ok(found) => Ok(found.is_some_and(|route| route.header.kind == RouteType::Local)),
             Err(error) if matches!(errno(&error), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => Ok(false),
@@ -238,24 +236,6 @@ impl Drop for Netlink {
     }
 }
 
-impl fmt::Debug for Netlink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Netlink")
-    }
-}
-
-impl fmt::Display for NetlinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.operation, self.source)
-    }
-}
-
-impl std::error::Error for NetlinkError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.source)
-    }
-}
-
 fn read_link(message: LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
@@ -292,12 +272,15 @@ fn read_address(message: &AddressMessage) -> Option<Address> {
     Some(Address { link: message.header.index, ip, prefix: message.header.prefix_len, tentative })
 }
 
-fn write_route(RouteEntry { route, protocol, source }: RouteEntry) -> RouteMessage {
-    let prefix = route.to.prefix;
-    let mut message = match route.to.address {
+fn route_to(address: IpAddr, prefix: u8) -> RouteMessage {
+    match address {
         IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, prefix).build(),
         IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ip, prefix).build(),
-    };
+    }
+}
+
+fn write_route(RouteEntry { route, protocol, source }: RouteEntry) -> RouteMessage {
+    let mut message = route_to(route.to.address, route.to.prefix);
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::from(protocol);
     message.attributes.push(RouteAttribute::Priority(route.metric));
@@ -354,7 +337,8 @@ fn next_hop(link: u32, attributes: &[RouteAttribute]) -> Via {
     if attributes.iter().any(is_router) { Via::Gateway(link) } else { Via::Link(link) }
 }
 
-fn host_prefix(ip: IpAddr) -> u8 {
+/// Returns the prefix length of a single address of this family.
+pub fn host_prefix(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 

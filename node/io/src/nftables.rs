@@ -310,7 +310,6 @@ impl Table {
         let first = self.sequence.wrapping_add(1);
         let last = self.assign_sequence_numbers(&mut batch);
         self.socket.send(&batch)?;
-        let mut refused = None;
         let mut answer = vec![0; 64 * 1_024];
         loop {
             let len = self.socket.read(&mut answer)?;
@@ -319,12 +318,12 @@ impl Table {
                 if sequence.wrapping_sub(first) > last.wrapping_sub(first) {
                     continue;
                 }
-                if error != 0 && refused.is_none() {
-                    refused = Some(io::Error::from_raw_os_error(-error));
-                }
-                if sequence == last || error != 0 {
+                if error != 0 {
                     // After an error nothing more is acknowledged.
-                    return refused.map_or(Ok(()), Err);
+                    return Err(io::Error::from_raw_os_error(-error));
+                }
+                if sequence == last {
+                    return Ok(());
                 }
             }
         }

@@ -5,9 +5,9 @@
 
 use std::io::{self, Read, Write};
 use std::mem;
-use std::os::fd::AsRawFd;
 
 use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::filter::{JUMP_EQUAL, LOAD_BYTE, LOAD_HALF, RETURN};
@@ -65,17 +65,7 @@ impl PacketSocket {
             mr_address: [0; 8],
         };
         request.mr_address[..group.len()].copy_from_slice(&group);
-        // SAFETY: the pointer and the length describe `request`, which lives until the call returns.
-        let result = unsafe {
-            libc::setsockopt(
-                self.socket.as_raw_fd(),
-                libc::SOL_PACKET,
-                libc::PACKET_ADD_MEMBERSHIP,
-                (&raw const request).cast(),
-                mem::size_of_val(&request) as libc::socklen_t,
-            )
-        };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        super::socket::set(&self.socket, libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, request)
     }
 
     /// False once the device has been unregistered. The socket then stays unbound, even if a new device gets the same index.
@@ -89,22 +79,12 @@ impl PacketSocket {
 
     /// Waits for a frame and returns its length. A frame longer than the buffer is truncated.
     pub async fn receive(&self, frame: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let mut ready = self.socket.readable().await?;
-            if let Ok(result) = ready.try_io(|socket| socket.get_ref().read(frame)) {
-                return result;
-            }
-        }
+        self.socket.async_io(Interest::READABLE, |mut socket| socket.read(frame)).await
     }
 
     /// Sends a frame with its Ethernet header.
     pub async fn send(&self, frame: &[u8]) -> io::Result<()> {
-        loop {
-            let mut ready = self.socket.writable().await?;
-            if let Ok(result) = ready.try_io(|socket| socket.get_ref().write(frame)) {
-                return result.map(|_| ());
-            }
-        }
+        self.socket.async_io(Interest::WRITABLE, |mut socket| socket.write(frame)).await.map(drop)
     }
 
     /// Sends a frame of any kind on the device with index `link`, without waiting for buffer space.

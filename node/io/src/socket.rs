@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::Outside;
 use super::batch::{RecvBatch, SendBatch};
 use super::drops::Drops;
 use super::filter::{self, KeptSegments, Steering};
@@ -16,23 +17,12 @@ use super::mmsg::{Kind, Receiver, Sender};
 pub const BUFFER_LEN: usize = 7 << 20;
 
 /// Failure to open a socket or device: the operation, the cause and a hint.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {operation}: {source}")]
 pub struct OpenError {
     pub operation: String,
     pub source: io::Error,
     pub help: &'static str,
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.operation, self.source)
-    }
-}
-
-impl std::error::Error for OpenError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.source)
-    }
 }
 
 /// A bound socket with its arrays and counters.
@@ -41,7 +31,7 @@ pub(super) struct Bound {
     socket: Socket,
     receiver: Receiver,
     sender: Sender,
-    pub drops: Drops,
+    drops: Drops,
 }
 
 impl fmt::Debug for Bound {
@@ -75,18 +65,6 @@ impl Bound {
         }
     }
 
-    pub fn receive(&mut self, batch: &mut RecvBatch) -> io::Result<usize> {
-        self.receiver.receive(self.socket.as_fd(), batch, &mut self.drops)
-    }
-
-    pub fn send(&mut self, batch: &mut SendBatch) -> usize {
-        let sent = self.sender.send(self.socket.as_fd(), batch, &mut self.drops);
-        if let Some(peer) = self.sender.take_refused() {
-            batch.refusal = self.path_mtu(peer.ip()).map(|mtu| (peer, mtu));
-        }
-        sent
-    }
-
     /// Asks the kernel for the MTU to a peer. The query uses protocol 50, so that it follows the routing rules for ESP
     /// even if the peer's address is routed into the TUN.
     fn path_mtu(&self, peer: IpAddr) -> Option<usize> {
@@ -96,8 +74,26 @@ impl Bound {
         query.bind(&local).and_then(|()| connected_mtu(&query, peer)).ok()
     }
 
+    pub fn socket(&self) -> &Socket {
+        &self.socket
+    }
+}
+
+impl Outside for Bound {
+    fn receive(&mut self, batch: &mut RecvBatch) -> io::Result<usize> {
+        self.receiver.receive(self.socket.as_fd(), batch, &mut self.drops)
+    }
+
+    fn send(&mut self, batch: &mut SendBatch) -> usize {
+        let sent = self.sender.send(self.socket.as_fd(), batch, &mut self.drops);
+        if let Some(peer) = self.sender.take_refused() {
+            batch.refusal = self.path_mtu(peer.ip()).map(|mtu| (peer, mtu));
+        }
+        sent
+    }
+
     /// Installs the segment filter; see `filter`.
-    pub fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()> {
+    fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()> {
         let ipv6 = self.socket.domain()? == Domain::IPV6;
         // The kernel counts filtered datagrams together with overflows, but only on UDP sockets.
         if self.kind == Kind::Udp {
@@ -106,12 +102,12 @@ impl Bound {
         self.socket.attach_filter(&filter::program(self.kind, ipv6, marked, kept))
     }
 
-    pub fn socket(&self) -> &Socket {
-        &self.socket
+    fn drops(&self) -> &Drops {
+        &self.drops
     }
 
-    pub fn fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
+    fn fd(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.socket.as_fd())
     }
 }
 
@@ -216,7 +212,12 @@ pub(super) fn set_dont_fragment(fd: BorrowedFd<'_>, ipv6: bool, on: bool) -> io:
     }
 }
 
-fn set<T>(socket: &impl AsRawFd, level: libc::c_int, name: libc::c_int, value: T) -> io::Result<()> {
+pub(super) fn set<T>(
+    socket: &impl AsRawFd,
+    level: libc::c_int,
+    name: libc::c_int,
+    value: T,
+) -> io::Result<()> {
     let len = size_of::<T>() as libc::socklen_t;
     // SAFETY: the kernel only reads the value, and what it points to, during the call.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) };

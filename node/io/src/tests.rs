@@ -3,15 +3,14 @@
 //! They need root, which may be that of a user namespace (`unshare -Urnm`). Otherwise they report themselves as
 //! skipped.
 
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket as Plain};
-use std::os::fd::AsRawFd;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket as Plain};
 use std::process::Command;
 use std::time::Duration;
 
 use ipsec::types::Segment;
 
 use super::batch::UDP_PAYLOAD_MAX;
-use super::offload::tests::Packet;
+use super::offload::tests::{Packet, naive, pushed, split};
 use super::*;
 
 /// Runs a test on a thread in a new network namespace, with loopback up.
@@ -45,6 +44,8 @@ macro_rules! in_namespace {
 }
 
 mod workers;
+
+const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 fn ip(arguments: &str) {
     let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
@@ -97,15 +98,8 @@ fn octets(datagrams: Vec<(Datagram, Vec<u8>)>) -> Vec<Vec<u8>> {
     datagrams.into_iter().map(|(_, octets)| octets).collect()
 }
 
-fn set_int(socket: &impl AsRawFd, level: i32, name: i32, value: i32) {
-    // SAFETY: the kernel reads one int through a valid pointer.
-    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), 4) };
-    assert_eq!(result, 0, "{}", io::Error::last_os_error());
-}
-
 in_namespace! { runs_arrive_as_they_were_sent {
-    for host in ["127.0.0.1", "::1"] {
-        let host: IpAddr = host.parse().unwrap();
+    for host in LOOPBACKS {
         let mut near = UdpSocket::open(SocketAddr::new(host, 0)).unwrap();
         let mut far = UdpSocket::open(SocketAddr::new(host, 4500)).unwrap();
         let (route, plain) = (Route { peer: far.local().unwrap(), tos: 0x2d }, far.local().unwrap());
@@ -136,7 +130,7 @@ in_namespace! { an_address_that_does_not_exist_yet_can_be_bound {
     for host in ["192.0.2.1", "2001:db8::1"] {
         let local = SocketAddr::new(host.parse().unwrap(), 500);
         let mut early = UdpSocket::open(local).unwrap();
-        let mut esp = EspSocket::open(local.ip()).unwrap();
+        let mut esp = open_esp(local.ip()).unwrap();
         let (length, extra) = if local.is_ipv4() { (32, "") } else { (128, " nodad") };
         ip(&format!("address add {host}/{length} dev lo{extra}"));
         // An IPv6 address gets its route shortly after `ip` returns, even without duplicate address detection.
@@ -199,9 +193,8 @@ in_namespace! { a_port_in_use_is_told_with_what_to_do {
 }}
 
 in_namespace! { protocol_50_arrives_without_its_ip_header {
-    for host in ["127.0.0.1", "::1"] {
-        let host: IpAddr = host.parse().unwrap();
-        let mut socket = EspSocket::open(host).unwrap();
+    for host in LOOPBACKS {
+        let mut socket = open_esp(host).unwrap();
         let mut batch = SendBatch::new();
         let mut expected = Vec::new();
         for at in 0..100u8 {
@@ -222,15 +215,14 @@ in_namespace! { protocol_50_arrives_without_its_ip_header {
 in_namespace! { a_zero_checksum_is_accepted {
     let mut socket = UdpSocket::open(SocketAddr::from(([127, 0, 0, 1], 4500))).unwrap();
     let peer = Plain::bind("127.0.0.1:0").unwrap();
-    set_int(&peer, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1);
+    socket::set(&peer, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1).unwrap();
     peer.send_to(b"as RFC 3948 allows", socket.local().unwrap()).unwrap();
     assert_eq!(octets(receive(&mut socket, 1)), [b"as RFC 3948 allows"]);
 }}
 
 in_namespace! { a_datagram_with_df_that_exceeds_the_mtu_is_fragmented_and_reported {
     ip("link set lo mtu 1300");
-    for host in ["127.0.0.1", "::1"] {
-        let host: IpAddr = host.parse().unwrap();
+    for host in LOOPBACKS {
         let mut near = UdpSocket::open(SocketAddr::new(host, 0)).unwrap();
         let mut far = UdpSocket::open(SocketAddr::new(host, 4500)).unwrap();
         let route = Route { peer: far.local().unwrap(), tos: 0 };
@@ -251,8 +243,7 @@ in_namespace! { a_datagram_with_df_that_exceeds_the_mtu_is_fragmented_and_report
 
 in_namespace! { a_route_that_refuses_segmentation_gets_single_datagrams {
     ip("link set lo mtu 1500");
-    for host in ["127.0.0.1", "::1"] {
-        let host: IpAddr = host.parse().unwrap();
+    for host in LOOPBACKS {
         let mut near = UdpSocket::open(SocketAddr::new(host, 0)).unwrap();
         let mut far = UdpSocket::open(SocketAddr::new(host, 4500)).unwrap();
         let route = Route { peer: far.local().unwrap(), tos: 1 };
@@ -363,7 +354,7 @@ in_namespace! { the_device_gives_super_packets_and_takes_them {
     let mut device = TunDevice::open(&TunOptions::new("pontoon0", 1_400)).unwrap();
     ip("address add 10.0.0.2/24 dev pontoon0");
     let socket = Plain::bind("10.0.0.2:80").unwrap();
-    set_int(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 100);
+    socket::set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 100).unwrap();
     socket.send_to(&[3; 1_000], "10.0.0.1:1000").unwrap();
     let (is_super, packets) = read(&mut device, 1).remove(0);
     assert!(is_super);
@@ -371,16 +362,8 @@ in_namespace! { the_device_gives_super_packets_and_takes_them {
     assert!(packets.iter().all(|packet| packet.len() == 128 && packet[28..] == [3; 100]));
 
     // Write ten datagrams for the socket in one super-packet. The kernel verifies the checksums.
-    let mut arena = Vec::new();
-    let mut packets = Coalescer::new(device.offload());
-    let mut ranges = Vec::new();
-    for packet in (0..10).map(|at| Packet { ports: (1_000, 80), df: true, ..Packet::udp(&[at; 100]) }.emit()) {
-        ranges.push(arena.len()..arena.len() + packet.len());
-        arena.extend(packet);
-    }
-    for range in ranges {
-        packets.push(&arena, range);
-    }
+    let datagram = |at| Packet { ports: (1_000, 80), df: true, ..Packet::udp(&[at; 100]) }.emit();
+    let (mut arena, mut packets) = pushed(device.offload(), &Vec::from_iter((0..10).map(datagram)));
     assert_eq!(device.send(&mut arena, &mut packets), 10);
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     for at in 0..10 {
@@ -423,15 +406,8 @@ in_namespace! { a_completed_checksum_is_the_kernels {
     std::thread::scope(|scope| {
         scope.spawn(|| TcpStream::connect_timeout(&"10.0.0.1:80".parse().unwrap(), Duration::from_millis(300)).is_ok());
         let syn = read(&mut device, 1).remove(0).1.remove(0);
-        let mut sum = 0u32;
         let pseudo = [0, 6, 0, (syn.len() - 20) as u8];
-        for pair in syn[12..].chunks(2).chain(pseudo.chunks(2)) {
-            sum += u32::from(pair[0]) << 8 | u32::from(pair[1]);
-        }
-        while sum > 0xffff {
-            sum = (sum & 0xffff) + (sum >> 16);
-        }
-        assert_eq!(sum, 0xffff);
+        assert_eq!(naive(&[&syn[12..], &pseudo]), [0, 0]);
     });
 }}
 
@@ -453,16 +429,9 @@ in_namespace! { splitting_agrees_with_the_kernel {
         for tcp in [false, true] {
             for (df, flags, len) in [(true, 0x18, 10_000), (false, 0x11, 9_999), (true, 0x90, 2_500)] {
                 let whole = Packet { v6, tcp, df, flags, id: 0xfffd, ..Packet::tcp(&payload[..len]) };
-                let (header, mut octets) = whole.emit_super(1_200);
-                let mut segments = Segments::new(header, &mut octets).unwrap();
-                let mut expected = Vec::new();
-                while let Some(segment) = segments.next() {
-                    expected.push(segment.to_vec());
-                }
                 // Forwarding decrements the TTL; everything else must match our own segments.
-                for packet in &mut expected {
-                    *packet = Packet { ttl: 60, ..reparse(packet) }.emit();
-                }
+                let (header, mut octets) = Packet { ttl: 60, ..whole.clone() }.emit_super(1_200);
+                let expected = split(header, &mut octets);
                 // Write the super-packet directly, because the coalescer does not merge segments with CWR.
                 let (header, octets) = whole.emit_super(1_200);
                 write(&from, header, &octets);
@@ -483,26 +452,4 @@ fn write(device: &TunDevice, header: VirtioNetHdr, packet: &[u8]) {
     let fd = device.fd().unwrap().try_clone_to_owned().unwrap();
     let len = std::io::Write::write(&mut std::fs::File::from(fd), &octets).unwrap();
     assert_eq!(len, octets.len());
-}
-
-/// Parses a packet that was built by `Packet`.
-fn reparse(octets: &[u8]) -> Packet {
-    let v6 = octets[0] >> 4 == 6;
-    let (tcp, transport) = if v6 { (octets[6] == 6, 40) } else { (octets[9] == 6, 20) };
-    let word = |at: usize| u16::from_be_bytes([octets[at], octets[at + 1]]);
-    let blank = Packet::tcp(&[]);
-    let options = if tcp { usize::from(octets[transport + 12] >> 4) * 4 - 20 } else { 0 };
-    let payload = octets[transport + if tcp { 20 + options } else { 8 }..].to_vec();
-    Packet {
-        v6,
-        tcp,
-        ports: (word(transport), word(transport + 2)),
-        id: if v6 { 0 } else { word(4) },
-        df: !v6 && octets[6] & 0x40 != 0,
-        seq: if tcp { u32::from(word(transport + 4)) << 16 | u32::from(word(transport + 6)) } else { 0 },
-        flags: if tcp { octets[transport + 13] } else { 0 },
-        options,
-        payload,
-        ..blank
-    }
 }

@@ -66,11 +66,11 @@ impl Outside for UdpSocket {
     }
 
     fn drops(&self) -> &Drops {
-        &self.0.drops
+        self.0.drops()
     }
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.0.fd())
+        self.0.fd()
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipsec::policy::Network;
 use node_config::networks::masked;
-use node_io::netlink::{Address, Link, Netlink};
+use node_io::netlink::{Address, Link, Netlink, host_prefix};
 
 use super::{
     Config, Device, MTU_MIN, Mode, RELAY_HEADERS_V4, RELAY_HEADERS_V6, ServiceAddress, Side, SteeringError,
@@ -150,20 +150,7 @@ pub(super) async fn networks(
 }
 
 fn in_subnet(service: &ServiceAddress, own: &Address) -> bool {
-    own.ip != service.ip && common_bits(service.ip, own.ip).is_some_and(|bits| bits >= service.prefix)
-}
-
-/// Returns the length of the common prefix of two addresses, or `None` if their families differ.
-fn common_bits(a: IpAddr, b: IpAddr) -> Option<u8> {
-    match (a, b) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => Some((u32::from(a) ^ u32::from(b)).leading_zeros() as u8),
-        (IpAddr::V6(a), IpAddr::V6(b)) => Some((u128::from(a) ^ u128::from(b)).leading_zeros() as u8),
-        _ => None,
-    }
-}
-
-fn host_prefix(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
+    own.ip != service.ip && masked(service.ip, service.prefix).contains(own.ip)
 }
 
 #[cfg(test)]

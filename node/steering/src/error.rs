@@ -1,45 +1,60 @@
 //! Steering errors and their suggested fixes.
 
-use std::fmt;
 use std::io;
 use std::net::IpAddr;
 
 use ipsec::policy::Network;
 use node_io::netlink::NetlinkError;
 
+use super::neighbour::mac_text;
 use super::{ServiceAddress, SysctlAdvice};
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum SteeringError {
     /// A configured device does not exist.
+    #[error("there is no device {device} ({setting})")]
     NoDevice { device: String, setting: &'static str },
     /// A configured device is administratively down.
+    #[error("the device {device} is down")]
     DeviceDown { device: String },
     /// A configured device is up but has no carrier.
+    #[error("{device} has no carrier")]
     NoCarrier { device: String },
     /// The device has no MAC address, so ARP and ND do not apply to it.
+    #[error("{device} is not an Ethernet device: neighbours cannot resolve the service address on it")]
     NotEthernet { device: String, section: &'static str },
     /// The node has no address on the device in the subnet of the service address.
+    #[error("this node has no address on {device} in the subnet of {}/{}", .service.ip, .service.prefix)]
     NoOwnAddress { device: String, service: ServiceAddress },
     /// A service address is an address of the host, whose kernel would answer for it in place of pontoon.
+    #[error("the service address {ip} is already installed on {device} of this node")]
     AddressInstalled { ip: IpAddr, device: String, section: &'static str },
     /// Another host on the link has the service address.
+    #[error("the service address {ip} is in use on {device} by {}", mac_text(*by))]
     AddressTaken { ip: IpAddr, device: String, by: [u8; 6] },
     /// The kernel would not forward packets between the clients and the protected network.
+    #[error("{0}")]
     NotForwarding(SysctlAdvice),
     /// Routing everything into the TUN would take the node off the network.
+    #[error("{network} is a default route: tunnelling it would cut this node off the network")]
     DefaultRoute { network: Network },
     /// A network that contains an address of this node.
+    #[error("{network} contains {ip}, an address of this node")]
     ContainsNodeAddress { network: Network, ip: IpAddr },
     /// A capability is missing.
+    #[error("not permitted to {doing}: {capability} is missing")]
     NotPermitted { doing: String, capability: &'static str },
     /// The kernel rejected a netlink request.
+    #[error(transparent)]
     Netlink(NetlinkError),
     /// The nftables filter that `shared-mac` needs cannot be installed.
-    Filter(io::Error),
+    #[error("cannot create the packet filter for shared-mac: {0}")]
+    Filter(#[source] io::Error),
     /// A setting of the host makes `shared-mac` fail.
+    #[error("{0}")]
     Setting(SysctlAdvice),
     /// A packet socket operation failed.
+    #[error("cannot {doing}: {source}")]
     Packet { doing: String, source: io::Error },
 }
 
@@ -111,67 +126,4 @@ impl From<NetlinkError> for SteeringError {
             _ => SteeringError::Netlink(error),
         }
     }
-}
-
-impl fmt::Display for SteeringError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            SteeringError::NoDevice { device, setting } => {
-                write!(f, "there is no device {device} ({setting})")
-            }
-            SteeringError::DeviceDown { device } => write!(f, "the device {device} is down"),
-            SteeringError::NoCarrier { device } => write!(f, "{device} has no carrier"),
-            SteeringError::NotEthernet { device, .. } => {
-                write!(
-                    f,
-                    "{device} is not an Ethernet device: neighbours cannot resolve the service address \
-                     on it"
-                )
-            }
-            SteeringError::NoOwnAddress { device, service } => write!(
-                f,
-                "this node has no address on {device} in the subnet of {}/{}",
-                service.ip, service.prefix
-            ),
-            SteeringError::AddressInstalled { ip, device, .. } => {
-                write!(f, "the service address {ip} is already installed on {device} of this node")
-            }
-            SteeringError::AddressTaken { ip, device, by } => {
-                write!(f, "the service address {ip} is in use on {device} by ")?;
-                write_mac(f, by)
-            }
-            SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => write!(f, "{advice}"),
-            SteeringError::Filter(error) => {
-                write!(f, "cannot create the packet filter for shared-mac: {error}")
-            }
-            SteeringError::DefaultRoute { network } => {
-                write!(f, "{network} is a default route: tunnelling it would cut this node off the network")
-            }
-            SteeringError::ContainsNodeAddress { network, ip } => {
-                write!(f, "{network} contains {ip}, an address of this node")
-            }
-            SteeringError::NotPermitted { doing, capability } => {
-                write!(f, "not permitted to {doing}: {capability} is missing")
-            }
-            SteeringError::Netlink(error) => write!(f, "{error}"),
-            SteeringError::Packet { doing, source } => write!(f, "cannot {doing}: {source}"),
-        }
-    }
-}
-
-impl std::error::Error for SteeringError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            SteeringError::Netlink(error) => Some(&error.source),
-            SteeringError::Packet { source, .. } | SteeringError::Filter(source) => Some(source),
-            _ => None,
-        }
-    }
-}
-
-fn write_mac(f: &mut fmt::Formatter<'_>, mac: &[u8; 6]) -> fmt::Result {
-    for (at, octet) in mac.iter().enumerate() {
-        write!(f, "{}{octet:02x}", if at == 0 { "" } else { ":" })?;
-    }
-    Ok(())
 }

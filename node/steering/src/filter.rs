@@ -85,13 +85,8 @@ impl Filter {
             Change::Set { name: OWNED, key: Key::Number, value: None, kind: SetKind::Plain },
         ];
         for Family { hosts, sites, key, .. } in FAMILIES {
-            changes.push(Change::Set { name: hosts, key, value: Some(Key::Number), kind: SetKind::Plain });
-            changes.push(Change::Set {
-                name: sites,
-                key,
-                value: Some(Key::Number),
-                kind: SetKind::Intervals,
-            });
+            let map = |name, kind| Change::Set { name, key, value: Some(Key::Number), kind };
+            changes.extend([map(hosts, SetKind::Plain), map(sites, SetKind::Intervals)]);
         }
         for device in devices {
             changes.extend(FAMILIES.iter().flat_map(|family| family.rules(device)));

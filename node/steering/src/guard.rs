@@ -264,8 +264,7 @@ mod tests {
     const INSIDE: u32 = 3;
 
     fn network(text: &str) -> Network {
-        let (address, prefix) = text.split_once('/').unwrap();
-        Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() }
+        node_config::networks::network(text).unwrap()
     }
 
     #[test]

@@ -51,10 +51,10 @@ use std::time::Duration;
 pub use error::SteeringError;
 pub use filter::Filter;
 use ipsec::policy::Network;
+pub use node_config::{LinkAddress as ServiceAddress, Steering as Mode};
 use node_datapath::relay;
 use node_io::netlink::{Link, Netlink, NetlinkError};
 pub use proxy::NeighbourProxy;
-pub use reception::ReceptionFailure;
 use reception::ReceptionMonitor;
 pub use reconcile::{ReconcileReport, Reconciler};
 use responder::Responder;
@@ -89,6 +89,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns a configuration without any addresses.
+    fn of_devices(tun: &str, outside: &str, inside: &str, mode: Mode) -> Config {
+        let side = |device: &str| Side { device: device.into(), addresses: Vec::new(), mode };
+        let (outside, inside) = (side(outside), side(inside));
+        Config { tun: tun.into(), mtu: MTU_DEFAULT, cluster_addresses: Vec::new(), outside, inside }
+    }
+
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.outside.addresses.iter().chain(&self.inside.addresses).map(|address| address.ip)
     }
@@ -102,17 +109,6 @@ pub struct Side {
     pub mode: Mode,
 }
 
-/// The way in which neighbours resolve the service addresses of a side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// One node holds the addresses, and passes on packets for segments that other nodes own.
-    Announce,
-    /// All nodes answer with the same multicast MAC address.
-    SharedMac,
-    /// No address resolution: a router has the nodes as next hops.
-    External,
-}
-
 /// A device with the service addresses of one mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Device {
@@ -123,13 +119,6 @@ struct Device {
     own: Vec<IpAddr>,
     /// The connected networks of the device.
     subnets: BTreeSet<Network>,
-}
-
-/// An address with the prefix of the link that it belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceAddress {
-    pub ip: IpAddr,
-    pub prefix: u8,
 }
 
 /// Selects whether to probe the link for a conflicting host before answering.
@@ -305,7 +294,7 @@ impl Steering {
 
     /// Returns the devices on which frames to a shared MAC do not arrive. Meaningful only while another node sends
     /// probes.
-    pub fn reception_failures(&self) -> Vec<ReceptionFailure> {
+    pub fn reception_failures(&self) -> Vec<String> {
         self.receptions.iter().filter_map(ReceptionMonitor::failure).collect()
     }
 

@@ -14,6 +14,10 @@ use node_io::offload::Sum;
 
 pub type Mac = [u8; 6];
 
+pub(super) fn mac_text(mac: Mac) -> String {
+    mac.map(|octet| format!("{octet:02x}")).join(":")
+}
+
 /// The sender's own MAC address and the one that it advertises for the service address. They differ in mode
 /// `shared-mac`, because a bridge must not learn a multicast address as the source on a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,29 +189,19 @@ fn parse_neighbour(frame: &[u8]) -> Option<ParsedFrame> {
         return None;
     }
     let source_mac: Mac = frame[6..12].try_into().ok()?;
+    let request = |sender, sender_mac| ParsedFrame {
+        request: Some(NeighbourRequest { target: IpAddr::V6(target), sender, sender_mac }),
+        claim: None,
+    };
     match message[0] {
         SOLICITATION if from.is_unspecified() => {
             let is_valid = to == solicited_node(target) && options.source.is_none() && is_unicast(source_mac);
-            is_valid.then_some(ParsedFrame {
-                request: Some(NeighbourRequest {
-                    target: IpAddr::V6(target),
-                    sender: None,
-                    sender_mac: source_mac,
-                }),
-                claim: None,
-            })
+            is_valid.then_some(request(None, source_mac))
         }
         SOLICITATION => {
             let sender_mac = options.source.unwrap_or(source_mac);
             let is_valid = is_unicast(sender_mac) && !from.is_multicast();
-            is_valid.then_some(ParsedFrame {
-                request: Some(NeighbourRequest {
-                    target: IpAddr::V6(target),
-                    sender: Some(IpAddr::V6(from)),
-                    sender_mac,
-                }),
-                claim: None,
-            })
+            is_valid.then_some(request(Some(IpAddr::V6(from)), sender_mac))
         }
         ADVERTISEMENT => {
             let solicited_to_all = to.is_multicast() && message[4] & FLAG_SOLICITED != 0;

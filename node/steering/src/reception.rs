@@ -36,13 +36,6 @@ pub(super) struct ReceptionMonitor {
     task: JoinHandle<()>,
 }
 
-/// A report that frames to the shared MAC address do not arrive on a device.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReceptionFailure {
-    pub device: String,
-    pub text: String,
-}
-
 impl ReceptionMonitor {
     /// Starts a monitor for the device's first service address of each family.
     pub(super) fn start(device: &Device) -> Result<Vec<ReceptionMonitor>, SteeringError> {
@@ -102,21 +95,20 @@ impl ReceptionMonitor {
 
     /// Returns a failure if no probe arrived within `RECEPTION_TIMEOUT`. Meaningful only while another node sends
     /// probes.
-    pub(super) fn failure(&self) -> Option<ReceptionFailure> {
+    pub(super) fn failure(&self) -> Option<String> {
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
         if self.started.elapsed().saturating_sub(last_received) < RECEPTION_TIMEOUT {
             return None;
         }
         let (snooping, family) = if self.ipv6 { ("MLD", "IPv6") } else { ("IGMP", "IPv4") };
-        let [a, b, c, d, e, f] = self.mac;
-        let mac = format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}");
+        let mac = neighbour::mac_text(self.mac);
         let text = format!(
             "no {family} packets from other nodes to {mac} arrive on {}: a bridge or switch with \
              {snooping} snooping and a querier drops them (ip link set BRIDGE type bridge mcast_snooping \
              0, or add a static entry for {mac} on all nodes' ports)",
             self.device
         );
-        Some(ReceptionFailure { device: self.device.clone(), text })
+        Some(text)
     }
 }
 

@@ -8,7 +8,7 @@ use ipsec::spec::PORT_IKE;
 use node_io::netlink::Netlink;
 
 use super::sysctl::{self, Impact, Read};
-use super::{Config, MTU_DEFAULT, Mode, Side, SteeringError, check};
+use super::{Config, Mode, SteeringError, check};
 
 /// Bit in the capability mask, name, purpose.
 const CAPABILITIES: [(u32, &str, &str); 3] = [
@@ -44,14 +44,7 @@ pub fn capabilities() -> Vec<Requirement> {
 
 /// Checks the sysctls for `config`, or without one for a device that is created with the defaults.
 pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
-    let side = || Side { device: "default".into(), addresses: Vec::new(), mode: Mode::Announce };
-    let any = Config {
-        tun: "default".into(),
-        mtu: MTU_DEFAULT,
-        cluster_addresses: Vec::new(),
-        outside: side(),
-        inside: side(),
-    };
+    let any = Config::of_devices("default", "default", "default", Mode::Announce);
     check_sysctls(config.unwrap_or(&any), &sysctl::read)
 }
 
@@ -167,13 +160,8 @@ mod tests {
     fn states(checks: &[Requirement]) -> String {
         let state = |check: &Requirement| match check {
             Requirement::Met { .. } => 'o',
-            Requirement::Unmet { fatal, .. } => {
-                if *fatal {
-                    'F'
-                } else {
-                    'w'
-                }
-            }
+            Requirement::Unmet { fatal: true, .. } => 'F',
+            Requirement::Unmet { fatal: false, .. } => 'w',
         };
         checks.iter().map(state).collect()
     }
@@ -195,16 +183,7 @@ mod tests {
 
     #[test]
     fn kernel_defaults_fail_or_warn_depending_on_configuration() {
-        let config = |mode| {
-            let side = || Side { device: "eth0".into(), addresses: Vec::new(), mode };
-            Config {
-                tun: "pontoon0".into(),
-                mtu: MTU_DEFAULT,
-                cluster_addresses: Vec::new(),
-                outside: side(),
-                inside: side(),
-            }
-        };
+        let config = |mode| Config::of_devices("pontoon0", "eth0", "eth0", mode);
         // IPv4 forwarding twice, (IPv6 forwarding, disable_ipv6,) (drop_unicast twice,) arp_ignore, arp_announce, rp_filter.
         assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(0))), "FFwwo");
         assert_eq!(states(&check_sysctls(&config(Mode::SharedMac), &|_| Some(0))), "FFooFFo");

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use node_io::packet::{FRAME_LEN_MAX, Frames, PacketSocket};
 use socket2::{Domain, Socket, Type};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::neighbour::{self, Mac, SenderMacs};
@@ -51,7 +51,7 @@ pub struct ResponderStats {
 /// The responder tasks of one mode, stopped on drop.
 #[derive(Debug)]
 pub(super) struct Responder {
-    tasks: Vec<JoinHandle<()>>,
+    _tasks: JoinSet<()>,
     sockets: Vec<Arc<PacketSocket>>,
     counts: Arc<ResponderCounters>,
 }
@@ -79,14 +79,7 @@ impl Responder {
                 let ips: Vec<IpAddr> = device.ips.iter().copied().filter(of_family).collect();
                 // A device with service addresses but no MAC address was rejected earlier.
                 if let (false, Some(mac)) = (ips.is_empty(), device.link.mac) {
-                    responders.push(DeviceResponder::open(
-                        device,
-                        mac,
-                        ips,
-                        frames,
-                        counts.clone(),
-                        entitled.clone(),
-                    )?);
+                    responders.push(DeviceResponder::open(device, mac, ips, frames, &counts, entitled)?);
                 }
             }
         }
@@ -103,8 +96,8 @@ impl Responder {
             let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, responder.announce_all()).await;
         }
         let sockets = responders.iter().map(|responder| responder.socket.clone()).collect();
-        let tasks = responders.into_iter().map(|responder| tokio::spawn(responder.run())).collect();
-        Ok(Responder { tasks, sockets, counts })
+        let tasks = responders.into_iter().map(DeviceResponder::run).collect();
+        Ok(Responder { _tasks: tasks, sockets, counts })
     }
 
     /// Returns false once one of the devices has been deleted.
@@ -118,12 +111,6 @@ impl Responder {
             announced: self.counts.announced.load(Ordering::Relaxed),
             conflicts: self.counts.conflicts.load(Ordering::Relaxed),
         }
-    }
-}
-
-impl Drop for Responder {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -174,8 +161,8 @@ impl DeviceResponder {
         mac: Mac,
         ips: Vec<IpAddr>,
         frames: Frames,
-        counts: Arc<ResponderCounters>,
-        entitled: Entitled,
+        counts: &Arc<ResponderCounters>,
+        entitled: &Entitled,
     ) -> Result<DeviceResponder, SteeringError> {
         let failed = |source| {
             SteeringError::packet(format!("answer for the service address on {}", device.link.name), source)
@@ -201,8 +188,8 @@ impl DeviceResponder {
             mode,
             mac,
             ips,
-            counts,
-            entitled,
+            counts: counts.clone(),
+            entitled: entitled.clone(),
             defended: None,
         })
     }

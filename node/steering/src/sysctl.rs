@@ -226,14 +226,7 @@ mod tests {
     use crate::Side;
 
     fn config() -> Config {
-        let side = |device: &str| Side { device: device.into(), addresses: Vec::new(), mode: Mode::Announce };
-        Config {
-            tun: "pontoon0".into(),
-            mtu: 1_400,
-            cluster_addresses: Vec::new(),
-            outside: side("eth0.5"),
-            inside: side("eth1"),
-        }
+        Config::of_devices("pontoon0", "eth0.5", "eth1", Mode::Announce)
     }
 
     const V4: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);

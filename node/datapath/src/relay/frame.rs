@@ -217,20 +217,13 @@ mod tests {
         #[test]
         fn arbitrary_input_parses_without_panic(frame in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Some(header) = Header::parse(&frame) {
-                let mut again = vec![0; header.emitted_len()];
-                header.emit(&mut again);
-                prop_assert_eq!(Header::parse(&again), Some(header));
+                prop_assert_eq!(Header::parse(&header.frame(&[])), Some(header));
             }
         }
     }
 
     #[test]
     fn golden_headers() {
-        let outer = |carries, peer: &str, local: &str| RelayPayload::Outer {
-            carries,
-            peer: peer.parse().unwrap(),
-            local: local.parse().unwrap(),
-        };
         for (name, payload) in [
             ("ike", outer(PortKind::Ike, "198.51.100.7:500", "192.0.2.1")),
             ("nat-t", outer(PortKind::NatT, "[2001:db8::7]:4500", "2001:db8::1")),
@@ -239,9 +232,7 @@ mod tests {
             ("path-mtu", RelayPayload::PathMtu),
         ] {
             let header = Header { payload, hops: HOPS_MAX, tos: 0xb8, segment: Segment(7), epoch: Epoch(3) };
-            let mut octets = vec![0; header.emitted_len()];
-            header.emit(&mut octets);
-            let old = golden::same(&format!("relay/{name}.v1.bin"), &octets);
+            let old = golden::same(&format!("relay/{name}.v1.bin"), &header.frame(&[]));
             assert_eq!(Header::parse(&old), Some(header), "{name}");
         }
     }

@@ -50,7 +50,7 @@ impl Frames {
         }
     }
 
-    fn push(&mut self, frame: &[u8]) -> &mut [u8] {
+    pub(crate) fn push(&mut self, frame: &[u8]) -> &mut [u8] {
         let start = self.octets.len();
         self.octets.extend_from_slice(frame);
         self.ranges.push(start..start + frame.len());

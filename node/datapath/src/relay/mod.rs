@@ -28,7 +28,6 @@ use node_io::clock::Clock;
 use node_io::{Drops, RecvBatch};
 use raft_state::NodeId;
 
-use super::outbound::Packets;
 use super::worker::WorkerCore;
 
 /// The longest packet that is relayed: with its header and sealing, it still fits one UDP datagram.
@@ -66,45 +65,26 @@ pub trait RelayLink: Send + fmt::Debug {
     fn drops(&self) -> Drops;
 }
 
-/// The reason why a packet was not relayed or a frame was not accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum RelayDrop {
-    /// There is no session with the owner.
-    NoSession,
-    /// The hop limit was reached.
-    Hops,
-    /// The frame's epoch is newer than this node's log, so its owner is unknown.
-    Ahead,
-    /// The frame is malformed or of an unknown kind.
-    BadFrame,
-    /// Every node received the packet, so its owner processes its own copy.
-    SeenByAll,
-    /// The packet was held for a migration that was abandoned or timed out, or the buffer was full.
-    Held,
-}
-
-impl RelayDrop {
-    pub const ALL: [RelayDrop; 6] = [
-        RelayDrop::NoSession,
-        RelayDrop::Hops,
-        RelayDrop::Ahead,
-        RelayDrop::BadFrame,
-        RelayDrop::SeenByAll,
-        RelayDrop::Held,
-    ];
-
-    /// Returns the metric label.
-    pub fn label(self) -> &'static str {
-        match self {
-            RelayDrop::NoSession => "relay_no_session",
-            RelayDrop::Hops => "relay_hops",
-            RelayDrop::Ahead => "relay_ahead",
-            RelayDrop::BadFrame => "relay_bad_frame",
-            RelayDrop::SeenByAll => "seen_by_all",
-            RelayDrop::Held => "held_in_vain",
-        }
+node_io::labelled! {
+    /// The reason why a packet was not relayed or a frame was not accepted.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[repr(u8)]
+    pub enum RelayDrop {
+        /// There is no session with the owner.
+        NoSession = "relay_no_session",
+        /// The hop limit was reached.
+        Hops = "relay_hops",
+        /// The frame's epoch is newer than this node's log, so its owner is unknown.
+        Ahead = "relay_ahead",
+        /// The frame is malformed or of an unknown kind.
+        BadFrame = "relay_bad_frame",
+        /// Every node received the packet, so its owner processes its own copy.
+        SeenByAll = "seen_by_all",
+        /// The packet was held for a migration that was abandoned or timed out, or the buffer was full.
+        Held = "held_in_vain",
     }
+    /// Returns the metric label.
+    pub fn label;
 }
 
 /// A worker's relay state: segment owners, the link to other nodes and the queues to other workers.
@@ -191,11 +171,9 @@ impl<C: Clock> WorkerCore<C> {
         self.relay.workers.push_packet(&header, packet);
     }
 
-    /// Relays the inner packets of a flow to the owner of `segment`.
-    pub fn relay_inner<P: Packets>(&mut self, segment: Segment, flow: &Flow, packets: &mut P) {
-        while let Some(packet) = packets.next() {
-            self.relay_packet(segment, RelayPayload::Inner, flow.tos, frame::HOPS_MAX, packet);
-        }
+    /// Relays an inner packet to the owner of `segment`.
+    pub fn relay_inner(&mut self, segment: Segment, flow: &Flow, packet: &[u8]) {
+        self.relay_packet(segment, RelayPayload::Inner, flow.tos, frame::HOPS_MAX, packet);
     }
 
     /// Applies a path MTU update, or relays it to the node that serves the IKE SA.

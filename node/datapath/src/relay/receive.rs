@@ -3,7 +3,7 @@
 
 use std::io;
 
-use ipsec::esp::{Arrival, DropReason, Flow, Origin};
+use ipsec::esp::{Arrival, DropReason, Origin};
 use ipsec::record::Side;
 use ipsec::types::Millis;
 use ipsec::wire::Class;
@@ -12,7 +12,6 @@ use node_io::clock::Clock;
 use super::frame::{HANDED_OFF, Header, RelayPayload};
 use super::inlet::Frames;
 use super::{RelayDrop, frame};
-use crate::outbound::{RelayedPacket, SinglePacket};
 use crate::ports;
 use crate::ports::PortKind;
 use crate::tap::Envelope;
@@ -105,11 +104,7 @@ impl<C: Clock> EventLoop<C> {
         let (carries, peer, local) = match header.payload {
             RelayPayload::Outer { carries, peer, local } => (carries, peer, local),
             RelayPayload::Inner => {
-                match Flow::of(packet) {
-                    Ok(flow) if handed_off => core.send(now, &flow, &mut SinglePacket(Some(packet))),
-                    Ok(flow) => core.send(now, &flow, &mut RelayedPacket(SinglePacket(Some(packet)))),
-                    Err(_) => core.stats.drops.count(DropReason::Malformed),
-                }
+                core.send_single(now, packet, !handed_off);
                 return None;
             }
             RelayPayload::PathMtu => {

@@ -2,11 +2,8 @@
 
 use std::net::IpAddr;
 
-use tokio::sync::oneshot;
-
 use super::*;
 use crate::InheritedSas;
-use crate::relay::Owner;
 
 /// IKE SAs in the segment. The client's has the highest SPI, so the background installs it last.
 const COUNT: u64 = 100;
@@ -49,7 +46,6 @@ impl InheritedSas for Inherited {
 /// Returns a worker that has inherited the segment within the current millisecond.
 fn inheriting(requesting: Vec<Spi>) -> TestWorker {
     let mut env = TestWorker::new();
-    env.hold_lease(Millis(u64::MAX));
     env.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
         WorkerCommand::Inherit { segment: SEGMENT, sas: Arc::new(Inherited { requesting }) },
@@ -81,8 +77,7 @@ fn inbound_packet_installs_only_its_sa_and_is_accepted_once() {
     assert_eq!((env.inside.take(), installed(&env)), (vec![upstream(101)], 1));
 
     assert_eq!((finish(&mut env), installed(&env)), (4, COUNT as usize));
-    env.nat_t.deliver(peer(), &packets[1]);
-    env.run_once();
+    env.receive_outer(&packets[1]);
     assert_eq!((env.inside.take().len(), env.dropped(DropReason::Replay)), (0, 2));
 }
 
@@ -90,8 +85,7 @@ fn inbound_packet_installs_only_its_sa_and_is_accepted_once() {
 fn outbound_packet_installs_only_its_sa() {
     let mut env = inheriting(vec![IKE]);
     assert_eq!(installed(&env), 1, "an SA that no lookup finds is installed at once");
-    env.inside.deliver(&downstream(100));
-    env.run_once();
+    env.receive_inner(&downstream(100));
     assert_eq!((env.client_opens(), installed(&env)), (vec![downstream(100)], 2));
 }
 
@@ -102,8 +96,7 @@ fn outbound_packet_finds_a_site_to_site_sa_by_its_route() {
     env.enter(Spi(IKE.0 + 5), vec![site]);
     let mut packet = downstream(100);
     packet[16..20].copy_from_slice(&[10, 9, 1, 5]);
-    env.inside.deliver(&packet);
-    env.run_once();
+    env.receive_inner(&packet);
     assert_eq!((env.event_loop.core.stats.packets_out, installed(&env)), (1, 1));
 }
 
@@ -121,10 +114,8 @@ fn child_sa_removed_before_its_turn_stays_removed() {
 #[test]
 fn planned_move_includes_sas_of_the_backlog() {
     let mut env = inheriting(Vec::new());
-    let (closed, mut reply) = oneshot::channel();
     let next = Owner { node: None, epoch: Epoch(EPOCH.0 + 1) };
-    env.execute(vec![WorkerCommand::Close { segment: SEGMENT, next, closed }]);
-    let children = reply.try_recv().unwrap().children;
+    let children = env.close(next).children;
     assert_eq!(children.iter().filter(|child| child.window.edge == EspSeq(1)).count(), COUNT as usize);
     assert_eq!((finish(&mut env), installed(&env)), (1, 0));
 }
@@ -138,9 +129,7 @@ fn advanced_window_is_listed_once_until_it_is_read() {
     assert_eq!(take(&env), []);
     for edge in [2, 4] {
         for _ in 0..2 {
-            let packet = env.client_seals(&upstream(100));
-            env.nat_t.deliver(peer(), &packet);
-            env.run_once();
+            env.receive_upstream(100);
         }
         assert_eq!((take(&env), take(&env)), (vec![(OURS, EspSeq(edge))], vec![]));
     }

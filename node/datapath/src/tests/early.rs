@@ -1,15 +1,9 @@
 //! Early packets on a Child SA that this gateway requested: the peer sends immediately, before the commit completes.
 
 use super::*;
-use crate::ClosedSegment;
-use crate::relay::Owner;
 
 fn expect(child: Option<ChildSpi>) -> WorkerCommand {
     WorkerCommand::Expect { ike: IKE, child }
-}
-
-fn install_command() -> WorkerCommand {
-    WorkerCommand::Install(Box::new(install(child(block(1_000)), path())))
 }
 
 /// Creates a worker that serves all segments and has no Child SA yet.
@@ -21,12 +15,6 @@ fn worker_without_child() -> TestWorker {
     env
 }
 
-fn deliver_esp(env: &mut TestWorker, payload: usize) {
-    let packet = env.client_seals(&upstream(payload));
-    env.nat_t.deliver(peer(), &packet);
-    env.run_once();
-}
-
 #[test]
 fn early_packets_are_delivered_after_install() {
     let mut env = worker_without_child();
@@ -35,11 +23,11 @@ fn early_packets_are_delivered_after_install() {
     let first = env.client_seals(&upstream(100));
     env.esp.deliver(Route { peer: address("198.51.100.9:0"), tos: 0 }, &first);
     env.run_once();
-    deliver_esp(&mut env, 101);
+    env.receive_upstream(101);
     assert!(env.inside.take().is_empty());
-    env.execute(vec![install_command(), expect(None)]);
+    env.execute(vec![install_command(block(1_000)), expect(None)]);
     assert_eq!(env.inside.take(), [upstream(100), upstream(101)], "in order");
-    deliver_esp(&mut env, 102);
+    env.receive_upstream(102);
     assert_eq!(env.inside.take(), [upstream(102)]);
     assert_eq!(env.dropped(DropReason::UnknownSpi), 0);
 }
@@ -47,11 +35,11 @@ fn early_packets_are_delivered_after_install() {
 #[test]
 fn unexpected_spi_is_not_buffered() {
     let mut env = worker_without_child();
-    deliver_esp(&mut env, 100);
+    env.receive_upstream(100);
     env.execute(vec![expect(Some(ChildSpi(OURS.0 + 1)))]);
-    deliver_esp(&mut env, 100);
+    env.receive_upstream(100);
     assert_eq!(env.dropped(DropReason::UnknownSpi), 2);
-    env.execute(vec![install_command()]);
+    env.execute(vec![install_command(block(1_000))]);
     assert!(env.inside.take().is_empty());
 }
 
@@ -60,13 +48,13 @@ fn early_packets_are_dropped_on_overflow_timeout_and_rejection() {
     let mut env = worker_without_child();
     env.execute(vec![expect(Some(OURS))]);
     for _ in 0..70 {
-        deliver_esp(&mut env, 10);
+        env.receive_upstream(10);
     }
     assert_eq!(env.dropped(DropReason::UnknownSpi), 6);
     env.clock.advance(500);
     env.run_once();
     assert_eq!(env.dropped(DropReason::UnknownSpi), 70);
-    deliver_esp(&mut env, 10);
+    env.receive_upstream(10);
     // The peer rejected the request, and the next one proposes another SPI.
     env.execute(vec![expect(Some(ChildSpi(OURS.0 + 1)))]);
     assert_eq!(env.dropped(DropReason::UnknownSpi), 71);
@@ -80,13 +68,10 @@ fn migration_relays_early_packets() {
     let socket = env.link();
     env.execute(vec![expect(Some(OURS))]);
     next.execute(vec![expect(Some(OURS))]);
-    deliver_esp(&mut env, 100);
-    let (closed, mut reply) = tokio::sync::oneshot::channel();
+    env.receive_upstream(100);
     let owner = Owner { node: Some(relay::OTHER), epoch: Epoch(EPOCH.0 + 1) };
-    env.execute(vec![WorkerCommand::Close { segment: SEGMENT, next: owner, closed }]);
-    let ClosedSegment { children, .. } = reply.try_recv().unwrap();
-    assert!(children.is_empty());
+    assert!(env.close(owner).children.is_empty());
     relay::deliver_frames(&socket, &mut next);
-    next.execute(vec![install_command()]);
+    next.execute(vec![install_command(block(1_000))]);
     assert_eq!(next.inside.take(), [upstream(100)]);
 }

@@ -11,9 +11,7 @@ fn ike_sa_init_flood_does_not_starve_other_traffic() {
         env.ike.deliver_aggregate(peer(), &aggregate, initial.len());
     }
     env.ike.deliver(peer(), &ike_message(9, 2));
-    let packet = env.client_seals(&upstream(5));
-    env.nat_t.deliver(peer(), &packet);
-    env.run_once();
+    env.receive_upstream(5);
     assert_eq!(env.inside.take().len(), 1, "ESP passes in the same iteration");
     let Some(WorkerReport::Ike(batch)) =
         env.reported().into_iter().find(|report| matches!(report, WorkerReport::Ike(_)))
@@ -25,11 +23,9 @@ fn ike_sa_init_flood_does_not_starve_other_traffic() {
     assert_eq!(env.dropped(DropReason::IkeOverload), 1_200 - 32);
 
     // When the control side falls behind, initial requests are dropped first, and events never.
-    let mut iterations = 0;
-    while iterations < 2 * REPORTS_MAX {
+    for _ in 0..2 * REPORTS_MAX {
         env.ike.deliver(peer(), &initial);
         env.run_once();
-        iterations += 1;
     }
     assert!(env.reports.len() <= REPORTS_MAX / 2 + 1, "{}", env.reports.len());
     env.ike.deliver(peer(), &ike_message(9, 3));
@@ -57,13 +53,11 @@ fn flood_of_invalid_packets_emits_one_event() {
     for number in 0..50u8 {
         let mut packet = vec![number; 100];
         packet[..4].copy_from_slice(&[7, 9, 9, 9]);
-        env.nat_t.deliver(peer(), &packet);
-        env.run_once();
+        env.receive_outer(&packet);
     }
     assert_eq!(env.dropped(DropReason::UnknownSpi), 50);
     assert_eq!(env.events().len(), 1);
     env.clock.advance(150);
-    env.nat_t.deliver(peer(), &[7; 100]);
-    env.run_once();
+    env.receive_outer(&[7; 100]);
     assert_eq!(env.events().len(), 1);
 }

@@ -1,13 +1,8 @@
 //! Segment migration between two workers: every packet arrives exactly once, whichever node received it.
 
-use ipsec::esp::Replay;
-use tokio::sync::oneshot;
-
 use super::relay::{OTHER, Sent, deliver_frames, owned_by};
 use super::*;
-use crate::ClosedSegment;
 use crate::held::Forwarded;
-use crate::relay::{Owner, RelayDrop};
 
 const NEXT: Epoch = Epoch(EPOCH.0 + 1);
 
@@ -23,8 +18,7 @@ impl Migration {
     fn new(shared_mac: bool) -> Migration {
         let (mut owner, mut next) = (TestWorker::serving(1_000), TestWorker::new());
         let relayed = owner.link();
-        next.hold_lease(Millis(u64::MAX));
-        next.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
+        next.set_owner(owned_by(OTHER));
         for env in [&mut owner, &mut next] {
             env.enter(IKE, vec![child(block(1))]);
             env.event_loop.core.shared_mac = SharedMacSides { outside: shared_mac, inside: shared_mac };
@@ -42,10 +36,7 @@ impl Migration {
     }
 
     fn close(&mut self) -> ClosedSegment {
-        let (closed, mut reply) = oneshot::channel();
-        let next = Owner { node: Some(OTHER), epoch: NEXT };
-        self.owner.execute(vec![WorkerCommand::Close { segment: SEGMENT, next, closed }]);
-        reply.try_recv().expect("the owner returns the segment's state")
+        self.owner.close(Owner { node: Some(OTHER), epoch: NEXT })
     }
 
     fn take_over(&mut self, closed: &ClosedSegment) {
@@ -98,9 +89,7 @@ fn migration_neither_loses_nor_duplicates_packets() {
         migration.inside_sends(&downstream(1));
         let closed = migration.close();
         // The standby changes during the migration, while the log still names the owner that closed the segment.
-        migration
-            .owner
-            .execute(vec![WorkerCommand::Owners(vec![(SEGMENT, Some(Owner { node: None, epoch: EPOCH }))])]);
+        migration.owner.set_owner(Some(Owner { node: None, epoch: EPOCH }));
         migration.client_sends(&sealed[2]);
         migration.inside_sends(&downstream(2));
         migration.client_sends(&sealed[1]);
@@ -114,7 +103,7 @@ fn migration_neither_loses_nor_duplicates_packets() {
         assert_eq!(migration.owner.client_opens(), [downstream(1)]);
         assert_eq!(migration.next.client_opens(), [downstream(2), downstream(3)], "shared MAC: {shared_mac}");
         assert!(migration.next.dropped(DropReason::Replay) >= 1, "the replay window was migrated");
-        assert_eq!(migration.next.counters.relay_dropped(RelayDrop::Held), 0);
+        assert_eq!(migration.next.relay_dropped(RelayDrop::Held), 0);
     }
 }
 
@@ -185,13 +174,13 @@ fn abandoned_migration_loses_only_held_packets() {
     migration.close();
     migration.client_sends(&sealed[0]);
     migration.next.execute(vec![WorkerCommand::Abandon { segment: SEGMENT }]);
-    assert_eq!(migration.next.counters.relay_dropped(RelayDrop::Held), 1);
+    assert_eq!(migration.next.relay_dropped(RelayDrop::Held), 1);
     // The owner resumes the segment with the next epoch.
     let block = Block { epoch: NEXT, first: EspSeq(1_001), last: EspSeq(2_000) };
     migration.owner.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: NEXT },
         WorkerCommand::Owners(vec![(SEGMENT, Some(Owner { node: None, epoch: NEXT }))]),
-        WorkerCommand::Install(Box::new(install(child(block), path()))),
+        install_command(block),
         WorkerCommand::Release { segment: SEGMENT, forwarded: Forwarded::default() },
     ]);
     migration.client_sends(&sealed[1]);
@@ -208,18 +197,14 @@ fn held_packets_are_relayed_to_new_owner_after_failover() {
     migration.open();
     let sealed: Vec<Vec<u8>> = (0..3).map(|n| migration.owner.client_seals(&upstream(100 + n))).collect();
     let arrives = |migration: &mut Migration, packet: &[u8]| {
-        migration.next.nat_t.deliver(peer(), packet);
-        migration.next.run_once();
+        migration.next.receive_outer(packet);
         relayed.take().len()
     };
     assert_eq!(arrives(&mut migration, &sealed[0]), 0, "held");
     // A change of standby does not affect the migration.
-    migration.next.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
+    migration.next.set_owner(owned_by(OTHER));
     assert_eq!(arrives(&mut migration, &sealed[1]), 0, "held");
-    migration.next.execute(vec![WorkerCommand::Owners(vec![(
-        SEGMENT,
-        Some(Owner { node: Some(OTHER), epoch: NEXT }),
-    )])]);
+    migration.next.set_owner(Some(Owner { node: Some(OTHER), epoch: NEXT }));
     assert_eq!(arrives(&mut migration, &sealed[2]), 3);
-    assert_eq!(migration.next.counters.relay_dropped(RelayDrop::Held), 0);
+    assert_eq!(migration.next.relay_dropped(RelayDrop::Held), 0);
 }

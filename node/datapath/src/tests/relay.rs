@@ -2,7 +2,6 @@
 
 use std::sync::Mutex;
 
-use ipsec::types::Segment;
 use node_io::{Drops, RecvBatch};
 use raft_state::NodeId;
 
@@ -24,7 +23,7 @@ impl Sent {
 }
 
 /// A link that has a session only with `OTHER`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FakeLink {
     queued: Vec<Box<[u8]>>,
     sent: Sent,
@@ -64,11 +63,9 @@ impl RelayLink for FakeLink {
 impl TestWorker {
     /// Gives the worker a link to `OTHER`.
     pub(super) fn link(&mut self) -> Sent {
-        let sent = Sent::default();
-        self.execute(vec![WorkerCommand::Link(Box::new(FakeLink {
-            queued: Vec::new(),
-            sent: sent.clone(),
-        }))]);
+        let link = Box::<FakeLink>::default();
+        let sent = link.sent.clone();
+        self.execute(vec![WorkerCommand::Link(link)]);
         sent
     }
 }
@@ -76,7 +73,6 @@ impl TestWorker {
 /// Creates a node that serves nothing and has `OTHER` as every segment's owner. Also returns what it relays.
 pub(super) fn wrong_node() -> (TestWorker, Sent) {
     let mut env = TestWorker::new();
-    env.hold_lease(Millis(u64::MAX));
     env.execute(vec![WorkerCommand::Owners(
         Segment::all().map(|segment| (segment, owned_by(OTHER))).collect(),
     )]);
@@ -99,10 +95,6 @@ pub(super) fn deliver_frames(socket: &Sent, to: &mut TestWorker) -> Vec<Header> 
     to.inlet.flush();
     to.run_once();
     headers
-}
-
-fn relay_dropped(env: &TestWorker, reason: RelayDrop) -> u64 {
-    env.counters.relay_dropped(reason)
 }
 
 //= test CL-18
@@ -130,8 +122,7 @@ fn owner_decrypts_and_answers_relayed_packets() {
     wrong.nat_t.deliver(Route { peer: address("198.51.100.9:61000"), tos: 0 }, &moved);
     wrong.run_once();
     deliver_frames(&socket, &mut owner);
-    owner.inside.deliver(&downstream(300));
-    owner.run_once();
+    owner.receive_inner(&downstream(300));
     let answers = owner.nat_t.take();
     assert_eq!((answers.len(), answers[0].0.peer), (1, address("198.51.100.9:61000")));
     assert_eq!(wrong.counters.relayed.load(std::sync::atomic::Ordering::Relaxed), 3);
@@ -190,8 +181,7 @@ fn inner_packet_is_relayed_to_owner_and_sent_to_client() {
     deliver_frames(&socket, &mut owner);
     assert_eq!(owner.client_opens(), [downstream(100)]);
     wrong.enter(IKE, Vec::new());
-    wrong.inside.deliver(&downstream(100));
-    wrong.run_once();
+    wrong.receive_inner(&downstream(100));
     assert_eq!((socket.take().len(), wrong.dropped(DropReason::NoPolicy)), (0, 2), "the SA is gone");
 }
 
@@ -223,19 +213,16 @@ fn frame_is_relayed_once_more_after_owner_change() {
     let (mut former, second) = wrong_node();
     let (mut lost, third) = wrong_node();
     let packet = wrong.client_seals(&upstream(100));
-    wrong.nat_t.deliver(peer(), &packet);
-    wrong.run_once();
+    wrong.receive_outer(&packet);
     let hops: Vec<u8> = deliver_frames(&first, &mut former).iter().map(|header| header.hops).collect();
     assert_eq!(hops, [HOPS_MAX]);
     let hops: Vec<u8> = deliver_frames(&second, &mut lost).iter().map(|header| header.hops).collect();
     assert_eq!(hops, [HOPS_MAX - 1]);
     assert!(third.take().is_empty());
-    assert_eq!((relay_dropped(&former, RelayDrop::Hops), relay_dropped(&lost, RelayDrop::Hops)), (0, 1));
+    assert_eq!((former.relay_dropped(RelayDrop::Hops), lost.relay_dropped(RelayDrop::Hops)), (0, 1));
     let (mut wrong, socket) = wrong_node();
     let forged = Header { payload: RelayPayload::Inner, hops: 255, tos: 0, segment: SEGMENT, epoch: EPOCH };
-    let mut frame = vec![0; INNER_LEN + 20];
-    forged.emit(&mut frame);
-    wrong.inlet.push(&frame);
+    wrong.inlet.push(&forged.frame(&[0; 20]));
     wrong.inlet.flush();
     wrong.run_once();
     assert_eq!(Header::parse(&socket.take()[0]).unwrap().hops, HOPS_MAX - 1);
@@ -248,26 +235,20 @@ fn frame_with_newer_epoch_is_dropped() {
     let (mut wrong, socket) = wrong_node();
     let mut owner = TestWorker::serving(1_000);
     let packet = owner.client_seals(&upstream(100));
-    wrong.execute(vec![WorkerCommand::Owners(vec![(
-        SEGMENT,
-        Some(Owner { node: Some(OTHER), epoch: newer }),
-    )])]);
-    wrong.nat_t.deliver(peer(), &packet);
-    wrong.run_once();
+    wrong.set_owner(Some(Owner { node: Some(OTHER), epoch: newer }));
+    wrong.receive_outer(&packet);
     let frames = socket.clone();
     deliver_frames(&frames, &mut owner);
     assert!(owner.inside.take().is_empty());
-    assert_eq!(relay_dropped(&owner, RelayDrop::Ahead), 1);
+    assert_eq!(owner.relay_dropped(RelayDrop::Ahead), 1);
     // The receiver does not serve the segment and knows only an older epoch.
     let (mut behind, socket) = wrong_node();
-    wrong.nat_t.deliver(peer(), &packet);
-    wrong.run_once();
+    wrong.receive_outer(&packet);
     deliver_frames(&frames, &mut behind);
-    assert_eq!((socket.take().len(), relay_dropped(&behind, RelayDrop::Ahead)), (0, 1));
+    assert_eq!((socket.take().len(), behind.relay_dropped(RelayDrop::Ahead)), (0, 1));
     // A frame with an older epoch is accepted: the sender is behind but chose the right node.
     owner.execute(vec![WorkerCommand::Serve { segment: SEGMENT, epoch: Epoch(newer.0 + 1) }]);
-    wrong.nat_t.deliver(peer(), &packet);
-    wrong.run_once();
+    wrong.receive_outer(&packet);
     deliver_frames(&frames, &mut owner);
     assert_eq!(owner.inside.take(), [upstream(100)]);
 }
@@ -277,23 +258,22 @@ fn relay_drops_packet_without_owner_session_or_lease() {
     let (mut wrong, socket) = wrong_node();
     let packet = wrong.client_seals(&upstream(100));
     let deliver = |env: &mut TestWorker| {
-        env.nat_t.deliver(peer(), &packet);
-        env.run_once();
+        env.receive_outer(&packet);
         env.dropped(DropReason::NotOwner)
     };
-    wrong.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, None)])]);
+    wrong.set_owner(None);
     assert_eq!(deliver(&mut wrong), 1, "unowned");
-    wrong.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, Some(Owner { node: None, epoch: EPOCH }))])]);
+    wrong.set_owner(Some(Owner { node: None, epoch: EPOCH }));
     assert_eq!(deliver(&mut wrong), 2, "assigned here but not yet served");
-    wrong.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(GONE))])]);
-    assert_eq!((deliver(&mut wrong), relay_dropped(&wrong, RelayDrop::NoSession)), (2, 1));
+    wrong.set_owner(owned_by(GONE));
+    assert_eq!((deliver(&mut wrong), wrong.relay_dropped(RelayDrop::NoSession)), (2, 1));
     for frame in [&[][..], &[9; 40]] {
         wrong.inlet.push(frame);
     }
     wrong.inlet.flush();
     wrong.run_once();
-    assert_eq!(relay_dropped(&wrong, RelayDrop::BadFrame), 2);
-    wrong.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
+    assert_eq!(wrong.relay_dropped(RelayDrop::BadFrame), 2);
+    wrong.set_owner(owned_by(OTHER));
     wrong.event_loop.core.lease = LeaseSnapshot::default();
     assert_eq!((deliver(&mut wrong), wrong.dropped(DropReason::NoLease)), (2, 1));
     assert!(socket.take().is_empty());
@@ -307,7 +287,7 @@ fn shared_mac_relays_only_aggregates() {
     wrong.nat_t.deliver(peer(), &one);
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
-    assert_eq!((socket.take().len(), relay_dropped(&wrong, RelayDrop::SeenByAll)), (0, 2));
+    assert_eq!((socket.take().len(), wrong.relay_dropped(RelayDrop::SeenByAll)), (0, 2));
     wrong.nat_t.deliver_aggregate(peer(), &[&one[..], &two].concat(), one.len());
     wrong.run_once();
     assert_eq!(socket.take().len(), 2);
@@ -324,7 +304,7 @@ fn shared_mac_relays_packets_of_segments_that_are_not_admitted() {
     wrong.nat_t.deliver(peer(), &packet);
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
-    assert_eq!((socket.take().len(), relay_dropped(&wrong, RelayDrop::SeenByAll)), (2, 0));
+    assert_eq!((socket.take().len(), wrong.relay_dropped(RelayDrop::SeenByAll)), (2, 0));
 }
 
 #[test]
@@ -338,10 +318,7 @@ fn worker_prefers_the_lowest_priority_value_and_only_for_its_routes() {
             routes: Some(vec![net("10.9.0.7", 32).as_network().unwrap()]),
             priority,
         };
-        env.execute(vec![WorkerCommand::Install(Box::new(Install {
-            routing,
-            ..install(routed.clone(), path())
-        }))]);
+        env.install(Install { routing, ..install(routed.clone(), path()) });
         let flow = Flow::of(&udp([10, 1, 2, 3], destination, 10, true)).unwrap();
         let table = &mut env.event_loop.core.table;
         table.select(&flow).ok().map(|index| table.sealer(index, Millis(0)).unwrap().child().spi_in())
@@ -359,8 +336,7 @@ fn path_mtu_is_relayed_to_owner() {
     let mut owner = TestWorker::serving(1_000);
     wrong.execute(vec![WorkerCommand::PathMtu { ike: IKE, octets: 700 }]);
     deliver_frames(&socket, &mut owner);
-    owner.inside.deliver(&downstream(1_000));
-    owner.run_once();
+    owner.receive_inner(&downstream(1_000));
     assert_eq!((owner.dropped(DropReason::TooBig), owner.nat_t.take().len()), (1, 0));
     assert_eq!(owner.inside.take().len(), 1, "the sender receives an ICMP error");
 }

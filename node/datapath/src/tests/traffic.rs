@@ -14,8 +14,7 @@ fn only_authentic_packets_count_for_their_segment() {
     for packet in [&unknown, &first, &first, &corrupted, &unknown, &second] {
         env.nat_t.deliver(peer(), packet);
     }
-    env.inside.deliver(&downstream(200));
-    env.run_once();
+    env.receive_inner(&downstream(200));
     let counted = Segment::all().map(|segment| (segment, env.counters.traffic.get(segment)));
     let counted: Vec<_> = counted.filter(|(_, traffic)| *traffic != Traffic::default()).collect();
     assert_eq!(counted, [(SEGMENT, Traffic { packets: 3, octets: 128 + 78 + 228 })]);

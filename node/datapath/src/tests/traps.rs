@@ -3,8 +3,6 @@
 use node_config::{GatewaySource, compile};
 
 use super::*;
-use crate::relay::frame::{HOPS_MAX, Header, RelayPayload};
-use crate::relay::{Owner, RelayDrop};
 use crate::traps::Trap;
 
 const TEXT: &str = r#"
@@ -27,13 +25,7 @@ fn traps() -> Vec<Trap> {
 }
 
 fn worker_with_traps() -> TestWorker {
-    let mut env = TestWorker::new();
-    env.hold_lease(Millis(u64::MAX));
-    let mut commands: Vec<_> =
-        Segment::all().map(|segment| WorkerCommand::Serve { segment, epoch: EPOCH }).collect();
-    commands.push(WorkerCommand::Traps(traps()));
-    env.execute(commands);
-    env
+    TestWorker::serving_all(WorkerCommand::Traps(traps()))
 }
 
 fn triggered(env: &mut TestWorker) -> Vec<String> {
@@ -48,12 +40,11 @@ fn triggered(env: &mut TestWorker) -> Vec<String> {
 fn packet_waits_for_connection_it_triggers() {
     let mut env = worker_with_traps();
     for payload in [100, 200] {
-        env.inside.deliver(&downstream(payload));
-        env.run_once();
+        env.receive_inner(&downstream(payload));
     }
     assert_eq!(triggered(&mut env), ["branch"], "reported once for both packets");
     assert!(env.client_opens().is_empty());
-    env.execute(vec![WorkerCommand::Install(Box::new(install(child(block(1_000)), path())))]);
+    env.execute(vec![install_command(block(1_000))]);
     assert_eq!(env.client_opens(), [downstream(100), downstream(200)], "in order");
     assert_eq!(env.dropped(DropReason::NoPolicy), 0);
 }
@@ -61,16 +52,13 @@ fn packet_waits_for_connection_it_triggers() {
 #[test]
 fn unmatched_and_expired_packets_are_dropped() {
     let mut env = worker_with_traps();
-    env.inside.deliver(&udp([10, 1, 2, 3], [10, 8, 0, 7], 10, true));
-    env.run_once();
+    env.receive_inner(&udp([10, 1, 2, 3], [10, 8, 0, 7], 10, true));
     assert_eq!((triggered(&mut env).len(), env.dropped(DropReason::NoPolicy)), (0, 1), "no trap matches");
-    env.inside.deliver(&downstream(100));
-    env.run_once();
+    env.receive_inner(&downstream(100));
     env.clock.advance(1_000);
     env.run_once();
     assert_eq!((triggered(&mut env).len(), env.dropped(DropReason::NoPolicy)), (1, 2));
-    env.inside.deliver(&downstream(100));
-    env.run_once();
+    env.receive_inner(&downstream(100));
     assert_eq!(triggered(&mut env).len(), 1, "the next packet triggers the trap again");
 }
 
@@ -80,7 +68,6 @@ fn relayed_packet_is_not_relayed_again_by_trap() {
     let segment = traps()[0].segment;
     let other = Some(Owner { node: Some(relay::OTHER), epoch: EPOCH });
     let mut env = TestWorker::new();
-    env.hold_lease(Millis(u64::MAX));
     env.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
         WorkerCommand::Owners(vec![(segment, other)]),
@@ -88,13 +75,10 @@ fn relayed_packet_is_not_relayed_again_by_trap() {
     ]);
     let socket = env.link();
     assert_ne!(segment, SEGMENT);
-    env.inside.deliver(&downstream(100));
-    env.run_once();
+    env.receive_inner(&downstream(100));
     assert_eq!(socket.take().len(), 1, "local packets are relayed to the initiating node");
-    let header =
-        Header { payload: RelayPayload::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
-    env.inlet.push(&header.frame(&downstream(100)));
+    env.inlet.push(&INNER.frame(&downstream(100)));
     env.inlet.flush();
     env.run_once();
-    assert_eq!((socket.take().len(), env.counters.relay_dropped(RelayDrop::Hops)), (0, 1));
+    assert_eq!((socket.take().len(), env.relay_dropped(RelayDrop::Hops)), (0, 1));
 }

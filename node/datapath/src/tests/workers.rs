@@ -3,13 +3,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use node_io::worker_of;
-use tokio::sync::oneshot;
 
 use super::relay::{OTHER, owned_by};
 use super::*;
 use crate::held::{Forwarded, digest};
-use crate::relay::RelayDrop;
-use crate::relay::frame::{HOPS_MAX, Header, RelayPayload};
 
 /// An IKE SA of the second worker. `SEGMENT` belongs to the first.
 const SECOND_IKE: Spi = Spi(0x0600_0000_0000_0001);
@@ -17,8 +14,7 @@ const SECOND_IKE: Spi = Spi(0x0600_0000_0000_0001);
 /// Returns the worker of `SEGMENT` and the other worker, with a lease and no segments.
 fn idle_node() -> [TestWorker; 2] {
     assert_eq!([SEGMENT, SECOND_IKE.segment()].map(|segment| worker_of(segment, 2)), [0, 1]);
-    TestWorker::of_one_node().map(|mut worker| {
-        worker.hold_lease(Millis(u64::MAX));
+    TestWorker::of_one_node().map(|worker| {
         worker.enter(IKE, vec![child(block(1))]);
         worker
     })
@@ -61,8 +57,7 @@ fn packets_are_handed_off_in_order() {
     }
     other.run_once();
     assert!(other.inside.take().is_empty() && other.nat_t.take().is_empty());
-    own.inside.deliver(&downstream(300));
-    own.run_once();
+    own.receive_inner(&downstream(300));
     assert_eq!(own.inside.take(), [100, 200].map(upstream));
     assert_eq!(own.client_opens(), [100, 200, 300].map(downstream));
     assert_eq!(
@@ -74,14 +69,11 @@ fn packets_are_handed_off_in_order() {
 #[test]
 fn handoff_does_not_use_up_a_hop() {
     let [mut own, mut other] = idle_node();
-    own.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
+    own.set_owner(owned_by(OTHER));
     let sent = own.link();
-    other.inside.deliver(&downstream(100));
-    other.run_once();
+    other.receive_inner(&downstream(100));
     own.run_once();
-    let header =
-        Header { payload: RelayPayload::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
-    assert_eq!(sent.take(), [header.frame(&downstream(100))]);
+    assert_eq!(sent.take(), [INNER.frame(&downstream(100))]);
 }
 
 #[test]
@@ -122,10 +114,9 @@ fn shared_mac_drops_or_deduplicates_handed_off_packets() {
     for worker in [&mut own, &mut other] {
         worker.event_loop.core.shared_mac = SharedMacSides { outside: true, inside: true };
     }
-    other.inside.deliver(&downstream(1));
-    other.run_once();
+    other.receive_inner(&downstream(1));
     own.run_once();
-    assert_eq!(own.counters.relay_dropped(RelayDrop::SeenByAll), 1, "another node serves the segment");
+    assert_eq!(own.relay_dropped(RelayDrop::SeenByAll), 1, "another node serves the segment");
 
     own.execute(vec![WorkerCommand::Open { segment: SEGMENT, epoch: EPOCH, opened: oneshot::channel().0 }]);
     other.inside.deliver(&downstream(2));
@@ -134,7 +125,7 @@ fn shared_mac_drops_or_deduplicates_handed_off_packets() {
     let forwarded = Forwarded { key: [9; 32], digests: vec![digest(&[9; 32], &downstream(2))] };
     own.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
-        WorkerCommand::Install(Box::new(install(child(block(1_000)), path()))),
+        install_command(block(1_000)),
         WorkerCommand::Release { segment: SEGMENT, forwarded },
     ]);
     assert_eq!(own.client_opens(), [downstream(3)]);

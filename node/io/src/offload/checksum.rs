@@ -95,16 +95,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    /// RFC 1071, word by word, on big-endian words.
-    fn naive(octets: &[u8]) -> [u8; 2] {
-        let mut sum = 0u32;
-        for pair in octets.chunks(2) {
-            sum += u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |&low| u32::from(low));
-            sum = (sum & 0xffff) + (sum >> 16);
-        }
-        (!(sum as u16)).to_be_bytes()
-    }
+    use crate::offload::tests::naive;
 
     #[test]
     fn matches_rfc_1071_example() {
@@ -120,7 +111,7 @@ mod tests {
     proptest! {
         #[test]
         fn checksum_matches_word_by_word_reference(octets in proptest::collection::vec(any::<u8>(), 0..2_000)) {
-            prop_assert_eq!(Sum::default().octets(&octets).checksum(), naive(&octets));
+            prop_assert_eq!(Sum::default().octets(&octets).checksum(), naive(&[&octets]));
         }
 
         #[test]

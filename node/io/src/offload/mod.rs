@@ -14,8 +14,6 @@ pub(super) mod checksum;
 mod coalesce;
 mod split;
 
-use std::fmt;
-
 pub use checksum::Sum;
 pub use coalesce::Coalescer;
 pub use split::Segments;
@@ -97,19 +95,6 @@ pub enum Malformed {
     /// A super-packet without a segment size or without `NEEDS_CSUM`.
     GsoHeader,
 }
-
-impl fmt::Display for Malformed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Malformed::Truncated => "the packet is shorter than its headers",
-            Malformed::IpHeader => "invalid IPv4 or IPv6 header",
-            Malformed::GsoType => "the GSO type does not match the packet",
-            Malformed::GsoHeader => "incomplete GSO header",
-        })
-    }
-}
-
-impl std::error::Error for Malformed {}
 
 #[cfg(test)]
 pub mod tests;

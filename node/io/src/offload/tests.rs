@@ -151,7 +151,7 @@ fn pseudo(ip: &[u8], protocol: u8, len: u16) -> Vec<u8> {
 }
 
 /// RFC 1071, word by word.
-fn naive(parts: &[&[u8]]) -> [u8; 2] {
+pub fn naive(parts: &[&[u8]]) -> [u8; 2] {
     let mut sum = 0u32;
     for pair in parts.iter().flat_map(|part| part.chunks(2)) {
         sum += u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |&low| u32::from(low));
@@ -160,7 +160,7 @@ fn naive(parts: &[&[u8]]) -> [u8; 2] {
     (!(sum as u16)).to_be_bytes()
 }
 
-fn split(header: VirtioNetHdr, packet: &mut [u8]) -> Vec<Vec<u8>> {
+pub fn split(header: VirtioNetHdr, packet: &mut [u8]) -> Vec<Vec<u8>> {
     let mut segments = Segments::new(header, packet).unwrap();
     let (count, longest) = (segments.len(), segments.longest());
     let mut out = Vec::new();
@@ -172,19 +172,20 @@ fn split(header: VirtioNetHdr, packet: &mut [u8]) -> Vec<Vec<u8>> {
     out
 }
 
-/// Coalesces packets that are laid out in one arena with gaps between them.
-fn coalesce(offload: Offload, packets: &[Vec<u8>]) -> Vec<(VirtioNetHdr, Vec<u8>)> {
-    let mut arena = Vec::new();
-    let mut coalescer = Coalescer::new(offload);
-    let mut ranges = Vec::new();
+/// Lays packets out in one arena with gaps between them, and pushes them to a coalescer.
+pub fn pushed(offload: Offload, packets: &[Vec<u8>]) -> (Vec<u8>, Coalescer) {
+    let (mut arena, mut coalescer) = (Vec::new(), Coalescer::new(offload));
     for packet in packets {
         arena.extend([0xee; 24]);
-        ranges.push(arena.len()..arena.len() + packet.len());
         arena.extend(packet);
+        coalescer.push(&arena, arena.len() - packet.len()..arena.len());
     }
-    for range in ranges {
-        coalescer.push(&arena, range);
-    }
+    (arena, coalescer)
+}
+
+/// Returns the writes into which the packets are coalesced.
+fn coalesce(offload: Offload, packets: &[Vec<u8>]) -> Vec<(VirtioNetHdr, Vec<u8>)> {
+    let (mut arena, mut coalescer) = pushed(offload, packets);
     assert_eq!(coalescer.len(), packets.len());
     let (mut out, mut counted) = (Vec::new(), 0);
     while let Some(write) = coalescer.next_write(&mut arena) {

@@ -32,7 +32,7 @@ in_namespace! { datagrams_reach_the_worker_of_their_segment {
 
 in_namespace! { packets_of_other_workers_are_not_counted_as_drops {
     let local: IpAddr = "127.0.0.1".parse().unwrap();
-    let mut socket = EspSocket::open(local).unwrap();
+    let mut socket = open_esp(local).unwrap();
     socket.set_filter(&KeptSegments::of([Segment(7)].into_iter()), false).unwrap();
     let mut batch = SendBatch::new();
     for segment in [6, 6, 7] {

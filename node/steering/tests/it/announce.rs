@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use node_steering::Mode;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv};
+use crate::nodes::{CLIENT, Capture, NODES, SERVICE, TestEnv};
 
 #[test]
 fn one_node_answers_and_the_address_follows_it() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
+    let Some((env, nodes)) = TestEnv::with_nodes(NODES, Mode::Announce) else { return };
     let capture = Capture::start(env.client.name());
     for ip in SERVICE {
         assert!(!env.reaches(ip), "{ip} while no node holds it");
@@ -46,8 +45,7 @@ fn one_node_answers_and_the_address_follows_it() {
 //= test CL-19
 #[test]
 fn non_holder_sends_from_service_address_without_claiming_it() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
+    let Some((env, nodes)) = TestEnv::with_nodes(NODES, Mode::Announce) else { return };
     nodes[0].hold();
     for ip in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
@@ -75,8 +73,7 @@ fn non_holder_sends_from_service_address_without_claiming_it() {
 /// A process that lost the address while paused does not answer the requests that queued meanwhile.
 #[test]
 fn deposed_holder_ignores_queued_requests() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes: Vec<Node> = (0..2).map(|at| Node::start(&env, at, Mode::Announce)).collect();
+    let Some((env, nodes)) = TestEnv::with_nodes(2, Mode::Announce) else { return };
     nodes[0].hold();
     nodes[1].hold();
     for ip in SERVICE {

@@ -4,12 +4,11 @@ use std::net::{SocketAddr, UdpSocket};
 
 use node_steering::Mode;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, run};
+use crate::nodes::{CLIENT, Capture, NODES, SERVICE, TestEnv};
 
 #[test]
 fn every_node_accepts_routed_packets_and_none_claims_the_address() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::External)).collect();
+    let Some((env, nodes)) = TestEnv::with_nodes(NODES, Mode::External) else { return };
     let capture = Capture::start(env.client.name());
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         assert!(!env.reaches(service), "{service} on the link");
@@ -18,11 +17,8 @@ fn every_node_accepts_routed_packets_and_none_claims_the_address() {
         for (at, node) in nodes.iter().enumerate() {
             let socket = node.call(move |_| UdpSocket::bind(local).unwrap());
             socket.set_read_timeout(sender.read_timeout().unwrap()).unwrap();
-            run(&format!(
-                "ip -n {} route replace {service} via {}",
-                env.client.name(),
-                env.node_address(at, local.is_ipv6())
-            ));
+            let via = env.node_address(at, local.is_ipv6());
+            env.client.ip(&format!("route replace {service} via {via}")).unwrap();
             sender.send_to(b"sprayed", local).unwrap();
             let mut octets = [0; 10];
             let (len, from) = socket.recv_from(&mut octets).unwrap();

@@ -37,8 +37,7 @@ struct Fixture {
 
 impl Fixture {
     fn build(expiry: Duration) -> Option<Fixture> {
-        let env = TestEnv::build()?;
-        let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
+        let (env, nodes) = TestEnv::with_nodes(NODES, Mode::Announce)?;
         let forwarders = nodes.iter().map(|node| {
             node.call(move |inner| {
                 let networks = ["10.96.0.0/12", "fd00:99::/32"].map(|text| network(text).unwrap());
@@ -110,8 +109,8 @@ impl Fixture {
     }
 
     /// Sends a frame, and returns the one node whose sockets or TUN receive it.
-    fn arrival(&self, frame: Vec<u8>) -> usize {
-        self.send(frame);
+    fn arrival(&self, to: &str, protocol: u8, body: &[u8]) -> usize {
+        self.send(self.frame(to, protocol, body));
         self.receiver()
     }
 
@@ -137,7 +136,7 @@ impl Fixture {
     }
 
     fn inner_arrival(&self, to: &str) -> usize {
-        self.arrival(self.frame(to, UDP, &udp(9, PAYLOAD)))
+        self.arrival(to, UDP, &udp(9, PAYLOAD))
     }
 
     fn set_sas(&mut self, sas: &[(u8, &[&str])]) {
@@ -180,12 +179,8 @@ fn esp_follows_its_segment_and_all_else_stays() {
     for ip in SERVICE {
         for segment in [0, 1, 2, 254, 255] {
             let owner = usize::from(segment) % NODES;
-            assert_eq!(fixture.arrival(fixture.frame(ip, ESP, &esp(segment))), owner, "{ip} {segment}");
-            assert_eq!(
-                fixture.arrival(fixture.frame(ip, UDP, &udp(4_500, &esp(segment)))),
-                owner,
-                "{ip} {segment}"
-            );
+            assert_eq!(fixture.arrival(ip, ESP, &esp(segment)), owner, "{ip} {segment}");
+            assert_eq!(fixture.arrival(ip, UDP, &udp(4_500, &esp(segment))), owner, "{ip} {segment}");
         }
     }
     assert_eq!(fixture.forwarders[0].take_count(Ingress::Outside).unwrap().packets, 12);
@@ -193,14 +188,10 @@ fn esp_follows_its_segment_and_all_else_stays() {
     // Node 1 does not serve what it now gets, but takes a frame from a member up the stack.
     fixture.set_owners(0, |_| 1);
     for ip in SERVICE {
-        assert_eq!(fixture.arrival(fixture.frame(ip, ESP, &esp(2))), 1, "forwarded only once");
+        assert_eq!(fixture.arrival(ip, ESP, &esp(2)), 1, "forwarded only once");
         let ike = udp(4_500, &[&[0; 4], PAYLOAD].concat());
-        assert_eq!(fixture.arrival(fixture.frame(ip, UDP, &ike)), 0, "IKE");
-        assert_eq!(
-            fixture.arrival(fixture.frame(ip, UDP, &udp(4_500, &[0xff]))),
-            0,
-            "a keepalive in a padded frame"
-        );
+        assert_eq!(fixture.arrival(ip, UDP, &ike), 0, "IKE");
+        assert_eq!(fixture.arrival(ip, UDP, &udp(4_500, &[0xff])), 0, "a keepalive in a padded frame");
 
         fixture.nodes[0].hold();
         let to = SocketAddr::new(ip.parse().unwrap(), 4_500);
@@ -211,7 +202,7 @@ fn esp_follows_its_segment_and_all_else_stays() {
     tagged.splice(12..12, [0x81, 0x00, 0, 7]);
     fixture.send(tagged);
     fixture.send(fixture.frame(&fixture.env.node_address(0, false), ESP, &esp(1)));
-    assert_eq!(fixture.arrival(fixture.frame(SERVICE[0], ESP, &esp(1))), 1);
+    assert_eq!(fixture.arrival(SERVICE[0], ESP, &esp(1)), 1);
     let count = fixture.forwarders[0].take_count(Ingress::Outside).unwrap();
     assert_eq!(count.packets, 3, "neither another VLAN's frame nor ESP to another address");
 }
@@ -271,7 +262,7 @@ fn inner_packets_follow_the_longest_prefix_if_routed_into_the_tun() {
 #[test]
 fn forwarding_expires_without_a_refresh() {
     let Some(fixture) = Fixture::build(Duration::from_millis(500)) else { return };
-    let arrival = || fixture.arrival(fixture.frame(SERVICE[0], ESP, &esp(1)));
+    let arrival = || fixture.arrival(SERVICE[0], ESP, &esp(1));
     for _ in 0..2 {
         fixture.env.wait_until(TIMEOUT, || fixture.forwarders[0].refresh().is_ok() && arrival() == 1);
         fixture.env.wait_until(TIMEOUT, || arrival() == 0);

@@ -10,7 +10,7 @@
 
 use std::io::Read;
 use std::net::{IpAddr, UdpSocket};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -44,10 +44,6 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn start(env: &TestEnv, at: usize, mode: Mode) -> Node {
-        Node::try_start(env, at, mode).unwrap()
-    }
-
     pub fn try_start(env: &TestEnv, at: usize, mode: Mode) -> Result<Node, String> {
         let namespace = env.nodes[at].name().to_owned();
         let (jobs, queue) = mpsc::channel::<Job>();
@@ -136,6 +132,13 @@ impl TestEnv {
             env.attach(&format!("node{at}"), node, "out0", [&v4, &v6]);
         }
         Some(env)
+    }
+
+    /// Builds the network and starts `count` of its nodes.
+    pub fn with_nodes(count: usize, mode: Mode) -> Option<(TestEnv, Vec<Node>)> {
+        let env = TestEnv::build()?;
+        let nodes = (0..count).map(|at| Node::try_start(&env, at, mode).unwrap()).collect();
+        Some((env, nodes))
     }
 
     fn attach(&self, port: &str, machine: &Netns, device: &str, addresses: [&str; 2]) {
@@ -249,8 +252,15 @@ fn claim(line: &str) -> Option<(String, String)> {
     Some((clean(ip?), mac))
 }
 
-fn config(mode: Mode) -> Config {
-    let service = |ip: &str, prefix| ServiceAddress { ip: ip.parse().unwrap(), prefix };
+pub fn service(ip: &str, prefix: u8) -> ServiceAddress {
+    ServiceAddress { ip: ip.parse().unwrap(), prefix }
+}
+
+pub fn network(text: &str) -> ipsec::policy::Network {
+    node_config::networks::network(text).unwrap()
+}
+
+pub fn config(mode: Mode) -> Config {
     Config {
         tun: TUN.into(),
         mtu: 1_400,
@@ -292,8 +302,12 @@ pub fn succeeds(line: &str) -> bool {
 }
 
 pub fn run(line: &str) -> String {
-    let mut words = line.split_whitespace();
-    let done = Command::new(words.next().unwrap()).args(words).output().unwrap();
+    let done = output(line);
     assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8(done.stdout).unwrap()
+}
+
+pub fn output(line: &str) -> Output {
+    let mut words = line.split_whitespace();
+    Command::new(words.next().unwrap()).args(words).output().unwrap()
 }

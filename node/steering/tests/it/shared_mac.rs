@@ -6,12 +6,12 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use ipsec::policy::{Network, Selector};
+use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
-use node_io::{EspSocket, InnerBatch, Inside, KeptSegments, Outside, RecvBatch};
+use node_io::{InnerBatch, Inside, KeptSegments, Outside, RecvBatch, open_esp};
 use node_steering::Mode;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, run, succeeds};
+use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, network, run};
 
 const SHARED: [&str; 2] = ["01:00:5e:40:02:01", "33:33:40:00:00:01"];
 
@@ -21,13 +21,13 @@ fn owned(at: usize) -> impl Iterator<Item = Segment> {
 }
 
 /// Starts all nodes, each answering for the shared address and owning its segments.
-fn start_shared_nodes(env: &TestEnv) -> Vec<Node> {
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(env, at, Mode::SharedMac)).collect();
+fn start_shared_nodes() -> Option<(TestEnv, Vec<Node>)> {
+    let (env, nodes) = TestEnv::with_nodes(NODES, Mode::SharedMac)?;
     for (at, node) in nodes.iter().enumerate() {
         node.share();
         set_owned(node, owned(at).collect());
     }
-    nodes
+    Some((env, nodes))
 }
 
 fn set_owned(node: &Node, segments: BTreeSet<Segment>) {
@@ -36,8 +36,7 @@ fn set_owned(node: &Node, segments: BTreeSet<Segment>) {
 
 #[test]
 fn nodes_share_one_mac_and_only_one_answers_ping() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes = start_shared_nodes(&env);
+    let Some((env, nodes)) = start_shared_nodes() else { return };
     let capture = Capture::start(env.client.name());
     for (ip, mac) in SERVICE.into_iter().zip(SHARED) {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
@@ -72,8 +71,7 @@ fn nodes_share_one_mac_and_only_one_answers_ping() {
 /// Each datagram reaches one node: the owner of its segment.
 #[test]
 fn udp_sockets_receive_only_owned_segments() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes = start_shared_nodes(&env);
+    let Some((env, nodes)) = start_shared_nodes() else { return };
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let service: IpAddr = service.parse().unwrap();
@@ -116,8 +114,7 @@ fn udp_sockets_receive_only_owned_segments() {
 
 #[test]
 fn raw_esp_sockets_receive_only_owned_segments() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes = start_shared_nodes(&env);
+    let Some((env, nodes)) = start_shared_nodes() else { return };
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let (service, client): (IpAddr, IpAddr) = (service.parse().unwrap(), client.parse().unwrap());
@@ -126,14 +123,14 @@ fn raw_esp_sockets_receive_only_owned_segments() {
             .enumerate()
             .map(|(at, node)| {
                 node.call(move |_| {
-                    let mut socket = EspSocket::open(service).unwrap();
+                    let mut socket = open_esp(service).unwrap();
                     socket.set_filter(&KeptSegments::of(owned(at)), false).unwrap();
                     socket
                 })
             })
             .collect();
         env.at_client(move || {
-            let mut socket = EspSocket::open(client).unwrap();
+            let mut socket = open_esp(client).unwrap();
             let mut batch = node_io::SendBatch::new();
             let route = node_io::Route { peer: SocketAddr::new(service, 0), tos: 0 };
             (0..=255).for_each(|number| assert!(batch.push(route, &esp(number))));
@@ -150,15 +147,9 @@ fn raw_esp_sockets_receive_only_owned_segments() {
 /// Here the client acts as the protected network, routing packets for tunnels via the service address.
 #[test]
 fn inner_packet_enters_only_its_owners_tun() {
-    let Some(env) = TestEnv::build() else { return };
-    let mut nodes = start_shared_nodes(&env);
+    let Some((env, mut nodes)) = start_shared_nodes() else { return };
     let networks = ["10.99.0.0/16", "10.98.0.0/16", "2001:db8:99::/64"];
-    let host = |ip: &str| {
-        Selector::network(Network {
-            address: ip.parse().unwrap(),
-            prefix: if ip.contains(':') { 128 } else { 32 },
-        })
-    };
+    let host = |ip: &str| Selector::host(ip.parse().unwrap());
     let spi = |segment: u8| Spi(u64::from(segment) << 56 | 5);
     // A site, a subnet of it behind another peer, and clients with one address each, one of them inside the site.
     let reach = vec![
@@ -286,16 +277,10 @@ fn ike(spi_i: [u8; 8], spi_r: [u8; 8], flags: u8) -> Vec<u8> {
     [&spi_i[..], &spi_r, &[33, 0x20, 34, flags], &[0; 12]].concat()
 }
 
-fn network(text: &str) -> Network {
-    let (address, prefix) = text.split_once('/').unwrap();
-    Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() }
-}
-
 /// A snooping bridge with a querier passes ARP but drops the clients' packets. Every node detects this.
 #[test]
 fn bridge_dropping_multicast_frames_is_detected() {
-    let Some(env) = TestEnv::build() else { return };
-    let nodes = start_shared_nodes(&env);
+    let Some((env, nodes)) = start_shared_nodes() else { return };
     let failures = |node: &Node| node.call(|inner| inner.steering.reception_failures());
     std::thread::sleep(Duration::from_secs(6));
     assert!(nodes.iter().all(|node| failures(node).is_empty()), "default bridge settings");
@@ -303,7 +288,7 @@ fn bridge_dropping_multicast_frames_is_detected() {
         "mcast_snooping 1 mcast_querier 1 mcast_query_response_interval 1 mcast_query_interval 1",
     );
     env.wait_until(Duration::from_secs(30), || nodes.iter().all(|node| failures(node).len() == 2));
-    let warning = failures(&nodes[0]).remove(0).text;
+    let warning = failures(&nodes[0]).remove(0);
     assert!(
         warning.contains("on out0") && warning.contains(SHARED[0]) && warning.contains("mcast_snooping 0"),
         "{warning}"
@@ -316,8 +301,7 @@ fn bridge_dropping_multicast_frames_is_detected() {
 /// Every node's kernel sees packets to closed ports, and none may reject them on behalf of the cluster.
 #[test]
 fn closed_ports_send_no_rejection() {
-    let Some(env) = TestEnv::build() else { return };
-    let _nodes = start_shared_nodes(&env);
+    let Some((env, _nodes)) = start_shared_nodes() else { return };
     for service in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let closed = SocketAddr::new(service.parse().unwrap(), 9_999);
@@ -337,10 +321,7 @@ fn closed_ports_send_no_rejection() {
 #[test]
 fn drop_unicast_in_l2_multicast_is_reported() {
     let Some(env) = TestEnv::build() else { return };
-    let node = env.nodes[0].name();
-    assert!(succeeds(&format!(
-        "ip netns exec {node} sysctl -qw net.ipv4.conf.out0.drop_unicast_in_l2_multicast=1"
-    )));
+    env.nodes[0].sysctl("net.ipv4.conf.out0.drop_unicast_in_l2_multicast", "1").unwrap();
     let error = Node::try_start(&env, 0, Mode::SharedMac).err().unwrap();
     assert!(error.contains("drop_unicast_in_l2_multicast = 1"), "{error}");
 }

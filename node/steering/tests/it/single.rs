@@ -11,25 +11,23 @@
 //! message and passes.
 
 use std::net::IpAddr;
-use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use ipsec::policy::{Dialect, Network};
+use ipsec::policy::Dialect;
 use ipsec::types::Segment;
 use node_config::{GatewaySource, compile};
 use node_io::netlink::{Netlink, ROUTE_PROTOCOL, Via};
 use node_io::{InnerBatch, Inside, TunDevice, TunOptions};
-use node_steering::{
-    Config, Entitled, Mode, Probe, RouteManager, RoutePlan, ServiceAddress, Side, Steering, SteeringError,
-};
+use node_steering::{Config, Entitled, Mode, Probe, RouteManager, RoutePlan, Side, Steering, SteeringError};
 use testbed_support::eventually;
 use testbed_support::netns::{Netns, add_veth};
 use testbed_support::outcome::Context;
 
 use crate::nodes::{
-    CLIENT, SERVICE, TUN, add_addresses, first_namespace, flush_neighbours, run, succeeds, word_after,
+    CLIENT, SERVICE, TUN, add_addresses, first_namespace, flush_neighbours, network, output, run, service,
+    succeeds, word_after,
 };
 
 #[test]
@@ -428,30 +426,9 @@ fn always() -> Entitled {
 }
 
 fn config() -> Config {
-    Config {
-        tun: TUN.into(),
-        mtu: 1_400,
-        cluster_addresses: Vec::new(),
-        outside: Side {
-            device: "out0".into(),
-            addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],
-            mode: Mode::Announce,
-        },
-        inside: Side {
-            device: "in0".into(),
-            addresses: vec![service("10.10.0.1", 24), service("2001:db8:2::1", 64)],
-            mode: Mode::Announce,
-        },
-    }
-}
-
-fn service(ip: &str, prefix: u8) -> ServiceAddress {
-    ServiceAddress { ip: ip.parse().unwrap(), prefix }
-}
-
-fn network(text: &str) -> Network {
-    let (address, prefix) = text.split_once('/').unwrap();
-    Network { address: address.parse::<IpAddr>().unwrap(), prefix: prefix.parse().unwrap() }
+    let addresses = vec![service("10.10.0.1", 24), service("2001:db8:2::1", 64)];
+    let inside = Side { device: "in0".into(), addresses, mode: Mode::Announce };
+    Config { inside, ..crate::nodes::config(Mode::Announce) }
 }
 
 /// Opens a TUN device that disappears on drop, as the node's does when its process exits.
@@ -488,9 +465,4 @@ async fn in_background(line: String) -> bool {
 
 fn text(line: &str) -> String {
     String::from_utf8(output(line).stdout).unwrap()
-}
-
-fn output(line: &str) -> Output {
-    let mut words = line.split_whitespace();
-    Command::new(words.next().unwrap()).args(words).output().unwrap()
 }
