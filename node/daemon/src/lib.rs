@@ -30,15 +30,15 @@ pub mod daemon;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/entry.rs"]
 pub mod entry;
-pub mod failover;
+mod failover;
 #[cfg(test)]
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
-pub mod history;
-pub mod proto;
-pub mod radius;
-pub mod revocation;
-pub mod runtime;
+mod history;
+mod proto;
+mod radius;
+mod revocation;
+mod runtime;
 pub mod segment;
 #[cfg(test)]
 mod test_support;

@@ -194,24 +194,22 @@ fn name(cluster: &Cluster, node: NodeId) -> String {
 mod tests {
     use super::*;
     use crate::cluster::rpc::Method;
-    use crate::cluster::rpc::tests::TestNetwork;
     use crate::segment::migration::tests::join;
-    use crate::test_support::{end, member_with, until};
+    use crate::test_support::TestMember;
 
     /// A hung node must not delay another node's stop or `leave` by `APPLY_TIMEOUT`.
     #[tokio::test(flavor = "multi_thread")]
     async fn drain_skips_unresponsive_nodes() {
-        let (dir, network) = (tempfile::tempdir().unwrap(), TestNetwork::default());
-        let (ctx, routes, stop) = member_with(dir.path(), network.connect(NodeId(1))).await;
-        until(|| routes.get(ipsec::types::Segment(0)).is_some()).await;
-        routes.set_holds_addresses(true);
-        let other = join(&ctx.cluster).await;
-        network
+        let member = TestMember::serving().await;
+        member.mailboxes.set_holds_addresses(true);
+        let other = join(&member.cluster).await;
+        member
+            .network
             .connect(other)
             .register(Method::Stats, |_, _: StatsRequest| std::future::pending::<NodeStats>());
         let started = Instant::now();
-        until_drained(&ctx.cluster, &ctx.rpc, other).await;
+        until_drained(&member.cluster, &member.rpc, other).await;
         assert!(started.elapsed() < APPLY_TIMEOUT, "{:?}", started.elapsed());
-        end(&ctx, &stop).await;
+        member.end().await;
     }
 }

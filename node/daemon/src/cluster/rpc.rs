@@ -72,36 +72,17 @@ pub enum Method {
 /// One more than the highest method number that can be registered.
 const METHOD_SLOTS: usize = 32;
 
+/// The encoded response to a request, once it arrives.
+pub type PendingResponse<'a> = BoxFuture<'a, Result<Vec<u8>, LinkError>>;
+
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {
-    fn send(
-        &self,
-        to: NodeId,
-        request: Vec<u8>,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>>;
+    fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_>;
 }
 
 impl RpcTransport for TlsLinks {
-    fn send(
-        &self,
-        to: NodeId,
-        request: Vec<u8>,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
+    fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_> {
         Box::pin(self.rpc(to, request, timeout))
-    }
-}
-
-/// The transport of a node without links: every peer is unreachable.
-#[cfg(test)]
-#[derive(Clone, Copy, Debug)]
-pub struct NoTransport;
-
-#[cfg(test)]
-impl RpcTransport for NoTransport {
-    fn send(&self, to: NodeId, _: Vec<u8>, _: Duration) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
-        Box::pin(async move { Err(LinkError::Unreachable(format!("there is no link to node {to}"))) })
     }
 }
 
@@ -205,7 +186,7 @@ impl fmt::Debug for Rpc {
 #[cfg(test)]
 pub mod tests {
     use std::collections::HashMap;
-    use std::sync::{Mutex, PoisonError};
+    use std::sync::Mutex;
 
     use super::*;
 
@@ -223,27 +204,18 @@ pub mod tests {
         pub fn connect(&self, me: NodeId) -> Rpc {
             let rpc = Rpc::new(Arc::new(TestTransport { network: self.clone(), me }));
             rpc.set_node_id(me);
-            self.lock().insert(me, rpc.handler());
+            self.0.lock().unwrap().insert(me, rpc.handler());
             rpc
         }
 
         pub fn disconnect(&self, node: NodeId) {
-            self.lock().remove(&node);
-        }
-
-        fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<NodeId, PeerRpcHandler>> {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)
+            self.0.lock().unwrap().remove(&node);
         }
     }
 
     impl RpcTransport for TestTransport {
-        fn send(
-            &self,
-            to: NodeId,
-            request: Vec<u8>,
-            timeout: Duration,
-        ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
-            let handler = self.network.lock().get(&to).cloned();
+        fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_> {
+            let handler = self.network.0.lock().unwrap().get(&to).cloned();
             let me = self.me;
             Box::pin(async move {
                 let handler = handler.ok_or_else(|| LinkError::Unreachable("cut".into()))?;

@@ -117,7 +117,7 @@ pub async fn gather_from(
 ///
 /// A call whose connection fails is repeated once, so that a switch to another path does not make a node look down.
 pub async fn call_all<A: Message + Default + 'static>(
-    nodes: impl Iterator<Item = NodeId>,
+    nodes: impl IntoIterator<Item = NodeId>,
     rpc: &Rpc,
     method: Method,
     request: impl Message + Copy + 'static,
@@ -145,7 +145,7 @@ pub async fn call_all<A: Message + Default + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
+    use crate::test_support::assert_golden;
 
     impl NodeStats {
         pub(crate) fn with_role(role: Role) -> NodeStats {
@@ -175,8 +175,7 @@ mod tests {
     #[test]
     fn golden_figures() {
         let wanted = StatsRequest { applied: 300, digest: true, children: true, ..StatsRequest::default() };
-        let old = golden::same("asks/figures-wanted.v1.bin", &wanted.encode_to_vec());
-        assert_eq!(StatsRequest::decode(&old[..]), Ok(wanted));
+        assert_golden("asks/figures-wanted.v1.bin", wanted);
         let child = ChildCounters {
             spi_in: 0x0700_0001,
             packets_in: 1,
@@ -199,7 +198,6 @@ mod tests {
             isolated: true,
             ..NodeStats::default()
         };
-        let old = golden::same("asks/figures.v1.bin", &figures.encode_to_vec());
-        assert_eq!(NodeStats::decode(&old[..]), Ok(figures));
+        assert_golden("asks/figures.v1.bin", figures);
     }
 }

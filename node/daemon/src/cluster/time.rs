@@ -43,6 +43,11 @@ impl ClusterClock {
         Millis(SystemClock.now().0.saturating_add_signed(offset))
     }
 
+    /// Returns `utc` in seconds, the unit of certificates and CRLs.
+    pub fn utc_s(&self) -> i64 {
+        i64::try_from(self.utc().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
     /// Returns `None` until the offset is known.
     pub fn offset(&self) -> Option<Offset> {
         Some(self.0.load(Relaxed)).filter(|offset| *offset != UNKNOWN)

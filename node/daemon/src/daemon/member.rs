@@ -90,16 +90,8 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     failover::start(node, &ctx, incarnation, port)
         .await
         .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
-    let (requests, request_rx) = Mailbox::new("supervisor", supervisor::REQUEST_QUEUE_LEN);
-    let moves = Migrator::new(
-        cluster.clone(),
-        ctx.rpc.clone(),
-        ctx.worker.clone(),
-        requests,
-        ctx.migration_store.clone(),
-        node.filter.clone(),
-        clock.clone(),
-    );
+    let (requests, request_rx) = Mailbox::new(supervisor::REQUEST_QUEUE_LEN);
+    let moves = Migrator::new(&ctx, requests, node.filter.clone());
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);

@@ -16,7 +16,7 @@ mod member;
 pub mod node;
 pub mod restore;
 mod startup;
-pub mod tasks;
+mod tasks;
 mod witness;
 
 use std::net::IpAddr;

@@ -7,14 +7,14 @@ use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 use node_api::error::{StartError, UserError};
 use node_config::{self as config, Interfaces, NodeConfig};
 use node_datapath::{self as datapath, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
-use node_io::{EspSocket, OpenError, Steering, TunDevice, TunOptions, UdpSocket};
+use node_io::{OpenError, Steering, TunDevice, TunOptions, UdpSocket, open_esp};
 use node_steering as steering;
 use raft::transport::TlsLinks;
 
 use crate::cluster::mesh;
 use crate::runtime::RaftRuntime;
 
-/// Time to wait for the kernel to release a killed predecessor's device and sockets, retrying at `RETRY_INTERVAL`.
+/// Time to wait for the kernel to release a killed predecessor's device and sockets, retrying at `POLL_INTERVAL`.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -22,9 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Starts the datapath, retrying while the previous process's resources are in use. The kernel releases its TUN device
 /// and sockets a few milliseconds after `kill -9` returns, and a supervisor may restart the daemon sooner.
 pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
+    retry_while_in_use(async || open_datapath(config)).await
+}
+
+async fn retry_while_in_use<T>(open: impl AsyncFn() -> Result<T, StartError>) -> Result<T, StartError> {
     let deadline = tokio::time::Instant::now() + PREDECESSOR_TIMEOUT;
     loop {
-        match open_datapath(config) {
+        match open().await {
             Err(error) if error.is_in_use() && tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -60,14 +64,13 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
         }
         let local = SocketAddr::new(address.ip, 0);
         for worker in &mut workers {
-            let socket =
-                EspSocket::open(address.ip).map_err(|OpenError { source, .. }| match source.kind() {
-                    std::io::ErrorKind::PermissionDenied => StartError::NoCapability {
-                        capability: "CAP_NET_RAW",
-                        what_for: "receiving IP protocol 50 (ESP)".into(),
-                    },
-                    _ => StartError::bind(local, "esp", source),
-                })?;
+            let socket = open_esp(address.ip).map_err(|OpenError { source, .. }| match source.kind() {
+                std::io::ErrorKind::PermissionDenied => StartError::NoCapability {
+                    capability: "CAP_NET_RAW",
+                    what_for: "receiving IP protocol 50 (ESP)".into(),
+                },
+                _ => StartError::bind(local, "esp", source),
+            })?;
             worker.ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
         }
     }
@@ -85,26 +88,15 @@ pub(super) async fn listen(
     config: &NodeConfig,
     raft: &RaftRuntime,
 ) -> Result<(TlsLinks, mesh::MeshPort), StartError> {
-    let deadline = tokio::time::Instant::now() + PREDECESSOR_TIMEOUT;
-    loop {
+    let bind = async || {
         let (advertise, timing) = (config.advertise.clone(), config.timing.raft);
-        let bound = async {
-            let links =
-                async move { TlsLinks::bind_all(advertise.first(), advertise.further(), &timing).await };
-            let links = raft
-                .run(links)
-                .await
-                .map_err(|(address, source)| StartError::bind(address, "tcp", source))?;
-            links.announce();
-            Ok::<_, StartError>((links, open_port(config)?))
-        };
-        match bound.await {
-            Err(error) if error.is_in_use() && tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            bound => return bound,
-        }
-    }
+        let links = async move { TlsLinks::bind_all(advertise.first(), advertise.further(), &timing).await };
+        let links =
+            raft.run(links).await.map_err(|(address, source)| StartError::bind(address, "tcp", source))?;
+        links.announce();
+        Ok((links, open_port(config)?))
+    };
+    retry_while_in_use(bind).await
 }
 
 pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartError> {
@@ -122,16 +114,8 @@ pub fn steering_config(config: &NodeConfig) -> Option<steering::Config> {
     let Interfaces { outside, inside, tun } = config.interfaces.as_ref()?;
     let side = |link: &node_config::Link| steering::Side {
         device: link.device.clone(),
-        addresses: link
-            .addresses
-            .iter()
-            .map(|address| steering::ServiceAddress { ip: address.ip, prefix: address.prefix })
-            .collect(),
-        mode: match link.steering {
-            config::Steering::Announce => steering::Mode::Announce,
-            config::Steering::SharedMac => steering::Mode::SharedMac,
-            config::Steering::External => steering::Mode::External,
-        },
+        addresses: link.addresses.clone(),
+        mode: link.steering,
     };
     Some(steering::Config {
         tun: tun.clone(),

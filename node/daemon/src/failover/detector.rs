@@ -23,7 +23,7 @@ use raft::state::NodeId;
 
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Detector {
     suspect_ms: u64,
     /// Maximum expected interval between calls of `poll`.
@@ -66,14 +66,7 @@ pub struct PeerReport {
 
 impl Detector {
     pub fn new(suspect_ms: u64, poll_interval_ms: u64) -> Detector {
-        Detector {
-            suspect_ms,
-            poll_interval_ms,
-            nodes: BTreeMap::new(),
-            polled_at: None,
-            awake_since: Millis(0),
-            false_suspicions: 0,
-        }
+        Detector { suspect_ms, poll_interval_ms, ..Detector::default() }
     }
 
     /// Sets the monitored peers. A new peer has `suspect_ms` to send its first datagram.

@@ -48,16 +48,6 @@ pub enum ProbeStatus {
     Fenced,
 }
 
-impl ProbeStatus {
-    pub const ALL: [ProbeStatus; 5] = [
-        ProbeStatus::Acknowledged,
-        ProbeStatus::Starting,
-        ProbeStatus::NotRunning,
-        ProbeStatus::Behind,
-        ProbeStatus::Fenced,
-    ];
-}
-
 /// The process to fence, and its fence generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceTarget {
@@ -148,6 +138,7 @@ impl FenceTable {
     }
 
     /// Returns whether a grant for `target` is in force.
+    #[cfg(test)]
     pub fn is_fenced(&self, target: FenceTarget) -> bool {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries
@@ -158,10 +149,10 @@ impl FenceTable {
 
 #[cfg(test)]
 mod tests {
-    use raft::state::{Assign, Cause, Command, Effect, State, Unfence};
+    use raft::state::{Cause, Command, Effect, State, Unfence};
 
     use super::*;
-    use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
+    use crate::test_support::commands::{applicant, apply, assign, create_cluster, create_token, incarnate};
 
     const ME: NodeId = NodeId(1);
     const OUR_RUN: Incarnation = Incarnation(0xa1);
@@ -170,13 +161,12 @@ mod tests {
     /// The state of a cluster with two running nodes.
     struct TestCluster {
         state: State,
-        index: u64,
         peer: NodeId,
     }
 
     impl TestCluster {
         fn new() -> TestCluster {
-            let mut cluster = TestCluster { state: State::default(), index: 1, peer: ME };
+            let mut cluster = TestCluster { state: State::default(), peer: ME };
             cluster.apply(create_cluster());
             cluster.start(ME, OUR_RUN);
             cluster.apply(create_token());
@@ -189,8 +179,7 @@ mod tests {
         }
 
         fn apply(&mut self, command: Command) -> Effect {
-            self.index += 1;
-            self.state.apply(self.index, &command).result.unwrap()
+            apply(&mut self.state, command)
         }
 
         fn start(&mut self, node: NodeId, incarnation: Incarnation) {
@@ -198,15 +187,16 @@ mod tests {
             self.apply(incarnate(node, expected, incarnation));
         }
 
-        fn assign(&mut self, to: NodeId, incarnation: Incarnation) {
-            let segment = ipsec::types::Segment(7);
-            let segments = vec![(segment, self.state.segment(segment).epoch)];
-            let (standby, cause, at, takeover) = (None, Cause::Moved, Millis(3), None);
-            self.apply(Command::Assign(Assign { segments, to, incarnation, standby, cause, at, takeover }));
+        fn assign(&mut self, to: NodeId) {
+            self.apply(assign(&self.state, ipsec::types::Segment(7), to, Cause::Moved, Millis(3)));
         }
 
         fn view(&self) -> VoterView<'_> {
             VoterView { members: self.state.members(), voters_at: entry(5) }
+        }
+
+        fn probe(&self, table: &FenceTable, claim: ProbeClaim, at: u64) -> ProbeStatus {
+            table.acknowledge(self.peer, claim, self.view(), Millis(at))
         }
 
         fn target(&self) -> FenceTarget {
@@ -214,7 +204,7 @@ mod tests {
         }
 
         fn claim(&self) -> ProbeClaim {
-            ProbeClaim { incarnation: THEIR_RUN, applied: self.index, voters_at: entry(5) }
+            ProbeClaim { incarnation: THEIR_RUN, applied: self.state.applied(), voters_at: entry(5) }
         }
     }
 
@@ -229,9 +219,9 @@ mod tests {
     #[test]
     fn only_current_claims_are_acknowledged() {
         let mut cluster = TestCluster::new();
-        cluster.assign(cluster.peer, THEIR_RUN);
-        cluster.assign(ME, OUR_RUN);
-        let taken_at = cluster.index;
+        cluster.assign(cluster.peer);
+        cluster.assign(ME);
+        let taken_at = cluster.state.applied();
         let claim = cluster.claim();
         for (claim, status) in [
             (claim, ProbeStatus::Acknowledged),
@@ -243,11 +233,7 @@ mod tests {
             // An entry from a deposed leader that no other node has.
             (ProbeClaim { voters_at: VotersAt { term: 2, ..entry(6) }, ..claim }, ProbeStatus::Behind),
         ] {
-            assert_eq!(
-                new_table().acknowledge(cluster.peer, claim, cluster.view(), Millis(1)),
-                status,
-                "{claim:?}"
-            );
+            assert_eq!(cluster.probe(&new_table(), claim, 1), status, "{claim:?}");
         }
         assert_eq!(
             new_table().acknowledge(NodeId(99), claim, cluster.view(), Millis(1)),
@@ -255,7 +241,7 @@ mod tests {
         );
         // This voter's own incarnation is not applied yet.
         let young = FenceTable::new(ME, Incarnation(0xa2), Millis(1));
-        assert_eq!(young.acknowledge(cluster.peer, claim, cluster.view(), Millis(1)), ProbeStatus::Starting);
+        assert_eq!(cluster.probe(&young, claim, 1), ProbeStatus::Starting);
         assert_eq!(young.fence(cluster.target(), cluster.view(), Millis(2)), None);
     }
 
@@ -263,7 +249,7 @@ mod tests {
     fn grant_reports_last_acknowledgement_and_blocks_further_ones() {
         let cluster = TestCluster::new();
         let table = new_table();
-        let probe = |at| table.acknowledge(cluster.peer, cluster.claim(), cluster.view(), Millis(at));
+        let probe = |at| cluster.probe(&table, cluster.claim(), at);
         assert_eq!(probe(1_040), ProbeStatus::Acknowledged);
         assert_eq!(probe(1_060), ProbeStatus::Acknowledged);
         let grant = table.fence(cluster.target(), cluster.view(), Millis(1_075)).unwrap();
@@ -284,18 +270,15 @@ mod tests {
 
     #[test]
     fn grant_ends_on_unfence_or_restart_but_not_takeover() {
-        let probe = |table: &FenceTable, cluster: &TestCluster, claim| {
-            table.acknowledge(cluster.peer, claim, cluster.view(), Millis(2_000))
-        };
         let mut cluster = TestCluster::new();
-        cluster.assign(cluster.peer, THEIR_RUN);
+        cluster.assign(cluster.peer);
         let table = new_table();
         table.fence(cluster.target(), cluster.view(), Millis(1_100)).unwrap();
-        cluster.assign(ME, OUR_RUN);
-        assert_eq!(probe(&table, &cluster, cluster.claim()), ProbeStatus::Fenced);
+        cluster.assign(ME);
+        assert_eq!(cluster.probe(&table, cluster.claim(), 2_000), ProbeStatus::Fenced);
         let unfence = Command::Unfence(Unfence { node: cluster.peer, fence_generation: 0 });
         cluster.apply(unfence);
-        assert_eq!(probe(&table, &cluster, cluster.claim()), ProbeStatus::Acknowledged);
+        assert_eq!(cluster.probe(&table, cluster.claim(), 2_000), ProbeStatus::Acknowledged);
         assert_eq!(table.fence(cluster.target(), cluster.view(), Millis(2_100)), None, "outdated generation");
 
         let target = FenceTarget { generation: 1, ..cluster.target() };
@@ -303,7 +286,7 @@ mod tests {
         let next = Incarnation(0xb2);
         cluster.start(cluster.peer, next);
         let claim = ProbeClaim { incarnation: next, ..cluster.claim() };
-        assert_eq!(probe(&table, &cluster, claim), ProbeStatus::Acknowledged);
+        assert_eq!(cluster.probe(&table, claim, 2_000), ProbeStatus::Acknowledged);
         assert_eq!(table.fence(target, cluster.view(), Millis(2_300)), None, "outdated incarnation");
     }
 

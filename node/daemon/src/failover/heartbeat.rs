@@ -15,7 +15,6 @@
 //! Everything here runs on the mesh thread.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 
 use ipsec::mutants::Mutant;
@@ -91,14 +90,7 @@ pub fn voters(cluster: &Cluster) -> Voters {
 /// The heartbeat state of this process.
 pub struct Heartbeat<G> {
     source: G,
-    me: NodeId,
-    incarnation: Incarnation,
-    lease_ms: u64,
-    lease: Lease,
-    fences: Arc<FenceTable>,
-    monitor: PeerMonitor,
-    /// Called when a lease is acquired or regained.
-    on_lease_regained: Box<dyn Fn() + Send>,
+    parts: HeartbeatParts,
     renewals: Renewals,
     /// All responses, including refusals.
     responses: Renewals,
@@ -144,18 +136,11 @@ const RESTARTS: u8 = 4;
 
 impl<G: ClusterSource> Heartbeat<G> {
     pub fn new(source: G, parts: HeartbeatParts) -> Heartbeat<G> {
-        let HeartbeatParts { me, incarnation, lease_ms, lease, fences, monitor, on_lease_regained } = parts;
         Heartbeat {
             voters: source.voters(),
             required_index: 0,
             source,
-            me,
-            incarnation,
-            lease_ms,
-            lease,
-            fences,
-            monitor,
-            on_lease_regained,
+            parts,
             renewals: Renewals::default(),
             responses: Renewals::default(),
             first_round_at: None,
@@ -167,16 +152,20 @@ impl<G: ClusterSource> Heartbeat<G> {
     }
 
     fn claim(&self, state: &State) -> ProbeClaim {
-        ProbeClaim { incarnation: self.incarnation, applied: state.applied(), voters_at: self.voters.at }
+        ProbeClaim {
+            incarnation: self.parts.incarnation,
+            applied: state.applied(),
+            voters_at: self.voters.at,
+        }
     }
 
     /// Returns whether no majority has responded to the probes of the last lease duration; peers may still receive
     /// them. Like the lease, this counts from the send time, so a node that cannot get a lease is isolated. Refusals
     /// count as responses.
     fn is_isolated(&self, now: Millis) -> bool {
-        let answered = self.responses.since(&self.voters.sets, self.me, Some(now));
+        let answered = self.responses.since(&self.voters.sets, self.parts.me, Some(now));
         let since = answered.max(self.first_round_at).unwrap_or(now);
-        now.since(since) > self.lease_ms
+        now.since(since) > self.parts.lease_ms
     }
 
     /// Extends the lease as far as the acknowledgements allow.
@@ -186,11 +175,11 @@ impl<G: ClusterSource> Heartbeat<G> {
         }
         let state = self.source.state();
         let view = VoterView { members: state.members(), voters_at: self.voters.at };
-        let status = self.fences.acknowledge(self.me, self.claim(&state), view, now);
+        let status = self.parts.fences.acknowledge(self.parts.me, self.claim(&state), view, now);
         let own_ack = (status == ProbeStatus::Acknowledged).then_some(now);
-        let before = self.lease.until();
-        if let Some(since) = self.renewals.since(&self.voters.sets, self.me, own_ack)
-            && self.lease.extend(since.after(self.lease_ms), now)
+        let before = self.parts.lease.until();
+        if let Some(since) = self.renewals.since(&self.voters.sets, self.parts.me, own_ack)
+            && self.parts.lease.extend(since.after(self.parts.lease_ms), now)
         {
             // The first lease of the process is not logged.
             if before > Millis(0) {
@@ -200,13 +189,13 @@ impl<G: ClusterSource> Heartbeat<G> {
                 );
             }
             self.lapse_logged = false;
-            (self.on_lease_regained)();
+            (self.parts.on_lease_regained)();
         }
     }
 
     /// Logs a lease lapse once, while it lasts.
     fn log_lapse(&mut self, now: Millis) {
-        let lapsed = self.lease.until() > Millis(0) && !self.lease.holds(now);
+        let lapsed = self.parts.lease.until() > Millis(0) && !self.parts.lease.holds(now);
         if lapsed && !std::mem::replace(&mut self.lapse_logged, lapsed) {
             tracing::warn!(
                 "lease expired: this node sends and accepts no traffic until a majority of voters responds"
@@ -221,13 +210,13 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.required_index = voters.required_index(&self.voters).unwrap_or(self.required_index);
         self.voters = voters;
         self.first_round_at.get_or_insert(now);
-        self.monitor.record_round(self.is_isolated(now));
-        self.monitor.update(|detector| {
+        self.parts.monitor.record_round(self.is_isolated(now));
+        self.parts.monitor.update(|detector| {
             detector.set_peers(peers, now);
             false
         });
         self.fenced_by.retain(|voter| peers.contains(voter));
-        self.monitor.set_fenced(!self.fenced_by.is_empty());
+        self.parts.monitor.set_fenced(!self.fenced_by.is_empty());
         self.sequence += 1;
         if self.rounds.len() == ROUNDS_KEPT {
             self.rounds.pop_front();
@@ -252,10 +241,10 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         // A stale process may own segments that the lost history gave to another node.
         let status = match probe.restarts && state.stale().has_process(probe.claim.incarnation) {
             true => ProbeStatus::NotRunning,
-            false => self.fences.acknowledge(from, probe.claim, view, now),
+            false => self.parts.fences.acknowledge(from, probe.claim, view, now),
         };
         let Probe { claim: ProbeClaim { incarnation, applied, .. }, fenced, isolated, .. } = probe;
-        self.monitor.update(|detector| {
+        self.parts.monitor.update(|detector| {
             detector.on_heartbeat(from, PeerReport { incarnation, applied, fenced, isolated })
         });
         let mut response = probe.sequence.to_be_bytes().to_vec();
@@ -268,16 +257,20 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         let Some((sequence, &[status])) = response.split_first_chunk() else { return };
         let sequence = u64::from_be_bytes(*sequence);
         let Some(&(_, sent)) = self.rounds.iter().find(|(round, _)| *round == sequence) else { return };
-        let sent =
-            witness::lease_start(self.source.state().members(), [self.me, from], sent..now, self.lease_ms);
+        let sent = witness::lease_start(
+            self.source.state().members(),
+            [self.parts.me, from],
+            sent..now,
+            self.parts.lease_ms,
+        );
         self.responses.record_ack(from, sent);
-        self.monitor.update(|detector| detector.on_ack(from, now));
+        self.parts.monitor.update(|detector| detector.on_ack(from, now));
         if status == ProbeStatus::Fenced as u8 {
             self.fenced_by.insert(from);
         } else {
             self.fenced_by.remove(&from);
         }
-        self.monitor.set_fenced(!self.fenced_by.is_empty());
+        self.parts.monitor.set_fenced(!self.fenced_by.is_empty());
         if status == ProbeStatus::Acknowledged as u8 {
             self.renewals.record_ack(from, if Mutant::LateLease.is_injected() { now } else { sent });
             self.renew(now);
@@ -285,28 +278,16 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
     }
 
     fn on_frame(&mut self, from: NodeId, now: Millis) {
-        self.monitor.update(|detector| detector.on_datagram(from, now));
+        self.parts.monitor.update(|detector| detector.on_datagram(from, now));
     }
 
     fn on_path_lost(&mut self, to: NodeId) {
-        self.monitor.update(|detector| detector.on_path_lost(to));
+        self.parts.monitor.update(|detector| detector.on_path_lost(to));
     }
 
     fn on_timer(&mut self, now: Millis) -> Option<Millis> {
-        self.monitor.update(|detector| detector.poll(now));
-        self.monitor.next_deadline()
-    }
-}
-
-impl<G> fmt::Debug for Heartbeat<G> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Heartbeat(node {}, round {})", self.me, self.sequence)
-    }
-}
-
-impl fmt::Debug for HeartbeatParts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HeartbeatParts(node {})", self.me)
+        self.parts.monitor.update(|detector| detector.poll(now));
+        self.parts.monitor.next_deadline()
     }
 }
 

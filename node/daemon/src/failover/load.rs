@@ -107,10 +107,8 @@ impl LoadReport {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
-    use crate::golden;
+    use crate::test_support::assert_golden;
 
     const SEGMENT: Segment = Segment(7);
 
@@ -171,7 +169,6 @@ mod tests {
             served: stats::bitmap(|segment| segment.0 % 2 == 1),
             balances: true,
         };
-        let old = golden::same("asks/load.v1.bin", &report.encode_to_vec());
-        assert_eq!(LoadReport::decode(&old[..]), Ok(report));
+        assert_golden("asks/load.v1.bin", report);
     }
 }

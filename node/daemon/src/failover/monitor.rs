@@ -23,7 +23,7 @@ use crate::failover::reachability::{REPORT_AFTER, Reachability};
 #[derive(Clone, Debug)]
 pub struct PeerMonitor(Arc<Inner>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     detector: Mutex<Detector>,
     /// A fence grant keeps other nodes from acknowledging this node.
@@ -40,14 +40,7 @@ impl PeerMonitor {
     /// Creates a monitor that knows no peers until heartbeats start.
     pub fn new(suspect_ms: u64, probe_ms: u64) -> PeerMonitor {
         let detector = Mutex::new(Detector::new(suspect_ms, probe_ms));
-        PeerMonitor(Arc::new(Inner {
-            detector,
-            fenced: AtomicBool::new(false),
-            isolated: AtomicBool::new(false),
-            rounds: AtomicU64::new(0),
-            changes: watch::Sender::new(()),
-            reachability: Reachability::default(),
-        }))
+        PeerMonitor(Arc::new(Inner { detector, ..Inner::default() }))
     }
 
     /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting.

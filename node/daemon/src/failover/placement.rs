@@ -53,6 +53,7 @@ pub struct SegmentMove {
 }
 
 impl Plan {
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         *self == Plan::default()
     }
@@ -87,6 +88,13 @@ pub fn targets(state: &State, view: LeaderView<'_>) -> BTreeSet<NodeId> {
     let mut ready = Nodes::of(state, view).ready;
     ready.retain(|node| state.members().get(*node).is_some_and(wants_segments));
     ready
+}
+
+/// Returns the owner of a served segment, unless the process that it was assigned to has been replaced.
+pub fn running_owner(state: &State, segment: Segment) -> Option<NodeId> {
+    let grant = state.segment(segment);
+    let owner = grant.owner.filter(|_| grant.state.is_served())?;
+    state.members().is_running(owner.node, owner.incarnation).then_some(owner.node)
 }
 
 fn wants_segments(member: &Member) -> bool {
@@ -153,10 +161,7 @@ impl Planner {
         let mut load: BTreeMap<NodeId, usize> = nodes.eligible.iter().map(|&node| (node, 0)).collect();
         let entries = Segment::all().map(|segment| {
             let grant = state.segment(segment);
-            let served = grant.owner.filter(|owner| {
-                grant.state.is_served() && state.members().is_running(owner.node, owner.incarnation)
-            });
-            SegmentPlan { segment, grant, owner: served.map(|owner| owner.node), to: None }
+            SegmentPlan { segment, grant, owner: running_owner(state, segment), to: None }
         });
         let entries: Vec<SegmentPlan> = entries.collect();
         for owner in entries.iter().filter_map(|entry| entry.owner) {

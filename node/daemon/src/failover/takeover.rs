@@ -365,10 +365,8 @@ impl From<FenceRequest> for FenceTarget {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
-    use crate::golden;
+    use crate::test_support::assert_golden;
 
     #[test]
     fn expiry_needs_grants_from_majority_of_each_set() {
@@ -393,11 +391,8 @@ mod tests {
 
     #[test]
     fn golden_fence_messages() {
-        let request = FenceRequest { node: 5, incarnation: 0xb1, generation: 3 };
-        let old = golden::same("asks/promise.v1.bin", &request.encode_to_vec());
-        assert_eq!(FenceRequest::decode(&old[..]), Ok(request));
+        assert_golden("asks/promise.v1.bin", FenceRequest { node: 5, incarnation: 0xb1, generation: 3 });
         let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57 }) };
-        let old = golden::same("asks/promised.v1.bin", &response.encode_to_vec());
-        assert_eq!(FenceResponse::decode(&old[..]), Ok(response));
+        assert_golden("asks/promised.v1.bin", response);
     }
 }

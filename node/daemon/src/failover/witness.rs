@@ -14,7 +14,6 @@ use ipsec::types::Millis;
 use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
 use raft::{Cluster, Role};
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
 
 use crate::cluster::rpc::{Method, Rpc};
 use crate::cluster::stats::{self, NodeStats, StatsRequest};
@@ -86,21 +85,14 @@ pub async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, liveness: &Liveness, 
         return false;
     }
     let request = SilenceRequest { node: leader.0 };
-    let responses = stats::call_all::<SilenceResponse>(
-        witnesses.into_iter(),
-        rpc,
-        Method::Silence,
-        request,
-        SILENCE_TIMEOUT,
-    )
-    .await;
+    let responses =
+        stats::call_all::<SilenceResponse>(witnesses, rpc, Method::Silence, request, SILENCE_TIMEOUT).await;
     responses.values().filter(|response| response.silent).count() >= needed
 }
 
 /// Transfers leadership to a gateway whenever this witness leads and one is ready. Never returns.
 async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
-    let mut ticker = tokio::time::interval(LEADER_CHECK_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = crate::runtime::ticker(LEADER_CHECK_INTERVAL);
     loop {
         ticker.tick().await;
         let status = cluster.status();

@@ -355,9 +355,3 @@ impl From<sled::Error> for StoreError {
         }
     }
 }
-
-impl std::fmt::Debug for Store {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Store({:?})", self.state)
-    }
-}

@@ -21,8 +21,10 @@ fn node_key(octet: u8) -> Secret {
     Secret::from(vec![octet; 32])
 }
 
-fn open(dir: &Path) -> Store {
-    files::open(dir, &[node_key(1)]).unwrap()
+fn new_store() -> (tempfile::TempDir, Store) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = files::open(dir.path(), &[node_key(1)]).unwrap();
+    (dir, store)
 }
 
 /// Returns an IKE SA of segment 0 that was created at the time `at`.
@@ -98,8 +100,7 @@ fn copy(from: &Store, to: &mut Store) {
 
 #[test]
 fn one_record_spans_rekeys_moves_and_owners_and_replay_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     apply(&mut store, &eventful());
     let once = all(&store);
     let [record] = &once[..] else { panic!("{once:?}") };
@@ -115,8 +116,7 @@ fn one_record_spans_rekeys_moves_and_owners_and_replay_changes_nothing() {
 
 #[test]
 fn node_that_missed_the_start_gets_it_from_a_copy() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (mut early, mut late) = (open(dirs[0].path()), open(dirs[1].path()));
+    let ((_early_dir, mut early), (_late_dir, mut late)) = (new_store(), new_store());
     apply(&mut early, &eventful()[..4]);
     apply(&mut late, &[JournalEntry::Skipped { index: 300 }]);
     apply(&mut late, &eventful()[4..]);
@@ -132,8 +132,7 @@ fn node_that_missed_the_start_gets_it_from_a_copy() {
 
 #[test]
 fn snapshot_is_a_gap_only_if_it_skips_entries() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     apply(&mut store, &session(1, "anna", 10, 20));
     apply(&mut store, &[JournalEntry::Reached { index: 25 }, JournalEntry::Skipped { index: 25 }]);
     assert_eq!(store.gaps(), []);
@@ -143,8 +142,7 @@ fn snapshot_is_a_gap_only_if_it_skips_entries() {
 
 #[test]
 fn vanished_sa_ends_its_session_unless_it_was_rekeyed() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     apply(&mut store, &eventful()[1..2]);
     store.reconcile(Segment(0), &State::default(), Millis(900)).unwrap();
     assert_eq!((all(&store)[0].lost.as_ref().map(|lost| lost.at), store.state.ended), (Some(900), 1));
@@ -154,8 +152,7 @@ fn vanished_sa_ends_its_session_unless_it_was_rekeyed() {
 
 #[test]
 fn bytes_are_exact_only_if_one_count_covers_the_session() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     apply(&mut store, &eventful());
     for (spi, epoch, bytes_in, to_end, expected) in [
         (9, 1, 100, false, (100, false)),
@@ -171,8 +168,7 @@ fn bytes_are_exact_only_if_one_count_covers_the_session() {
 
 #[test]
 fn indexes_find_what_a_scan_finds_on_any_page_size() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     for n in 1..=120 {
         let (peer, start) = (["anna", "Bob", "carl"][n as usize % 3], n / 2 * HOUR);
         let entries = session(n, peer, start, start + (1 << (n % 31)));
@@ -209,8 +205,7 @@ fn indexes_find_what_a_scan_finds_on_any_page_size() {
 
 #[test]
 fn retention_removes_ended_sessions_with_all_their_entries() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     apply(&mut store, &session(9, "open", 1, 2)[..1]);
     let entries = store.db.len();
     (1..=4).for_each(|n| apply(&mut store, &session(n, "anna", n * HOUR, n * HOUR + 5)));
@@ -226,8 +221,7 @@ fn retention_removes_ended_sessions_with_all_their_entries() {
 #[test]
 fn file_stops_growing_at_the_retention_limit() {
     const KEPT: u64 = 1_000;
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (_dir, mut store) = new_store();
     let mut sizes = Vec::new();
     for n in 1..=12 * KEPT {
         let spi = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -250,8 +244,7 @@ fn file_stops_growing_at_the_retention_limit() {
 
 #[test]
 fn copy_is_paged_and_skips_unchanged_sessions() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (mut full, mut empty) = (open(dirs[0].path()), open(dirs[1].path()));
+    let ((_full_dir, mut full), (_empty_dir, mut empty)) = (new_store(), new_store());
     (1..=1_200).for_each(|n| apply(&mut full, &session(n, "anna", n, n + 1)[..1 + n as usize % 2]));
     copy(&full, &mut empty);
     assert_eq!((empty.db.len(), all(&empty)), (full.db.len(), all(&full)));
@@ -260,8 +253,7 @@ fn copy_is_paged_and_skips_unchanged_sessions() {
 
 #[test]
 fn files_hide_identities_and_need_a_key_of_the_node() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
+    let (dir, mut store) = new_store();
     apply(&mut store, &session(1, "anna.example.org", 10, 20));
     store.flush().unwrap();
     let file = std::fs::read(dir.path().join("history/db")).unwrap();
@@ -331,8 +323,7 @@ async fn damaged_or_locked_store_is_set_aside_and_recording_continues() {
         ("locked", b""),
     ];
     for (file, content) in damages {
-        let dir = tempfile::tempdir().unwrap();
-        let holder = open(dir.path());
+        let (dir, holder) = new_store();
         let path = dir.path().join("history");
         if file != "locked" {
             // A new inode is free of the holder's lock.

@@ -67,7 +67,9 @@ pub async fn serve<S: Sessions>(
     observe: Observe,
     cluster_clock: ClusterClock,
 ) {
-    let handler = Arc::new(RequestHandler::new(sessions, gateway.clone(), observe, cluster_clock));
+    let handler =
+        RequestHandler { sessions, gateway: gateway.clone(), observe, cluster_clock, seen: Mutex::default() };
+    let handler = Arc::new(handler);
     let mut enforced = gateway.enforced();
     let mut listeners = JoinSet::new();
     let mut open: HashMap<IpAddr, AbortHandle> = HashMap::new();
@@ -170,15 +172,6 @@ enum Disposition {
 }
 
 impl<S: Sessions> RequestHandler<S> {
-    fn new(
-        sessions: Arc<S>,
-        gateway: CurrentGateway,
-        observe: Observe,
-        cluster_clock: ClusterClock,
-    ) -> RequestHandler<S> {
-        RequestHandler { sessions, gateway, observe, cluster_clock, seen: Mutex::default() }
-    }
-
     //= RA-12
     //= RA-15
     fn validate(&self, datagram: &[u8], from: SocketAddr) -> Result<Disposition, DiscardReason> {
@@ -368,11 +361,8 @@ mod tests {
                 name: name.into(),
                 servers: vec!["10.10.0.5:1812".parse().unwrap()],
                 secret: Secret::from_slice(secret.as_bytes()),
-                timeout_ms: 1_000,
-                accounting: false,
                 requests,
-                keyless_eap: false,
-                restrictions: Default::default(),
+                ..crate::radius::tests::radius(&[])
             })
         };
         let gateway = CurrentGateway::default();
@@ -381,7 +371,14 @@ mod tests {
         let addresses = vec!["192.0.2.1".parse().unwrap()];
         gateway.enforce(Arc::new(Gateway { revision: 1, radius, addresses, ..Gateway::default() }));
         let sessions = FakeSessions { record, served, ended: AtomicUsize::new(0), limited: Mutex::default() };
-        RequestHandler::new(Arc::new(sessions), gateway, Observe::new(), ClusterClock::default())
+        let (observe, cluster_clock) = (Observe::new(), ClusterClock::default());
+        RequestHandler {
+            sessions: Arc::new(sessions),
+            gateway,
+            observe,
+            cluster_clock,
+            seen: Mutex::default(),
+        }
     }
 
     fn request(id: u8, code: u8, attributes: &[(u8, &[u8])], secret: &str) -> Vec<u8> {

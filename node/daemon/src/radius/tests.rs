@@ -25,7 +25,7 @@ fn access() -> Access {
     Access { session, eap: vec![2, 1, 0, 5, 1], state: None }
 }
 
-fn radius(servers: &[&UdpSocket]) -> Radius {
+pub(super) fn radius(servers: &[&UdpSocket]) -> Radius {
     Radius {
         name: "corp".into(),
         servers: servers.iter().map(|server| server.local_addr().unwrap()).collect(),
@@ -65,8 +65,11 @@ async fn serve(server: UdpSocket, forgeries: usize) {
     }
 }
 
-fn access_query(radius: Radius, server: Option<SocketAddr>) -> RadiusQuery {
-    RadiusQuery { ticket: Default::default(), radius: Arc::new(radius), server, access: access() }
+type Outcome = Result<(SocketAddr, AccessResponse), RadiusQueryError>;
+
+async fn authenticate(client: &RadiusClient, radius: &Radius, server: Option<SocketAddr>) -> Outcome {
+    let radius = Arc::new(radius.clone());
+    client.authenticate(&RadiusQuery { ticket: Default::default(), radius, server, access: access() }).await
 }
 
 //= test RA-10
@@ -78,10 +81,7 @@ async fn client_fails_over_and_tries_silent_server_last() {
     tokio::spawn(serve(alive, 0));
     let servers = RadiusClient::new(Observe::new());
     for _ in 0..2 {
-        assert_eq!(
-            servers.authenticate(&access_query(radius.clone(), None)).await,
-            Ok((second, AccessResponse::Reject))
-        );
+        assert_eq!(authenticate(&servers, &radius, None).await, Ok((second, AccessResponse::Reject)));
     }
     let mut buffer = [0; PACKET_LEN_MAX];
     let mut received = Vec::new();
@@ -91,10 +91,7 @@ async fn client_fails_over_and_tries_silent_server_last() {
     assert_eq!(received.len(), TRIES as usize, "the second request skips the silent server");
     assert!(received.windows(2).all(|pair| pair[0] == pair[1]), "retransmissions are identical");
     // An EAP conversation stays with its server, since no other has its state.
-    assert_eq!(
-        servers.authenticate(&access_query(radius, Some(first))).await,
-        Err(RadiusQueryError::Timeout)
-    );
+    assert_eq!(authenticate(&servers, &radius, Some(first)).await, Err(RadiusQueryError::Timeout));
 }
 
 //= test RA-2
@@ -106,10 +103,7 @@ async fn invalid_responses_are_counted_and_ignored() {
     tokio::spawn(serve(alive, 2));
     let observe = Observe::new();
     let servers = RadiusClient::new(observe.clone());
-    assert_eq!(
-        servers.authenticate(&access_query(radius, None)).await,
-        Ok((address, AccessResponse::Reject))
-    );
+    assert_eq!(authenticate(&servers, &radius, None).await, Ok((address, AccessResponse::Reject)));
     let metrics = observe.metrics().encode().unwrap();
     for reason in ["radius_forged", "radius_malformed"] {
         assert!(metrics.contains(&format!("{{reason=\"{reason}\"}} 2")), "{reason}: {metrics}");
@@ -122,12 +116,9 @@ async fn concurrent_access_requests_are_limited() {
     let radius = radius(&[&silent]);
     let servers = RadiusClient::new(Observe::new());
     let permits = servers.0.access_permits.try_acquire_many(ACCESS_REQUESTS_MAX as u32).unwrap();
-    assert_eq!(
-        servers.authenticate(&access_query(radius.clone(), None)).await,
-        Err(RadiusQueryError::Overload)
-    );
+    assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Overload));
     drop(permits);
-    assert_eq!(servers.authenticate(&access_query(radius, None)).await, Err(RadiusQueryError::Timeout));
+    assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Timeout));
 }
 
 #[test]

@@ -40,7 +40,7 @@ impl CrlUpdater {
     /// Ends the waits whose CRL has arrived from one of its URLs, or for which no fetch is promising.
     pub(super) fn settle_requests(&mut self) {
         let (now, waiting) = (Instant::now(), std::mem::take(&mut self.waiting));
-        let now_s = self.now_s();
+        let now_s = self.cluster_clock.utc_s();
         let has_arrived = |url: &String| self.cache().get(url).is_some_and(|it| !it.list.is_expired(now_s));
         let is_underway = |url: &String| {
             self.fetches.get(url).is_some_and(|state| {

@@ -5,7 +5,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::certificate::IssuerId;
 use ipsec::policy::{CrlSource, Gateway};
-use ipsec::types::Millis;
 use node_observe::{HealthCode, Observe};
 
 /// Time allowed for the first CRL from a URL before it is reported as missing.
@@ -21,10 +20,9 @@ pub fn check(
     gateway: &Gateway,
     sources: &[Arc<CrlSource>],
     responders: Vec<String>,
-    utc: Millis,
+    now_s: i64,
     is_available: impl Fn(&str) -> bool,
 ) {
-    let now_s = i64::try_from(utc.0 / 1_000).unwrap_or(i64::MAX);
     let (mut missing, ending) = find_problems(gateway, sources, is_available, now_s);
     missing.extend(responders);
     observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));

@@ -270,16 +270,12 @@ impl CrlUpdater {
         self.gateway.crl_cache()
     }
 
-    fn now_s(&self) -> i64 {
-        i64::try_from(self.cluster_clock.utc().0 / 1_000).unwrap_or(i64::MAX)
-    }
-
     /// Updates the set of URLs and makes all CRLs due, since applying a configuration should refresh them.
     fn reconfigured(&mut self) {
         let gateway = self.gateway.load().clone();
         if gateway.revision > 0 {
             // A learned URL that has never worked, or whose CA has expired, is kept only if a peer names it again.
-            let now_s = self.now_s();
+            let now_s = self.cluster_clock.utc_s();
             let is_awaited = |url: &String| self.waiting.iter().any(|it| it.missing.urls.contains(url));
             self.cache().learned().retain(&gateway, |source| {
                 source.urls.iter().any(|url| self.cache().get(url).is_some() || is_awaited(url))
@@ -319,20 +315,13 @@ impl CrlUpdater {
         let learned = sources.iter().skip(gateway.crl_sources.len());
         let covered: Vec<&String> =
             learned.filter(|it| it.certificates.iter().any(has_crl)).flat_map(|it| &it.urls).collect();
-        health::check(
-            &self.observe,
-            &gateway,
-            &sources,
-            self.ocsp_failures.messages(),
-            self.cluster_clock.utc(),
-            |url| {
-                let is_new = self
-                    .fetches
-                    .get(url)
-                    .is_some_and(|state| now.duration_since(state.since) < health::GRACE);
-                is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
-            },
-        );
+        let is_available = |url: &str| {
+            let is_new =
+                self.fetches.get(url).is_some_and(|state| now.duration_since(state.since) < health::GRACE);
+            is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
+        };
+        let (responders, now_s) = (self.ocsp_failures.messages(), self.cluster_clock.utc_s());
+        health::check(&self.observe, &gateway, &sources, responders, now_s, is_available);
         if self.fetches.is_empty() && gateway.crl_discovery.is_none() {
             return;
         }
@@ -497,12 +486,6 @@ async fn recheck_certificates(routes: Mailboxes, gateway: CurrentGateway, update
             Ok(()) = enforced.changed() => {}
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
-    }
-}
-
-impl std::fmt::Debug for CrlUpdater {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CrlUpdater({} URLs, {:?})", self.fetches.len(), self.cache())
     }
 }
 

@@ -116,10 +116,6 @@ impl OcspClient {
         self.gateway.crl_cache()
     }
 
-    fn now_s(&self) -> i64 {
-        i64::try_from(self.cluster_clock.utc().0 / 1_000).unwrap_or(i64::MAX)
-    }
-
     /// Makes all statuses due, and forgets the learned responders that do not work.
     fn reconfigured(&self) {
         let (gateway, failures) = (self.gateway.load().clone(), std::mem::take(&mut *self.failures.lock()));
@@ -149,7 +145,7 @@ impl OcspClient {
         let _permit = permits.acquire().await;
         let (MissingCrl { responders, issuer, anchor, .. }, link) =
             (&request.missing, request.missing.link());
-        if request.settled.is_closed() || !self.cache().statuses().is_due(&link, self.now_s()) {
+        if request.settled.is_closed() || !self.cache().statuses().is_due(&link, self.cluster_clock.utc_s()) {
             return;
         }
         let answer = self.ask(responders, issuer, &link).await;
@@ -188,7 +184,7 @@ impl OcspClient {
         let statuses = self.cache().statuses();
         let is_revoked = || statuses.get(link).is_some_and(|status| status.is_revoked);
         let was_revoked = is_revoked();
-        statuses.record(link, answer, self.now_s());
+        statuses.record(link, answer, self.cluster_clock.utc_s());
         if is_revoked() && !was_revoked {
             self.updated.notify_one();
         }
@@ -240,7 +236,8 @@ impl OcspClient {
         OsRng.fill(&mut request.nonce);
         let response = fetch::post(&address, ("application/ocsp-request", request.to_der()), LIMITS).await;
         let response = response.map_err(|error| (error.to_string(), true))?;
-        request.verify(&response, &self.gateway.load().revocations, self.now_s()).map_err(|error| {
+        let now_s = self.cluster_clock.utc_s();
+        request.verify(&response, &self.gateway.load().revocations, now_s).map_err(|error| {
             let is_particular =
                 matches!(error, OcspError::Unknown | OcspError::Refused(6) | OcspError::Validity);
             (error.text().to_owned(), !is_particular)
@@ -269,7 +266,7 @@ impl OcspClient {
         for (node, _) in (self.fetch_order)().others {
             calls.push(self.rpc.call::<StatusResponse>(node, Method::Ocsp, &request, RPC_TIMEOUT));
         }
-        let (responses, now_s) = (join_all(calls).await, self.now_s());
+        let (responses, now_s) = (join_all(calls).await, self.cluster_clock.utc_s());
         let usable = responses
             .into_iter()
             .flatten()

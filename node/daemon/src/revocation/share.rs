@@ -134,12 +134,10 @@ async fn pull(rpc: &Rpc, node: NodeId, info: &CrlInfo) -> Result<Vec<u8>, LinkEr
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
     use crate::cluster::rpc::tests::TestNetwork;
-    use crate::golden;
     use crate::revocation::tests::{Ca, VALID_PERIOD, certificates, gateway};
+    use crate::test_support::assert_golden;
 
     const URL: &str = "http://pki.example.org/corp.crl";
 
@@ -193,9 +191,7 @@ mod tests {
 
     #[test]
     fn golden_lists() {
-        let request = CrlRequest { hash: vec![7; 32], offset: 262_144 };
-        let old = golden::same("asks/revocations-question.v1.bin", &request.encode_to_vec());
-        assert_eq!(CrlRequest::decode(&old[..]), Ok(request));
+        assert_golden("asks/revocations-question.v1.bin", CrlRequest { hash: vec![7; 32], offset: 262_144 });
         let info = CrlInfo {
             url: URL.into(),
             hash: vec![7; 32],
@@ -205,7 +201,6 @@ mod tests {
             seen_ms: Some(3),
         };
         let response = CrlResponse { crls: vec![info], piece: vec![5; 9], ..CrlResponse::default() };
-        let old = golden::same("asks/revocations.v1.bin", &response.encode_to_vec());
-        assert_eq!(CrlResponse::decode(&old[..]), Ok(response));
+        assert_golden("asks/revocations.v1.bin", response);
     }
 }

@@ -9,39 +9,29 @@ use std::future::Future;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 
 /// The sending end of a mailbox.
 #[derive(Debug)]
 pub struct Mailbox<M> {
-    name: &'static str,
     sender: mpsc::Sender<M>,
 }
 
 impl<M> Clone for Mailbox<M> {
     fn clone(&self) -> Self {
-        Mailbox { name: self.name, sender: self.sender.clone() }
+        Mailbox { sender: self.sender.clone() }
     }
 }
 
-/// A message returned because the mailbox is full or closed.
-#[derive(Debug)]
-pub struct Undelivered<M>(pub M);
-
 impl<M> Mailbox<M> {
     /// Creates a mailbox for `bound` messages, and its receiver.
-    pub fn new(name: &'static str, bound: usize) -> (Mailbox<M>, mpsc::Receiver<M>) {
+    pub fn new(bound: usize) -> (Mailbox<M>, mpsc::Receiver<M>) {
         let (sender, receiver) = mpsc::channel(bound);
-        (Mailbox { name, sender }, receiver)
+        (Mailbox { sender }, receiver)
     }
 
     /// Sends without waiting, for messages that may be dropped under load, such as datagrams. The caller counts drops.
-    pub fn try_send(&self, message: M) -> Result<(), Undelivered<M>> {
-        self.sender.try_send(message).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(message) | mpsc::error::TrySendError::Closed(message) => {
-                Undelivered(message)
-            }
-        })
+    pub fn try_send(&self, message: M) -> Result<(), mpsc::error::TrySendError<M>> {
+        self.sender.try_send(message)
     }
 
     /// Sends a message, waiting for room. Returns false if the actor has exited.
@@ -49,22 +39,14 @@ impl<M> Mailbox<M> {
         self.sender.send(message).await.is_ok()
     }
 
-    pub fn name(&self) -> &'static str {
-        self.name
-    }
-
     /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
         self.sender.max_capacity() - self.sender.capacity()
     }
-
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }
 
 /// Spawns an actor whose exit terminates the process, unless the process is already stopping.
-pub fn spawn_critical<F>(name: &'static str, stop: watch::Receiver<bool>, actor: F) -> JoinHandle<()>
+pub fn spawn_critical<F>(name: &'static str, stop: watch::Receiver<bool>, actor: F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -72,11 +54,7 @@ where
 }
 
 /// Not generic, because monomorphizing this for each actor adds a tenth to the crate's compile time.
-fn spawn_supervised(
-    name: &'static str,
-    stop: watch::Receiver<bool>,
-    actor: BoxFuture<'static, ()>,
-) -> JoinHandle<()> {
+fn spawn_supervised(name: &'static str, stop: watch::Receiver<bool>, actor: BoxFuture<'static, ()>) {
     tokio::spawn(async move {
         let result = tokio::spawn(actor).await;
         if *stop.borrow() {
@@ -88,5 +66,5 @@ fn spawn_supervised(
         };
         tracing::error!(actor = name, how, "critical actor exited; stopping the node");
         std::process::exit(node_api::error::Exit::Failed.code().into());
-    })
+    });
 }

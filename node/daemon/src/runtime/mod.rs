@@ -11,8 +11,11 @@
 pub mod actor;
 pub mod notifications;
 
+use std::time::Duration;
+
 use node_api::error::{StartError, UserError};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::time::{Interval, MissedTickBehavior};
 
 /// Worker threads for Raft and its transport.
 pub const RAFT_THREADS: usize = 2;
@@ -46,4 +49,11 @@ impl RaftRuntime {
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
     }
+}
+
+/// Returns an interval that does not make up for missed ticks.
+pub fn ticker(period: Duration) -> Interval {
+    let mut ticker = tokio::time::interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
 }

@@ -31,15 +31,11 @@ pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
-    use crate::golden;
+    use crate::test_support::assert_golden;
 
     #[test]
     fn golden_half_open() {
-        let half_open = HalfOpen::new(Segment(7), &Secret::from([5; 40]));
-        let old = golden::same("asks/mirror.v1.bin", &half_open.encode_to_vec());
-        assert_eq!(HalfOpen::decode(&old[..]), Ok(half_open));
+        assert_golden("asks/mirror.v1.bin", HalfOpen::new(Segment(7), &Secret::from([5; 40])));
     }
 }

@@ -44,19 +44,19 @@ use self::pending_report::PendingReport;
 use self::view::{AddressReservation, SegmentView};
 use crate::cluster::rpc::Method;
 
-pub mod accounting;
+pub(crate) mod accounting;
 mod context;
 mod datapath_sync;
-pub mod dispatch;
-pub mod half_open_sync;
+pub(crate) mod dispatch;
+pub(crate) mod half_open_sync;
 mod inherited;
 mod installed;
 mod message;
 mod message_log;
-pub mod migration;
-pub mod peer_routes;
+pub(crate) mod migration;
+pub(crate) mod peer_routes;
 mod pending_report;
-pub mod supervisor;
+pub(crate) mod supervisor;
 pub mod view;
 
 pub use context::NodeContext;
@@ -71,7 +71,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Delay before retrying the barrier that resolves a proposal's outcome.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
-pub struct SegmentActor {
+struct SegmentActor {
     context: NodeContext,
     guard: Guard,
     endpoint: Endpoint,
@@ -504,12 +504,6 @@ impl SegmentActor {
 impl Drop for SegmentActor {
     fn drop(&mut self) {
         self.context.observe.metrics().ike_half_open.dec_by(self.half_open_reported);
-    }
-}
-
-impl std::fmt::Debug for SegmentActor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SegmentActor({:?}, {:?})", self.guard, self.endpoint)
     }
 }
 

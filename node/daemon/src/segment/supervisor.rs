@@ -299,7 +299,7 @@ impl Supervisor {
             "segment {segment} started twice in one epoch"
         );
         let guard = Guard { segment, epoch, incarnation: self.incarnation };
-        let (mailbox, receiver) = Mailbox::new("segment", MAILBOX_CAPACITY);
+        let (mailbox, receiver) = Mailbox::new(MAILBOX_CAPACITY);
         let inherited = Inherited::serve(&self.context, guard).await;
         let sas = u32::try_from(inherited.state.sas().count([segment]).ike).unwrap_or(u32::MAX);
         self.last_start = self.last_start.max(tokio::time::Instant::now()) + START_DELAY_PER_SA * sas;
@@ -421,12 +421,6 @@ impl Supervisor {
     }
 }
 
-impl std::fmt::Debug for Supervisor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Supervisor({} of {} segments running)", self.running.len(), Segment::COUNT)
-    }
-}
-
 fn cause_of(cause: Cause) -> observe::Cause {
     match cause {
         Cause::Created => observe::Cause::Join,
@@ -441,72 +435,63 @@ fn cause_of(cause: Cause) -> observe::Cause {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use ipsec::types::Segment;
     use raft::state::SetStandby;
 
     use super::*;
-    use crate::test_support::{configure, end, enforce, member, until};
+    use crate::test_support::{TestMember, configure, enforce, until};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn panicked_actor_restarts_in_new_epoch() {
-        let dir = tempfile::tempdir().unwrap();
-        let (context, mailboxes, stop) = member(dir.path()).await;
-        until(|| mailboxes.served() == Segment::COUNT).await;
+        let member = TestMember::serving().await;
         let (broken, other) = (Segment(7), Segment(8));
-        let epoch = |segment| context.cluster.state().segment(segment).epoch;
+        let epoch = |segment| member.cluster.state().segment(segment).epoch;
         let (before, unaffected) = (epoch(broken), epoch(other));
 
-        mailboxes.get(broken).unwrap().send(Message::Panic).await;
+        member.mailboxes.get(broken).unwrap().send(Message::Panic).await;
         until(|| epoch(broken) > before).await;
-        assert_eq!(context.cluster.state().segment(broken).cause, Cause::ActorFailed);
-        until(|| mailboxes.served() == Segment::COUNT).await;
+        assert_eq!(member.cluster.state().segment(broken).cause, Cause::ActorFailed);
+        member.until_serving().await;
         assert_eq!(epoch(broken).0, before.0 + 1, "one assignment, not several");
         assert_eq!(epoch(other), unaffected);
-        end(&context, &stop).await;
+        member.end().await;
     }
 
     /// Otherwise the first packets for its clients would leave in cleartext (I8).
     #[test]
     fn segments_start_only_after_networks_are_routed() {
         let dir = tempfile::tempdir().unwrap();
-        let start = async || {
-            let (context, mailboxes, stop) = member(dir.path()).await;
-            let state = context.cluster.state();
-            (context, mailboxes, stop, state)
-        };
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let (context, mailboxes, stop, state) = start().await;
-            assert!(context.gateway.is_up_to_date(&state), "no configuration is committed or in force");
-            until(|| mailboxes.served() == Segment::COUNT).await;
-            configure(&context).await;
-            assert_eq!(context.gateway.load().revision, 0, "committed but not in force");
-            assert!(!context.gateway.is_up_to_date(&context.cluster.state()));
+            let member = TestMember::start(dir.path()).await;
+            let state = member.cluster.state();
+            assert!(member.gateway.is_up_to_date(&state), "no configuration is committed or in force");
+            member.until_serving().await;
+            configure(&member).await;
+            assert_eq!(member.gateway.load().revision, 0, "committed but not in force");
+            assert!(!member.gateway.is_up_to_date(&member.cluster.state()));
             // Running actors continue when their grant is reconciled again.
             let standby =
                 Command::SetStandby(SetStandby { segments: vec![(Segment(3), Epoch(1))], standby: None });
-            context.cluster.propose(standby).await.unwrap();
-            context.cluster.barrier().await.unwrap();
-            assert_eq!(mailboxes.served(), Segment::COUNT);
-            enforce(&context);
-            assert_eq!(context.gateway.load().revision, 1);
-            assert!(context.gateway.is_up_to_date(&context.cluster.state()));
-            end(&context, &stop).await;
+            member.cluster.propose(standby).await.unwrap();
+            member.cluster.barrier().await.unwrap();
+            assert_eq!(member.mailboxes.served(), Segment::COUNT);
+            enforce(&member);
+            assert_eq!(member.gateway.load().revision, 1);
+            assert!(member.gateway.is_up_to_date(&member.cluster.state()));
+            member.end().await;
         });
         drop(runtime);
         // After a restart, the configuration is in the log but the previous process's routes are gone.
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let (context, mailboxes, stop, _) = start().await;
-            let is_owned = || context.cluster.state().segment(Segment(255)).epoch == Epoch(2);
+            let member = TestMember::start(dir.path()).await;
+            let is_owned = || member.cluster.state().segment(Segment(255)).epoch == Epoch(2);
             until(is_owned).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            assert_eq!(mailboxes.served(), 0);
-            enforce(&context);
-            until(|| mailboxes.served() == Segment::COUNT).await;
-            end(&context, &stop).await;
+            assert_eq!(member.mailboxes.served(), 0);
+            enforce(&member);
+            member.until_serving().await;
+            member.end().await;
         });
     }
 
@@ -519,10 +504,10 @@ mod tests {
             // One runtime per start: dropping it stops the actors, like a process exit.
             let runtime = tokio::runtime::Runtime::new().unwrap();
             seen.push(runtime.block_on(async {
-                let (context, mailboxes, stop) = member(dir.path()).await;
-                until(|| mailboxes.served() == Segment::COUNT).await;
-                let grant = context.cluster.state().segment(Segment(0));
-                end(&context, &stop).await;
+                let member = TestMember::start(dir.path()).await;
+                member.until_serving().await;
+                let grant = member.cluster.state().segment(Segment(0));
+                member.end().await;
                 (grant.owner.unwrap().incarnation, grant.epoch)
             }));
         }

@@ -11,11 +11,12 @@ use ipsec::record::{
 };
 use ipsec::types::{MessageId, Revision};
 use raft::Cluster;
-use raft::state::{Assign, Cause, NodeId};
+use raft::state::Cause;
 
 use super::*;
+use crate::test_support::commands::{self, assign};
 use crate::test_support::records::{child, path};
-use crate::test_support::{configure, end, enforce, member, until};
+use crate::test_support::{TestMember, configure, enforce, until};
 
 pub(crate) const SEGMENT: Segment = Segment(7);
 const IKE: Spi = Spi((7 << 56) | 1);
@@ -71,8 +72,7 @@ async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
     let grant = cluster.state().segment(SEGMENT);
     let guard = Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
     let (spi, steps) = (record.spi, vec![Step::Establish(Box::new(record))]);
-    let change = Change { guard, spi, revision: Revision(0), at: Millis(1), steps };
-    cluster.propose(Command::Sa(change)).await.unwrap();
+    cluster.propose(change(&cluster.state(), guard, spi, Millis(1), steps)).await.unwrap();
     guard
 }
 
@@ -80,50 +80,47 @@ async fn second_actor(context: &NodeContext, guard: Guard) -> SegmentActor {
     SegmentActor::new(context.clone(), &*Inherited::serve(context, guard).await).await
 }
 
-fn next_epoch(guard: Guard, to: NodeId) -> Command {
-    Command::Assign(Assign {
-        segments: vec![(guard.segment, guard.epoch)],
-        to,
-        incarnation: guard.incarnation,
-        standby: None,
-        cause: Cause::Moved,
-        at: Millis(2),
-        takeover: None,
-    })
+async fn start_next_epoch(cluster: &Cluster) {
+    cluster
+        .propose(assign(&cluster.state(), SEGMENT, cluster.node(), Cause::Moved, Millis(2)))
+        .await
+        .unwrap();
+}
+
+/// Returns a change to the revision of the IKE SA that `state` holds, or to a new one.
+pub(crate) fn change(state: &State, guard: Guard, spi: Spi, at: Millis, steps: Vec<Step>) -> Command {
+    let revision = state.record(spi).map_or(Revision(0), |record| record.revision);
+    Command::Sa(Change { guard, spi, revision, at, steps })
 }
 
 /// A reconnected node applies all missed entries in one batch; the blocks in them belong to the next owner.
 #[tokio::test(flavor = "multi_thread")]
 async fn actor_ignores_records_after_its_epoch() {
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let cluster = context.cluster.clone();
+    let member = TestMember::serving().await;
+    let cluster = member.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let before = cluster.state();
-    let mut actor = second_actor(&context, guard).await;
+    let mut actor = second_actor(&member, guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.installed.clear();
     assert_eq!(actor.sync_record(&before, IKE).len(), 1);
 
-    cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
+    start_next_epoch(&cluster).await;
     let after = cluster.state();
     let block = |state: &State| state.record(IKE).unwrap().children[0].block;
     assert!(block(&after) != block(&before), "the next epoch gets a new block");
     assert!(actor.sync_record(&after, IKE).is_empty());
-    assert!(second_actor(&context, guard).await.installed.is_empty());
-    end(&context, &stop).await;
+    assert!(second_actor(&member, guard).await.installed.is_empty());
+    member.end().await;
 }
 
 /// The entry is applied locally before the leader reports its outcome.
 #[tokio::test(flavor = "multi_thread")]
 async fn closing_actor_removes_deleted_child_sas() {
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let cluster = context.cluster.clone();
+    let member = TestMember::serving().await;
+    let cluster = member.cluster.clone();
     let guard = establish(&cluster, established()).await;
-    let mut actor = second_actor(&context, guard).await;
+    let mut actor = second_actor(&member, guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.commits.spawn(async move {
         // The node's own actor may change the record concurrently.
@@ -138,16 +135,14 @@ async fn closing_actor_removes_deleted_child_sas() {
     });
     actor.settle(Duration::from_secs(30)).await;
     assert!(actor.installed.is_empty());
-    end(&context, &stop).await;
+    member.end().await;
 }
 
 /// Otherwise packets that the peer sends right after its response are lost, since the response is not committed yet.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_expects_requested_child_sa() {
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let cluster = context.cluster.clone();
+    let member = TestMember::serving().await;
+    let cluster = member.cluster.clone();
     let requested = ChildSpi((7 << 24) | 0x200);
     let child = NewChild {
         name: "net".into(),
@@ -160,7 +155,7 @@ async fn worker_expects_requested_child_sa() {
     let outstanding = Some(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose });
     let record = IkeRecord { next_request: MessageId(1), outstanding, ..established() };
     let guard = establish(&cluster, record).await;
-    let mut actor = second_actor(&context, guard).await;
+    let mut actor = second_actor(&member, guard).await;
     assert_eq!(actor.expected, HashMap::from([(IKE, requested)]), "a new owner also expects it");
     assert!(actor.engine(|_, ctx| ctx.view.child_spi_taken(requested)), "no other Child SA may get its SPI");
     let mut commands = Vec::new();
@@ -168,20 +163,18 @@ async fn worker_expects_requested_child_sa() {
     assert!(commands.is_empty(), "the command is sent only once");
     actor.expect(IKE, None, &mut commands);
     assert!(matches!(commands[..], [WorkerCommand::Expect { ike: IKE, child: None }]));
-    end(&context, &stop).await;
+    member.end().await;
 }
 
 /// A newer revision than the one in force here may have admitted the SA.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() {
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    configure(&context).await;
-    let cluster = context.cluster.clone();
+    let member = TestMember::serving().await;
+    configure(&member).await;
+    let cluster = member.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let phase = || cluster.state().record(IKE).unwrap().phase;
-    let mut actor = second_actor(&context, guard).await;
+    let mut actor = second_actor(&member, guard).await;
     actor.handle_timeouts().await;
     assert!(actor.commits.is_empty());
     let installed = actor.installed[&IKE].children().next().unwrap();
@@ -189,27 +182,24 @@ async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() 
         installed.local_ts.is_empty() && installed.remote_ts.is_empty(),
         "the SA carries no traffic meanwhile"
     );
-    cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
+    start_next_epoch(&cluster).await;
     assert_eq!(phase(), Phase::Established);
-    enforce(&context);
+    enforce(&member);
     until(|| phase() == Phase::Closing { why: CloseReason::Unconfigured }).await;
     assert!(cluster.state().record(IKE).unwrap().children.is_empty());
-    end(&context, &stop).await;
+    member.end().await;
 }
 
 /// Only the old IKE SA is reported before the Child SA is deleted from the new one.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_sa_is_removed_after_moving_to_a_rekeyed_ike_sa() {
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let guard = establish(&context.cluster, established()).await;
-    let mut actor = second_actor(&context, guard).await;
-    let mut state = State::clone(&context.cluster.state());
+    let member = TestMember::serving().await;
+    let guard = establish(&member.cluster, established()).await;
+    let mut actor = second_actor(&member, guard).await;
+    let mut state = State::clone(&member.cluster.state());
     let apply = |state: &mut State, spi, steps| {
-        let revision = state.record(spi).unwrap().revision;
-        let change = Change { guard, spi, revision, at: Millis(2), steps };
-        state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+        let command = change(state, guard, spi, Millis(2), steps);
+        commands::apply(state, command);
     };
     let (new, spi_in) = (Spi(IKE.0 + 1), established().children[0].spi_in);
     let rekeyed = IkeRecord { spi: new, children: Vec::new(), ..established() };
@@ -219,17 +209,16 @@ async fn child_sa_is_removed_after_moving_to_a_rekeyed_ike_sa() {
     assert!(
         matches!(actor.sync_record(&state, new)[..], [WorkerCommand::Remove { child }] if child == spi_in)
     );
-    end(&context, &stop).await;
+    member.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
+    let member = TestMember::serving().await;
+    let guard = establish(&member.cluster, established()).await;
+    let mut state = State::clone(&member.cluster.state());
     let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let guard = establish(&context.cluster, established()).await;
-    let mut state = State::clone(&context.cluster.state());
-    let checkpoints = crate::failover::replay_checkpoint::ReplayCheckpoints::open(&dir.path().join("other"));
+    let checkpoints = crate::failover::replay_checkpoint::ReplayCheckpoints::open(dir.path());
     let children = [established().children[0].spi_in, ChildSpi((7 << 24) | 0x999)];
     checkpoints.raise(children.map(|child| (child, ipsec::types::EspSeq(5))).into_iter());
     let kept = |state: &State| {
@@ -238,28 +227,25 @@ async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
     };
     assert_eq!(kept(&state), [true, false]);
     let steps = vec![Step::Remove { why: CloseReason::PeerDeleted }];
-    let change =
-        Change { guard, spi: IKE, revision: state.record(IKE).unwrap().revision, at: Millis(2), steps };
-    state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+    let removal = change(&state, guard, IKE, Millis(2), steps);
+    commands::apply(&mut state, removal);
     assert_eq!(kept(&state), [false, false]);
-    end(&context, &stop).await;
+    member.end().await;
 }
 
 /// The test proposes a copy of the change, which stands for a proposal that has reached the leader.
 #[tokio::test]
 async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
     use ipsec::ike::Event;
-    let dir = tempfile::tempdir().unwrap();
-    let (context, mailboxes, stop) = member(dir.path()).await;
-    until(|| mailboxes.served() == Segment::COUNT).await;
-    let (cluster, now, why) = (&context.cluster, SystemClock.utc(), CloseReason::PeerDeleted);
+    let member = TestMember::serving().await;
+    let (cluster, now, why) = (&member.cluster, SystemClock.utc(), CloseReason::PeerDeleted);
     let record = IkeRecord { established_at: now, children: Vec::new(), ..established() };
     for (number, stops_first, is_stale) in [(1, true, false), (2, false, false), (3, true, true)] {
         let record = IkeRecord { spi: Spi(IKE.0 + number), ..record.clone() };
         let (spi, guard) = (record.spi, establish(cluster, record.clone()).await);
         let observe = node_observe::Observe::new();
         let mut actor =
-            second_actor(&NodeContext { observe: observe.clone(), ..context.clone() }, guard).await;
+            second_actor(&NodeContext { observe: observe.clone(), ..member.context.clone() }, guard).await;
         let revision = Revision(cluster.state().record(spi).unwrap().revision.0 + u64::from(is_stale));
         let change = Change { guard, spi, revision, at: now, steps: vec![Step::Remove { why }] };
         let events =
@@ -276,5 +262,5 @@ async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
         reported.sort();
         assert_eq!(reported, if is_stale { vec![] } else { vec!["down", "recovered"] }, "case {number}");
     }
-    end(&context, &stop).await;
+    member.end().await;
 }

@@ -1,9 +1,9 @@
 //! The log commands with which tests build a cluster. `n` distinguishes the names, addresses and keys of members.
 
-use ipsec::types::{Incarnation, Millis};
+use ipsec::types::{Incarnation, Millis, Segment};
 use raft::state::{
-    AddMember, Ca, ClusterId, Command, CreateCluster, CreateToken, KeyHash, NewMember, NodeId, ProcessStart,
-    Suffrage, TokenId, TokenProof, TokenUse,
+    AddMember, Assign, Ca, Cause, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash, NewMember,
+    NodeId, ProcessStart, State, Suffrage, TokenId, TokenProof, TokenUse,
 };
 
 const TOKEN: TokenUse = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
@@ -35,4 +35,16 @@ pub fn incarnate(node: NodeId, expected: Incarnation, incarnation: Incarnation) 
     let NewMember { address, software, max_version, .. } = applicant(node.0).member;
     let start = ProcessStart { incarnation, address, software, max_version, at: AT };
     Command::Incarnate { node, expected, start }
+}
+
+/// Assigns `segment` to the current incarnation of `to`, in its next epoch.
+pub fn assign(state: &State, segment: Segment, to: NodeId, cause: Cause, at: Millis) -> Command {
+    let segments = vec![(segment, state.segment(segment).epoch)];
+    let incarnation = state.members().get(to).unwrap().incarnation;
+    Command::Assign(Assign { segments, to, incarnation, standby: None, cause, at, takeover: None })
+}
+
+/// Applies `command` as the next log entry. The first command has index 2.
+pub fn apply(state: &mut State, command: Command) -> Effect {
+    state.apply(state.applied().max(1) + 1, &command).result.unwrap()
 }

@@ -49,47 +49,26 @@ use relay::BundleSockets;
 use thread::Endpoint;
 pub use thread::{Frame, HeartbeatHandler, MeshLoop, Sink};
 
-/// The reason why a mesh datagram was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(usize)]
-pub enum MeshDrop {
-    /// Too short, or of an unknown kind.
-    Malformed,
-    /// Sealed with an unknown session: from another cluster or a closed connection.
-    Session,
-    Integrity,
-    /// Received before, or too old.
-    Replayed,
-    /// No sink is registered for its kind.
-    Unwanted,
-    /// There is no session to the node, or its sequence numbers are exhausted.
-    NoPath,
-    /// A part of a relayed packet is missing, because a datagram was lost or reordered.
-    Incomplete,
-}
-
-impl MeshDrop {
-    pub const ALL: [MeshDrop; 7] = [
-        MeshDrop::Malformed,
-        MeshDrop::Session,
-        MeshDrop::Integrity,
-        MeshDrop::Replayed,
-        MeshDrop::Unwanted,
-        MeshDrop::NoPath,
-        MeshDrop::Incomplete,
-    ];
-
-    pub fn label(self) -> &'static str {
-        match self {
-            MeshDrop::Malformed => "mesh_malformed",
-            MeshDrop::Session => "mesh_session",
-            MeshDrop::Integrity => "mesh_integrity",
-            MeshDrop::Replayed => "mesh_replayed",
-            MeshDrop::Unwanted => "mesh_unwanted",
-            MeshDrop::NoPath => "mesh_no_way",
-            MeshDrop::Incomplete => "mesh_incomplete",
-        }
+node_io::labelled! {
+    /// The reason why a mesh datagram was dropped.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[repr(usize)]
+    pub enum MeshDrop {
+        /// Too short, or of an unknown kind.
+        Malformed = "mesh_malformed",
+        /// Sealed with an unknown session: from another cluster or a closed connection.
+        Session = "mesh_session",
+        Integrity = "mesh_integrity",
+        /// Received before, or too old.
+        Replayed = "mesh_replayed",
+        /// No sink is registered for its kind.
+        Unwanted = "mesh_unwanted",
+        /// There is no session to the node, or its sequence numbers are exhausted.
+        NoPath = "mesh_no_way",
+        /// A part of a relayed packet is missing, because a datagram was lost or reordered.
+        Incomplete = "mesh_incomplete",
     }
+    pub fn label;
 }
 
 /// A handle to this node's mesh. The thread exits when the last clone is dropped.
@@ -105,9 +84,10 @@ struct MeshHandle {
 }
 
 /// The state shared between the thread and the handles.
+#[derive(Default)]
 struct MeshState {
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
-    sinks: [Mutex<Option<Box<dyn Sink>>>; Kind::ALL.len()],
+    sinks: [Mutex<Option<Box<Sink>>>; Kind::ALL.len()],
     dropped: [AtomicU64; MeshDrop::ALL.len()],
     /// One for each local address.
     senders: Vec<Arc<dyn MeshSender>>,
@@ -222,14 +202,7 @@ impl Mesh {
         probe_ms: u64,
     ) -> io::Result<Mesh> {
         let poller = Poller::new()?;
-        let shared = Arc::new(MeshState {
-            peers: ArcSwap::default(),
-            sinks: [const { Mutex::new(None) }; Kind::ALL.len()],
-            dropped: [const { AtomicU64::new(0) }; MeshDrop::ALL.len()],
-            senders: port.senders,
-            detour: ArcSwap::default(),
-            stop: AtomicBool::new(false),
-        });
+        let shared = Arc::new(MeshState { senders: port.senders, ..MeshState::default() });
         let mesh = Mesh(Arc::new(MeshHandle {
             shared: shared.clone(),
             waker: poller.waker(),
@@ -282,7 +255,7 @@ impl Mesh {
     }
 
     /// Sets the sink for frames of one kind, replacing any previous one. It runs on the mesh thread and must be fast.
-    pub fn set_sink(&self, kind: Kind, sink: impl Sink + 'static) {
+    pub fn set_sink(&self, kind: Kind, sink: impl FnMut(&[Frame], &mut [u8]) + Send + 'static) {
         *self.0.shared.sinks[kind as usize].lock().unwrap_or_else(PoisonError::into_inner) =
             Some(Box::new(sink));
     }

@@ -49,7 +49,7 @@ pub struct PeerPath {
     pub bundle_len: Option<usize>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Peer {
     pub addresses: Vec<SocketAddr>,
     /// For each address, the index of the local address to send from.
@@ -67,14 +67,7 @@ impl Peer {
     /// Creates a peer that keeps the session, and so the sequence numbers, of `before`.
     pub fn new(addresses: Vec<SocketAddr>, before: Option<&Peer>) -> Peer {
         let session = ArcSwapOption::new(before.and_then(|peer| peer.session.load_full()));
-        Peer {
-            addresses,
-            sources: Default::default(),
-            current: AtomicUsize::new(0),
-            session,
-            bundle_len: AtomicUsize::new(0),
-            bundles_until: AtomicU64::new(0),
-        }
+        Peer { addresses, session, ..Peer::default() }
     }
 
     /// Sets the local address for each of the peer's. `choose` receives that address and its position.

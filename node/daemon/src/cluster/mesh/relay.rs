@@ -228,7 +228,11 @@ impl Queue {
 }
 
 /// Returns room for a datagram, after sending the batch if it is full.
-fn slot<'a>(batch: &'a mut SendBatch, socket: &mut dyn Outside, len: usize) -> Option<&'a mut [u8]> {
+pub(super) fn slot<'a>(
+    batch: &'a mut SendBatch,
+    socket: &mut dyn Outside,
+    len: usize,
+) -> Option<&'a mut [u8]> {
     if batch.slot(len).is_none() {
         socket.send(batch);
     }

@@ -47,12 +47,8 @@ impl TestLinks {
 
 impl KeySource for TestKeys {
     fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
-        let addresses = self.links.addresses.lock().unwrap();
-        addresses
-            .iter()
-            .map(|(&node, addresses)| (node, addresses.clone()))
-            .filter(|(node, _)| *node != self.me)
-            .collect()
+        let addresses = self.links.addresses.lock().unwrap().clone();
+        addresses.into_iter().filter(|(node, _)| *node != self.me).collect()
     }
 
     fn on_paths(&self, _: NodeId, paths: &[(SocketAddr, PathState)]) {
@@ -106,10 +102,18 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(5);
 
 fn two_meshes() -> (Arc<TestLinks>, [(Mesh, Echo); 2]) {
+    two_meshes_with(2, |_, port| port.local())
+}
+
+/// Starts `A` and `B`. `advertise` may change a node's port, and returns the addresses that the other node uses.
+fn two_meshes_with(
+    workers: usize,
+    advertise: impl Fn(NodeId, &mut MeshPort) -> Vec<SocketAddr>,
+) -> (Arc<TestLinks>, [(Mesh, Echo); 2]) {
     let links = Arc::new(TestLinks::default());
     let ports = [A, B].map(|node| {
-        let port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 2).unwrap();
-        links.addresses.lock().unwrap().insert(node, port.local());
+        let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), workers).unwrap();
+        links.addresses.lock().unwrap().insert(node, advertise(node, &mut port));
         (node, port)
     });
     links.connect(A, B, 11);
@@ -218,15 +222,9 @@ fn bundles_reach_the_matching_worker_without_the_mesh_thread() {
 
 #[test]
 fn peer_without_bundles_gets_single_frames() {
-    let links = Arc::new(TestLinks::default());
-    links.connect(A, B, 11);
-    links.connect(B, A, 12);
-    let [(a, acks), (b, _)] = [A, B].map(|me| {
-        let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+    let (_wires, [(a, acks), (b, _)]) = two_meshes_with(1, |me, port| {
         port.endpoints[0].offers.take_if(|_| me == B);
-        links.addresses.lock().unwrap().insert(me, port.local());
-        let (keys, echo) = (Arc::new(TestKeys { me, links: links.clone() }), Echo::default());
-        (Mesh::start(port, keys, Box::new(echo.clone()), 5).unwrap(), echo)
+        port.local()
     });
     let (sink, received) = std::sync::mpsc::channel();
     b.set_sink(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
@@ -277,20 +275,14 @@ fn new_connection_replaces_session() {
 
 #[test]
 fn bundles_use_the_second_path_if_the_first_is_silent() {
-    let links = Arc::new(TestLinks::default());
-    links.connect(A, B, 11);
-    links.connect(B, A, 12);
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let [a, b] = [A, B].map(|me| {
-        let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+    let (links, [(a, _), (b, _)]) = two_meshes_with(1, |me, port| {
         port.add("127.0.0.2:0".parse().unwrap(), 1).unwrap();
         let mut addresses = port.local();
         if me == B {
             addresses[0] = silent.local_addr().unwrap();
         }
-        links.addresses.lock().unwrap().insert(me, addresses);
-        let keys = Arc::new(TestKeys { me, links: links.clone() });
-        Mesh::start(port, keys, Box::new(Echo::default()), 5).unwrap()
+        addresses
     });
     until(|| links.paths.lock().unwrap().get(&A) == Some(&vec![PathState::Down, PathState::Up]));
     let second = links.addresses.lock().unwrap()[&B][1];

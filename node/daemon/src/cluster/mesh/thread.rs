@@ -22,6 +22,7 @@ use raft::transport::PathState;
 use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
+use super::relay::slot;
 use super::{MeshDrop, MeshState};
 
 /// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
@@ -76,15 +77,7 @@ pub struct Frame {
 }
 
 /// Consumes received frames of one kind, one batch at a time.
-pub trait Sink: Send {
-    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]);
-}
-
-impl<F: FnMut(&[Frame], &mut [u8]) + Send> Sink for F {
-    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]) {
-        self(frames, arena);
-    }
-}
+pub type Sink = dyn FnMut(&[Frame], &mut [u8]) + Send;
 
 /// The mesh thread's state and logic, separate from its blocking wait.
 pub struct MeshLoop {
@@ -344,7 +337,7 @@ impl MeshLoop {
                 continue;
             }
             match &mut *sink.lock().unwrap_or_else(PoisonError::into_inner) {
-                Some(sink) => sink.consume(frames, self.received.arena()),
+                Some(sink) => sink(frames, self.received.arena()),
                 None => self.shared.count(MeshDrop::Unwanted, frames.len() as u64),
             }
             frames.clear();
@@ -361,10 +354,9 @@ impl MeshLoop {
         let Some(path) = path else { return self.shared.count(MeshDrop::NoPath, 1) };
         let Endpoint { socket, sending, .. } = &mut self.endpoints[path.source];
         let len = HEADROOM + text.len() + TAILROOM;
-        if sending.slot(len).is_none() {
-            socket.send(sending);
-        }
-        let Some(slot) = sending.slot(len) else { return self.shared.count(MeshDrop::NoPath, 1) };
+        let Some(slot) = slot(sending, &mut **socket, len) else {
+            return self.shared.count(MeshDrop::NoPath, 1);
+        };
         slot[HEADROOM..][..text.len()].copy_from_slice(text);
         match path.session.batch(1).seal(kind, &mut slot[..len]) {
             Ok(()) => sending.commit(Route { peer: path.address, tos: PROBE_TOS }, len),

@@ -13,14 +13,9 @@ impl Daemon {
     pub(super) async fn gather_usage(&self) -> ControlResult<Usage> {
         let cluster = self.member()?;
         let nodes: Vec<_> = cluster.state().members().gateways().map(|member| member.id).collect();
-        let reports = call_all::<UsageReport>(
-            nodes.iter().copied(),
-            &self.rpc,
-            Method::Usage,
-            UsageRequest {},
-            RPC_TIMEOUT,
-        )
-        .await;
+        let reports =
+            call_all::<UsageReport>(nodes.clone(), &self.rpc, Method::Usage, UsageRequest {}, RPC_TIMEOUT)
+                .await;
         let (state, gateway, meter) =
             (cluster.state(), self.gateway.load().clone(), self.observe.metrics().usage());
         meter.follow(&gateway, &state, cluster.node());

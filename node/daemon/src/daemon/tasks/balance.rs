@@ -12,7 +12,6 @@ use node_observe::Event;
 use raft::Role;
 use raft::state::{Cause, NodeId};
 use tokio::sync::watch;
-use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cluster::rpc::Method;
 use crate::cluster::stats::bitmap;
@@ -20,12 +19,13 @@ use crate::failover::balance::{self, Balancer, Candidate, Exchange};
 use crate::failover::load::{ClusterLoad, LoadReport, Meter, SegmentRate};
 use crate::failover::placement::{self, LeaderView};
 use crate::proto::LoadRequest;
-use crate::runtime::actor;
+use crate::runtime::{actor, ticker};
 use crate::segment::NodeContext;
 use crate::segment::migration::{self, CountLock};
 use crate::segment::supervisor::Mailboxes;
 
-/// Interval between samples of the counters, and between the leader's checks.
+/// Interval between samples of the counters, and between the leader's checks. Ticks that a stall misses are not made
+/// up for, since windows and observation times are counted in ticks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts measuring and reporting. If `balances`, this node also balances while it is the leader.
@@ -48,7 +48,7 @@ pub fn start(
 }
 
 async fn measure(datapath: DatapathHandle, rates: watch::Sender<Vec<SegmentRate>>) {
-    let (mut meter, mut ticker) = (Meter::default(), ticker());
+    let (mut meter, mut ticker) = (Meter::default(), ticker(INTERVAL));
     loop {
         ticker.tick().await;
         rates.send_replace(meter.sample(SystemClock.now(), traffic::totals(&datapath)));
@@ -56,7 +56,7 @@ async fn measure(datapath: DatapathHandle, rates: watch::Sender<Vec<SegmentRate>
 }
 
 async fn run(ctx: NodeContext, counts: CountLock) {
-    let (mut balancer, mut ticker) = (Balancer::default(), ticker());
+    let (mut balancer, mut ticker) = (Balancer::default(), ticker(INTERVAL));
     loop {
         ticker.tick().await;
         let Some(candidates) = gather_candidates(&ctx).await else {
@@ -73,13 +73,6 @@ async fn run(ctx: NodeContext, counts: CountLock) {
             }
         }
     }
-}
-
-/// Returns a ticker that does not catch up after a stall, since windows and observation times are counted in ticks.
-fn ticker() -> Interval {
-    let mut ticker = tokio::time::interval(INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticker
 }
 
 async fn gather_candidates(ctx: &NodeContext) -> Option<Vec<Candidate>> {

@@ -31,12 +31,13 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::{Method, Rpc};
+use crate::failover::placement::running_owner;
 use crate::proto::MacAddresses;
 use crate::runtime::notifications::next_applied;
+use crate::runtime::ticker;
 
 /// Interval at which forwarding is extended: a third of the shortest lease.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(20);
@@ -136,7 +137,7 @@ struct Forwarding {
 impl Forwarding {
     async fn run(&mut self, mut requests: mpsc::Receiver<Request>) {
         let (mut applied, replies) = (self.cluster.applied(), self.forwarder.replies());
-        let (mut refresh, mut probes) = (interval(REFRESH_INTERVAL), interval(PROBE_INTERVAL));
+        let (mut refresh, mut probes) = (ticker(REFRESH_INTERVAL), ticker(PROBE_INTERVAL));
         let mut frame = [0; FRAME_LEN_MAX];
         let mut enforced = self.context.gateway.enforced();
         enforced.mark_changed();
@@ -293,12 +294,7 @@ impl Forwarding {
         self.peers.set_members(&others.map(|member| (member.id, member.incarnation)).collect());
         let owners = Ingress::ALL.map(|side| {
             let proven = self.peers.proven(side);
-            let mac = |segment: Segment| {
-                let grant = state.segment(segment);
-                let owner = grant.owner.filter(|_| grant.state.is_served())?;
-                let mac = proven.get(&owner.node)?;
-                state.members().is_running(owner.node, owner.incarnation).then_some((segment, *mac))
-            };
+            let mac = |segment| Some((segment, *proven.get(&running_owner(&state, segment)?)?));
             Segment::all().filter_map(mac).collect()
         });
         self.forwarder.set_neighbours(Neighbours { members: self.peers.macs(), owners: PerSide(owners) })?;
@@ -366,10 +362,4 @@ fn explain(error: &io::Error) -> String {
         _ => "",
     };
     format!("cannot forward in the kernel: {error}{needs}")
-}
-
-fn interval(period: Duration) -> Interval {
-    let mut interval = tokio::time::interval(period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    interval
 }

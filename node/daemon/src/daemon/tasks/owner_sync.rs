@@ -13,6 +13,7 @@ use raft::{Applied, Cluster};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::oneshot;
 
+use crate::failover::placement::running_owner;
 use crate::runtime::notifications::next_applied;
 
 /// IKE SAs per update of the directory. Workers process packets between updates.
@@ -90,12 +91,9 @@ impl OwnerSync {
             return Ok(());
         }
         let owner = |segment: Segment| {
-            let grant = state.segment(segment);
-            let owner = grant.owner.filter(|owner| {
-                grant.state.is_served() && state.members().is_running(owner.node, owner.incarnation)
-            })?;
-            let node = (owner.node != self.me).then_some(owner.node);
-            Some(Owner { node, epoch: grant.epoch })
+            let owner = running_owner(state, segment)?;
+            let node = (owner != self.me).then_some(owner);
+            Some(Owner { node, epoch: state.segment(segment).epoch })
         };
         let owners: Vec<_> = segments.iter().map(|&segment| (segment, owner(segment))).collect();
         self.worker.broadcast(|| WorkerCommand::Owners(owners.clone())).await

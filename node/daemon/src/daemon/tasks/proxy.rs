@@ -14,6 +14,7 @@ use raft::state::{NodeId, State, Touched};
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::cluster::member_watch::MemberWatch;
+use crate::failover::placement::running_owner;
 use crate::runtime::notifications::next_applied;
 
 /// Pause before the proxy is rebuilt after an error.
@@ -80,11 +81,7 @@ impl ProxySync {
     }
 
     fn sync_owned(&mut self, state: &State) {
-        let is_owned = |segment: &Segment| {
-            let grant = state.segment(*segment);
-            let owner = grant.owner.filter(|owner| owner.node == self.me && grant.state.is_served());
-            owner.is_some_and(|owner| state.members().is_running(owner.node, owner.incarnation))
-        };
+        let is_owned = |segment: &Segment| running_owner(state, *segment) == Some(self.me);
         let owned = Segment::all().filter(is_owned).collect();
         self.proxy.set_owned(owned);
     }

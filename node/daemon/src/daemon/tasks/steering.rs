@@ -189,9 +189,9 @@ impl AddressTask<'_> {
         } else {
             self.steering.reception_failures()
         };
-        self.context.observe.check(HealthCode::SteeringReception, !problems.is_empty(), || {
-            problems.iter().map(|problems| problems.text.as_str()).collect::<Vec<_>>().join("; ")
-        });
+        self.context
+            .observe
+            .check(HealthCode::SteeringReception, !problems.is_empty(), || problems.join("; "));
         let advice = if self.is_alone() { Vec::new() } else { self.steering.advice() };
         self.context.observe.check(HealthCode::SteeringSettings, !advice.is_empty(), || {
             let texts = advice.iter().map(|advice| format!("{advice} ({})", advice.fix));

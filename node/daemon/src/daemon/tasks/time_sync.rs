@@ -154,12 +154,8 @@ async fn sample_node(rpc: &Rpc, node: NodeId) -> (NodeId, Option<ClockSample>) {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
-    use crate::cluster::rpc::tests::TestNetwork;
-    use crate::golden;
-    use crate::test_support::{end, member_with, until};
+    use crate::test_support::{TestMember, assert_golden, until};
 
     const HOUR: Offset = 3_600_000;
 
@@ -189,23 +185,21 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn member_has_cluster_time_and_reports_skewed_clocks() {
-        let dir = tempfile::tempdir().unwrap();
-        let (ctx, _, stop) = member_with(dir.path(), TestNetwork::default().connect(NodeId(1))).await;
-        until(|| ctx.cluster_clock.offset().is_some()).await;
-        let (state, cluster_time) = (ctx.cluster.state(), ctx.cluster_clock.offset().unwrap());
+        let member = TestMember::serving().await;
+        until(|| member.cluster_clock.offset().is_some()).await;
+        let (state, cluster_time) = (member.cluster.state(), member.cluster_clock.offset().unwrap());
         let wrong = |clock| clocks(&[(clock, None)]).skewed(&state, cluster_time);
         assert_eq!(wrong(cluster_time + 4_000), Vec::<String>::new());
         assert_eq!(wrong(cluster_time + HOUR), ["the clock of edge-1 is 3600 s ahead"]);
         assert_eq!(wrong(cluster_time - 7_000), ["the clock of edge-1 is 7 s behind"]);
-        let (_, sample) = sample_node(&ctx.rpc, ctx.cluster.node()).await;
+        let (_, sample) = sample_node(&member.rpc, member.cluster.node()).await;
         assert!(sample.unwrap().cluster_time.unwrap().abs_diff(cluster_time) < 2_000);
-        end(&ctx, &stop).await;
+        member.end().await;
     }
 
     #[test]
     fn golden_time() {
         let answer = ClockResponse { clock: 1_735_689_600_123, cluster_time: Some(1_735_689_600_456) };
-        let old = golden::same("asks/clock.v1.bin", &answer.encode_to_vec());
-        assert_eq!(ClockResponse::decode(&old[..]), Ok(answer));
+        assert_golden("asks/clock.v1.bin", answer);
     }
 }

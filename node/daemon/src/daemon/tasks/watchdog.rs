@@ -33,8 +33,7 @@ fn read(usec: Option<OsString>, pid: Option<OsString>, own: u32) -> Option<Durat
 
 /// Runs until the workers stop, which ends the process.
 pub async fn run(timeout: Duration, worker: DatapathHandle, raft: RaftRuntime, monitor: PeerMonitor) {
-    let mut ticker = tokio::time::interval(timeout / 2);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = crate::runtime::ticker(timeout / 2);
     let mut rounds = 0;
     loop {
         ticker.tick().await;

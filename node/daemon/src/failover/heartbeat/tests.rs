@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use raft::state::State;
 
+use super::ProbeStatus::{Acknowledged, Behind, Fenced, NotRunning, Starting};
 use super::*;
 use crate::cluster::mesh::HeartbeatHandler as _;
 use crate::golden;
@@ -61,14 +62,14 @@ fn lease_counts_from_send_time_of_acknowledged_probe() {
     let peers = [NodeId(2), NodeId(3)];
     heartbeat.start_round(Millis(100), &peers);
     assert_eq!(lease.until(), Millis(0), "one node is not a majority");
-    heartbeat.on_response(NodeId(2), &response(1, ProbeStatus::Behind), Millis(110));
+    heartbeat.on_response(NodeId(2), &response(1, Behind), Millis(110));
     assert_eq!(lease.until(), Millis(0), "a refusal does not renew the lease");
-    heartbeat.on_response(NodeId(3), &response(1, ProbeStatus::Acknowledged), Millis(140));
+    heartbeat.on_response(NodeId(3), &response(1, Acknowledged), Millis(140));
     assert_eq!(lease.until(), Millis(100 + LEASE_MS));
     heartbeat.start_round(Millis(150), &peers);
-    heartbeat.on_response(NodeId(2), &response(1, ProbeStatus::Acknowledged), Millis(155));
+    heartbeat.on_response(NodeId(2), &response(1, Acknowledged), Millis(155));
     assert_eq!(lease.until(), Millis(100 + LEASE_MS), "response to an older round");
-    heartbeat.on_response(NodeId(2), &response(2, ProbeStatus::Acknowledged), Millis(158));
+    heartbeat.on_response(NodeId(2), &response(2, Acknowledged), Millis(158));
     assert_eq!(lease.until(), Millis(150 + LEASE_MS));
 }
 
@@ -98,5 +99,6 @@ fn golden_probe() {
     let claim = ProbeClaim { incarnation: Incarnation(0xa1), applied: 300, voters_at };
     let probe = Probe { claim, sequence: 7, fenced: false, isolated: true, restarts: false };
     assert_eq!(Probe::decode(&golden::same("mesh/probe.v1.bin", &probe.encode())), Some(probe));
-    assert_eq!(ProbeStatus::ALL.map(|status| status as u8), [0, 1, 2, 3, 4], "status codes on the wire");
+    let statuses = [Acknowledged, Starting, NotRunning, Behind, Fenced];
+    assert_eq!(statuses.map(|status| status as u8), [0, 1, 2, 3, 4], "status codes on the wire");
 }

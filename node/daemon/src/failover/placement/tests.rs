@@ -8,11 +8,12 @@ use raft::state::{AddMember, Command, Effect, KeyHash};
 
 use super::*;
 use crate::failover::liveness::{MemberStatus, PeerState};
-use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
+use crate::test_support::commands::{applicant, assign, create_cluster, create_token, incarnate};
 
 mod balancing;
 
 /// A cluster state to which the test applies commands directly.
+#[derive(Default)]
 struct TestCluster {
     state: State,
     index: u64,
@@ -25,14 +26,8 @@ struct TestCluster {
 const CAUGHT_UP: u64 = u64::MAX;
 
 impl TestCluster {
-    fn new(nodes: u64) -> TestCluster {
-        let mut cluster = TestCluster {
-            state: State::default(),
-            index: 1,
-            voters: Vec::new(),
-            liveness: Liveness::default(),
-            runs: 0x1000,
-        };
+    fn settled(nodes: u64) -> TestCluster {
+        let mut cluster = TestCluster { index: 1, runs: 0x1000, ..TestCluster::default() };
         cluster.apply(create_cluster());
         cluster.apply(create_token());
         cluster.start(NodeId(1));
@@ -40,6 +35,7 @@ impl TestCluster {
         for n in 2..=nodes {
             cluster.join(n);
         }
+        cluster.settle();
         cluster
     }
 
@@ -93,6 +89,14 @@ impl TestCluster {
         self.apply(Command::SetDraining { node, draining });
     }
 
+    fn lowest_of(&self, node: NodeId) -> Segment {
+        self.state.segments().owned_by(node).next().expect("it owns some").0
+    }
+
+    fn assign(&mut self, segment: Segment, to: NodeId, cause: Cause, at: Millis) {
+        self.apply(assign(&self.state, segment, to, cause, at));
+    }
+
     fn plan(&self) -> Plan {
         plan(&self.state, LeaderView { voters: &self.voters, liveness: &self.liveness }, Millis(0))
     }
@@ -107,16 +111,8 @@ impl TestCluster {
         for SegmentMove { to, segments, cause, .. } in plan.takeovers.into_iter().chain(plan.moves) {
             moved += segments.len();
             let incarnation = self.state.members().get(to).expect("a member").incarnation;
-            let standby = None;
-            self.apply(Command::Assign(Assign {
-                segments,
-                to,
-                incarnation,
-                standby,
-                cause,
-                at: Millis(0),
-                takeover: None,
-            }));
+            let (standby, at, takeover) = (None, Millis(0), None);
+            self.apply(Command::Assign(Assign { segments, to, incarnation, standby, cause, at, takeover }));
         }
         for set in plan.standbys {
             // Skip segments whose epoch has changed; the next plan covers them.
@@ -190,8 +186,7 @@ fn segments_are_spread_over_one_three_five_and_seven_nodes() {
         (5, vec![52, 51, 51, 51, 51]),
         (7, vec![37, 37, 37, 37, 36, 36, 36]),
     ] {
-        let mut cluster = TestCluster::new(nodes);
-        cluster.settle();
+        let cluster = TestCluster::settled(nodes);
         cluster.check();
         let mut found = cluster.loads();
         found.sort_by_key(|&load| std::cmp::Reverse(load));
@@ -201,8 +196,7 @@ fn segments_are_spread_over_one_three_five_and_seven_nodes() {
 
 #[test]
 fn join_moves_only_the_new_share() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     cluster.join(4);
     assert_eq!(cluster.settle(), 64);
     cluster.check();
@@ -210,8 +204,7 @@ fn join_moves_only_the_new_share() {
 
 #[test]
 fn lagging_node_neither_gains_nor_loses_segments() {
-    let mut cluster = TestCluster::new(2);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(2);
     let late = cluster.join(3);
     cluster.idle(2 * LAG_ENTRIES_MAX);
     cluster.set_liveness(late, PeerState::Alive, 0);
@@ -226,8 +219,7 @@ fn lagging_node_neither_gains_nor_loses_segments() {
 #[test]
 fn standbys_take_over_and_restart_restores_share() {
     for nodes in [3, 5, 7] {
-        let mut cluster = TestCluster::new(nodes);
-        cluster.settle();
+        let mut cluster = TestCluster::settled(nodes);
         let before: Vec<Grant> = cluster.state.segments().iter().map(|(_, grant)| grant).collect();
         let silent = *ids(&cluster).last().expect("one");
         let share = cluster.load()[&silent];
@@ -249,8 +241,7 @@ fn standbys_take_over_and_restart_restores_share() {
 
 #[test]
 fn restarted_node_regains_its_segments() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     let node = ids(&cluster)[1];
     let owned = |cluster: &TestCluster| -> Vec<Segment> {
         cluster.state.segments().owned_by(node).map(|(segment, _)| segment).collect()
@@ -265,8 +256,7 @@ fn restarted_node_regains_its_segments() {
 
 #[test]
 fn node_without_carrier_owns_no_segments() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     let node = ids(&cluster)[0];
     let incarnation = cluster.state.members().get(node).expect("a member").incarnation;
     for (cut_off, owns) in [(true, false), (false, true)] {
@@ -284,8 +274,7 @@ fn node_without_carrier_owns_no_segments() {
 
 #[test]
 fn drained_node_owns_no_segments_until_undrain() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     let node = ids(&cluster)[0];
     let share = cluster.load()[&node];
     cluster.drain(node, Draining::UntilUndrain);
@@ -304,8 +293,7 @@ fn drained_node_owns_no_segments_until_undrain() {
 /// The node gave up its vote during a drain, but was assigned segments in the meantime.
 #[test]
 fn non_voter_hands_over_its_segments() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     let gone = cluster.voters.pop().expect("three");
     let plan = cluster.plan();
     assert!(
@@ -319,8 +307,7 @@ fn non_voter_hands_over_its_segments() {
 
 #[test]
 fn last_node_keeps_serving_while_draining() {
-    let mut cluster = TestCluster::new(2);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(2);
     let nodes = ids(&cluster);
     cluster.drain(nodes[0], Draining::UntilUndrain);
     cluster.settle();
@@ -335,17 +322,10 @@ fn last_node_keeps_serving_while_draining() {
 
 #[test]
 fn rebalancing_keeps_manually_placed_segment() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     let nodes = ids(&cluster);
-    let segment =
-        cluster.state.segments().owned_by(nodes[0]).map(|(segment, _)| segment).next().expect("it owns some");
-    let epoch = cluster.state.segment(segment).epoch;
-    let incarnation = cluster.state.members().get(nodes[1]).expect("a member").incarnation;
-    let (segments, to, standby) = (vec![(segment, epoch)], nodes[1], None);
-    let assign =
-        Assign { segments, to, incarnation, standby, cause: Cause::Moved, at: Millis(0), takeover: None };
-    cluster.apply(Command::Assign(assign));
+    let segment = cluster.lowest_of(nodes[0]);
+    cluster.assign(segment, nodes[1], Cause::Moved, Millis(0));
     assert!(cluster.settle() <= 1);
     assert_eq!(cluster.state.segment(segment).owner.map(|owner| owner.node), Some(nodes[1]));
     cluster.check();
@@ -353,8 +333,7 @@ fn rebalancing_keeps_manually_placed_segment() {
 
 #[test]
 fn plan_is_empty_without_eligible_nodes() {
-    let mut cluster = TestCluster::new(3);
-    cluster.settle();
+    let mut cluster = TestCluster::settled(3);
     for node in ids(&cluster) {
         cluster.silence(node);
     }
@@ -375,8 +354,7 @@ proptest! {
     /// After any sequence of events, all segments are served evenly, with the fewest moves, and placement converges.
     #[test]
     fn whatever_happens(nodes in 1u64..=7, blows in proptest::collection::vec(any::<NodeEvent>(), 1..12)) {
-        let mut cluster = TestCluster::new(nodes);
-        cluster.settle();
+        let mut cluster = TestCluster::settled(nodes);
         for (kind, which) in blows {
             let all = ids(&cluster);
             let node = all[usize::from(which) % all.len()];

@@ -1,13 +1,13 @@
 //! Tests the failover rules on a cluster of two gateways and a witness.
 
-use ipsec::types::{Epoch, Incarnation, Segment};
-use raft::state::{Assign, Cause, Command};
+use ipsec::types::{Incarnation, Segment};
+use raft::state::{Cause, Command};
 
 use super::*;
 use crate::failover::election::campaign_rank;
 use crate::failover::liveness::MemberStatus;
 use crate::failover::placement::{self, LeaderView};
-use crate::test_support::commands::{applicant, create_cluster, create_token, incarnate};
+use crate::test_support::commands::{applicant, apply, assign, create_cluster, create_token, incarnate};
 
 /// The witness joins before the second gateway, so its id is lower.
 const A: NodeId = NodeId(1);
@@ -15,10 +15,6 @@ const WITNESS: NodeId = NodeId(5);
 const B: NodeId = NodeId(6);
 const VOTERS: [NodeId; 3] = [A, WITNESS, B];
 const LEASE_MS: u64 = 60;
-
-fn apply(state: &mut State, command: Command) {
-    state.apply(state.applied().max(1) + 1, &command).result.unwrap();
-}
 
 fn cluster() -> State {
     let mut state = State::default();
@@ -85,9 +81,8 @@ fn leadership_goes_to_running_gateway_once_no_takeover_is_due() {
     let mut state = cluster();
     let of = |state: &State, silent: &[NodeId]| Vec::from_iter(successors(state, &VOTERS, &liveness(silent)));
     assert_eq!((of(&state, &[]), of(&state, &[A])), (vec![A, B], vec![B]));
-    let (segments, incarnation) = (vec![(Segment(0), Epoch(0))], Incarnation(A.0));
-    let (standby, cause, at, takeover) = (None, Cause::Created, Millis(2), None);
-    apply(&mut state, Command::Assign(Assign { segments, to: A, incarnation, standby, cause, at, takeover }));
+    let first = assign(&state, Segment(0), A, Cause::Created, Millis(2));
+    apply(&mut state, first);
     assert!(of(&state, &[A]).is_empty());
     apply(&mut state, Command::SetDraining { node: B, draining: Draining::UntilStart });
     assert_eq!(of(&state, &[]), [A]);

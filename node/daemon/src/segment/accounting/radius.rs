@@ -370,11 +370,5 @@ fn accounting_servers(context: &NodeContext, name: &str) -> Option<Arc<Radius>> 
     context.gateway.load().radius(name).filter(|radius| radius.accounting).cloned()
 }
 
-impl std::fmt::Debug for Accounts {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Accounts({:?}, {} sessions)", self.guard, self.sessions.len())
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -48,6 +48,7 @@ pub use state::{MigratedSegment, MigrationStore};
 use tokio::sync::Mutex;
 use wire::{MigrateRequest, MigrateResponse};
 
+use super::NodeContext;
 use crate::cluster::rpc::{Method, Rpc};
 use crate::cluster::time::ClusterClock;
 use crate::runtime::actor::Mailbox;
@@ -101,15 +102,8 @@ pub struct Migrator {
 
 impl Migrator {
     /// Registers the RPC handler. Call only after this process's incarnation has been applied locally.
-    pub fn new(
-        cluster: Cluster,
-        rpc: Rpc,
-        worker: DatapathHandle,
-        supervisor: Mailbox<SupervisorRequest>,
-        migration_store: MigrationStore,
-        filter: FilterHandle,
-        cluster_clock: ClusterClock,
-    ) -> Migrator {
+    pub fn new(ctx: &NodeContext, supervisor: Mailbox<SupervisorRequest>, filter: FilterHandle) -> Migrator {
+        let NodeContext { cluster, rpc, worker, migration_store, cluster_clock, .. } = ctx.clone();
         let by = cluster.state().members().get(cluster.node()).map(|me| me.incarnation.0);
         let migrator = Migrator {
             cluster,
@@ -129,26 +123,6 @@ impl Migrator {
             }
         });
         migrator
-    }
-
-    /// Calls the free function `request_move` with this node's RPC handle.
-    pub async fn request_move(
-        &self,
-        from: NodeId,
-        to: NodeId,
-        segments: &[(Segment, Epoch)],
-        cause: Cause,
-    ) -> Result<(), String> {
-        request_move(&self.rpc, from, to, segments, cause).await
-    }
-
-    async fn call(
-        &self,
-        node: NodeId,
-        request: &MigrateRequest,
-        timeout: Duration,
-    ) -> Result<Option<Incarnation>, String> {
-        call(&self.rpc, node, request, timeout).await
     }
 
     async fn handle_request(&self, from: NodeId, request: MigrateRequest) -> Result<(), String> {

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{MOVE_BATCH_MAX, Migrator};
+use super::{MOVE_BATCH_MAX, Migrator, request_move};
 use crate::failover::placement::SegmentMove;
 
 /// Delay before retrying an owner whose move failed, since the cause may persist.
@@ -45,11 +45,11 @@ impl MoveScheduler {
                 continue;
             }
             self.busy.insert(shift.from, None);
-            let migrator = self.migrator.clone();
+            let rpc = self.migrator.rpc.clone();
             let limit = if shift.urgent { shift.segments.len() } else { MOVE_BATCH_MAX };
             let batch: Vec<_> = shift.segments.into_iter().take(limit).collect();
             self.running.spawn(async move {
-                (shift.from, migrator.request_move(shift.from, shift.to, &batch, shift.cause).await)
+                (shift.from, request_move(&rpc, shift.from, shift.to, &batch, shift.cause).await)
             });
         }
     }

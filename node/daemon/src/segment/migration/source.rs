@@ -1,7 +1,7 @@
 //! The owner's side of a planned move.
 
 use crypto::rng::{OsRng, Rng};
-use ipsec::types::{Epoch, Incarnation, Segment};
+use ipsec::types::{Epoch, Segment};
 use node_datapath::WorkerCommand;
 use node_datapath::held::DigestKey;
 use raft::ProposeError;
@@ -9,7 +9,7 @@ use raft::state::{Assign, Cause, Command, NodeId};
 use tokio::sync::oneshot;
 
 use super::wire::{MigrateRequest, Part};
-use super::{Migrator, STEP_TIMEOUT};
+use super::{Migrator, STEP_TIMEOUT, call};
 use crate::segment::supervisor::SupervisorRequest;
 
 /// Child SAs in the segments that move together. Their state takes a few milliseconds to transfer.
@@ -58,7 +58,7 @@ impl Migrator {
             return Err("the target already owns the segments".into());
         }
         self.record_forwarded(&segments).await?;
-        let incarnation = match self.call(to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
+        let incarnation = match call(&self.rpc, to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
             // Use the incarnation that now holds the packets; its start may not be applied locally yet.
             Ok(opened_by) => opened_by.unwrap_or(member.incarnation),
             Err(why) => {
@@ -72,11 +72,12 @@ impl Migrator {
             Err(why) => return Err(self.abort_transfer(to, &segments, why).await),
         };
         for take in MigrateRequest::split_takes(parts) {
-            if let Err(why) = self.call(to, &take, STEP_TIMEOUT).await {
+            if let Err(why) = call(&self.rpc, to, &take, STEP_TIMEOUT).await {
                 return Err(self.abort_transfer(to, &segments, why).await);
             }
         }
-        let assign = self.assign(&segments, to, incarnation, cause);
+        let (standby, at, takeover) = (None, self.cluster_clock.utc(), None);
+        let assign = Assign { segments: segments.clone(), to, incarnation, standby, cause, at, takeover };
         match self.cluster.propose(Command::Assign(assign)).await {
             Ok(_) => Ok(()),
             Err(ProposeError::Unknown) => {
@@ -124,20 +125,9 @@ impl Migrator {
             let _ = reclaimed.await;
         }
         // If this request is lost, the target times out.
-        let _ = self.call(to, &MigrateRequest::abandon(segments), STEP_TIMEOUT).await;
+        let _ = call(&self.rpc, to, &MigrateRequest::abandon(segments), STEP_TIMEOUT).await;
         tracing::warn!(%to, segments = segments.len(), why, "planned move aborted");
         why
-    }
-
-    fn assign(
-        &self,
-        segments: &[(Segment, Epoch)],
-        to: NodeId,
-        incarnation: Incarnation,
-        cause: Cause,
-    ) -> Assign {
-        let at = self.cluster_clock.utc();
-        Assign { segments: segments.to_vec(), to, incarnation, standby: None, cause, at, takeover: None }
     }
 
     fn are_all_owned_by(&self, to: NodeId, segments: &[(Segment, Epoch)]) -> bool {

@@ -8,11 +8,8 @@ use raft::state::{Command, Effect};
 use raft::transport::BoxFuture;
 
 use super::*;
-use crate::cluster::rpc::tests::TestNetwork;
-use crate::segment::NodeContext;
-use crate::segment::supervisor::Mailboxes;
-use crate::test_support::commands::{applicant, create_token, incarnate};
-use crate::test_support::{member_with, until};
+use crate::test_support::commands::{applicant, assign, create_token, incarnate};
+use crate::test_support::{TestMember, until};
 
 const OWNER: NodeId = NodeId(1);
 const SEGMENT: Segment = Segment(7);
@@ -23,31 +20,27 @@ const NEXT_RUN: Incarnation = Incarnation(0x23);
 type Responder = Arc<dyn Fn(&'static str) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 struct Fixture {
-    shared: NodeContext,
-    routes: Mailboxes,
+    member: TestMember,
+    /// The epoch of the segment before any move.
+    epoch: Epoch,
     next: NodeId,
     /// The incarnation that the target reports.
     reported_incarnation: Option<Incarnation>,
     /// The requests that the target received, in order.
     requests: Arc<Mutex<Vec<&'static str>>>,
-    wire: TestNetwork,
-    stop: tokio::sync::watch::Sender<bool>,
-    _dir: tempfile::TempDir,
 }
 
 impl Fixture {
     async fn new() -> Fixture {
-        let (dir, wire) = (tempfile::tempdir().unwrap(), TestNetwork::default());
-        let (shared, routes, stop) = member_with(dir.path(), wire.connect(OWNER)).await;
-        until(|| routes.served() == Segment::COUNT).await;
-        let next = join(&shared.cluster).await;
-        let requests = Arc::default();
-        Fixture { shared, routes, next, reported_incarnation: None, requests, wire, stop, _dir: dir }
+        let member = TestMember::serving().await;
+        let next = join(&member.cluster).await;
+        let epoch = member.cluster.state().segment(SEGMENT).epoch;
+        Fixture { member, epoch, next, reported_incarnation: None, requests: Arc::default() }
     }
 
     /// Moves the segment to a target that responds with `responder`.
     async fn move_segment(&self, responder: Responder) -> Result<(), String> {
-        let rpc = self.wire.connect(self.next);
+        let rpc = self.member.network.connect(self.next);
         let (requests, by) = (self.requests.clone(), self.reported_incarnation.map(|it| it.0));
         rpc.register(Method::Migrate, move |from, request: MigrateRequest| {
             assert_eq!(from, OWNER);
@@ -63,13 +56,16 @@ impl Fixture {
             let answer = responder(kind);
             Either::Right(async move { MigrateResponse { by, ..MigrateResponse::of(answer.await) } })
         });
-        let segments = [(SEGMENT, self.grant().0)];
-        request_move(&self.shared.rpc, OWNER, self.next, &segments, Cause::Moved).await
+        self.request(self.next, self.grant().0).await
+    }
+
+    async fn request(&self, to: NodeId, epoch: Epoch) -> Result<(), String> {
+        request_move(&self.member.rpc, OWNER, to, &[(SEGMENT, epoch)], Cause::Moved).await
     }
 
     /// Returns a responder that logs a new incarnation of the target after Open.
     fn restarting_target(&self) -> Responder {
-        let (cluster, next) = (self.shared.cluster.clone(), self.next);
+        let (cluster, next) = (self.member.cluster.clone(), self.next);
         Arc::new(move |kind| {
             let cluster = cluster.clone();
             Box::pin(async move {
@@ -82,26 +78,19 @@ impl Fixture {
     }
 
     fn grant(&self) -> (Epoch, NodeId) {
-        let grant = self.shared.cluster.state().segment(SEGMENT);
+        let grant = self.member.cluster.state().segment(SEGMENT);
         (grant.epoch, grant.owner.unwrap().node)
     }
 
     /// Waits until this node serves the segment, and asserts that it does so in `epoch`.
     async fn assert_owned(&self, epoch: Epoch) {
-        until(|| self.routes.get(SEGMENT).is_some()).await;
+        until(|| self.member.mailboxes.get(SEGMENT).is_some()).await;
         assert_eq!(self.grant(), (epoch, OWNER));
-        assert!(!self.routes.is_leaving(SEGMENT));
+        assert!(!self.member.mailboxes.is_leaving(SEGMENT));
     }
 
     fn requests(&self) -> Vec<&'static str> {
         self.requests.lock().unwrap().clone()
-    }
-}
-
-/// Otherwise an actor dropped with the test's runtime counts as a failure, which exits the process and all other tests.
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        self.stop.send_replace(true);
     }
 }
 
@@ -116,43 +105,37 @@ pub(crate) async fn join(cluster: &Cluster) -> NodeId {
 }
 
 fn always(answer: impl Fn(&'static str) -> Result<(), String> + Send + Sync + 'static) -> Responder {
-    Arc::new(move |kind| {
-        let answer = answer(kind);
-        Box::pin(async move { answer })
-    })
+    Arc::new(move |kind| Box::pin(std::future::ready(answer(kind))))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn target_receives_segment_and_state() {
     let fixture = Fixture::new().await;
-    let (epoch, _) = fixture.grant();
     fixture.move_segment(always(|_| Ok(()))).await.unwrap();
-    assert_eq!(fixture.grant(), (epoch.next().unwrap(), fixture.next));
+    assert_eq!(fixture.grant(), (fixture.epoch.next().unwrap(), fixture.next));
     assert_eq!(fixture.requests(), ["open", "take"]);
-    until(|| !fixture.routes.is_leaving(SEGMENT)).await;
-    assert!(fixture.routes.get(SEGMENT).is_none());
-    assert_eq!(fixture.routes.served(), Segment::COUNT - 1, "nothing else has moved");
+    until(|| !fixture.member.mailboxes.is_leaving(SEGMENT)).await;
+    assert!(fixture.member.mailboxes.get(SEGMENT).is_none());
+    assert_eq!(fixture.member.mailboxes.served(), Segment::COUNT - 1, "nothing else has moved");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_open_keeps_epoch() {
     let fixture = Fixture::new().await;
-    let (epoch, _) = fixture.grant();
     let refused = fixture.move_segment(always(|_| Err("busy".into()))).await;
     assert_eq!(refused, Err("busy".into()));
     assert_eq!(fixture.requests(), ["open"]);
-    fixture.assert_owned(epoch).await;
+    fixture.assert_owned(fixture.epoch).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failure_after_sending_state_ends_epoch() {
     let fixture = Fixture::new().await;
-    let (epoch, _) = fixture.grant();
     let fails = |kind| if kind == "take" { Err("no room".into()) } else { Ok(()) };
     assert!(fixture.move_segment(always(fails)).await.is_err());
-    fixture.assert_owned(epoch.next().unwrap()).await;
+    fixture.assert_owned(fixture.epoch.next().unwrap()).await;
     assert_eq!(fixture.requests(), ["open", "take", "abandon"]);
-    let cause = fixture.shared.cluster.state().segment(SEGMENT).cause;
+    let cause = fixture.member.cluster.state().segment(SEGMENT).cause;
     assert_eq!(cause, Cause::Rebalanced, "the segment is not pinned against balancing");
     // The segment can be moved again.
     fixture.move_segment(always(|_| Ok(()))).await.unwrap();
@@ -162,30 +145,21 @@ async fn failure_after_sending_state_ends_epoch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn segment_is_reclaimed_from_silent_target() {
     let fixture = Fixture::new().await;
-    let (epoch, _) = fixture.grant();
     let silent: Responder = Arc::new(|kind| match kind {
         "take" => Box::pin(std::future::pending()),
         _ => Box::pin(async { Ok(()) }),
     });
     assert!(fixture.move_segment(silent).await.is_err());
-    fixture.assert_owned(epoch.next().unwrap()).await;
+    fixture.assert_owned(fixture.epoch.next().unwrap()).await;
 }
 
 /// The segment is reassigned to its owner while the move is still under way, as happens after a partition heals.
 #[tokio::test(flavor = "multi_thread")]
 async fn aborted_move_keeps_actor_of_later_epoch() {
     let fixture = Fixture::new().await;
-    let (cluster, mailboxes) = (fixture.shared.cluster.clone(), fixture.routes.clone());
+    let (cluster, mailboxes) = (fixture.member.cluster.clone(), fixture.member.mailboxes.clone());
     let grant = cluster.state().segment(SEGMENT);
-    let assign = Command::Assign(raft::state::Assign {
-        segments: vec![(SEGMENT, grant.epoch)],
-        to: OWNER,
-        incarnation: grant.owner.unwrap().incarnation,
-        standby: None,
-        cause: Cause::Rebalanced,
-        at: grant.since,
-        takeover: None,
-    });
+    let assign = assign(&cluster.state(), SEGMENT, OWNER, Cause::Rebalanced, grant.since);
     let reassigning: Responder = Arc::new(move |kind| {
         let (cluster, mailboxes, assign) = (cluster.clone(), mailboxes.clone(), assign.clone());
         Box::pin(async move {
@@ -206,9 +180,8 @@ async fn aborted_move_keeps_actor_of_later_epoch() {
 async fn target_restart_aborts_move() {
     let mut fixture = Fixture::new().await;
     fixture.reported_incarnation = Some(RUN);
-    let (epoch, _) = fixture.grant();
     assert!(fixture.move_segment(fixture.restarting_target()).await.is_err());
-    fixture.assert_owned(epoch.next().unwrap()).await;
+    fixture.assert_owned(fixture.epoch.next().unwrap()).await;
 }
 
 /// The leader moves segments to a node as soon as it starts, possibly before the owner has applied that start.
@@ -224,16 +197,11 @@ async fn segment_is_assigned_to_incarnation_that_opened() {
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_or_invalid_move_changes_nothing() {
     let fixture = Fixture::new().await;
-    let (epoch, _) = fixture.grant();
-    let late = [(SEGMENT, Epoch(epoch.0 + 1))];
-    request_move(&fixture.shared.rpc, OWNER, fixture.next, &late, Cause::Moved).await.unwrap();
-    fixture.assert_owned(epoch).await;
+    fixture.request(fixture.next, Epoch(fixture.epoch.0 + 1)).await.unwrap();
+    fixture.assert_owned(fixture.epoch).await;
     let unknown = NodeId(99);
-    assert!(
-        request_move(&fixture.shared.rpc, OWNER, unknown, &[(SEGMENT, epoch)], Cause::Moved).await.is_err()
-    );
-    assert!(
-        request_move(&fixture.shared.rpc, OWNER, OWNER, &[(SEGMENT, epoch)], Cause::Moved).await.is_err()
-    );
-    fixture.assert_owned(epoch).await;
+    for to in [unknown, OWNER] {
+        assert!(fixture.request(to, fixture.epoch).await.is_err(), "{to}");
+    }
+    fixture.assert_owned(fixture.epoch).await;
 }

@@ -151,7 +151,7 @@ impl Child {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
+    use crate::test_support::assert_golden;
 
     #[test]
     fn migrated_state_round_trips() {
@@ -229,11 +229,8 @@ mod tests {
             ("take", MigrateRequest::split_takes(vec![part]).remove(0)),
             ("abandon", MigrateRequest::abandon(&segments)),
         ] {
-            let old = golden::same(&format!("asks/move-{name}.v1.bin"), &request.encode_to_vec());
-            assert_eq!(MigrateRequest::decode(&old[..]), Ok(request), "{name}");
+            assert_golden(&format!("asks/move-{name}.v1.bin"), request);
         }
-        let answer = MigrateResponse::of(Err("why".into()));
-        let old = golden::same("asks/move-answer.v1.bin", &answer.encode_to_vec());
-        assert_eq!(MigrateResponse::decode(&old[..]), Ok(answer));
+        assert_golden("asks/move-answer.v1.bin", MigrateResponse::of(Err("why".into())));
     }
 }

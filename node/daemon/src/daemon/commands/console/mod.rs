@@ -6,7 +6,6 @@
 mod search;
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::SystemTime;
 
 use futures_util::future::join_all;
 use ipsec::types::ChildSpi;
@@ -14,6 +13,7 @@ use node_api as api;
 use node_api::error::UserError;
 use node_control::console::{ConsoleBackend, Settings, TunnelQuery};
 use node_control::{BoxFuture, ControlResult};
+use node_io::clock::{Clock, SystemClock};
 use raft::blocking::run_blocking;
 use raft::state::NodeId;
 use tokio::sync::Mutex;
@@ -63,7 +63,7 @@ impl Daemon {
                 members: Vec::new(),
                 segments: Vec::new(),
                 health: vec![health],
-                sample: api::Sample { at_ms: now_ms(), nodes: Vec::new() },
+                sample: api::Sample { at_ms: SystemClock.utc().0, nodes: Vec::new() },
             });
         };
         let requests =
@@ -96,7 +96,10 @@ impl Daemon {
             members: overview.members(),
             segments: overview.segments(&load),
             health: status.nodes.iter().map(health).collect(),
-            sample: api::Sample { at_ms: now_ms(), nodes: status.nodes.iter().map(sample).collect() },
+            sample: api::Sample {
+                at_ms: SystemClock.utc().0,
+                nodes: status.nodes.iter().map(sample).collect(),
+            },
             status,
         })
     }
@@ -169,8 +172,4 @@ impl Daemon {
         }
         join_all(calls).await.into_iter().flatten().collect()
     }
-}
-
-fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }

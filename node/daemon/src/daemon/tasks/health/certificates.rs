@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 
 use crypto::certificate::Certificate;
 use ipsec::policy::{Gateway, Identity};
-use ipsec::types::Millis;
 use node_config::EXPIRY_WARNING_S;
 use node_observe::{HealthCode, Observe};
 
 use crate::revocation::health::format_time;
 
 /// Checks the gateway's own certificate chains and the CAs that connections trust.
-pub(super) fn check(observe: &Observe, gateway: &Gateway, now: Millis) {
-    let now_s = i64::try_from(now.0 / 1_000).unwrap_or(i64::MAX);
+pub(super) fn check(observe: &Observe, gateway: &Gateway, now_s: i64) {
     let connections = gateway.connections.iter();
     let own = connections.clone().filter_map(|it| it.credential()).flat_map(|it| &it.chain);
     let trusted = connections.filter_map(|it| it.remote_auth.trust_store()).flat_map(|it| it.certificates());

@@ -290,7 +290,7 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let unconfigured = state.configuration().is_none();
     observe.check(HealthCode::NoConfig, unconfigured, || "no gateway configuration has been applied");
     let gateway = context.gateway.load();
-    certificates::check(observe, &gateway, context.cluster_clock.utc());
+    certificates::check(observe, &gateway, context.cluster_clock.utc_s());
     observe.metrics().usage().follow(&gateway, &state, cluster.node());
     pools::check(observe);
     if !radius_restrictions::warns_only(&gateway) {

@@ -12,8 +12,7 @@ type Reports = BTreeMap<NodeId, LoadReport>;
 impl TestCluster {
     /// Returns a settled cluster of three nodes, with a report from each.
     fn reporting() -> (TestCluster, Vec<NodeId>, Reports) {
-        let mut cluster = TestCluster::new(3);
-        cluster.settle();
+        let cluster = TestCluster::settled(3);
         let nodes = ids(&cluster);
         let report = LoadReport { rates: Vec::new(), served: bitmap(|_| true), balances: true };
         let reports = nodes.iter().map(|&node| (node, report.clone())).collect();
@@ -23,17 +22,6 @@ impl TestCluster {
     fn candidates(&self, reports: &Reports, utc: Millis) -> Option<Vec<Candidate>> {
         let view = LeaderView { voters: &self.voters, liveness: &self.liveness };
         balance::candidates(&self.state, view, &ClusterLoad::new(reports.clone()), utc)
-    }
-
-    fn lowest_of(&self, node: NodeId) -> Segment {
-        self.state.segments().owned_by(node).next().expect("it owns some").0
-    }
-
-    fn assign(&mut self, segment: Segment, to: NodeId, cause: Cause, at: Millis) {
-        let segments = vec![(segment, self.state.segment(segment).epoch)];
-        let incarnation = self.state.members().get(to).expect("a member").incarnation;
-        let assign = Assign { segments, to, incarnation, standby: None, cause, at, takeover: None };
-        self.apply(Command::Assign(assign));
     }
 }
 

@@ -4,16 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 
 use crypto::hash::md5;
-use ipsec::record::{Change, Guard, Step};
-use ipsec::types::Revision;
+use ipsec::record::{Guard, Step};
 use node_config::{GatewaySource, compile};
-use raft::state::{Assign, Cause, Command};
+use raft::state::Cause;
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::golden;
-use crate::segment::tests::{SEGMENT, established};
-use crate::test_support::{end, member, until};
+use crate::segment::tests::{SEGMENT, change, established};
+use crate::test_support::commands::assign;
+use crate::test_support::{TestMember, assert_golden};
 
 const SECRET: &str = "between us and nobody else";
 
@@ -47,8 +46,8 @@ async fn receive_request(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8,
     attributes
 }
 
-fn gateway(server: SocketAddr) -> String {
-    format!(
+fn gateway(server: SocketAddr) -> ipsec::policy::Gateway {
+    let toml = format!(
         r#"version = 1
 [radius.corp]
 servers = "{server}"
@@ -64,28 +63,24 @@ remote_ts = "10.20.0.0/24"
 ids = "*"
 psk = "a pre-shared key of some length"
 "#
-    )
+    );
+    compile(&GatewaySource { toml, ..GatewaySource::default() }, 1).unwrap()
 }
 
 //= test RA-7
 //= test RA-11
 #[tokio::test(flavor = "multi_thread")]
 async fn session_keeps_its_id_across_move_and_rekey() {
-    let dir = tempfile::tempdir().unwrap();
-    let (shared, routes, stop) = member(dir.path()).await;
-    until(|| routes.served() == Segment::COUNT).await;
+    let member = TestMember::serving().await;
     let ((server, address), mut last) = (server().await, Vec::new());
-    let source = GatewaySource { toml: gateway(address), ..GatewaySource::default() };
-    shared.gateway.enforce(Arc::new(compile(&source, 1).unwrap()));
+    member.gateway.enforce(Arc::new(gateway(address)));
 
-    let cluster = shared.cluster.clone();
+    let cluster = member.cluster.clone();
     let grant = || cluster.state().segment(SEGMENT);
     let owner = grant().owner.unwrap();
     let change = async |spi: Spi, steps| {
         let guard = Guard { segment: SEGMENT, epoch: grant().epoch, incarnation: owner.incarnation };
-        let revision = cluster.state().record(spi).map_or(Revision(0), |record| record.revision);
-        let change = Change { guard, spi, revision, at: SystemClock.utc(), steps };
-        cluster.propose(Command::Sa(change)).await.unwrap();
+        cluster.propose(change(&cluster.state(), guard, spi, SystemClock.utc(), steps)).await.unwrap();
     };
     let session = Session {
         id: established().spi,
@@ -107,16 +102,8 @@ async fn session_keeps_its_id_across_move_and_rekey() {
     assert_eq!(status(&start), 1);
     assert_eq!((&start[&1][..], &start[&25][..]), (&b"Alice"[..], &b"abc"[..]));
 
-    let assign = Command::Assign(Assign {
-        segments: vec![(SEGMENT, grant().epoch)],
-        to: owner.node,
-        incarnation: owner.incarnation,
-        standby: None,
-        cause: Cause::Moved,
-        at: SystemClock.utc(),
-        takeover: None,
-    });
-    cluster.propose(assign).await.unwrap();
+    let next_epoch = assign(&cluster.state(), SEGMENT, owner.node, Cause::Moved, SystemClock.utc());
+    cluster.propose(next_epoch).await.unwrap();
     let interim = receive_request(&server, &mut last).await;
     assert_eq!(status(&interim), 3, "the next owner sends Interim-Update, not Start");
 
@@ -135,7 +122,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         assert_eq!(attributes[&44], start[&44], "same Acct-Session-Id");
         assert_eq!((&attributes[&25], &attributes[&32]), (&start[&25], &start[&32]));
     }
-    end(&shared, &stop).await;
+    member.end().await;
 }
 
 #[test]
@@ -166,16 +153,13 @@ fn golden_accounts_update() {
             .is_none()
     );
     let book = AccountingUpdate { segment: 7, full: true, accounts: vec![account], ended: vec![9] };
-    let old = golden::same("asks/accounts.v1.bin", &prost::Message::encode_to_vec(&book));
-    assert_eq!(<AccountingUpdate as prost::Message>::decode(&old[..]), Ok(book));
+    assert_golden("asks/accounts.v1.bin", book);
 }
 
 #[test]
 fn idle_session_is_not_polled_and_a_changed_one_is_synced() {
     let (id, stats) = (Spi(7), Arc::new(ChildStats::default()));
-    let source =
-        GatewaySource { toml: gateway((Ipv4Addr::LOCALHOST, 1812).into()), ..GatewaySource::default() };
-    let radius = compile(&source, 1).unwrap().radius("corp").unwrap().clone();
+    let radius = gateway((Ipv4Addr::LOCALHOST, 1812).into()).radius("corp").unwrap().clone();
     let mut tracked =
         TrackedSession::new(Account { id: id.0, ..Account::default() }, radius, Usage::default());
     tracked.children.insert(ChildSpi(0x0700_0001), stats.clone());
