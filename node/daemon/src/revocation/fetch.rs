@@ -247,7 +247,7 @@ pub(super) mod tests {
             ("unterminated header", b"HTTP/1.1 200 OK\r\nX: ", true, "timed out after 400ms"),
             (
                 "redirect",
-                b"HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\n\r\n",
+                b"HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:0/\r\n\r\n",
                 false,
                 "the server redirects to",
             ),
