@@ -1,6 +1,7 @@
 //! Declares enums whose variants have stable labels, for metrics, logs and JSON.
 
 /// Declares an enum from `Variant = "label"` pairs, with `ALL` and the named method that returns the label.
+#[macro_export]
 macro_rules! labelled {
     (
         $(#[$attribute:meta])*

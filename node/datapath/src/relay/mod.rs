@@ -65,7 +65,7 @@ pub trait RelayLink: Send + fmt::Debug {
     fn drops(&self) -> Drops;
 }
 
-node_io::labelled! {
+ipsec::labelled! {
     /// The reason why a packet was not relayed or a frame was not accepted.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     #[repr(u8)]

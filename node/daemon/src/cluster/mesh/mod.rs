@@ -49,7 +49,7 @@ use relay::BundleSockets;
 use thread::Endpoint;
 pub use thread::{Frame, HeartbeatHandler, MeshLoop, Sink};
 
-node_io::labelled! {
+ipsec::labelled! {
     /// The reason why a mesh datagram was dropped.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     #[repr(usize)]
