@@ -1,4 +1,4 @@
-//! Behaviour that Libreswan and OpenIKED depend on. The scenarios `y1` show it with the real programs.
+//! Behaviour that Libreswan and OpenIKED depend on. The scenarios `interop` show it with the real programs.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,5 +1,5 @@
 //! `selection = "best"` in the engine: what an established SA depends on, and what an EAP client cannot claim. The
-//! scenarios `x5` compare the order of connections and secrets with strongSwan.
+//! scenarios `same_as_strongswan` compare the order of connections and secrets with strongSwan.
 
 use crypto::Secret;
 use ipsec::admission::{self, Deletion, Denial};

@@ -1,7 +1,7 @@
 //! Tests two cluster versions: a command of the next version is refused until that version is active, and a binary that
 //! is too old stops.
 //!
-//! `PONTOON_NEXT_VERSION=1 cargo test -p raft --features next-version --test upgrade` runs these tests as the next
+//! `PONTOON_NEXT_VERSION=1 cargo test -p raft --features next-version --test it upgrade` runs these tests as the next
 //! version.
 
 use raft::state::{Command, LATEST_VERSION, NewMember, State, supported_version};
