@@ -47,7 +47,7 @@ pub struct Timing {
     pub lease_ms: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ConfigDiff {
     /// The revision that the file is compared with; 0 if nothing has been applied yet.
     pub revision: u64,

@@ -116,58 +116,40 @@ pub fn describe_io_error(error: &io::Error) -> String {
 }
 
 /// An error that prevents a node from starting, or stops it permanently.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// `/dev/net/tun` is missing or cannot be opened.
-    NoTun {
-        device: String,
-        source: io::Error,
-    },
+    #[error("cannot create the TUN device {device}")]
+    NoTun { device: String, source: io::Error },
     /// A capability is missing. `what_for` names the operation that requires it.
-    NoCapability {
-        capability: &'static str,
-        what_for: String,
-    },
+    #[error("the capability {capability} is missing")]
+    NoCapability { capability: &'static str, what_for: String },
     /// Another process is bound to the port.
-    PortInUse {
-        address: SocketAddr,
-        protocol: &'static str,
-    },
+    #[error("{protocol} port {address} is in use")]
+    PortInUse { address: SocketAddr, protocol: &'static str },
     /// The address is not assigned to any device of this host.
-    AddressNotLocal {
-        address: SocketAddr,
-    },
-    DiskFull {
-        path: PathBuf,
-    },
+    #[error("cannot listen on {address}")]
+    AddressNotLocal { address: SocketAddr },
+    #[error("no space left on the disk of {path}")]
+    DiskFull { path: PathBuf },
     /// Another process has locked the data directory.
-    DataDirInUse {
-        path: PathBuf,
-    },
+    #[error("the data directory {path} is in use")]
+    DataDirInUse { path: PathBuf },
     /// The contents of the data directory are corrupt or unreadable.
-    DataDirDamaged {
-        path: PathBuf,
-        detail: String,
-    },
+    #[error("the data directory {path} is damaged")]
+    DataDirDamaged { path: PathBuf, detail: String },
     /// Another daemon is listening on the control socket.
-    AlreadyRunning {
-        socket: PathBuf,
-    },
+    #[error("pontoon is already running on {socket}")]
+    AlreadyRunning { socket: PathBuf },
     /// A file or directory could not be read or created.
-    File {
-        path: PathBuf,
-        operation: &'static str,
-        source: io::Error,
-    },
+    #[error("cannot {operation} {path}")]
+    File { path: PathBuf, operation: &'static str, source: io::Error },
     /// The replicated log stopped permanently.
-    Log {
-        detail: String,
-    },
+    #[error("the replicated log has stopped")]
+    Log { detail: String },
     /// Any other system error.
-    Io {
-        operation: String,
-        source: io::Error,
-    },
+    #[error("{operation}")]
+    Io { operation: String, source: io::Error },
 }
 
 impl StartError {
@@ -297,32 +279,6 @@ impl StartError {
     }
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StartError::NoTun { device, .. } => write!(f, "cannot create the TUN device {device}"),
-            StartError::NoCapability { capability, .. } => {
-                write!(f, "the capability {capability} is missing")
-            }
-            StartError::PortInUse { address, protocol } => write!(f, "{protocol} port {address} is in use"),
-            StartError::AddressNotLocal { address } => write!(f, "cannot listen on {address}"),
-            StartError::DiskFull { path } => write!(f, "no space left on the disk of {}", path.display()),
-            StartError::DataDirInUse { path } => write!(f, "the data directory {} is in use", path.display()),
-            StartError::DataDirDamaged { path, .. } => {
-                write!(f, "the data directory {} is damaged", path.display())
-            }
-            StartError::AlreadyRunning { socket } => {
-                write!(f, "pontoon is already running on {}", socket.display())
-            }
-            StartError::File { path, operation, .. } => write!(f, "cannot {operation} {}", path.display()),
-            StartError::Log { .. } => f.write_str("the replicated log has stopped"),
-            StartError::Io { operation, .. } => f.write_str(operation),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
-
 impl From<StartError> for UserError {
     fn from(error: StartError) -> UserError {
         error.user_error()
@@ -363,54 +319,21 @@ mod tests {
 
     #[test]
     fn system_errors_are_classified_with_hints() {
-        let at = |port: u16| SocketAddr::from(([192, 0, 2, 1], port));
+        use libc::{EACCES, EADDRINUSE, EADDRNOTAVAIL, EEXIST, ENOENT, ENOSPC, EPERM};
         let os = io::Error::from_raw_os_error;
-        let cases: Vec<(StartError, &str, &str)> = vec![
-            (
-                StartError::bind(at(500), "udp", os(libc::EADDRINUSE)),
-                "udp port 192.0.2.1:500 is in use",
-                "ss -ulnp",
-            ),
-            (
-                StartError::bind(at(9477), "tcp", os(libc::EADDRINUSE)),
-                "tcp port 192.0.2.1:9477 is in use",
-                "ss -tlnp",
-            ),
-            (
-                StartError::bind(at(500), "udp", os(libc::EACCES)),
-                "CAP_NET_BIND_SERVICE is missing",
-                "setcap cap_net_bind_service",
-            ),
-            (
-                StartError::bind(at(500), "udp", os(libc::EADDRNOTAVAIL)),
-                "cannot listen on 192.0.2.1:500",
-                "ip address add",
-            ),
-            (
-                StartError::tun("pontoon0", os(libc::ENOENT)),
-                "cannot create the TUN device pontoon0",
-                "modprobe tun",
-            ),
-            (
-                StartError::tun("pontoon0", os(libc::EEXIST)),
-                "cannot create the TUN device pontoon0",
-                "ip -details link show pontoon0",
-            ),
-            (
-                StartError::tun("pontoon0", os(libc::EPERM)),
-                "CAP_NET_ADMIN is missing",
-                "systemctl start pontoon",
-            ),
-            (
-                StartError::file("/var/lib/pontoon", "write", os(libc::ENOSPC)),
-                "no space left on the disk of /var/lib/pontoon",
-                "df -h",
-            ),
-            (
-                StartError::file("/var/lib/pontoon", "write", os(libc::EACCES)),
-                "cannot write /var/lib/pontoon",
-                "ls -ld",
-            ),
+        let bind = |port, protocol, code| StartError::bind(([192, 0, 2, 1], port).into(), protocol, os(code));
+        let tun = |code| StartError::tun("pontoon0", os(code));
+        let write = |code| StartError::file("/var/lib/pontoon", "write", os(code));
+        let cases = [
+            (bind(500, "udp", EADDRINUSE), "udp port 192.0.2.1:500 is in use", "ss -ulnp"),
+            (bind(9477, "tcp", EADDRINUSE), "tcp port 192.0.2.1:9477 is in use", "ss -tlnp"),
+            (bind(500, "udp", EACCES), "CAP_NET_BIND_SERVICE is missing", "setcap cap_net_bind_service"),
+            (bind(500, "udp", EADDRNOTAVAIL), "cannot listen on 192.0.2.1:500", "ip address add"),
+            (tun(ENOENT), "cannot create the TUN device pontoon0", "modprobe tun"),
+            (tun(EEXIST), "cannot create the TUN device pontoon0", "ip -details link show pontoon0"),
+            (tun(EPERM), "CAP_NET_ADMIN is missing", "systemctl start pontoon"),
+            (write(ENOSPC), "no space left on the disk of /var/lib/pontoon", "df -h"),
+            (write(EACCES), "cannot write /var/lib/pontoon", "ls -ld"),
         ];
         for (error, what, step) in cases {
             let user_error = error.user_error();

@@ -341,29 +341,21 @@ pub struct Initialized {
 
 // ------------------------------------------------------------------------------------------------ wait, version
 
-/// The condition of `wait --for`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Condition {
-    /// This node is a caught-up member, knows the leader, and has steering and the TUN device up for its segments.
-    Ready,
-    /// A majority of the voters is up and a leader is known.
-    Quorum,
-    /// This node owns no segments, and the new owners have applied the change.
-    Drained,
-    /// This node is ready and not drained, so routers should send to it.
-    Serving,
-}
-
-impl Condition {
-    pub fn name(self) -> &'static str {
-        match self {
-            Condition::Ready => "ready",
-            Condition::Quorum => "quorum",
-            Condition::Drained => "drained",
-            Condition::Serving => "serving",
-        }
+ipsec::labelled! {
+    /// The condition of `wait --for`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Condition {
+        /// This node is a caught-up member, knows the leader, and has steering and the TUN device up for its segments.
+        Ready = "ready",
+        /// A majority of the voters is up and a leader is known.
+        Quorum = "quorum",
+        /// This node owns no segments, and the new owners have applied the change.
+        Drained = "drained",
+        /// This node is ready and not drained, so routers should send to it.
+        Serving = "serving",
     }
+    pub fn name;
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -388,24 +380,17 @@ pub struct Version {
     pub cluster_version: u32,
 }
 
-/// The severity of a health code, most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Traffic is lost, or a safety guarantee does not hold.
-    Critical,
-    /// Service is degraded or at risk.
-    Warning,
-    /// Informational; nothing is at risk.
-    Info,
-}
-
-impl Severity {
-    pub fn name(self) -> &'static str {
-        match self {
-            Severity::Critical => "critical",
-            Severity::Warning => "warning",
-            Severity::Info => "info",
-        }
+ipsec::labelled! {
+    /// The severity of a health code, most severe first.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Severity {
+        /// Traffic is lost, or a safety guarantee does not hold.
+        Critical = "critical",
+        /// Service is degraded or at risk.
+        Warning = "warning",
+        /// Informational; nothing is at risk.
+        Info = "info",
     }
+    pub fn name;
 }

@@ -56,6 +56,18 @@ macro_rules! rows {
     (@cell $item:ident.$column:ident = $value:expr) => { $crate::output::cell(&$value) };
 }
 
+/// Builds `Rows` for a table, with each heading beside its value: `table!(for it in &list => "node" = it.name)`.
+#[macro_export]
+macro_rules! table {
+    (for $item:pat in $items:expr => $($heading:literal = $value:expr),+ $(,)?) => {{
+        let mut rows = $crate::output::Rows::new(&[$($heading),+]);
+        for $item in $items {
+            rows.push(vec![$($value.to_string()),+]);
+        }
+        rows
+    }};
+}
+
 impl Output {
     pub fn new(format: Format, quiet: bool) -> Output {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())

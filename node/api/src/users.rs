@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Unanswered;
 
 /// A managed user, without the password.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub name: String,
     /// The fixed inner addresses.

@@ -9,7 +9,8 @@ use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, counted, or_dash};
 use node_api::{
-    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown, rows,
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
+    FileShown, Timing, rows,
 };
 use node_config::GatewaySource;
 use node_control::call;
@@ -73,13 +74,12 @@ pub enum ConfigCommand {
 pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserError> {
     match command {
         ConfigCommand::Show { revision } => {
-            let shown = context.call(call::ConfigShow { revision })?;
-            context.out.document(&shown, show, show_rows)?;
+            context.finish(&context.call(call::ConfigShow { revision })?, show, show_rows)
         }
         ConfigCommand::Diff { file } => {
             let (source, _) = load(&file, context)?;
             let diff = context.slow_call(call::ConfigDiff { source }, CHANGE_TIMEOUT)?;
-            context.out.document(&diff, diff_text, |diff| change_rows(&diff.changes))?;
+            context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
         ConfigCommand::Apply { file, comment, if_revision } => {
             let (source, ca_dir) = load(&file, context)?;
@@ -89,20 +89,19 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             }
             let applied =
                 context.slow_call(call::ConfigApply { source, comment, if_revision }, CHANGE_TIMEOUT)?;
-            context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
+            context.finish(&applied, applied_text, |applied| change_rows(&applied.changes))
         }
-        ConfigCommand::Import { file, out } => config_files::import(&file, &out, context)?,
-        ConfigCommand::Export { dir } => config_files::export(&dir, context)?,
+        ConfigCommand::Import { file, out } => config_files::import(&file, &out, context),
+        ConfigCommand::Export { dir } => config_files::export(&dir, context),
         ConfigCommand::History => {
             let history = context.call(call::ConfigHistory)?;
-            context.out.document(&history, history_text, |history| history_rows(&history.revisions))?;
+            context.finish(&history, history_text, |history| history_rows(&history.revisions))
         }
         ConfigCommand::Rollback { revision } => {
             let applied = context.slow_call(call::ConfigRollback { revision }, CHANGE_TIMEOUT)?;
-            context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
+            context.finish(&applied, applied_text, |applied| change_rows(&applied.changes))
         }
     }
-    Ok(Exit::Done)
 }
 
 /// Returns the dialect in which the cluster stores new revisions.
@@ -142,7 +141,8 @@ fn load(path: &Path, context: &Context) -> Result<(WireSource, Option<PathBuf>),
 }
 
 pub fn show(shown: &ConfigShown) -> String {
-    let timing = &shown.timing;
+    let Timing { profile, heartbeat_ms, election_ms: [least, most], probe_ms, suspect_ms, lease_ms } =
+        &shown.timing;
     let mut text = match &shown.current {
         None => "# nothing has been applied yet:  pontoon config apply gateway.toml\n".to_owned(),
         Some(about) => format!("# {}\n", about_line(about)),
@@ -150,21 +150,12 @@ pub fn show(shown: &ConfigShown) -> String {
     if !shown.confirmed {
         text.push_str("# possibly out of date: not confirmed by a majority\n");
     }
-    for file in &shown.files {
-        text.push_str(&format!(
-            "# file {:?}: {} bytes, fingerprint {}\n",
-            file.name, file.octets, file.fingerprint
-        ));
+    for FileShown { name, octets, fingerprint } in &shown.files {
+        text.push_str(&format!("# file {name:?}: {octets} bytes, fingerprint {fingerprint}\n"));
     }
     text.push_str(&format!(
-        "# timing of this node, profile {}: heartbeat {} ms, election {}-{} ms, probe {} ms, suspect {} ms, lease {} ms\n",
-        timing.profile,
-        timing.heartbeat_ms,
-        timing.election_ms[0],
-        timing.election_ms[1],
-        timing.probe_ms,
-        timing.suspect_ms,
-        timing.lease_ms
+        "# timing of this node, profile {profile}: heartbeat {heartbeat_ms} ms, election {least}-{most} ms, \
+         probe {probe_ms} ms, suspect {suspect_ms} ms, lease {lease_ms} ms\n"
     ));
     if shown.current.is_some() {
         text.push('\n');

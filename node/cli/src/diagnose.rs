@@ -5,7 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 use node_api::diagnose::{Attempt, Attempts};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_api::rows;
+use node_api::{rows, table};
 use node_control::call;
 
 use super::Context;
@@ -86,21 +86,15 @@ fn paragraph(attempt: &Attempt) -> String {
 }
 
 fn table(found: &Attempts) -> Rows {
-    let mut rows = Rows::new(&["last", "count>", "peer", "address", "connection", "cause", "why"]);
-    for it in &found.attempts {
-        let (peer, address, connection) =
-            (or_dash(&it.peer_id), or_dash(&it.peer_address), or_dash(&it.connection));
-        rows.push(vec![
-            seconds(&it.at),
-            it.count.to_string(),
-            peer,
-            address,
-            connection,
-            result(it),
-            it.why.clone(),
-        ]);
-    }
-    rows
+    table!(for it in &found.attempts =>
+        "last" = seconds(&it.at),
+        "count>" = it.count,
+        "peer" = or_dash(&it.peer_id),
+        "address" = or_dash(&it.peer_address),
+        "connection" = or_dash(&it.connection),
+        "cause" = result(it),
+        "why" = it.why,
+    )
 }
 
 fn rows(found: &Attempts) -> Rows {

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use node_api::error::{Exit, StartError, UserError};
-use node_api::output::Rows;
+use node_api::output::{Rows, counted};
+use node_api::{rows, variant_name};
 use node_config::NodeConfig;
 use node_config::node_toml::DEFAULT_PATH;
 use node_daemon::daemon::steering_config;
@@ -62,8 +63,8 @@ pub struct Check {
 #[derive(Debug, Serialize)]
 pub struct Findings {
     pub checks: Vec<Check>,
-    pub warnings: usize,
-    pub failures: usize,
+    pub warnings: u64,
+    pub failures: u64,
 }
 
 pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
@@ -107,27 +108,23 @@ fn report(checks: Vec<Check>, args: &DoctorArgs, context: &Context) -> Result<Ex
 }
 
 pub fn findings(checks: Vec<Check>) -> Findings {
-    let count = |state| checks.iter().filter(|check| check.state == state).count();
+    let count = |state| checks.iter().filter(|check| check.state == state).count() as u64;
     Findings { warnings: count(State::Warn), failures: count(State::Fail), checks }
 }
 
 pub fn text(findings: &Findings) -> String {
     let mut text = String::new();
     for check in &findings.checks {
-        let word = match check.state {
-            State::Ok => "ok  ",
-            State::Warn => "warn",
-            State::Fail => "fail",
-        };
-        text.push_str(&format!("{word}  {}\n", check.text));
+        text.push_str(&format!("{:4}  {}\n", variant_name(&check.state), check.text));
         if let Some(fix) = &check.fix {
             text.push_str(&format!("      -> {fix}\n"));
         }
     }
-    let plural = |n: usize, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     text.push_str(&match (findings.warnings, findings.failures) {
         (0, 0) => "all checks passed\n".to_owned(),
-        (warnings, failures) => format!("{}, {}\n", plural(warnings, "warning"), plural(failures, "failure")),
+        (warnings, failures) => {
+            format!("{}, {}\n", counted(warnings, "warning"), counted(failures, "failure"))
+        }
     });
     text
 }
@@ -276,29 +273,16 @@ fn link(device: &str) -> Check {
             "ip link   (lists the devices of this host)",
         );
     }
-    match read(&format!("/sys/class/net/{device}/operstate")).as_deref().map(str::trim) {
-        Some("down" | "lowerlayerdown") => {
+    match fs::read_to_string(format!("/sys/class/net/{device}/operstate")).as_deref().map(str::trim) {
+        Ok("down" | "lowerlayerdown") => {
             fail("devices", format!("the device {device} is down"), format!("ip link set {device} up"))
         }
         _ => ok("devices", format!("the device {device} exists")),
     }
 }
 
-fn read(path: &str) -> Option<String> {
-    fs::read_to_string(path).ok()
-}
-
 fn rows(findings: &Findings) -> Rows {
-    let mut rows = Rows::new(&["state", "name", "text", "fix"]);
-    for check in &findings.checks {
-        rows.push(vec![
-            node_api::variant_name(&check.state),
-            check.name.to_owned(),
-            check.text.clone(),
-            check.fix.clone().unwrap_or_default(),
-        ]);
-    }
-    rows
+    rows!(for it in &findings.checks => state, name, text, fix = it.fix.as_deref().unwrap_or_default())
 }
 
 #[cfg(test)]

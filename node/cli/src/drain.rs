@@ -32,18 +32,16 @@ pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, UserError> {
     let deadline_ms = node_api::millis(args.deadline);
     let call = call::Drain { node: args.node, deadline_ms };
     let drained = context.client()?.call(call, args.deadline + MARGIN)?;
-    context.out.document(
+    context.finish(
         &drained,
         drained_text,
         |it| rows!(it => node, segments, took_ms, safe_to_stop, spare_without),
-    )?;
-    Ok(Exit::Done)
+    )
 }
 
 pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> {
     let undrained = context.call(call::Undrain { node: args.node })?;
-    context.out.document(&undrained, undrained_text, |it| rows!(it => node, drained))?;
-    Ok(Exit::Done)
+    context.finish(&undrained, undrained_text, |it| rows!(it => node, drained))
 }
 
 pub fn drained_text(drained: &Drained) -> String {

@@ -41,24 +41,28 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> 
     }
     client.events(args.follow, context.timeout(), |event| {
         if args.wants(&event) {
-            context.out.print(&line(&event, context.out.format))?;
+            context.out.print(&line(&event, None, context.out.format))?;
         }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(Exit::Done)
 }
 
-pub fn line(event: &Map<String, Value>, format: Format) -> String {
-    let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-").to_owned();
+/// Formats an event. `source` is the name of its node, for `--all`.
+pub fn line(event: &Map<String, Value>, source: Option<&str>, format: Format) -> String {
+    let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-");
+    let columns =
+        |rest: &[&str], separator| [&[text("at")], source.as_slice(), rest].concat().join(separator);
     match format {
         // One object per line, so that a consumer can parse events as they arrive.
         Format::Json => {
             let mut object = Map::new();
             object.insert("schema".into(), SCHEMA.into());
+            object.extend(source.map(|node| ("source".to_owned(), node.into())));
             object.extend(event.clone());
             Value::Object(object).to_string()
         }
-        Format::Tsv => [text("at"), text("kind"), text("what"), format_event_line(event)].join("\t"),
-        Format::Table => format!("{}  {}", text("at"), format_event_line(event)),
+        Format::Tsv => columns(&[text("kind"), text("what"), &format_event_line(event)], "\t"),
+        Format::Table => columns(&[&format_event_line(event)], "  "),
     }
 }

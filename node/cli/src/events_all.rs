@@ -10,11 +10,11 @@ use node_api::error::{Exit, UserError};
 use node_api::events::{ClusterEvents, EventCursor, NodeEvent};
 use node_api::output::Format;
 use node_control::call;
-use node_observe::{format_event_line, rfc3339};
-use serde_json::{Map, Value, json};
+use node_observe::rfc3339;
+use serde_json::{Value, json};
 
 use super::Context;
-use super::events::{self, EventsArgs};
+use super::events::{EventsArgs, line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -26,7 +26,7 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> 
     if context.out.format == Format::Tsv {
         context.out.print("at\tsource\tkind\twhat\ttext")?;
     }
-    let print = |event: &NodeEvent| context.out.print(&line(event, context.out.format));
+    let print = |it: &NodeEvent| context.out.print(&line(&it.event, Some(&it.source), context.out.format));
     let mut silent = BTreeSet::new();
     loop {
         let (before, after) = notices(&page, &mut silent);
@@ -78,22 +78,6 @@ fn notice(source: &str, what: &str, fields: &[(&str, Value)]) -> NodeEvent {
     let head = [("at", json!(rfc3339(SystemTime::now()))), ("kind", json!("notice")), ("what", json!(what))];
     let event = head.iter().chain(fields).map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     NodeEvent { source: source.to_owned(), event }
-}
-
-fn line(NodeEvent { source, event }: &NodeEvent, format: Format) -> String {
-    let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-");
-    match format {
-        Format::Json => {
-            let mut object = Map::from_iter([("source".to_owned(), json!(source))]);
-            object.extend(event.clone());
-            events::line(&object, format)
-        }
-        Format::Tsv => {
-            [text("at"), source.as_str(), text("kind"), text("what"), format_event_line(event).as_str()]
-                .join("\t")
-        }
-        Format::Table => format!("{}  {source}  {}", text("at"), format_event_line(event)),
-    }
 }
 
 #[cfg(test)]

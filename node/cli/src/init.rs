@@ -19,12 +19,11 @@ pub fn execute(args: InitArgs, context: &Context) -> Result<Exit, UserError> {
     // The file that `pontoon setup` writes.
     let prepared = format!("{}/gateway.toml", super::setup::DEFAULT_DIR);
     let file = if std::path::Path::new(&prepared).exists() { prepared.as_str() } else { "gateway.toml" };
-    context.out.document(
+    context.finish(
         &initialized,
         |initialized| text(initialized, file),
         |it| rows!(it => cluster, node, id, created),
-    )?;
-    Ok(Exit::Done)
+    )
 }
 
 pub fn text(initialized: &Initialized, file: &str) -> String {

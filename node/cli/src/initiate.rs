@@ -16,8 +16,7 @@ pub struct InitiateArgs {
 
 pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
     let initiated = context.call(call::Initiate { connection: args.connection })?;
-    context.out.document(&initiated, text, rows)?;
-    Ok(Exit::Done)
+    context.finish(&initiated, text, rows)
 }
 
 pub fn text(initiated: &Initiated) -> String {

@@ -94,8 +94,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         let reason = |error| answer.recv_timeout(REPORT_INTERVAL).ok().and_then(Result::err).unwrap_or(error);
         let progress = context.call(call::JoinProgress).map_err(reason)?;
         if let Some(joined) = joined.as_ref().filter(|_| progress.caught_up) {
-            context.out.document(joined, joined_text, |it| rows!(it => cluster, node, id, joined))?;
-            return Ok(Exit::Done);
+            return context.finish(joined, joined_text, |it| rows!(it => cluster, node, id, joined));
         }
         if best.update(&progress) {
             advanced_at = Instant::now();

@@ -32,8 +32,7 @@ pub fn execute(args: LeaveArgs, context: &Context) -> Result<Exit, UserError> {
         let what = "this node has left the cluster, but its daemon has not confirmed the reset yet";
         return Err(UserError::timed_out(what).hint("pontoon status").hint("check the daemon's log"));
     }
-    context.out.document(&left, left_text, left_rows)?;
-    Ok(Exit::Done)
+    context.finish(&left, left_text, left_rows)
 }
 
 pub fn left_text(left: &Left) -> String {

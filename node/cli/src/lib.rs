@@ -58,13 +58,14 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand};
 use node_api::Status;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Output};
+use node_api::output::{Format, Output, Rows};
 use node_config::units::duration;
 use node_config::{NodeConfig, node_toml};
 use node_control::{Client, Request, call};
 use node_demo::DemoArgs;
 use node_demo::bench::BenchArgs;
 use node_observe::Observe;
+use serde::Serialize;
 
 /// Entry points of the commands that run in-process. `main` supplies them, so that this module does not depend on
 /// actors.
@@ -238,6 +239,16 @@ impl Context {
         true
     }
 
+    /// Prints the result of a command that has succeeded; see `Output::document`.
+    pub fn finish<T: Serialize>(
+        &self,
+        body: &T,
+        human: impl FnOnce(&T) -> String,
+        rows: impl FnOnce(&T) -> Rows,
+    ) -> Result<Exit, UserError> {
+        self.out.document(body, human, rows).map(|()| Exit::Done)
+    }
+
     pub fn client(&self) -> Result<Client, UserError> {
         Client::connect(&self.global.socket)
     }
@@ -260,13 +271,10 @@ pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints)
     };
     let out = Output::new(cli.global.output, cli.global.quiet);
     let context = Context { global: cli.global, out, entries };
-    match execute(cli.command, &context) {
-        Ok(exit) => exit,
-        Err(user_error) => {
-            context.out.print_error(&user_error);
-            user_error.exit
-        }
-    }
+    execute(cli.command, &context).unwrap_or_else(|user_error| {
+        context.out.print_error(&user_error);
+        user_error.exit
+    })
 }
 
 fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, rows, variant_name};
+use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, rows, table, variant_name};
 use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
@@ -48,22 +48,14 @@ pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> 
     match args.command {
         Some(MembersCommand::Promote { node }) => {
             let promoted = context.client()?.call(call::PromoteMember { node }, limit)?;
-            context.out.document(
-                &promoted,
-                promoted_text,
-                |it| rows!(it => node, id, promoted, voters, spare),
-            )?;
+            context.finish(&promoted, promoted_text, |it| rows!(it => node, id, promoted, voters, spare))
         }
         Some(MembersCommand::Remove { node, accept_risk }) => {
             let removed = context.client()?.call(call::RemoveMember { node, accept_risk }, limit)?;
-            context.out.document(&removed, removed_text, |it| rows!(it => node, id))?;
+            context.finish(&removed, removed_text, |it| rows!(it => node, id))
         }
-        None => {
-            let members = context.call(call::Members)?;
-            context.out.document(&members, text, rows)?;
-        }
+        None => context.finish(&context.call(call::Members)?, text, rows),
     }
-    Ok(Exit::Done)
 }
 
 fn promoted_text(result: &Promoted) -> String {
@@ -91,46 +83,30 @@ pub fn removed_text(removed: &Removed) -> String {
 
 pub fn text(members: &Members) -> String {
     let newest = members.members.iter().filter_map(|member| member.applied).max();
-    let mut table = Rows::new(&[
-        "node",
-        "id>",
-        "address",
-        "state",
-        "vote",
-        "raft",
-        "term>",
-        "committed>",
-        "applied>",
-        "behind>",
-        "digest",
-        "version",
-    ]);
-    for member in &members.members {
-        let behind = match (newest, member.applied) {
-            (Some(newest), Some(applied)) if newest > applied => (newest - applied).to_string(),
-            _ => "-".to_owned(),
-        };
-        let digest = match (&member.digest, member.applied) {
-            (Some(digest), Some(applied)) => {
-                format!("{} @{applied}", digest.chars().take(DIGEST_SHOWN).collect::<String>())
-            }
-            _ => "-".to_owned(),
-        };
-        table.push(vec![
-            member.name.clone(),
-            member.id.to_string(),
-            member.address.clone(),
-            variant_name(&member.state),
-            variant_name(&member.vote),
-            variant_name(&member.role),
-            or_dash(&member.term),
-            or_dash(&member.committed),
-            or_dash(&member.applied),
-            behind,
-            digest,
-            or_dash(&member.version),
-        ]);
-    }
+    let behind = |member: &Member| match (newest, member.applied) {
+        (Some(newest), Some(applied)) if newest > applied => (newest - applied).to_string(),
+        _ => "-".to_owned(),
+    };
+    let digest = |member: &Member| match (&member.digest, member.applied) {
+        (Some(digest), Some(applied)) => {
+            format!("{} @{applied}", digest.chars().take(DIGEST_SHOWN).collect::<String>())
+        }
+        _ => "-".to_owned(),
+    };
+    let table = table!(for it in &members.members =>
+        "node" = it.name,
+        "id>" = it.id,
+        "address" = it.address,
+        "state" = variant_name(&it.state),
+        "vote" = variant_name(&it.vote),
+        "raft" = variant_name(&it.role),
+        "term>" = or_dash(&it.term),
+        "committed>" = or_dash(&it.committed),
+        "applied>" = or_dash(&it.applied),
+        "behind>" = behind(it),
+        "digest" = digest(it),
+        "version" = or_dash(&it.version),
+    );
     let notes: String = members.members.iter().filter_map(replication_note).collect();
     let witnesses = members.members.iter().filter(|member| member.witness);
     let witnesses: String = witnesses.map(|member| format!("{} is a witness\n", member.name)).collect();

@@ -36,26 +36,23 @@ pub struct TerminateArgs {
 pub fn terminate(args: TerminateArgs, context: &Context) -> Result<Exit, UserError> {
     if let Some(sa) = args.spi {
         let acted = context.call(call::Terminate { sa })?;
-        context.out.document(&acted, terminated, rows)?;
-        return Ok(Exit::Done);
+        return context.finish(&acted, terminated, rows);
     }
     let selection = args.peer.map(SaSelection::Peer).or(args.connection.map(SaSelection::Connection));
     let call = call::TerminateAll(selection.expect("the parser requires one of the arguments"));
     let done = context.slow_call(call, TERMINATE_ALL_TIMEOUT)?;
-    context.out.document(&done, all_terminated, |done| {
+    context.finish(&done, all_terminated, |done| {
         Rows::pairs(vec![
             selected(done),
             ("closed", done.closed.to_string()),
             ("index", done.index.to_string()),
         ])
-    })?;
-    Ok(Exit::Done)
+    })
 }
 
 pub fn rekey(args: &SaArgs, context: &Context) -> Result<Exit, UserError> {
     let acted = context.call(call::Rekey { sa: args.spi })?;
-    context.out.document(&acted, rekeyed, rows)?;
-    Ok(Exit::Done)
+    context.finish(&acted, rekeyed, rows)
 }
 
 pub fn terminated(acted: &SaActionResult) -> String {

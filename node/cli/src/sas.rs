@@ -3,7 +3,7 @@
 use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, json, or_dash};
-use node_api::{ChildSa, Encap, IkeSa, Sas, Side, rows, variant_name};
+use node_api::{ChildSa, Encap, IkeSa, Sas, Side, rows, table, variant_name};
 use node_config::units::{format_bytes, format_duration, grouped};
 use node_control::Client;
 
@@ -88,23 +88,18 @@ pub fn short(sas: &Sas) -> String {
     if sas.sas.is_empty() {
         return "no SA\n".to_owned();
     }
-    let mut table =
-        Rows::new(&["ike", "peer", "address", "owner", "state", "age>", "rekey>", "children>", "in / out>"]);
-    for sa in &sas.sas {
-        let octets_in = sa.children.iter().map(|child| child.bytes_in).sum();
-        let octets_out = sa.children.iter().map(|child| child.bytes_out).sum();
-        table.push(vec![
-            sa.spi_i.to_string(),
-            sa.peer_id.clone(),
-            sa.peer_address.to_string(),
-            or_dash(&sa.owner),
-            variant_name(&sa.state),
-            format_duration(sa.age_s),
-            rekey(sa.rekey_in_s),
-            sa.children.len().to_string(),
-            format!("{} / {}", format_bytes(octets_in), format_bytes(octets_out)),
-        ]);
-    }
+    let total = |sa: &IkeSa, bytes: fn(&ChildSa) -> u64| format_bytes(sa.children.iter().map(bytes).sum());
+    let table = table!(for sa in &sas.sas =>
+        "ike" = sa.spi_i,
+        "peer" = sa.peer_id,
+        "address" = sa.peer_address,
+        "owner" = or_dash(&sa.owner),
+        "state" = variant_name(&sa.state),
+        "age>" = format_duration(sa.age_s),
+        "rekey>" = rekey(sa.rekey_in_s),
+        "children>" = sa.children.len(),
+        "in / out>" = format!("{} / {}", total(sa, |it| it.bytes_in), total(sa, |it| it.bytes_out)),
+    );
     table.table()
 }
 
@@ -116,29 +111,18 @@ pub fn long(sas: &Sas) -> String {
 }
 
 fn block(sa: &IkeSa) -> String {
-    let owner = sa.owner.as_deref().unwrap_or("no node");
-    let mut text = format!(
-        "{}: {}, segment {} on {owner} (epoch {})\n",
-        sa.connection,
-        variant_name(&sa.state),
-        sa.segment,
-        sa.epoch
-    );
-    text.push_str(&format!("  peer    {} @ {}\n", sa.peer_id, sa.peer_address));
+    let IkeSa { connection, segment, epoch, spi_i, spi_r, message_ids, .. } = sa;
+    let (state, owner) = (variant_name(&sa.state), sa.owner.as_deref().unwrap_or("no node"));
     let (initiator, responder) = match sa.initiator {
         Side::Us => (" (us)", ""),
         Side::Peer => ("", " (us)"),
     };
-    text.push_str(&format!(
-        "  spis    {} initiator{initiator}, {} responder{responder}\n",
-        sa.spi_i, sa.spi_r
-    ));
-    text.push_str(&format!("  suite   {}\n", sa.suite));
-    text.push_str(&format!("  age     {}, rekey {}\n", format_duration(sa.age_s), rekey(sa.rekey_in_s)));
-    text.push_str(&format!(
-        "  next message ids: ours {}, theirs {}\n",
-        sa.message_ids.ours, sa.message_ids.theirs
-    ));
+    let mut text = format!("{connection}: {state}, segment {segment} on {owner} (epoch {epoch})\n");
+    text += &format!("  peer    {} @ {}\n", sa.peer_id, sa.peer_address);
+    text += &format!("  spis    {spi_i} initiator{initiator}, {spi_r} responder{responder}\n");
+    text += &format!("  suite   {}\n", sa.suite);
+    text += &format!("  age     {}, rekey {}\n", format_duration(sa.age_s), rekey(sa.rekey_in_s));
+    text += &format!("  next message ids: ours {}, theirs {}\n", message_ids.ours, message_ids.theirs);
     if !sa.inner_addresses.is_empty() {
         let addresses: Vec<String> = sa.inner_addresses.iter().map(ToString::to_string).collect();
         text.push_str(&format!("  inner   {}\n", addresses.join(", ")));
@@ -161,20 +145,13 @@ fn child_block(child: &ChildSa) -> String {
     let dropped = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
     let mut text =
         format!("  {}: child, {}, {}, {encap}\n", child.name, variant_name(&child.state), child.suite);
-    text.push_str(&format!(
-        "    in   {}  {}, {} packets; dropped: {dropped}\n",
-        child.spi_in,
-        format_bytes(child.bytes_in),
-        grouped(child.packets_in)
-    ));
-    text.push_str(&format!(
-        "    out  {}  {}, {} packets; next number {} of {} reserved\n",
-        child.spi_out,
-        format_bytes(child.bytes_out),
-        grouped(child.packets_out),
-        grouped(child.next_number),
-        grouped(child.reserved)
-    ));
+    let traffic =
+        |spi, bytes, packets| format!("{spi}  {}, {} packets", format_bytes(bytes), grouped(packets));
+    let inbound = traffic(child.spi_in, child.bytes_in, child.packets_in);
+    let outbound = traffic(child.spi_out, child.bytes_out, child.packets_out);
+    let (next, reserved) = (grouped(child.next_number), grouped(child.reserved));
+    text += &format!("    in   {inbound}; dropped: {dropped}\n");
+    text += &format!("    out  {outbound}; next number {next} of {reserved} reserved\n");
     text.push_str(&format!("    {}  <->  {}\n", child.local_ts.join(" "), child.remote_ts.join(" ")));
     text
 }

@@ -37,12 +37,10 @@ pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, UserError>
     if let Some(SegmentsCommand::Move { segment, node }) = args.command {
         let moved =
             context.client()?.call(call::MoveSegment { segment, node }, context.timeout() + MOVE_TIMEOUT)?;
-        context.out.document(&moved, moved_text, |it| rows!(it => segment, from, to, took_ms))?;
-        return Ok(Exit::Done);
+        return context.finish(&moved, moved_text, |it| rows!(it => segment, from, to, took_ms));
     }
     let segments = context.call(call::Segments)?;
-    context.out.document(&segments, text, rows)?;
-    Ok(Exit::Done)
+    context.finish(&segments, text, rows)
 }
 
 pub fn moved_text(moved: &MovedSegment) -> String {

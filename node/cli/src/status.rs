@@ -3,7 +3,7 @@
 use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, rows, variant_name};
+use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, rows, table, variant_name};
 use node_config::units::grouped;
 use node_control::call;
 
@@ -52,12 +52,7 @@ pub fn text(status: &Status) -> String {
         format!("service address {}", addresses.join(", "))
     };
     text.push_str(&format!("      {serves}      cluster {cluster}\n\n"));
-    let mut table = Rows::new(&["  node", "role", "state", "segments>", "ike sas>", "child sas>", "behind>"]);
-    let newest = status.nodes.iter().filter_map(|node| node.applied).max();
-    for node in &status.nodes {
-        table.push(row(node, status, newest));
-    }
-    text.push_str(&table.table());
+    text.push_str(&nodes(status).table());
     text.push_str(&format!("\n  leader     {}\n", status.leader.as_deref().unwrap_or("none")));
     if let Some(handover) = &status.last_handover {
         text.push_str(&format!("  handover   {}\n", handover_line(handover)));
@@ -83,22 +78,22 @@ fn no_quorum_advice(status: &Status) -> String {
     text + "If the majority is lost for good, `pontoon recover` says what a recovery on this node would lose.\n"
 }
 
-fn row(node: &NodeStatus, status: &Status, newest: Option<u64>) -> Vec<String> {
-    let mark = if node.name == status.node { '*' } else { ' ' };
-    let behind = match (newest, node.applied) {
+fn nodes(status: &Status) -> Rows {
+    let newest = status.nodes.iter().filter_map(|node| node.applied).max();
+    let behind = |node: &NodeStatus| match (newest, node.applied) {
         (Some(newest), Some(applied)) if newest > applied => grouped(newest - applied),
         (Some(_), Some(_)) => "-".to_owned(),
         _ => "?".to_owned(),
     };
-    vec![
-        format!("{mark} {}", node.name),
-        variant_name(&node.role),
-        variant_name(&node.state),
-        if node.witness { "witness".to_owned() } else { node.segments.to_string() },
-        grouped(node.ike_sas),
-        grouped(node.child_sas),
-        behind,
-    ]
+    table!(for node in &status.nodes =>
+        "  node" = format!("{} {}", if node.name == status.node { '*' } else { ' ' }, node.name),
+        "role" = variant_name(&node.role),
+        "state" = variant_name(&node.state),
+        "segments>" = if node.witness { "witness".to_owned() } else { node.segments.to_string() },
+        "ike sas>" = grouped(node.ike_sas),
+        "child sas>" = grouped(node.child_sas),
+        "behind>" = behind(node),
+    )
 }
 
 fn handover_line(handover: &Handover) -> String {

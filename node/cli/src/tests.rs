@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use super::*;
 use crate::documents as fake;
 
-fn keys(value: &Value) -> Vec<&str> {
-    value.as_object().unwrap().keys().map(String::as_str).collect()
+/// Returns the keys of an object in their order, separated by spaces.
+fn keys(value: &Value) -> String {
+    value.as_object().unwrap().keys().map(String::as_str).collect::<Vec<_>>().join(" ")
 }
 
 fn document<T: serde::Serialize>(body: &T) -> Value {
@@ -139,27 +140,16 @@ fn json_keys_are_stable() {
     let status = document(&fake::status());
     assert_eq!(
         keys(&status),
-        [
-            "schema",
-            "node",
-            "cluster",
-            "leader",
-            "quorum",
-            "nodes",
-            "service_addresses",
-            "config_revision",
-            "last_handover",
-            "health",
-            "witness"
-        ]
+        "schema node cluster leader quorum nodes service_addresses config_revision last_handover health \
+         witness"
     );
     assert_eq!(status["schema"], json!(1));
-    assert_eq!(keys(&status["quorum"]), ["voters", "up", "spare", "has_quorum", "lagging"]);
+    assert_eq!(keys(&status["quorum"]), "voters up spare has_quorum lagging");
     assert_eq!(
         keys(&status["nodes"][0]),
-        ["name", "id", "role", "state", "segments", "ike_sas", "child_sas", "applied", "digest", "witness"]
+        "name id role state segments ike_sas child_sas applied digest witness"
     );
-    assert_eq!(keys(&status["health"][0]), ["code", "severity", "text", "fix"]);
+    assert_eq!(keys(&status["health"][0]), "code severity text fix");
     assert_eq!(status["health"][0]["severity"], json!("warning"));
     assert_eq!(status["service_addresses"], json!(["192.0.2.1"]));
 
@@ -169,30 +159,14 @@ fn json_keys_are_stable() {
     let members = document(&fake::members());
     assert_eq!(
         keys(&members["members"][0]),
-        [
-            "name",
-            "id",
-            "address",
-            "paths",
-            "state",
-            "vote",
-            "role",
-            "term",
-            "committed",
-            "applied",
-            "digest",
-            "version",
-            "speaks",
-            "replicating",
-            "snapshot",
-            "witness"
-        ]
+        "name id address paths state vote role term committed applied digest version speaks replicating \
+         snapshot witness"
     );
     assert_eq!(members["cluster_version"], json!(1));
     let segments = document(&fake::segments());
     assert_eq!(
         keys(&segments["segments"][0]),
-        ["segment", "owner", "standby", "epoch", "state", "ike_sas", "bytes_per_s", "packets_per_s"]
+        "segment owner standby epoch state ike_sas bytes_per_s packets_per_s"
     );
     assert_eq!(segments["segments"].as_array().unwrap().len(), 256);
 
@@ -200,24 +174,8 @@ fn json_keys_are_stable() {
     let sa = &sas["sas"][0];
     assert_eq!(
         keys(sa),
-        [
-            "spi_i",
-            "spi_r",
-            "connection",
-            "peer_id",
-            "peer_address",
-            "segment",
-            "owner",
-            "epoch",
-            "state",
-            "suite",
-            "age_s",
-            "rekey_in_s",
-            "message_ids",
-            "inner_addresses",
-            "initiator",
-            "children"
-        ]
+        "spi_i spi_r connection peer_id peer_address segment owner epoch state suite age_s rekey_in_s \
+         message_ids inner_addresses initiator children"
     );
     assert_eq!(
         (&sa["spi_i"], &sa["message_ids"]),
@@ -225,23 +183,8 @@ fn json_keys_are_stable() {
     );
     assert_eq!(
         keys(&sa["children"][0]),
-        [
-            "name",
-            "spi_in",
-            "spi_out",
-            "suite",
-            "encap",
-            "state",
-            "local_ts",
-            "remote_ts",
-            "packets_in",
-            "packets_out",
-            "bytes_in",
-            "bytes_out",
-            "next_number",
-            "reserved",
-            "drops"
-        ]
+        "name spi_in spi_out suite encap state local_ts remote_ts packets_in packets_out bytes_in bytes_out \
+         next_number reserved drops"
     );
     assert_eq!(sa["children"][0]["drops"], json!({"replay": 0, "selector": 3}));
 }
@@ -250,18 +193,13 @@ fn json_keys_are_stable() {
 fn events_render_in_all_formats() {
     let event = node_observe::Event::Leader { leader: Some("edge-1".into()), term: 7 };
     let stamped = node_observe::TimestampedEvent { at: std::time::SystemTime::UNIX_EPOCH, event }.to_json();
+    let line = |format| events::line(&stamped, None, format);
+    assert_eq!(line(Format::Table), "1970-01-01T00:00:00.000Z  raft leader leader=edge-1 term=7");
     assert_eq!(
-        events::line(&stamped, Format::Table),
-        "1970-01-01T00:00:00.000Z  raft leader leader=edge-1 term=7"
-    );
-    assert_eq!(
-        events::line(&stamped, Format::Json),
+        line(Format::Json),
         r#"{"schema":1,"at":"1970-01-01T00:00:00.000Z","kind":"raft","what":"leader","leader":"edge-1","term":7}"#
     );
-    assert_eq!(
-        events::line(&stamped, Format::Tsv),
-        "1970-01-01T00:00:00.000Z\traft\tleader\traft leader leader=edge-1 term=7"
-    );
+    assert_eq!(line(Format::Tsv), "1970-01-01T00:00:00.000Z\traft\tleader\traft leader leader=edge-1 term=7");
 }
 
 #[test]
@@ -312,15 +250,7 @@ REVISION  APPLIED                   BY      COMMENT
       38  2026-01-02T03:04:05.000Z  edge-1  for anna\\n
 "
     );
-    assert_eq!(
-        config::diff_text(&api::ConfigDiff {
-            revision: 0,
-            changes: Vec::new(),
-            impact: None,
-            conflicts: Vec::new()
-        }),
-        "no change: nothing has been applied yet\n"
-    );
+    assert_eq!(config::diff_text(&api::ConfigDiff::default()), "no change: nothing has been applied yet\n");
     let spi = "1f8801d3".parse().unwrap();
     let acted = api::SaActionResult {
         spi,
@@ -362,8 +292,8 @@ fn check_renders_and_lists_all_errors() {
     assert!(rendered.contains("did you mean pool?"), "{rendered}");
     assert!(rendered.ends_with("x.toml: 5 errors. Nothing was changed.\n"), "{rendered}");
     let list = document(&check::checked(kind, &report));
-    assert_eq!(keys(&list), ["schema", "file", "kind", "errors", "warnings", "diagnostics"]);
-    assert_eq!(keys(&list["diagnostics"][0]), ["level", "code", "line", "column", "text", "help"]);
+    assert_eq!(keys(&list), "schema file kind errors warnings diagnostics");
+    assert_eq!(keys(&list["diagnostics"][0]), "level code line column text help");
     assert_eq!((&list["diagnostics"][0]["line"], &list["diagnostics"][0]["column"]), (&json!(3), &json!(13)));
 
     std::fs::write(&path, "name = \"a\"\nadvertise = \"x\"\n[outside]\n").unwrap();
@@ -459,32 +389,9 @@ fn commands_return_documented_exit_codes() {
 #[test]
 fn command_line_is_valid_and_complete() {
     Cli::command().debug_assert();
-    for command in [
-        "run",
-        "init",
-        "token",
-        "join",
-        "leave",
-        "drain",
-        "undrain",
-        "members",
-        "segments",
-        "status",
-        "sas",
-        "terminate",
-        "rekey",
-        "initiate",
-        "events",
-        "check",
-        "config",
-        "wait",
-        "doctor",
-        "demo",
-        "bench",
-        "version",
-        "completions",
-        "man",
-    ] {
+    let commands = "run init token join leave drain undrain members segments status sas terminate rekey initiate \
+                    events check config wait doctor demo bench version completions man";
+    for command in commands.split(' ') {
         assert!(Cli::command().find_subcommand(command).is_some(), "{command}");
     }
     let demo =

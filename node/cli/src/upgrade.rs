@@ -8,8 +8,7 @@ use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let upgraded = context.call(call::Upgrade)?;
-    context.out.document(&upgraded, text, |it| rows!(it => from, to))?;
-    Ok(Exit::Done)
+    context.finish(&upgraded, text, |it| rows!(it => from, to))
 }
 
 pub fn text(upgraded: &Upgraded) -> String {

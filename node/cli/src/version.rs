@@ -1,16 +1,15 @@
 //! `pontoon version`.
 
-use node_api::Version;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
+use node_api::{Version, rows};
 use node_control::wire;
 use node_daemon::daemon::fault_injection;
 
 use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
-    context.out.document(&current(context.entries.commit), text, rows)?;
-    Ok(Exit::Done)
+    context.finish(&current(context.entries.commit), text, rows)
 }
 
 fn current(commit: &str) -> Version {
@@ -36,14 +35,6 @@ fn text(version: &Version) -> String {
     format!("{line}built with fault injection ({}): do not use in production\n", version.faults.join(", "))
 }
 
-fn rows(version: &Version) -> Rows {
-    Rows::pairs(vec![
-        ("version", version.version.clone()),
-        ("profile", version.profile.clone()),
-        ("target", version.target.clone()),
-        ("control", version.control.to_string()),
-        ("faults", version.faults.join(",")),
-        ("commit", version.commit.clone()),
-        ("cluster_version", version.cluster_version.to_string()),
-    ])
+fn rows(it: &Version) -> Rows {
+    rows!(it => version, profile, target, control, faults = it.faults.join(","), commit, cluster_version)
 }

@@ -35,8 +35,7 @@ pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, UserError> {
         match context.client().and_then(|mut client| client.call(call, left + MARGIN)) {
             Ok(mut waited) => {
                 waited.waited_ms = node_api::millis(begun.elapsed());
-                context.out.document(&waited, text, |it| rows!(it => condition, waited_ms))?;
-                return Ok(Exit::Done);
+                return context.finish(&waited, text, |it| rows!(it => condition, waited_ms));
             }
             Err(error) if error.exit == Exit::Unreachable && begun.elapsed() + RETRY_INTERVAL < limit => {
                 std::thread::sleep(RETRY_INTERVAL);

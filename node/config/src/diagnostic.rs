@@ -144,10 +144,7 @@ impl Report {
 
     /// `1 error, 2 warnings`.
     pub fn summary(&self) -> String {
-        let count = |n: usize, noun: &str| match n {
-            1 => format!("1 {noun}"),
-            n => format!("{n} {noun}s"),
-        };
+        let count = |n: usize, noun| node_api::output::counted(n as u64, noun);
         match (self.errors(), self.warnings()) {
             (0, 0) => "no problems".to_owned(),
             (errors, 0) => count(errors, "error"),
@@ -197,7 +194,7 @@ impl Report {
         let drawn = MietteDiagnostic {
             diagnostic,
             severity,
-            source: Lines(self),
+            lines: Lines(self),
             span: clamp_span(&self.text, &diagnostic.span),
         };
         let handler =
@@ -275,21 +272,14 @@ impl SourceCode for Lines<'_> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .diagnostic.text)]
 struct MietteDiagnostic<'a> {
     diagnostic: &'a Diagnostic,
     severity: miette::Severity,
-    source: Lines<'a>,
+    lines: Lines<'a>,
     span: Range<usize>,
 }
-
-impl fmt::Display for MietteDiagnostic<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.diagnostic.text)
-    }
-}
-
-impl std::error::Error for MietteDiagnostic<'_> {}
 
 impl miette::Diagnostic for MietteDiagnostic<'_> {
     fn severity(&self) -> Option<miette::Severity> {
@@ -301,7 +291,7 @@ impl miette::Diagnostic for MietteDiagnostic<'_> {
     }
 
     fn source_code(&self) -> Option<&dyn miette::SourceCode> {
-        Some(&self.source)
+        Some(&self.lines)
     }
 
     fn labels(&self) -> Option<Box<dyn Iterator<Item = LabeledSpan> + '_>> {

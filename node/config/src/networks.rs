@@ -189,6 +189,7 @@ mod tests {
             ("10.0.0.0/8[tcp/80]", "10.0.0.0/8[6/80]"),
             ("10.0.0.0/8[6/80]", "10.0.0.0/8[6/80]"),
             ("10.0.0.0/8[udp/500-600]", "10.0.0.0/8[17/500-600]"),
+            ("10.0.0.0/8[80]", "10.0.0.0/8[80]"),
             ("10.0.0.0/8[icmp]", "10.0.0.0/8[1]"),
             ("10.0.0.0/8[tcp/opaque]", "10.0.0.0/8[6/opaque]"),
         ] {
@@ -211,16 +212,11 @@ mod tests {
             ("10.0.0.0/8[tcp/80", "closing bracket"),
             ("10.0.0.0/8[tcp/99999]", "invalid ports"),
             ("10.0.0.0/8[tcp/9-1]", "invalid ports"),
-            ("10.0.0.0/8[80]", ""),
             ("10.0.0.0/8[any/80]", "ports without a protocol"),
             ("10.0.0.0/8[carrier-pigeon]", "is not a known protocol"),
         ] {
-            match selector(text) {
-                Err((what, _)) => {
-                    assert!(what.contains(expected_error) && !expected_error.is_empty(), "{text}: {what}")
-                }
-                Ok(selector) => assert!(expected_error.is_empty(), "{text} was read as {selector}"),
-            }
+            let (what, _) = selector(text).expect_err(text);
+            assert!(what.contains(expected_error), "{text}: {what}");
         }
         assert_eq!(network("10.10.0.5/24").unwrap_err().1, "did you mean 10.10.0.0/24?  or 10.10.0.5/32");
     }

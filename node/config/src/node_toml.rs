@@ -4,9 +4,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use node_api as api;
+use node_api::{self as api, millis};
 use raft_base::Engine;
 
 use super::advertise::Advertise;
@@ -114,10 +113,6 @@ impl Timing {
             lease_ms: self.lease_ms,
         }
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    time.as_millis() as u64
 }
 
 /// A lease must outlast a few lost probes, and a peer must be suspected by the time its lease expires, so that

@@ -351,6 +351,7 @@ const DIALECT_2_MARKER: &str = "pontoon:dialect-2";
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gateway_toml::tests::certificates::source;
 
     const TEXT: &str = r#"version = 1
 [connections.a]
@@ -439,11 +440,8 @@ psk = { file = "y.psk" }
         let (model, _) = Table::parse(toml);
         let named: Vec<_> = referenced_files(&model).iter().map(|it| (it.file, it.span.clone())).collect();
         assert_eq!(named, [("a.crl", 23..30), ("b.crl", 52..59)]);
-        let with = |bytes: &[u8]| GatewaySource {
-            toml: toml.to_owned(),
-            files: [("b.crl".to_owned(), Secret::from_slice(bytes))].into(),
-        };
-        let changes = with(b"1").diff(&with(b"2"), &key());
+        let with = |content| source(toml, &[("b.crl", content)]);
+        let changes = with("1").diff(&with("2"), &key());
         assert_eq!(changes.len(), 1, "a change of file contents is detected: {changes:?}");
         let shown = changes[0].new.as_deref().unwrap();
         assert!(
@@ -454,10 +452,7 @@ psk = { file = "y.psk" }
 
     #[test]
     fn diff_reports_keys_and_fingerprints() {
-        let with = |toml: String, psk: &str| GatewaySource {
-            toml,
-            files: [("y.psk".to_owned(), Secret::from_slice(psk.as_bytes()))].into(),
-        };
+        let with = |toml: String, psk| source(&toml, &[("y.psk", psk)]);
         let old = with(TEXT.to_owned(), "one");
         assert_eq!(old.diff(&with(format!("# only a comment\n{TEXT}"), "one"), &key()), []);
         let newer = TEXT

@@ -353,7 +353,8 @@ fn is_of_version_2(word: &str) -> bool {
         || find(GROUPS_V2, word).is_some()
 }
 
-fn prf_of(integ: Integ) -> Prf {
+/// Returns the PRF that has the hash or cipher of this integrity algorithm.
+pub fn prf_of(integ: Integ) -> Prf {
     match integ {
         Integ::HmacSha256_128 => Prf::HmacSha256,
         Integ::HmacSha384_192 => Prf::HmacSha384,

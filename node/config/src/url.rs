@@ -91,7 +91,8 @@ impl LdapUrl {
     }
 }
 
-fn percent_decoded(text: &str) -> Option<Vec<u8>> {
+/// Resolves the `%XX` escapes of a URL. Returns `None` for a broken one.
+pub fn percent_decoded(text: &str) -> Option<Vec<u8>> {
     let mut parts = text.split('%');
     let mut decoded = parts.next()?.as_bytes().to_vec();
     for part in parts {

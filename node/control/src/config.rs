@@ -90,28 +90,15 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
         let call::ConfigShow { revision } = call;
         let (key, timing) = (self.fingerprint_key(), self.timing());
         let confirmed = is_confirmed(self).await;
-        match self.config_source(revision) {
-            Ok(found) => {
-                blocking(move || api::ConfigShown {
-                    current: Some(found.about),
-                    confirmed,
-                    toml: found.source.redacted(&key),
-                    files: found.source.files_shown(&key),
-                    timing,
-                })
-                .await
+        let (current, source) = match self.config_source(revision) {
+            Ok(found) => (Some(found.about), found.source),
+            Err(error) if revision.is_none() && error.exit == Exit::NotFound => {
+                (None, GatewaySource::default())
             }
-            Err(user_error) if revision.is_none() && user_error.exit == Exit::NotFound => {
-                Ok(api::ConfigShown {
-                    current: None,
-                    confirmed,
-                    toml: String::new(),
-                    files: Vec::new(),
-                    timing,
-                })
-            }
-            Err(user_error) => Err(user_error),
-        }
+            Err(error) => return Err(error),
+        };
+        let (toml, files) = blocking(move || (source.redacted(&key), source.files_shown(&key))).await?;
+        Ok(api::ConfigShown { current, confirmed, toml, files, timing })
     }
 }
 

@@ -129,17 +129,12 @@ fn render(status: &api::Status, events: &[String], script: &str) -> String {
         rows.extend(cells.iter().map(|cell| format!("<td>{}</td>", escaped(cell))));
         rows.push_str("</tr>\n");
     }
-    let health: String = status
-        .health
-        .iter()
-        .map(|health| {
-            let words = [health.severity.name(), &health.code, &health.text, &health.fix].map(escaped);
-            format!(
-                "<li class=\"{}\"><b>{}</b> {}<br><small>try: {}</small></li>\n",
-                words[0], words[1], words[2], words[3]
-            )
-        })
-        .collect();
+    let mut health = String::new();
+    for it in &status.health {
+        let [severity, code, text, fix] = [it.severity.name(), &it.code, &it.text, &it.fix].map(escaped);
+        health +=
+            &format!("<li class=\"{severity}\"><b>{code}</b> {text}<br><small>try: {fix}</small></li>\n");
+    }
     let title = escaped(status.cluster.as_deref().unwrap_or("not a member"));
     format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta http-equiv=\"refresh\" content=\"5\">\
@@ -169,13 +164,15 @@ mod tests {
     use super::*;
     use crate::tests::Fake;
 
-    async fn get(address: SocketAddr, path: &str) -> String {
+    /// Requests `path`, and checks the status and that the response contains all `parts`.
+    async fn expect(address: SocketAddr, path: &str, status: u16, parts: &[&str]) {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).await.unwrap();
-        text
+        assert!(text.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {text}");
+        assert!(parts.iter().all(|part| text.contains(part)), "{path}: {text}");
     }
 
     #[tokio::test]
@@ -187,33 +184,19 @@ mod tests {
         let backend = Arc::new(fake);
         let server = tokio::spawn(http.serve(backend.clone()));
 
-        let metrics = get(address, "/metrics").await;
-        assert!(
-            metrics.starts_with("HTTP/1.1 200")
-                && metrics.contains(OPENMETRICS)
-                && metrics.contains("pontoon_build_info")
-        );
-
-        assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
+        expect(address, "/metrics", 200, &[OPENMETRICS, "pontoon_build_info"]).await;
+        expect(address, "/healthz", 200, &[]).await;
         observe.raise(HealthCode::NoQuorum, "1 of 3 voters up");
-        let unhealthy = get(address, "/healthz").await;
-        assert!(
-            unhealthy.starts_with("HTTP/1.1 503")
-                && unhealthy.contains("critical no-quorum: 1 of 3 voters up")
-        );
-        assert!(get(address, "/metrics").await.contains("pontoon_health{code=\"no-quorum\"} 1"));
+        expect(address, "/healthz", 503, &["critical no-quorum: 1 of 3 voters up"]).await;
+        expect(address, "/metrics", 200, &["pontoon_health{code=\"no-quorum\"} 1"]).await;
 
-        assert!(get(address, "/readyz").await.starts_with("HTTP/1.1 200"));
+        expect(address, "/readyz", 200, &[]).await;
         backend.set_ready(Ready::No("no leader".into()));
-        let unready = get(address, "/readyz").await;
-        assert!(unready.starts_with("HTTP/1.1 503") && unready.contains("not ready: no leader"));
+        expect(address, "/readyz", 503, &["not ready: no leader"]).await;
 
         observe.emit(Event::Initialized { cluster: "<script>".into() });
-        let page = get(address, "/").await;
-        assert!(
-            page.starts_with("HTTP/1.1 200") && page.contains("edge-1") && page.contains("&lt;script&gt;")
-        );
-        assert!(get(address, "/other").await.starts_with("HTTP/1.1 404"));
+        expect(address, "/", 200, &["edge-1", "&lt;script&gt;"]).await;
+        expect(address, "/other", 404, &[]).await;
 
         let twice = Http::bind(address).await.unwrap_err();
         assert!(matches!(twice, StartError::PortInUse { .. }), "{twice}");

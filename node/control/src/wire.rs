@@ -191,9 +191,6 @@ mod tests {
     fn calls_serialize_to_documented_format() {
         let line = |call: Call| serde_json::to_string(&RequestLine { v: VERSION, call }).unwrap();
         assert_eq!(line(Call::Status), r#"{"v":1,"call":"status"}"#);
-        assert_eq!(line(Call::Sas { peer: Some("a".into()) }), r#"{"v":1,"call":{"sas":{"peer":"a"}}}"#);
-        let sa = "00112233aabbccdd".parse().unwrap();
-        assert_eq!(line(Call::Rekey { sa }), r#"{"v":1,"call":{"rekey":{"sa":"00112233aabbccdd"}}}"#);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use node_io::{OpenError, TunDevice, TunOptions, Waker};
 use node_steering as steering;
 
 use super::ledger::{IntervalSet, WireRecorder, WireReport};
-use super::net::{CLIENT, NET, Net, OUTSIDE_DEVICE, PREFIX, SERVICE, Via};
+use super::net::{CLIENT, NET, Net, OUTSIDE_DEVICE, SERVICE, Via};
 use super::part;
 use super::protocol::{Done, FromClient, ToClient, Up};
 use super::server::{self, ECHO, HTTP};
@@ -40,23 +40,10 @@ const PROGRESS_REPORTS: u64 = 128;
 
 /// Runs the client until the demo ends.
 pub fn run() -> Result<(), UserError> {
-    let result = connect();
-    if let Err(error) = &result {
-        part::send_report(&FromClient::Failed(error.clone()));
-    }
-    result
-}
-
-fn connect() -> Result<(), UserError> {
     server::unshare_network()?;
     part::send_report(&FromClient::Ready);
     let Some(ToClient::Begin { psk }) = part::next_command()? else { return Ok(()) };
-    server::block_on(async {
-        let net = Net::open()?;
-        net.set_up("lo").await?;
-        net.add_address(OUTSIDE_DEVICE, CLIENT, PREFIX).await?;
-        net.set_up(OUTSIDE_DEVICE).await
-    })?;
+    server::block_on(async { Net::configure(&[(OUTSIDE_DEVICE, CLIENT)]).await.map(drop) })?;
     let (driver, up) = bring_up(config(&psk))?;
     let probes = Probes::start(up.inner)?;
     part::send_report(&FromClient::Up(up));
@@ -246,7 +233,7 @@ impl Connected {
                     ToClient::Download { bytes } => self.download(bytes),
                     ToClient::AddVisitors { psk } => drop(std::thread::spawn(move || {
                         if let Err(error) = super::visitors::run(&psk) {
-                            part::send_report(&FromClient::Failed(error));
+                            part::send_failure(&error);
                         }
                     })),
                     ToClient::Begin { .. } => {}
@@ -309,7 +296,7 @@ fn forward_commands(commands: &Sender<ToClient>, waker: &Waker) {
             },
             Ok(None) => std::process::exit(0),
             Err(error) => {
-                part::send_report(&FromClient::Failed(error));
+                part::send_failure(&error);
                 std::process::exit(1);
             }
         }

@@ -64,14 +64,13 @@ pub fn name(index: u8) -> String {
 impl Gateway {
     /// Writes the configuration files. The machines must be running, but need no links yet.
     pub fn new(dir: &Path, machines: Vec<Subprocess>, timing: Timing) -> Result<Gateway, UserError> {
-        let psk: String = OsRng.vec(16).iter().map(|byte| format!("{byte:02x}")).collect();
+        let psk = hex::encode(OsRng.vec(16));
         write(&dir.join("gateway.toml"), &gateway_toml())?;
         write(&dir.join("staff.psk"), &psk)?;
         let mut nodes = Vec::new();
         for (index, machine) in (0u8..).zip(machines) {
             let own = dir.join(machine.name());
-            let created = fs::DirBuilder::new().mode(0o700).create(&own);
-            created.map_err(|error| StartError::file(&own, "create the directory", error).user_error())?;
+            create_dir(&own)?;
             let socket = Path::new(RUN_DIR).join(format!("{}.sock", machine.name()));
             let node_toml = own.join("node.toml");
             write(&node_toml, &node_toml_text(index, &own, &socket, timing))?;
@@ -88,7 +87,7 @@ impl Gateway {
     pub async fn form(&mut self) -> Result<(), UserError> {
         for (index, node) in (0u8..).zip(&mut self.nodes) {
             node.machine.send(&ToMachine::Begin { place: index }).await?;
-            node.expect(|report| matches!(report, FromMachine::Cabled)).await?;
+            node.machine.expect(FromMachine::Cabled).await?;
             node.start().await?;
         }
         for node in &self.nodes {
@@ -140,11 +139,7 @@ impl Gateway {
             name: node.name().to_owned(),
             addresses: NodeAddresses::of(index),
             is_leader: status.leader.as_deref() == Some(node.name()),
-            segments: status
-                .nodes
-                .iter()
-                .find(|reported| reported.name == node.name())
-                .map_or(0, |reported| reported.segments),
+            segments: status.nodes.iter().find(|it| it.name == node.name()).map_or(0, |it| it.segments),
         };
         Ok((0u8..).zip(&self.nodes).map(of).collect())
     }
@@ -206,7 +201,7 @@ impl Gateway {
     pub async fn kill(&mut self, name: &str) -> Result<(), UserError> {
         let node = self.node_mut(name)?;
         node.machine.send(&ToMachine::Kill).await?;
-        node.expect(|report| matches!(report, FromMachine::Ended { .. })).await?;
+        node.machine.expect(FromMachine::Ended).await?;
         node.pid = None;
         Ok(())
     }
@@ -231,7 +226,7 @@ impl Gateway {
         let waiting = self.nodes.iter_mut().map(|node| {
             Box::pin(async {
                 loop {
-                    if let FromMachine::Ended { .. } = node.machine.recv_without_timeout().await? {
+                    if let Ok(FromMachine::Ended) = node.machine.recv_without_timeout().await? {
                         node.pid = None;
                         return Ok::<String, UserError>(node.name().to_owned());
                     }
@@ -274,19 +269,9 @@ impl Node {
         self.machine.send(&ToMachine::Start { node_toml: self.node_toml.clone() }).await?;
         match self.machine.recv().await? {
             FromMachine::Started { pid } => self.pid = Some(pid),
-            FromMachine::Failed(error) => return Err(error),
-            _ => return Err(super::unexpected_report(self.name())),
+            _ => return Err(self.machine.unexpected_report()),
         }
         Ok(())
-    }
-
-    /// Receives the machine's next report, and fails unless it matches `expected`.
-    async fn expect(&mut self, expected: impl Fn(&FromMachine) -> bool) -> Result<(), UserError> {
-        match self.machine.recv().await? {
-            FromMachine::Failed(error) => Err(error),
-            report if expected(&report) => Ok(()),
-            _ => Err(super::unexpected_report(self.name())),
-        }
     }
 
     /// Waits until the control socket responds.
@@ -337,7 +322,7 @@ impl Node {
 }
 
 /// The segment count and timings of a node's `handover` event.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Deserialize)]
 pub struct Handover {
     pub segments: u64,
     pub detect_ms: f64,
@@ -348,17 +333,11 @@ pub struct Handover {
 impl Handover {
     /// Returns `None` for other events and causes.
     fn from_event(event: &Map<String, Value>, causes: &[&str]) -> Option<Handover> {
-        let number = |key: &str| event.get(key).and_then(Value::as_f64);
         let word = |key: &str| event.get(key).and_then(Value::as_str);
         if word("kind") != Some("handover") || !causes.contains(&word("cause")?) {
             return None;
         }
-        Some(Handover {
-            segments: event.get("segments").and_then(Value::as_u64)?,
-            detect_ms: number("detect_ms")?,
-            commit_ms: number("commit_ms")?,
-            resume_ms: number("resume_ms")?,
-        })
+        serde_json::from_value(Value::Object(event.clone())).ok()
     }
 }
 
@@ -368,6 +347,11 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, UserError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(UserError::failed("a call to a node was aborted").why(error)))
+}
+
+pub fn create_dir(dir: &Path) -> Result<(), UserError> {
+    let created = fs::DirBuilder::new().mode(0o700).create(dir);
+    created.map_err(|error| StartError::file(dir, "create the directory", error).user_error())
 }
 
 /// Creates a file that only its owner can read, because one of the files holds the pre-shared key.

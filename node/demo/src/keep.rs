@@ -54,14 +54,12 @@ pub(super) async fn run(
                     show.print_line(&format!("{name} is restarting: {}", pid_list(processes.gateway)))?;
                 }
             }
-            report = processes.client.recv_without_timeout() => match report? {
-                FromClient::Resumed(part) => show.print_line(&format!(
+            report = processes.client.recv_without_timeout() => if let FromClient::Resumed(part) = report?? {
+                show.print_line(&format!(
                     "another process resumed the tunnel: {:.0} ms without a packet, epoch {}, sequence \
                      numbers from {}",
                     part.silence_ms, part.epoch, grouped(part.first.into())
-                ))?,
-                FromClient::Failed(error) => return Err(error),
-                _ => {}
+                ))?;
             },
         }
     }

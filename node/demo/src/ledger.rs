@@ -36,12 +36,6 @@ impl IntervalSet {
         self.intervals.insert(first, above.unwrap_or(number));
         true
     }
-
-    /// Returns the number of intervals, which is one more than the number of gaps.
-    #[cfg(test)]
-    fn interval_count(&self) -> usize {
-        self.intervals.len()
-    }
 }
 
 /// The packets observed by one client.
@@ -124,7 +118,7 @@ mod tests {
             (u64::MAX, false, 2),
             (0, true, 3),
         ] {
-            assert_eq!((numbers.insert(number), numbers.interval_count()), (new, intervals), "{number}");
+            assert_eq!((numbers.insert(number), numbers.intervals.len()), (new, intervals), "{number}");
         }
     }
 
@@ -136,7 +130,7 @@ mod tests {
                 prop_assert_eq!(ours.insert(number), std.insert(number));
             }
             let holes = std.iter().zip(std.iter().skip(1)).filter(|(a, b)| *a + 1 < **b).count();
-            prop_assert_eq!(ours.interval_count(), if std.is_empty() { 0 } else { holes + 1 });
+            prop_assert_eq!(ours.intervals.len(), if std.is_empty() { 0 } else { holes + 1 });
         }
     }
 

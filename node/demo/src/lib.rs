@@ -33,7 +33,6 @@ mod visitors;
 
 use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 pub use client::{CLIENT_ID, GATEWAY_ID, config as client_config};
@@ -41,7 +40,7 @@ use console_proxy::ConsoleProxy;
 use crypto::rng::{OsRng, Rng};
 use gateway::Gateway;
 use net::Net;
-use node_api::error::{Exit, StartError, UserError};
+use node_api::error::{Exit, UserError};
 use node_api::output::Output;
 use node_config::Timing;
 use node_config::units::grouped;
@@ -68,17 +67,16 @@ pub fn run(args: &DemoArgs, out: &Output) -> Result<(), UserError> {
     if let Some(role) = Role::of_this_process() {
         part::exit_with_parent()?;
         return match role {
-            Role::Machine => machine::run(),
+            Role::Machine => machine::run().inspect_err(part::send_failure),
             Role::Node => machine::exec_node(),
-            Role::Client => client::run(),
-            Role::Server => server::run(),
+            Role::Client => client::run().inspect_err(part::send_failure),
+            Role::Server => server::run().inspect_err(part::send_failure),
         };
     }
     validate_args(args)?;
     let console = args.keep.then(ConsoleProxy::bind).transpose()?;
     let sandbox = sandbox::enter()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| UserError::failed("cannot start a runtime").why(error))?;
+    let runtime = server::runtime()?;
     let result = runtime.block_on(run_and_clean_up(args, out, sandbox, console));
     // A call to a dead node may still be waiting for its timeout.
     runtime.shutdown_background();
@@ -204,17 +202,14 @@ async fn download(
                 resumed.push(part);
             }
             FromClient::Done(done) => break done,
-            FromClient::Failed(error) => return Err(error),
             FromClient::Ready | FromClient::Up(_) => {}
         }
     };
     show.progress(done.bytes);
     show.print_event(&format!("done, {:.0} Mbit/s", done.bytes as f64 * 8.0 / 1e6 / done.seconds))?;
     show.finish_download();
-    let sent_sha256 = match processes.server.recv().await? {
-        FromServer::Sent { sha256 } => sha256,
-        FromServer::Failed(error) => return Err(error),
-        FromServer::Ready | FromServer::Listening => return Err(unexpected_report("server")),
+    let FromServer::Sent { sha256: sent_sha256 } = processes.server.recv().await? else {
+        return Err(processes.server.unexpected_report());
     };
     processes.gateway.wait_ready().await?;
     let handover = match failure.causes() {
@@ -267,10 +262,6 @@ fn percent_of(size: u64, percent: u64) -> u64 {
     (u128::from(size) * u128::from(percent) / 100) as u64
 }
 
-fn unexpected_report(process: &str) -> UserError {
-    UserError::failed(format!("unexpected report from demo process {process}"))
-}
-
 /// The processes and files that must be cleaned up.
 #[derive(Debug)]
 struct DemoEnv {
@@ -303,8 +294,7 @@ struct Processes<'a> {
 impl DemoEnv {
     fn new() -> Result<DemoEnv, UserError> {
         let dir = std::env::temp_dir().join(format!("pontoon-demo-{}", std::process::id()));
-        let created = fs::DirBuilder::new().mode(0o700).create(&dir);
-        created.map_err(|error| StartError::file(&dir, "create the directory", error).user_error())?;
+        gateway::create_dir(&dir)?;
         Ok(DemoEnv { gateway: None, client: None, server: None, dir: DemoDir(dir) })
     }
 
@@ -321,38 +311,21 @@ impl DemoEnv {
         let machines: Result<Vec<Subprocess>, UserError> =
             (0..nodes).map(|index| Subprocess::start(Role::Machine, &gateway::name(index), dir)).collect();
         let mut machines = machines?;
-        match server.recv().await? {
-            FromServer::Ready => {}
-            FromServer::Failed(error) => return Err(error),
-            _ => return Err(unexpected_report("server")),
-        }
-        match client.recv().await? {
-            FromClient::Ready => {}
-            FromClient::Failed(error) => return Err(error),
-            _ => return Err(unexpected_report("client")),
-        }
+        server.expect(FromServer::Ready).await?;
+        client.expect(FromClient::Ready).await?;
         for machine in &mut machines {
-            match machine.recv().await? {
-                FromMachine::Ready => {}
-                FromMachine::Failed(error) => return Err(error),
-                _ => return Err(unexpected_report(machine.name())),
-            }
+            machine.expect(FromMachine::Ready).await?;
         }
         let gateway = self.gateway.insert(Gateway::new(dir, machines, timing)?);
         create_links(client, server, gateway).await?;
         let (seed, hold) = (OsRng.u64(), percent_of(size, HOLD_AT));
         server.send(&ToServer::Begin { bytes: size, seed, hold }).await?;
-        match server.recv().await? {
-            FromServer::Listening => {}
-            FromServer::Failed(error) => return Err(error),
-            _ => return Err(unexpected_report("server")),
-        }
+        server.expect(FromServer::Listening).await?;
         gateway.form().await?;
         client.send(&ToClient::Begin { psk: gateway.psk().to_owned() }).await?;
         match client.recv().await? {
             FromClient::Up(up) => Ok((Processes { gateway, client, server }, up)),
-            FromClient::Failed(error) => Err(error),
-            _ => Err(unexpected_report("client")),
+            _ => Err(client.unexpected_report()),
         }
     }
 
@@ -399,12 +372,7 @@ impl Interrupts {
     }
 
     async fn next(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
+        futures_util::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
 }
 

@@ -10,7 +10,7 @@ use node_api::error::UserError;
 use tokio::process::Child;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::net::{INSIDE_DEVICE, LINK_DEVICE, Net, NodeAddresses, OUTSIDE_DEVICE, PREFIX, set_sysctl};
+use super::net::{INSIDE_DEVICE, LINK_DEVICE, Net, NodeAddresses, OUTSIDE_DEVICE, set_sysctl};
 use super::part::{self, Role};
 use super::protocol::{FromMachine, ToMachine};
 use super::server;
@@ -32,11 +32,8 @@ const SETTINGS: [(&str, &str); 7] = [
 
 /// Runs the machine until the demo ends.
 pub fn run() -> Result<(), UserError> {
-    let result = server::unshare_network().and_then(|()| server::block_on(serve()));
-    if let Err(error) = &result {
-        part::send_report(&FromMachine::Failed(error.clone()));
-    }
-    result
+    server::unshare_network()?;
+    server::block_on(serve())
 }
 
 async fn serve() -> Result<(), UserError> {
@@ -46,9 +43,9 @@ async fn serve() -> Result<(), UserError> {
     loop {
         let command = tokio::select! {
             command = commands.recv() => command,
-            status = wait_for_exit(&mut node) => {
+            () = wait_for_exit(&mut node) => {
                 node = None;
-                part::send_report(&FromMachine::Ended { status });
+                part::send_report(&FromMachine::Ended);
                 continue;
             }
         };
@@ -93,13 +90,10 @@ fn spawn_command_reader() -> UnboundedReceiver<Result<ToMachine, UserError>> {
     commands
 }
 
-/// Waits for the node to exit and returns its status. Never completes if there is no node.
-async fn wait_for_exit(node: &mut Option<Child>) -> String {
+/// Waits for the node to exit. Never completes if there is no node.
+async fn wait_for_exit(node: &mut Option<Child>) {
     match node {
-        Some(node) => match node.wait().await {
-            Ok(status) => status.to_string(),
-            Err(error) => error.to_string(),
-        },
+        Some(node) => _ = node.wait().await,
         None => std::future::pending().await,
     }
 }
@@ -108,14 +102,8 @@ async fn configure_network(addresses: NodeAddresses) -> Result<(), UserError> {
     for (key, value) in SETTINGS {
         set_sysctl(key, value)?;
     }
-    let net = Net::open()?;
-    net.set_up("lo").await?;
     let NodeAddresses { outside, inside, link } = addresses;
-    for (device, address) in [(OUTSIDE_DEVICE, outside), (INSIDE_DEVICE, inside), (LINK_DEVICE, link)] {
-        net.add_address(device, address, PREFIX).await?;
-        net.set_up(device).await?;
-    }
-    Ok(())
+    Net::configure(&[(OUTSIDE_DEVICE, outside), (INSIDE_DEVICE, inside), (LINK_DEVICE, link)]).await.map(drop)
 }
 
 fn spawn(node_toml: &Path) -> Result<Child, UserError> {

@@ -60,6 +60,7 @@ impl NodeAddresses {
 }
 
 /// An rtnetlink connection.
+#[derive(Debug)]
 pub struct Net {
     handle: Handle,
     connection: JoinHandle<()>,
@@ -78,6 +79,17 @@ impl Net {
         let (connection, handle, _) = rtnetlink::new_connection()
             .map_err(|error| UserError::failed("cannot open an rtnetlink socket").why(error))?;
         Ok(Net { handle, connection: tokio::spawn(connection) })
+    }
+
+    /// Like `open`, and brings up loopback and these devices, each with its address.
+    pub async fn configure(devices: &[(&str, Ipv4Addr)]) -> Result<Net, UserError> {
+        let net = Net::open()?;
+        net.set_up("lo").await?;
+        for &(device, address) in devices {
+            net.add_address(device, address, PREFIX).await?;
+            net.set_up(device).await?;
+        }
+        Ok(net)
     }
 
     /// Returns the interface index of a device.
@@ -113,7 +125,7 @@ impl Net {
         links.set(plugged).execute().await.map_err(|error| netlink_error(action(), error))
     }
 
-    pub async fn set_up(&self, device: &str) -> Result<(), UserError> {
+    async fn set_up(&self, device: &str) -> Result<(), UserError> {
         let message = LinkUnspec::new_with_name(device).up().build();
         let done = self.handle.link().set(message).execute().await;
         done.map_err(|error| netlink_error(format!("bring {device} up"), error))
@@ -139,12 +151,6 @@ impl Net {
 impl Drop for Net {
     fn drop(&mut self) {
         self.connection.abort();
-    }
-}
-
-impl std::fmt::Debug for Net {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Net")
     }
 }
 

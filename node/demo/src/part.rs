@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::getppid;
@@ -29,7 +30,7 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for a subprocess to exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
     /// Holds a network namespace and the node in it.
     Machine,
@@ -39,18 +40,10 @@ pub enum Role {
     Server,
 }
 
-const ROLES: [(Role, &str); 4] =
-    [(Role::Machine, "machine"), (Role::Node, "node"), (Role::Client, "client"), (Role::Server, "server")];
-
 impl Role {
     /// Returns this process's role, or `None` in the demo's main process.
     pub fn of_this_process() -> Option<Role> {
-        let word = std::env::var(PART).ok()?;
-        ROLES.iter().find(|(_, name)| *name == word).map(|(role, _)| *role)
-    }
-
-    fn as_str(self) -> &'static str {
-        ROLES.iter().find(|(role, _)| *role == self).map_or("part", |(_, name)| name)
+        Role::from_str(&std::env::var(PART).ok()?, true).ok()
     }
 
     /// Builds a command that runs this executable in this role, with stderr appended to `dir/NAME.log`.
@@ -61,7 +54,7 @@ impl Role {
         let mut command = Command::new("/proc/self/exe");
         command
             .arg("demo")
-            .env(PART, self.as_str())
+            .env(PART, format!("{self:?}").to_lowercase())
             .env(PARENT, std::process::id().to_string())
             .process_group(0)
             .kill_on_drop(true)
@@ -96,7 +89,16 @@ pub fn exit_with_parent() -> Result<(), UserError> {
 
 /// In a subprocess: sends a report to the demo, and exits if the demo is gone.
 pub fn send_report<T: Serialize>(report: &T) {
-    if let Err(error) = write_line(report) {
+    send(Ok(report));
+}
+
+/// Like `send_report`, for an error.
+pub fn send_failure(error: &UserError) {
+    send::<()>(Err(error));
+}
+
+fn send<T: Serialize>(report: Result<&T, &UserError>) {
+    if let Err(error) = write_line(&report) {
         eprintln!("cannot report to the demo: {error}");
         std::process::exit(1);
     }
@@ -138,13 +140,8 @@ impl Subprocess {
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
         let ends = child.stdin.take().zip(child.stdout.take());
         let (commands, reports) = ends.ok_or_else(|| failed("it has no pipes".into()))?;
-        Ok(Subprocess {
-            name: name.to_owned(),
-            dir: dir.to_owned(),
-            child,
-            commands,
-            reports: BufReader::new(reports).lines(),
-        })
+        let reports = BufReader::new(reports).lines();
+        Ok(Subprocess { name: name.to_owned(), dir: dir.to_owned(), child, commands, reports })
     }
 
     pub fn name(&self) -> &str {
@@ -164,13 +161,24 @@ impl Subprocess {
     /// Receives the next report, waiting up to `RESPONSE_TIMEOUT`.
     pub async fn recv<T: DeserializeOwned>(&mut self) -> Result<T, UserError> {
         match tokio::time::timeout(RESPONSE_TIMEOUT, self.recv_without_timeout()).await {
-            Ok(report) => report,
+            Ok(report) => report?,
             Err(_) => Err(self.error_with_log(format!("no report for {} s", RESPONSE_TIMEOUT.as_secs()))),
         }
     }
 
-    /// Receives the next report, without a timeout. Cancel safe.
-    pub async fn recv_without_timeout<T: DeserializeOwned>(&mut self) -> Result<T, UserError> {
+    /// Receives the next report, and fails unless it is `expected`.
+    pub async fn expect<T: DeserializeOwned + PartialEq>(&mut self, expected: T) -> Result<(), UserError> {
+        if self.recv::<T>().await? == expected { Ok(()) } else { Err(self.unexpected_report()) }
+    }
+
+    pub fn unexpected_report(&self) -> UserError {
+        UserError::failed(format!("unexpected report from demo process {}", self.name))
+    }
+
+    /// Receives the next report, without a timeout. The inner error is one that the subprocess reports. Cancel safe.
+    pub async fn recv_without_timeout<T: DeserializeOwned>(
+        &mut self,
+    ) -> Result<Result<T, UserError>, UserError> {
         match self.reports.next_line().await {
             Ok(Some(line)) => {
                 serde_json::from_str(&line).map_err(|error| self.error_with_log(error.to_string()))
@@ -209,12 +217,5 @@ mod tests {
         std::fs::write(log_path("edge-1", dir.path()), text).unwrap();
         let shown = log_tail("edge-1", dir.path());
         assert_eq!((shown.lines().count(), shown.lines().next()), (12, Some("line 88")));
-    }
-
-    #[test]
-    fn roles_have_different_names() {
-        for (role, name) in ROLES {
-            assert_eq!(role.as_str(), name);
-        }
     }
 }

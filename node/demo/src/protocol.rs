@@ -1,5 +1,5 @@
 //! The protocol between the demo and its subprocesses: one JSON object per line, with commands on the subprocess's
-//! stdin and reports on its stdout.
+//! stdin and reports on its stdout. Each report is a `Result`, so a subprocess can send an error instead of any report.
 //!
 //! ```text
 //!   subprocess                             demo
@@ -15,7 +15,6 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use node_api::error::UserError;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::WireReport;
@@ -31,7 +30,7 @@ pub enum ToMachine {
     Kill,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FromMachine {
     Ready,
@@ -40,10 +39,7 @@ pub enum FromMachine {
         pid: u32,
     },
     /// The node exited, on command or otherwise.
-    Ended {
-        status: String,
-    },
-    Failed(UserError),
+    Ended,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,7 +58,7 @@ pub enum ToClient {
     },
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FromClient {
     Ready,
@@ -72,7 +68,6 @@ pub enum FromClient {
     Progress(u64),
     Resumed(Resumed),
     Done(Done),
-    Failed(UserError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -125,7 +120,7 @@ pub enum ToServer {
     Release,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FromServer {
     Ready,
@@ -134,5 +129,4 @@ pub enum FromServer {
     Sent {
         sha256: String,
     },
-    Failed(UserError),
 }

@@ -3,9 +3,9 @@
 //! The demo succeeds if the file is intact, the SA is unchanged, no sequence number or IV repeats, the nodes' states
 //! agree, and a drain loses no probe. The length of the gap is reported but not checked.
 
-use node_api::IkeSa;
 use node_api::error::UserError;
 use node_api::output::Rows;
+use node_api::{IkeSa, rows};
 use node_config::units::grouped;
 use serde::{Deserialize, Serialize};
 
@@ -243,29 +243,17 @@ impl Summary {
     }
 
     pub fn rows(&self) -> Rows {
-        let part = |of: fn(&Gap) -> f64| {
-            self.gap.as_ref().map_or_else(|| "-".into(), |gap| format!("{:.1}", of(gap)))
-        };
-        Rows::pairs(vec![
-            ("nodes", self.nodes.to_string()),
-            ("killed", self.killed.clone().unwrap_or_else(|| "-".into())),
-            ("drained", self.drained.clone().unwrap_or_else(|| "-".into())),
-            ("octets", self.octets.to_string()),
-            ("seconds", format!("{:.3}", self.seconds)),
-            ("gap_ms", part(|gap| gap.gap_ms)),
-            ("detect_ms", part(|gap| gap.detect_ms)),
-            ("commit_ms", part(|gap| gap.commit_ms)),
-            ("resume_ms", part(|gap| gap.resume_ms)),
-            ("rest_ms", part(|gap| gap.rest_ms)),
-            ("longest_silence_ms", format!("{:.1}", self.longest_silence_ms)),
-            ("probes_lost", self.probes_lost.to_string()),
-            ("file_intact", self.file_intact.to_string()),
-            ("same_sa", self.same_sa.to_string()),
-            ("digests_agree", self.digests_agree.to_string()),
-            ("esp_packets", self.esp_packets.to_string()),
-            ("numbers_twice", self.numbers_twice.to_string()),
-            ("ivs_twice", self.ivs_twice.to_string()),
-        ])
+        let part = |of: fn(&Gap) -> f64| self.gap.as_ref().map(|gap| format!("{:.1}", of(gap)));
+        rows!(for it in [self] =>
+            nodes, killed, drained, octets, seconds = format!("{:.3}", it.seconds),
+            gap_ms = part(|gap| gap.gap_ms),
+            detect_ms = part(|gap| gap.detect_ms),
+            commit_ms = part(|gap| gap.commit_ms),
+            resume_ms = part(|gap| gap.resume_ms),
+            rest_ms = part(|gap| gap.rest_ms),
+            longest_silence_ms = format!("{:.1}", it.longest_silence_ms),
+            probes_lost, file_intact, same_sa, digests_agree, esp_packets, numbers_twice, ivs_twice,
+        )
     }
 
     /// Returns an error if any check failed.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use nix::sched::{CloneFlags, unshare};
 use node_api::error::UserError;
 
-use super::net::{INSIDE, INSIDE_DEVICE, Net, PREFIX, SERVER, Via};
+use super::net::{INSIDE, INSIDE_DEVICE, Net, SERVER, Via};
 use super::part;
 use super::protocol::{FromServer, ToServer};
 use super::transfer::{self, Content, Gate};
@@ -18,17 +18,9 @@ pub const ECHO: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(SERVER), 7);
 
 /// Runs the server until the demo ends.
 pub fn run() -> Result<(), UserError> {
-    let result = serve();
-    if let Err(fault) = &result {
-        part::send_report(&FromServer::Failed(fault.clone()));
-    }
-    result
-}
-
-fn serve() -> Result<(), UserError> {
     unshare_network()?;
     part::send_report(&FromServer::Ready);
-    let (mut listener, gate) = (None, Arc::new(Gate::default()));
+    let gate = Arc::new(Gate::default());
     while let Some(command) = part::next_command()? {
         match command {
             ToServer::Begin { bytes, seed, hold } => {
@@ -37,13 +29,12 @@ fn serve() -> Result<(), UserError> {
                 let echo = UdpSocket::bind(ECHO).map_err(|error| cannot_listen(ECHO, error))?;
                 std::thread::spawn(move || serve_echo(&echo));
                 let (content, gate) = (Content { bytes, seed, hold }, gate.clone());
-                listener = Some(std::thread::spawn(move || serve_file(&bound, content, &gate)));
+                std::thread::spawn(move || serve_file(&bound, content, &gate));
                 part::send_report(&FromServer::Listening);
             }
             ToServer::Release => gate.open(),
         }
     }
-    drop(listener);
     Ok(())
 }
 
@@ -55,18 +46,19 @@ pub fn unshare_network() -> Result<(), UserError> {
 
 fn configure_network() -> Result<(), UserError> {
     block_on(async {
-        let net = Net::open()?;
-        net.set_up("lo").await?;
-        net.add_address(INSIDE_DEVICE, SERVER, PREFIX).await?;
-        net.set_up(INSIDE_DEVICE).await?;
+        let net = Net::configure(&[(INSIDE_DEVICE, SERVER)]).await?;
         net.add_route((std::net::Ipv4Addr::UNSPECIFIED, 0), Via::Router(INSIDE)).await
     })
 }
 
 /// Runs a future to completion on a temporary runtime.
 pub fn block_on<T>(work: impl Future<Output = Result<T, UserError>>) -> Result<T, UserError> {
+    runtime()?.block_on(work)
+}
+
+pub fn runtime() -> Result<tokio::runtime::Runtime, UserError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| UserError::failed("cannot start a runtime").why(error))?.block_on(work)
+    runtime.map_err(|error| UserError::failed("cannot start a runtime").why(error))
 }
 
 fn serve_file(listener: &TcpListener, content: Content, gate: &Gate) {
@@ -77,7 +69,7 @@ fn serve_file(listener: &TcpListener, content: Content, gate: &Gate) {
             Ok(None) => {}
             Err(error) => {
                 let fault = UserError::failed("the server cannot send the file").why(error);
-                return part::send_report(&FromServer::Failed(fault));
+                return part::send_failure(&fault);
             }
         }
     }

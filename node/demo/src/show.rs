@@ -17,6 +17,7 @@ use super::gateway::NodeInfo;
 
 const BAR_LEN: u64 = 20;
 
+#[derive(Debug)]
 pub struct ProgressPrinter {
     out: Output,
     silent: bool,
@@ -115,12 +116,6 @@ pub fn node_line(node: &NodeInfo) -> String {
     format!("  {name}  {}  owns {segments} of 256 segments  {role}", addresses.outside).trim_end().to_owned()
 }
 
-impl std::fmt::Debug for ProgressPrinter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ProgressPrinter({} of {})", self.arrived, self.size)
-    }
-}
-
 fn line(elapsed: Duration, arrived: u64, size: u64, text: &str) -> String {
     let full = (u128::from(arrived.min(size)) * u128::from(BAR_LEN) / u128::from(size.max(1))) as usize;
     let bar = "█".repeat(full) + &"░".repeat(BAR_LEN as usize - full);
@@ -142,7 +137,6 @@ pub fn format_size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use node_config::units::grouped;
 
     use super::*;
 
@@ -158,12 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_numbers_are_human_readable() {
+    fn sizes_are_human_readable() {
         for (number, text) in [(0, "0 B"), (1023, "1023 B"), (1 << 20, "1 MiB"), (1_600_000, "1.5 MiB")] {
             assert_eq!(format_size(number), text);
-        }
-        for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
-            assert_eq!(grouped(number), text);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `via` names the node on which the command was given.
 
-use serde_json::{Value, json};
+use crate::event::fields::{Fields, fields};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdminEvent {
@@ -41,22 +41,14 @@ impl AdminEvent {
         }
     }
 
-    pub(super) fn fields(&self) -> Vec<(&'static str, Value)> {
+    pub(super) fn fields(&self) -> Fields {
         match self {
-            AdminEvent::LogLevel { level, previous, via } => {
-                vec![("level", json!(level)), ("previous", json!(previous)), ("via", json!(via))]
+            AdminEvent::LogLevel { level, previous, via } => fields![level, previous, via],
+            AdminEvent::CaptureStarted { peer, keys, via } => fields![peer, keys, via],
+            AdminEvent::KeysExported { peer, via } => fields![peer, via],
+            AdminEvent::CaptureStopped { peer, why, packets, dropped, keys_exported } => {
+                fields![peer, why, packets, dropped, keys_exported]
             }
-            AdminEvent::CaptureStarted { peer, keys, via } => {
-                vec![("peer", json!(peer)), ("keys", json!(keys)), ("via", json!(via))]
-            }
-            AdminEvent::KeysExported { peer, via } => vec![("peer", json!(peer)), ("via", json!(via))],
-            AdminEvent::CaptureStopped { peer, why, packets, dropped, keys_exported } => vec![
-                ("peer", json!(peer)),
-                ("why", json!(why)),
-                ("packets", json!(packets)),
-                ("dropped", json!(dropped)),
-                ("keys_exported", json!(keys_exported)),
-            ],
         }
     }
 }

@@ -3,16 +3,18 @@
 //! In JSON an event is one object: `at`, `kind` (handover, ike, raft, config, health), `what` within the kind, and its
 //! fields. Events contain peer identities, but never keys or secrets.
 
-mod fields;
+pub(crate) mod fields;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use ipsec::ike::{ChildName, IkeName};
 use ipsec::types::{ChildSpi, Spi};
 use node_api::Severity;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
+use self::fields::fields;
 use super::attempts::Details;
 use super::health::HealthCode;
 
@@ -48,10 +50,7 @@ pub enum Event {
     },
     /// An IKE SA is established. If the peer initiated it, the IKE_AUTH response may now be sent.
     IkeUp {
-        spi_i: Spi,
-        spi_r: Spi,
-        connection: String,
-        peer_id: String,
+        ike: IkeName,
         peer_address: SocketAddr,
         suite: String,
         /// `us` or `peer`.
@@ -70,10 +69,7 @@ pub enum Event {
     },
     /// A rekey was refused by either side, or could not be started. The SA remains until it expires.
     RekeyFailed {
-        spi_i: Spi,
-        spi_r: Spi,
-        connection: String,
-        peer_id: String,
+        ike: IkeName,
         /// Name and inbound SPI; `None` for a rekey of the IKE SA.
         child: Option<(String, ChildSpi)>,
         notify: Option<String>,
@@ -97,9 +93,7 @@ pub enum Event {
         totals: super::SessionTotals,
     },
     ChildUp {
-        name: String,
-        spi_in: ChildSpi,
-        spi_out: ChildSpi,
+        child: ChildName,
         peer_id: String,
         suite: String,
     },
@@ -111,25 +105,17 @@ pub enum Event {
         peer_id: String,
     },
     ChildDown {
-        name: String,
-        spi_in: ChildSpi,
-        spi_out: ChildSpi,
+        child: ChildName,
         peer_id: String,
         why: String,
     },
     /// A tunnel that was stale after a discontinuity has new keys and carries traffic again.
     IkeRecovered {
-        spi_i: Spi,
-        spi_r: Spi,
-        connection: String,
-        peer_id: String,
+        ike: IkeName,
     },
     /// A stale tunnel was abandoned. The peer must reconnect.
     IkeRecoveryFailed {
-        spi_i: Spi,
-        spi_r: Spi,
-        connection: String,
-        peer_id: String,
+        ike: IkeName,
         why: String,
     },
     /// The peer's address changed: its NAT gave it another port, or it moved.
@@ -214,117 +200,62 @@ pub enum Event {
     },
 }
 
-/// The reason that segments moved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Cause {
-    /// The initial assignment, or a node that rejoined.
-    Join,
-    /// The owner's process restarted.
-    Restart,
-    /// A segment's actor failed and was restarted.
-    Actor,
-    /// The owner stopped responding.
-    Failure,
-    Drain,
-    Leave,
-    Rebalance,
-    /// `segments move`.
-    Manual,
-}
-
-impl Cause {
-    pub const ALL: [Cause; 8] = [
-        Cause::Join,
-        Cause::Restart,
-        Cause::Actor,
-        Cause::Failure,
-        Cause::Drain,
-        Cause::Leave,
-        Cause::Rebalance,
-        Cause::Manual,
-    ];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Cause::Join => "join",
-            Cause::Restart => "restart",
-            Cause::Actor => "actor",
-            Cause::Failure => "failure",
-            Cause::Drain => "drain",
-            Cause::Leave => "leave",
-            Cause::Rebalance => "rebalance",
-            Cause::Manual => "manual",
-        }
+ipsec::labelled! {
+    /// The reason that segments moved.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub enum Cause {
+        /// The initial assignment, or a node that rejoined.
+        Join = "join",
+        /// The owner's process restarted.
+        Restart = "restart",
+        /// A segment's actor failed and was restarted.
+        Actor = "actor",
+        /// The owner stopped responding.
+        Failure = "failure",
+        Drain = "drain",
+        Leave = "leave",
+        Rebalance = "rebalance",
+        /// `segments move`.
+        Manual = "manual",
     }
+    pub fn name;
 }
 
 impl Event {
-    pub fn kind(&self) -> &'static str {
+    /// Returns the event's kind, and its name within that kind.
+    pub fn name(&self) -> (&'static str, &'static str) {
         match self {
-            Event::Handover { .. } => "handover",
-            Event::Exchanged { .. } => "balance",
-            Event::Admin(_) => "admin",
-            Event::IkeUp { .. }
-            | Event::IkeStartFailed { .. }
-            | Event::IkeRekeyed { .. }
-            | Event::RekeyFailed { .. }
-            | Event::IkeMoved { .. }
-            | Event::IkeRecovered { .. }
-            | Event::IkeRecoveryFailed { .. }
-            | Event::IkeDown { .. }
-            | Event::ChildUp { .. }
-            | Event::ChildRekeyed { .. }
-            | Event::ChildDown { .. }
-            | Event::IkeFailed { .. } => "ike",
-            Event::Leader { .. }
-            | Event::Incarnation { .. }
-            | Event::MemberAdded { .. }
-            | Event::MemberRemoved { .. }
-            | Event::MemberState { .. }
-            | Event::Initialized { .. } => "raft",
-            Event::ConfigApplied { .. }
-            | Event::User { .. }
-            | Event::ConfigExported { .. }
-            | Event::Revocations { .. }
-            | Event::RevocationsFailed { .. } => "config",
-            Event::HealthRaised { .. } | Event::HealthCleared { .. } => "health",
-        }
-    }
-
-    /// Returns the event's name within its kind.
-    pub fn what(&self) -> &'static str {
-        match self {
-            Event::Handover { .. } => "moved",
-            Event::Exchanged { .. } => "exchanged",
-            Event::Admin(event) => event.what(),
-            Event::IkeUp { .. } => "up",
-            Event::IkeStartFailed { .. } => "start-failed",
-            Event::IkeRekeyed { .. } => "rekeyed",
-            Event::RekeyFailed { .. } => "rekey-failed",
-            Event::IkeDown { .. } => "down",
-            Event::IkeMoved { .. } => "moved",
-            Event::IkeRecovered { .. } => "recovered",
-            Event::IkeRecoveryFailed { .. } => "recovery-failed",
-            Event::ChildUp { .. } => "child-up",
-            Event::ChildRekeyed { .. } => "child-rekeyed",
-            Event::ChildDown { .. } => "child-down",
-            Event::IkeFailed { notify: Some(_), .. } => "refused",
-            Event::IkeFailed { notify: None, .. } => "attempt-failed",
-            Event::Leader { leader: Some(_), .. } => "leader",
-            Event::Leader { leader: None, .. } => "no-leader",
-            Event::Incarnation { .. } => "started",
-            Event::MemberAdded { .. } => "member-added",
-            Event::MemberRemoved { .. } => "member-removed",
-            Event::MemberState { up: true, .. } => "member-up",
-            Event::MemberState { up: false, .. } => "member-down",
-            Event::Initialized { .. } => "initialized",
-            Event::ConfigApplied { .. } => "applied",
-            Event::User { what, .. } => what,
-            Event::ConfigExported { .. } => "exported",
-            Event::Revocations { .. } => "revocations",
-            Event::RevocationsFailed { .. } => "revocations-failed",
-            Event::HealthRaised { .. } => "raised",
-            Event::HealthCleared { .. } => "cleared",
+            Event::Handover { .. } => ("handover", "moved"),
+            Event::Exchanged { .. } => ("balance", "exchanged"),
+            Event::Admin(event) => ("admin", event.what()),
+            Event::IkeUp { .. } => ("ike", "up"),
+            Event::IkeStartFailed { .. } => ("ike", "start-failed"),
+            Event::IkeRekeyed { .. } => ("ike", "rekeyed"),
+            Event::RekeyFailed { .. } => ("ike", "rekey-failed"),
+            Event::IkeDown { .. } => ("ike", "down"),
+            Event::IkeMoved { .. } => ("ike", "moved"),
+            Event::IkeRecovered { .. } => ("ike", "recovered"),
+            Event::IkeRecoveryFailed { .. } => ("ike", "recovery-failed"),
+            Event::ChildUp { .. } => ("ike", "child-up"),
+            Event::ChildRekeyed { .. } => ("ike", "child-rekeyed"),
+            Event::ChildDown { .. } => ("ike", "child-down"),
+            Event::IkeFailed { notify: Some(_), .. } => ("ike", "refused"),
+            Event::IkeFailed { notify: None, .. } => ("ike", "attempt-failed"),
+            Event::Leader { leader: Some(_), .. } => ("raft", "leader"),
+            Event::Leader { leader: None, .. } => ("raft", "no-leader"),
+            Event::Incarnation { .. } => ("raft", "started"),
+            Event::MemberAdded { .. } => ("raft", "member-added"),
+            Event::MemberRemoved { .. } => ("raft", "member-removed"),
+            Event::MemberState { up: true, .. } => ("raft", "member-up"),
+            Event::MemberState { up: false, .. } => ("raft", "member-down"),
+            Event::Initialized { .. } => ("raft", "initialized"),
+            Event::ConfigApplied { .. } => ("config", "applied"),
+            Event::User { what, .. } => ("config", what),
+            Event::ConfigExported { .. } => ("config", "exported"),
+            Event::Revocations { .. } => ("config", "revocations"),
+            Event::RevocationsFailed { .. } => ("config", "revocations-failed"),
+            Event::HealthRaised { .. } => ("health", "raised"),
+            Event::HealthCleared { .. } => ("health", "cleared"),
         }
     }
 
@@ -353,54 +284,40 @@ impl Event {
 /// Formats as `kind what name=value …`. Absent values are omitted, and strings with spaces are quoted.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_line(f, self.kind(), self.what(), self.fields().iter().map(|(name, value)| (*name, value)))
+        f.write_str(&line(self.name(), self.fields().iter().map(|(name, value)| (*name, value))))
     }
 }
 
 impl TimestampedEvent {
     /// Converts the event to a JSON object, with `at` and `kind` first.
     pub fn to_json(&self) -> Map<String, Value> {
-        let mut object = Map::new();
-        object.insert("at".into(), json!(rfc3339(self.at)));
-        object.insert("kind".into(), json!(self.event.kind()));
-        object.insert("what".into(), json!(self.event.what()));
-        object.extend(self.event.fields().into_iter().map(|(name, value)| (name.to_owned(), value)));
-        object
+        let (kind, what) = self.event.name();
+        let all = fields![at = rfc3339(self.at), kind, what].into_iter().chain(self.event.fields());
+        all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }
 
 /// Formats an event received as JSON in the same way as `Display` for `Event`.
 pub fn format_event_line(object: &Map<String, Value>) -> String {
-    struct Line<'a>(&'a Map<String, Value>);
-    impl fmt::Display for Line<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let text = |key: &str| self.0.get(key).and_then(Value::as_str).unwrap_or("-");
-            let rest = self.0.iter().filter(|(key, _)| !matches!(key.as_str(), "at" | "kind" | "what"));
-            write_line(f, text("kind"), text("what"), rest.map(|(key, value)| (key.as_str(), value)))
-        }
-    }
-    Line(object).to_string()
+    let text = |key: &str| object.get(key).and_then(Value::as_str).unwrap_or("-");
+    let rest = object.iter().filter(|(key, _)| !matches!(key.as_str(), "at" | "kind" | "what"));
+    line((text("kind"), text("what")), rest.map(|(key, value)| (key.as_str(), value)))
 }
 
-fn write_line<'a>(
-    f: &mut fmt::Formatter<'_>,
-    kind: &str,
-    what: &str,
-    fields: impl Iterator<Item = (&'a str, &'a Value)>,
-) -> fmt::Result {
-    write!(f, "{kind} {what}")?;
+fn line<'a>((kind, what): (&str, &str), fields: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
+    let mut line = format!("{kind} {what}");
     for (name, value) in fields {
         match value {
             Value::Null => {}
             // Escape control characters and quotes, so that a peer cannot inject log lines.
             Value::String(text) if text.chars().all(|c| c.is_ascii_graphic() && c != '"') => {
-                write!(f, " {name}={text}")?;
+                line += &format!(" {name}={text}");
             }
-            Value::String(text) => write!(f, " {name}={text:?}")?,
-            other => write!(f, " {name}={other}")?,
+            Value::String(text) => line += &format!(" {name}={text:?}"),
+            other => line += &format!(" {name}={other}"),
         }
     }
-    Ok(())
+    line
 }
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.

@@ -5,10 +5,12 @@
 //! `docs/operate/monitoring.md`; `node/tests/it/alerts.rs` checks both.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use node_api as api;
 use node_api::Severity;
+
+use crate::lock;
 
 macro_rules! health_codes {
     ($($variant:ident, $name:literal, $severity:ident, $fix:literal;)+) => {
@@ -113,17 +115,17 @@ pub struct HealthSet {
 impl HealthSet {
     /// Raises a code. Returns true if it was not already raised.
     pub fn raise(&self, code: HealthCode, text: String) -> bool {
-        self.lock().insert(code, text).is_none()
+        lock(&self.raised).insert(code, text).is_none()
     }
 
     /// Clears a code. Returns true if it was raised.
     pub fn clear(&self, code: HealthCode) -> bool {
-        self.lock().remove(&code).is_some()
+        lock(&self.raised).remove(&code).is_some()
     }
 
     /// Returns the raised codes, most severe first.
     pub fn list(&self) -> Vec<api::Health> {
-        let raised = self.lock();
+        let raised = lock(&self.raised);
         let mut list: Vec<_> = raised.iter().collect();
         list.sort_by_key(|(code, _)| (code.severity(), **code));
         list.into_iter()
@@ -138,13 +140,9 @@ impl HealthSet {
 
     /// Returns the first raised code that blocks readiness, with its text.
     pub fn unready(&self) -> Option<String> {
-        let raised = self.lock();
+        let raised = lock(&self.raised);
         let (code, text) = raised.iter().find(|(code, _)| code.blocks_readiness())?;
         Some(format!("{}: {text}", code.name()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HealthCode, String>> {
-        self.raised.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

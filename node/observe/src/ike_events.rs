@@ -20,10 +20,7 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             observe.metrics().ike_exchange(exchange_label(exchange), result.label());
         }
         ike::Event::Up { ike, address, suite, initiator, inner } => observe.emit(Event::IkeUp {
-            spi_i: ike.spi_i,
-            spi_r: ike.spi_r,
-            connection: ike.connection,
-            peer_id: ike.peer.to_string(),
+            ike,
             peer_address: address,
             suite: words::ike(&suite),
             initiator: words::side(initiator),
@@ -40,13 +37,9 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             connection: old.connection,
             peer_id: old.peer.to_string(),
         }),
-        ike::Event::ChildUp { ike, child, suite } => observe.emit(Event::ChildUp {
-            name: child.name,
-            spi_in: child.spi_in,
-            spi_out: child.spi_out,
-            peer_id: ike.peer.to_string(),
-            suite: words::esp(&suite),
-        }),
+        ike::Event::ChildUp { ike, child, suite } => {
+            observe.emit(Event::ChildUp { child, peer_id: ike.peer.to_string(), suite: words::esp(&suite) })
+        }
         ike::Event::ChildRekeyed { ike, old, child } => observe.emit(Event::ChildRekeyed {
             name: child.name,
             old_spi_in: old,
@@ -55,9 +48,7 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             peer_id: ike.peer.to_string(),
         }),
         ike::Event::ChildDown { ike, child, why } => observe.emit(Event::ChildDown {
-            name: child.name,
-            spi_in: child.spi_in,
-            spi_out: child.spi_out,
+            child,
             peer_id: ike.peer.to_string(),
             why: close_reason_text(why).into(),
         }),
@@ -67,19 +58,10 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
         | ike::Event::StartFailed { .. }
         | ike::Event::NetworksRefused { .. }
         | ike::Event::RekeyFailed { .. } => super::attempts::report_failure(observe, event),
-        ike::Event::Recovered { ike } => observe.emit(Event::IkeRecovered {
-            spi_i: ike.spi_i,
-            spi_r: ike.spi_r,
-            connection: ike.connection,
-            peer_id: ike.peer.to_string(),
-        }),
-        ike::Event::RecoveryFailed { ike, reason } => observe.emit(Event::IkeRecoveryFailed {
-            spi_i: ike.spi_i,
-            spi_r: ike.spi_r,
-            connection: ike.connection,
-            peer_id: ike.peer.to_string(),
-            why: reason.into(),
-        }),
+        ike::Event::Recovered { ike } => observe.emit(Event::IkeRecovered { ike }),
+        ike::Event::RecoveryFailed { ike, reason } => {
+            observe.emit(Event::IkeRecoveryFailed { ike, why: reason.into() })
+        }
         ike::Event::Moved { ike, from, to } => observe.emit(Event::IkeMoved {
             spi_i: ike.spi_i,
             spi_r: ike.spi_r,

@@ -23,7 +23,7 @@ mod session_totals;
 pub mod systemd;
 pub mod usage;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 pub use admin_event::AdminEvent;
@@ -35,12 +35,12 @@ pub use ring::{EVENTS_KEPT, Events, Follower};
 pub use session_totals::SessionTotals;
 
 /// A handle to the node's events, metrics and health. Cheap to clone; clones share their state.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Observe {
     shared: Arc<ObserveInner>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ObserveInner {
     attempts: attempts::AttemptLog,
     metrics: Metrics,
@@ -48,21 +48,9 @@ struct ObserveInner {
     health: HealthSet,
 }
 
-impl Default for Observe {
-    fn default() -> Observe {
-        Observe::new()
-    }
-}
-
 impl Observe {
     pub fn new() -> Observe {
-        let shared = ObserveInner {
-            attempts: attempts::AttemptLog::default(),
-            metrics: Metrics::new(),
-            events: Events::new(EVENTS_KEPT),
-            health: HealthSet::default(),
-        };
-        Observe { shared: Arc::new(shared) }
+        Observe::default()
     }
 
     /// Logs, counts, stores and broadcasts an event.
@@ -117,4 +105,8 @@ impl Observe {
             self.clear(code);
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,13 +3,15 @@
 //! A level is a list of directives as in `RUST_LOG`. It does not apply to the libraries unless it names them: their
 //! logs rarely help operators, openraft writes thousands of lines a second, and pontoon logs their fatal errors itself.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use node_api::error::UserError;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
+
+use crate::lock;
 
 pub const LIBRARIES: [&str; 6] = ["openraft", "sled", "netlink_proto", "hyper", "mio", "tun"];
 
@@ -81,19 +83,15 @@ impl Log {
     }
 
     pub fn current(&self) -> String {
-        self.lock().clone()
+        lock(&self.current).clone()
     }
 
     pub fn set(&self, level: &str) -> Result<(), UserError> {
-        let mut current = self.lock();
+        let mut current = lock(&self.current);
         let changed = self.filter.reload(filter(level)?);
         changed.map_err(|error| UserError::failed("cannot change the log level").why(error))?;
         level.clone_into(&mut current);
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, String> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

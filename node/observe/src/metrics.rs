@@ -15,7 +15,7 @@ use prometheus_client::metrics::family::{Family, MetricConstructor};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::{Metric, Registry, Unit};
 
 use super::event::{Cause, Event};
 use super::health::HealthCode;
@@ -27,79 +27,137 @@ type TwoLabels = [(&'static str, &'static str); 2];
 
 const SIDES: [&str; 2] = ["outside", "inside"];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    In,
-    Out,
+ipsec::labelled! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Direction {
+        In = "in",
+        Out = "out",
+    }
+    pub fn name;
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HandoverPhase {
-    /// From the last message received from the owner to the takeover decision.
-    Detect,
-    /// From the decision to its commit.
-    Commit,
-    /// From the commit to the first packet that can pass.
-    Resume,
+ipsec::labelled! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum HandoverPhase {
+        /// From the last message received from the owner to the takeover decision.
+        Detect = "detect",
+        /// From the decision to its commit.
+        Commit = "commit",
+        /// From the commit to the first packet that can pass.
+        Resume = "resume",
+    }
+    pub fn name;
 }
 
-/// The bounded queues of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Queue {
-    /// IKE messages that wait for their segment's actor.
-    Ike,
-    /// Inner packets that wait for the next block of sequence numbers.
-    Block,
-    /// Packets that wait for a worker's TUN.
-    Tun,
-    /// Packets that wait for a worker's outer socket.
-    Outside,
-    /// Commands that wait for the log.
-    Log,
+ipsec::labelled! {
+    /// The bounded queues of a node.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Queue {
+        /// IKE messages that wait for their segment's actor.
+        Ike = "ike",
+        /// Inner packets that wait for the next block of sequence numbers.
+        Block = "block",
+        /// Packets that wait for a worker's TUN.
+        Tun = "tun",
+        /// Packets that wait for a worker's outer socket.
+        Outside = "outside",
+        /// Commands that wait for the log.
+        Log = "log",
+    }
+    pub fn name;
 }
 
-pub struct Metrics {
-    registry: Registry,
-    pub quorum_spare_nodes: Gauge,
-    pub raft_is_leader: Gauge,
-    pub raft_term: Gauge,
-    pub raft_applied_index: Gauge,
-    pub segments_owned: Gauge,
-    pub ike_sas: Gauge,
-    pub ike_half_open: Gauge,
-    pub child_sas: Gauge,
-    pub esp_relayed_packets: Counter,
-    pub esp_block_waits: Counter,
-    pub state_digest_mismatch: Gauge,
-    pub false_suspicions: Counter,
-    pub actor_restarts: Counter,
-    pub radius_rejections: Counter,
-    pub history_backlog: Gauge,
-    pub history_dropped: Counter,
-    pub history_received: Counter,
-    pub history_sessions: Gauge,
-    http_dropped: Family<Label, Counter>,
-    raft_commit: Histogram,
-    log_fsync: Histogram,
-    ike_reply_wait: Histogram,
-    handover_seconds: Family<Label, Histogram, Buckets>,
-    handovers: Family<Label, Counter>,
-    ike_exchanges: Family<TwoLabels, Counter>,
-    ike_refusals: Family<Label, Counter>,
-    esp_packets: Family<Label, Counter>,
-    esp_bytes: Family<Label, Counter>,
-    esp_dropped: Family<Label, Counter>,
-    worker_bytes: Family<WorkerLabel, Counter>,
-    worker_handoffs: Family<WorkerLabel, Counter>,
-    forwarded_packets: Family<Label, Counter>,
-    forwarded_bytes: Family<Label, Counter>,
-    forwarding_peers: Family<Label, Gauge>,
-    link_refused: Family<Label, Counter>,
-    queue_length: Family<Label, Gauge>,
-    queue_dropped: Family<Label, Counter>,
-    revocations_fetched: Family<Label, Counter>,
-    health: Family<Label, Gauge>,
-    usage: UsageMeter,
+/// Defines `Metrics`. A row has the field, the function that creates and registers it, the exported name and the help.
+macro_rules! metrics {
+    ($($vis:vis $field:ident: $type:ty = $add:ident($name:literal, $help:literal);)+) => {
+        pub struct Metrics {
+            registry: Registry,
+            usage: UsageMeter,
+            $($vis $field: $type,)+
+        }
+
+        impl Metrics {
+            pub fn new() -> Metrics {
+                let (mut registry, usage) = (Registry::with_prefix("pontoon"), UsageMeter::default());
+                let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
+                registry.register("build", "Build information", build);
+                registry.register_collector(Box::new(usage.clone()));
+                let metrics = Metrics { $($field: $add(&mut registry, $name, $help),)+ registry, usage };
+                metrics.prime();
+                metrics
+            }
+        }
+    };
+}
+
+metrics! {
+    pub quorum_spare_nodes: Gauge = plain("quorum_spare_nodes", "Additional voter failures that the cluster tolerates");
+    pub raft_is_leader: Gauge = plain("raft_is_leader", "1 on the Raft leader");
+    pub raft_term: Gauge = plain("raft_term", "Raft term");
+    pub raft_applied_index: Gauge = plain("raft_applied_index", "Last applied log index");
+    raft_commit: Histogram = seconds("raft_commit", "Time from proposing a command to applying it");
+    log_fsync: Histogram = seconds("log_fsync", "Duration of one fdatasync of the log");
+    pub segments_owned: Gauge = plain("segments_owned", "Segments that this node owns");
+    handover_seconds: Family<Label, Histogram, Buckets> =
+        labelled_seconds("handover", "Time that a segment had no owner during a handover, by phase");
+    handovers: Family<Label, Counter> = plain("handovers", "Handovers to this node, by cause");
+    pub ike_sas: Gauge = plain("ike_sas", "IKE SAs of the segments that this node owns");
+    pub ike_half_open: Gauge = plain("ike_half_open", "Half-open IKE SAs on this node");
+    ike_exchanges: Family<TwoLabels, Counter> = plain("ike_exchanges", "IKE exchanges, by result");
+    ike_refusals: Family<Label, Counter> = plain("ike_refusals", "Failed IKE attempts, by cause");
+    ike_reply_wait: Histogram = seconds("ike_reply_wait", "Time that a finished IKE reply waited for its commit");
+    pub child_sas: Gauge = plain("child_sas", "Child SAs of the segments that this node owns");
+    esp_packets: Family<Label, Counter> = plain("esp_packets", "ESP packets processed");
+    esp_bytes: Family<Label, Counter> = plain("esp_bytes", "Bytes of inner packets in processed ESP packets");
+    esp_dropped: Family<Label, Counter> = plain("esp_dropped_packets", "Packets dropped, by reason");
+    pub esp_relayed_packets: Counter = plain("esp_relayed_packets", "Packets relayed to the owner of their segment");
+    forwarded_packets: Family<Label, Counter> =
+        plain("kernel_forwarded_packets", "Packets that the kernel forwarded to the owner of their segment");
+    forwarded_bytes: Family<Label, Counter> =
+        plain("kernel_forwarded_bytes", "Bytes of the IP packets that the kernel forwarded to the owner of their segment");
+    forwarding_peers: Family<Label, Gauge> = plain("kernel_forwarding_peers", "Nodes to which the kernel can forward");
+    pub esp_block_waits: Counter =
+        plain("esp_block_waits", "Times that packets waited for the next block of sequence numbers");
+    worker_bytes: Family<WorkerLabel, Counter> = plain("worker_bytes", "Bytes of inner packets, by worker");
+    worker_handoffs: Family<WorkerLabel, Counter> =
+        plain("worker_handoffs", "Packets that a worker handed off to the worker of their segment");
+    link_refused: Family<Label, Counter> =
+        plain("link_refused", "Connections between nodes that were refused, by reason");
+    queue_length: Family<Label, Gauge> = plain("queue_length", "Entries in a bounded queue");
+    queue_dropped: Family<Label, Counter> = plain("queue_dropped", "Entries dropped at a full queue");
+    pub state_digest_mismatch: Gauge =
+        plain("state_digest_mismatch", "Nodes whose digest differs from this node's at the same applied index");
+    pub false_suspicions: Counter =
+        plain("false_suspicions", "Times that this node suspected a peer that then responded without having restarted");
+    revocations_fetched: Family<Label, Counter> = plain("revocations_fetched", "CRL download attempts, by result");
+    pub actor_restarts: Counter = plain("actor_restarts", "Segment tasks that failed and were restarted");
+    pub radius_rejections: Counter =
+        plain("radius_restriction_rejections", "Users rejected for a RADIUS restriction that is not enforced");
+    pub history_backlog: Gauge = plain("history_backlog", "Updates queued for the history");
+    pub history_dropped: Counter = plain("history_dropped", "Updates that the session history dropped");
+    pub history_received: Counter = plain("history_received", "Byte counts that other owners have sent to the history");
+    pub history_sessions: Gauge = plain("history_ended_sessions", "Ended sessions in the history");
+    http_dropped: Family<Label, Counter> =
+        plain("http_dropped_connections", "HTTP connections that were closed early, by reason");
+    health: Family<Label, Gauge> = plain("health", "1 for each health code that is raised");
+}
+
+fn plain<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+fn seconds(registry: &mut Registry, name: &str, help: &str) -> Histogram {
+    let metric = Buckets.new_metric();
+    registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
+    metric
+}
+
+fn labelled_seconds(registry: &mut Registry, name: &str, help: &str) -> Family<Label, Histogram, Buckets> {
+    let metric = Family::new_with_constructor(Buckets);
+    registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
+    metric
 }
 
 /// Histogram buckets that double from 50 us to about 26 s: fine enough for a commit, wide enough for a handover.
@@ -119,54 +177,6 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub fn new() -> Metrics {
-        let metrics = Metrics {
-            registry: Registry::with_prefix("pontoon"),
-            quorum_spare_nodes: Gauge::default(),
-            raft_is_leader: Gauge::default(),
-            raft_term: Gauge::default(),
-            raft_applied_index: Gauge::default(),
-            segments_owned: Gauge::default(),
-            ike_sas: Gauge::default(),
-            ike_half_open: Gauge::default(),
-            child_sas: Gauge::default(),
-            esp_relayed_packets: Counter::default(),
-            esp_block_waits: Counter::default(),
-            state_digest_mismatch: Gauge::default(),
-            false_suspicions: Counter::default(),
-            actor_restarts: Counter::default(),
-            radius_rejections: Counter::default(),
-            history_backlog: Gauge::default(),
-            history_dropped: Counter::default(),
-            history_received: Counter::default(),
-            history_sessions: Gauge::default(),
-            http_dropped: Family::default(),
-            raft_commit: Buckets.new_metric(),
-            log_fsync: Buckets.new_metric(),
-            ike_reply_wait: Buckets.new_metric(),
-            handover_seconds: Family::new_with_constructor(Buckets),
-            handovers: Family::default(),
-            ike_exchanges: Family::default(),
-            ike_refusals: Family::default(),
-            esp_packets: Family::default(),
-            esp_bytes: Family::default(),
-            esp_dropped: Family::default(),
-            worker_bytes: Family::default(),
-            worker_handoffs: Family::default(),
-            forwarded_packets: Family::default(),
-            forwarded_bytes: Family::default(),
-            forwarding_peers: Family::default(),
-            link_refused: Family::default(),
-            queue_length: Family::default(),
-            queue_dropped: Family::default(),
-            revocations_fetched: Family::default(),
-            health: Family::default(),
-            usage: UsageMeter::default(),
-        };
-        metrics.prime();
-        metrics.register()
-    }
-
     /// Returns the counts for each connection and pool.
     pub fn usage(&self) -> &UsageMeter {
         &self.usage
@@ -273,11 +283,7 @@ impl Metrics {
         match event {
             Event::Handover { cause, detect_ms, commit_ms, resume_ms, .. } => {
                 self.handovers.get_or_create(&[("cause", cause.name())]).inc();
-                for (phase, millis) in [
-                    (HandoverPhase::Detect, detect_ms),
-                    (HandoverPhase::Commit, commit_ms),
-                    (HandoverPhase::Resume, resume_ms),
-                ] {
+                for (phase, millis) in HandoverPhase::ALL.into_iter().zip([detect_ms, commit_ms, resume_ms]) {
                     self.handover_seconds.get_or_create(&[("phase", phase.name())]).observe(millis / 1e3);
                 }
             }
@@ -301,7 +307,7 @@ impl Metrics {
 
     /// Creates all series with known labels at zero, so that rates have a baseline.
     fn prime(&self) {
-        for direction in [Direction::In, Direction::Out] {
+        for direction in Direction::ALL {
             self.esp(direction, 0, 0);
         }
         self.worker(0, 0, 0);
@@ -326,197 +332,18 @@ impl Metrics {
         for cause in Cause::ALL {
             self.handovers.get_or_create(&[("cause", cause.name())]).inc_by(0);
         }
-        for phase in [HandoverPhase::Detect, HandoverPhase::Commit, HandoverPhase::Resume] {
+        for phase in HandoverPhase::ALL {
             drop(self.handover_seconds.get_or_create(&[("phase", phase.name())]));
         }
         for &code in HealthCode::ALL {
             self.set_health(code, 0);
         }
     }
-
-    fn register(mut self) -> Metrics {
-        let registry = &mut self.registry;
-        registry.register(
-            "build",
-            "Build information",
-            Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]),
-        );
-        registry.register(
-            "quorum_spare_nodes",
-            "Additional voter failures that the cluster tolerates",
-            self.quorum_spare_nodes.clone(),
-        );
-        registry.register("raft_is_leader", "1 on the Raft leader", self.raft_is_leader.clone());
-        registry.register("raft_term", "Raft term", self.raft_term.clone());
-        registry.register("raft_applied_index", "Last applied log index", self.raft_applied_index.clone());
-        registry.register_with_unit(
-            "raft_commit",
-            "Time from proposing a command to applying it",
-            Unit::Seconds,
-            self.raft_commit.clone(),
-        );
-        registry.register_with_unit(
-            "log_fsync",
-            "Duration of one fdatasync of the log",
-            Unit::Seconds,
-            self.log_fsync.clone(),
-        );
-        registry.register("segments_owned", "Segments that this node owns", self.segments_owned.clone());
-        registry.register_with_unit(
-            "handover",
-            "Time that a segment had no owner during a handover, by phase",
-            Unit::Seconds,
-            self.handover_seconds.clone(),
-        );
-        registry.register("handovers", "Handovers to this node, by cause", self.handovers.clone());
-        registry.register("ike_sas", "IKE SAs of the segments that this node owns", self.ike_sas.clone());
-        registry.register("ike_half_open", "Half-open IKE SAs on this node", self.ike_half_open.clone());
-        registry.register("ike_exchanges", "IKE exchanges, by result", self.ike_exchanges.clone());
-        registry.register("ike_refusals", "Failed IKE attempts, by cause", self.ike_refusals.clone());
-        registry.register_with_unit(
-            "ike_reply_wait",
-            "Time that a finished IKE reply waited for its commit",
-            Unit::Seconds,
-            self.ike_reply_wait.clone(),
-        );
-        registry.register(
-            "child_sas",
-            "Child SAs of the segments that this node owns",
-            self.child_sas.clone(),
-        );
-        registry.register("esp_packets", "ESP packets processed", self.esp_packets.clone());
-        registry.register(
-            "esp_bytes",
-            "Bytes of inner packets in processed ESP packets",
-            self.esp_bytes.clone(),
-        );
-        registry.register("esp_dropped_packets", "Packets dropped, by reason", self.esp_dropped.clone());
-        registry.register(
-            "esp_relayed_packets",
-            "Packets relayed to the owner of their segment",
-            self.esp_relayed_packets.clone(),
-        );
-        registry.register(
-            "kernel_forwarded_packets",
-            "Packets that the kernel forwarded to the owner of their segment",
-            self.forwarded_packets.clone(),
-        );
-        registry.register(
-            "kernel_forwarded_bytes",
-            "Bytes of the IP packets that the kernel forwarded to the owner of their segment",
-            self.forwarded_bytes.clone(),
-        );
-        registry.register(
-            "kernel_forwarding_peers",
-            "Nodes to which the kernel can forward",
-            self.forwarding_peers.clone(),
-        );
-        registry.register(
-            "esp_block_waits",
-            "Times that packets waited for the next block of sequence numbers",
-            self.esp_block_waits.clone(),
-        );
-        registry.register("worker_bytes", "Bytes of inner packets, by worker", self.worker_bytes.clone());
-        registry.register(
-            "worker_handoffs",
-            "Packets that a worker handed off to the worker of their segment",
-            self.worker_handoffs.clone(),
-        );
-        registry.register(
-            "link_refused",
-            "Connections between nodes that were refused, by reason",
-            self.link_refused.clone(),
-        );
-        registry.register("queue_length", "Entries in a bounded queue", self.queue_length.clone());
-        registry.register("queue_dropped", "Entries dropped at a full queue", self.queue_dropped.clone());
-        registry.register(
-            "state_digest_mismatch",
-            "Nodes whose digest differs from this node's at the same applied index",
-            self.state_digest_mismatch.clone(),
-        );
-        registry.register(
-            "false_suspicions",
-            "Times that this node suspected a peer that then responded without having restarted",
-            self.false_suspicions.clone(),
-        );
-        registry.register(
-            "revocations_fetched",
-            "CRL download attempts, by result",
-            self.revocations_fetched.clone(),
-        );
-        registry.register(
-            "actor_restarts",
-            "Segment tasks that failed and were restarted",
-            self.actor_restarts.clone(),
-        );
-        registry.register(
-            "radius_restriction_rejections",
-            "Users rejected for a RADIUS restriction that is not enforced",
-            self.radius_rejections.clone(),
-        );
-        registry.register("history_backlog", "Updates queued for the history", self.history_backlog.clone());
-        registry.register(
-            "history_dropped",
-            "Updates that the session history dropped",
-            self.history_dropped.clone(),
-        );
-        registry.register(
-            "history_received",
-            "Byte counts that other owners have sent to the history",
-            self.history_received.clone(),
-        );
-        registry.register(
-            "history_ended_sessions",
-            "Ended sessions in the history",
-            self.history_sessions.clone(),
-        );
-        registry.register(
-            "http_dropped_connections",
-            "HTTP connections that were closed early, by reason",
-            self.http_dropped.clone(),
-        );
-        registry.register("health", "1 for each health code that is raised", self.health.clone());
-        registry.register_collector(Box::new(self.usage.clone()));
-        self
-    }
 }
 
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Metrics")
-    }
-}
-
-impl Direction {
-    pub fn name(self) -> &'static str {
-        match self {
-            Direction::In => "in",
-            Direction::Out => "out",
-        }
-    }
-}
-
-impl HandoverPhase {
-    pub fn name(self) -> &'static str {
-        match self {
-            HandoverPhase::Detect => "detect",
-            HandoverPhase::Commit => "commit",
-            HandoverPhase::Resume => "resume",
-        }
-    }
-}
-
-impl Queue {
-    pub const ALL: [Queue; 5] = [Queue::Ike, Queue::Block, Queue::Tun, Queue::Outside, Queue::Log];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Queue::Ike => "ike",
-            Queue::Block => "block",
-            Queue::Tun => "tun",
-            Queue::Outside => "outside",
-            Queue::Log => "log",
-        }
     }
 }
 

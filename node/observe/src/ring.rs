@@ -5,12 +5,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use tokio::sync::broadcast;
 
 use super::event::{Event, TimestampedEvent};
+use super::lock;
 
 /// Number of past events that a node keeps of each class.
 pub const EVENTS_KEPT: usize = 1024;
@@ -39,6 +40,12 @@ pub struct Follower {
     live: broadcast::Receiver<Arc<TimestampedEvent>>,
 }
 
+impl Default for Events {
+    fn default() -> Events {
+        Events::new(EVENTS_KEPT)
+    }
+}
+
 impl Events {
     pub fn new(kept: usize) -> Events {
         // Keeps instances distinct even if the clock does not advance between them.
@@ -50,7 +57,7 @@ impl Events {
 
     pub fn push(&self, stamped: TimestampedEvent) {
         let stamped = Arc::new(stamped);
-        let mut rings = self.lock();
+        let mut rings = lock(&self.rings);
         rings.count += 1;
         let number = rings.count;
         let ring = &mut rings.by_class[class_of(&stamped.event)];
@@ -69,7 +76,7 @@ impl Events {
 
     /// Returns the stored events whose number is above `number`, oldest first.
     pub fn after(&self, number: u64) -> Vec<(u64, Arc<TimestampedEvent>)> {
-        self.lock().after(number)
+        lock(&self.rings).after(number)
     }
 
     /// Returns a non-zero value that differs after a restart, when event numbers start again.
@@ -78,13 +85,9 @@ impl Events {
     }
 
     pub fn follow(&self) -> Follower {
-        let rings = self.lock();
+        let rings = lock(&self.rings);
         let past = rings.after(0).into_iter().map(|(_, stamped)| stamped).collect();
         Follower { past, live: self.live.subscribe() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Rings> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -100,7 +103,7 @@ impl Rings {
 }
 
 fn class_of(event: &Event) -> usize {
-    match (event.kind(), event.what()) {
+    match event.name() {
         ("ike", "refused") => 0,
         ("ike", _) => 1,
         _ => 2,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
+use crate::event::fields::{Fields, fields};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionTotals {
@@ -15,13 +15,8 @@ pub struct SessionTotals {
 }
 
 impl SessionTotals {
-    pub(super) fn fields(&self) -> [(&'static str, Value); 5] {
-        [
-            ("inner_addresses", json!(self.inner_addresses)),
-            ("duration_s", json!(self.duration_s)),
-            ("bytes_in", json!(self.bytes_in)),
-            ("bytes_out", json!(self.bytes_out)),
-            ("partial", json!(self.partial)),
-        ]
+    pub(super) fn fields(&self) -> Fields {
+        let SessionTotals { inner_addresses, duration_s, bytes_in, bytes_out, partial } = self;
+        fields![inner_addresses, duration_s, bytes_in, bytes_out, partial]
     }
 }

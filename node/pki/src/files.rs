@@ -34,6 +34,6 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), UserError> {
     )
 }
 
-fn write_error(path: &Path, error: &io::Error) -> UserError {
+pub fn write_error(path: &Path, error: &io::Error) -> UserError {
     UserError::failed(format!("cannot write {}", path.display())).why(describe_io_error(error))
 }

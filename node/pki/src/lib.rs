@@ -22,7 +22,8 @@ pub fn request(name: &str, kind: CertificateKind) -> CertificateRequest {
     CertificateRequest { name: name.to_owned(), kind, alternative_names: Vec::new(), days: DAYS }
 }
 
-/// Returns a passphrase of 100 random bits for a PKCS #12 file, in characters that are easy to type on a phone.
+/// Returns a passphrase of 100 random bits for a user or a PKCS #12 file, in characters that are easy to type on a
+/// phone and not easily confused.
 pub fn passphrase() -> Secret {
     const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
     let random = Secret::from(OsRng.vec(20));

@@ -1,13 +1,13 @@
 //! Chooses the gateway's best proposals that a client supports. Each writer knows what its client supports.
 
-use crypto::cipher::{Integ, Protection};
+use crypto::cipher::Protection;
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::policy::{Child, Connection, EspProposal, IkeProposal};
-use ipsec::record::{EspSuite, IkeSuite};
+use ipsec::record::EspSuite;
 use node_api::error::UserError;
 use node_api::profile::ClientKind;
-use node_config::words;
+use node_config::{suites, words};
 
 use super::{android, apple, windows};
 
@@ -53,8 +53,7 @@ pub(super) fn esp(
 }
 
 pub(super) fn ike_text(proposal: &IkeProposal) -> String {
-    let IkeProposal { protection, prf, group, additional } = *proposal;
-    words::ike(&IkeSuite { protection, prf, group, additional })
+    words::ike(&(*proposal).into())
 }
 
 pub(super) fn esp_text(proposal: &EspProposal) -> String {
@@ -64,14 +63,7 @@ pub(super) fn esp_text(proposal: &EspProposal) -> String {
 
 /// Returns the PRF with the hash of the integrity algorithm, or `None` for an AEAD.
 pub(super) fn hash_of(protection: Protection) -> Option<Prf> {
-    protection.integ().map(|integ| match integ {
-        Integ::HmacSha1_96 => Prf::HmacSha1,
-        Integ::HmacSha256_128 => Prf::HmacSha256,
-        Integ::HmacSha384_192 => Prf::HmacSha384,
-        Integ::HmacSha512_256 => Prf::HmacSha512,
-        Integ::AesXcbc96 => Prf::AesXcbc,
-        Integ::AesCmac96 => Prf::AesCmac,
-    })
+    protection.integ().map(suites::prf_of)
 }
 
 /// Apple and Windows have one setting for both the integrity algorithm and the PRF.

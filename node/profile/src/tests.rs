@@ -1,4 +1,4 @@
-//! Tests of the choices and refusals behind a profile. The scenarios `z3` give the files to their real parsers.
+//! Tests of the choices and refusals behind a profile. The scenarios `profiles` give the files to their real parsers.
 
 use std::sync::LazyLock;
 

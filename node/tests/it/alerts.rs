@@ -1,6 +1,6 @@
 //! Checks the alert rules and the monitoring manual against the health codes and metrics in the source.
 //!
-//! The scenario `o5-alerts` evaluates the same rules with `promtool`.
+//! The scenario `monitoring::alerts` evaluates the same rules with `promtool`.
 
 use node_api::Severity;
 use node_observe::{HealthCode, Metrics};

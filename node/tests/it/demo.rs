@@ -6,7 +6,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,24 +14,23 @@ use serde_json::Value;
 
 /// Each demo uses all available CPUs.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+/// The arguments of a single-node demo that runs long enough to be stopped.
+const LONG: &str = "--nodes 1 --size 1GiB";
 
-/// Runs the demo. Prints a skip message and returns `None` if the machine does not allow it.
-fn demo(test: &str, arguments: &[&str]) -> Option<Output> {
+/// Runs the demo and returns its summary. Prints a skip message and returns `None` if the machine does not allow it.
+fn demo(test: &str, arguments: &str) -> Option<Value> {
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    let output = command.arg("demo").args(arguments).output().expect("the program starts");
+    let output =
+        command.args(["demo", "-o", "json"]).args(arguments.split(' ')).output().expect("the program starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     let forbidden = ["cannot create namespaces", "/dev/net/tun", "cannot create the TUN device"];
     if !output.status.success() && forbidden.iter().any(|words| stderr.contains(words)) {
         println!("skipped: {test}: {}", stderr.trim());
         return None;
     }
-    Some(output)
-}
-
-fn document(output: &Output) -> Value {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("one JSON document")
+    assert!(output.status.success(), "{stderr}");
+    Some(serde_json::from_slice(&output.stdout).expect("one JSON document"))
 }
 
 /// Asserts the properties that hold after any failure.
@@ -47,10 +46,7 @@ fn assert_invariants(summary: &Value) {
 
 #[test]
 fn a_download_survives_a_killed_owner() {
-    let Some(output) = demo("a_download_survives_a_killed_owner", &["--size", "8MiB", "-o", "json"]) else {
-        return;
-    };
-    let summary = document(&output);
+    let Some(summary) = demo("a_download_survives_a_killed_owner", "--size 8MiB") else { return };
     assert_invariants(&summary);
     assert_eq!((&summary["octets"], &summary["nodes"]), (&(8 << 20).into(), &3.into()));
     assert!(summary["killed"].as_str().is_some_and(|name| name.starts_with("edge-")), "{summary}");
@@ -64,35 +60,30 @@ fn a_download_survives_a_killed_owner() {
 
 #[test]
 fn a_download_survives_a_killed_leader() {
-    let arguments = ["--size", "8MiB", "--kill", "leader", "-o", "json"];
-    let Some(output) = demo("a_download_survives_a_killed_leader", &arguments) else { return };
-    assert_invariants(&document(&output));
+    let arguments = "--size 8MiB --kill leader";
+    let Some(summary) = demo("a_download_survives_a_killed_leader", arguments) else { return };
+    assert_invariants(&summary);
 }
 
 #[test]
 fn a_drain_loses_nothing() {
-    let Some(output) = demo("a_drain_loses_nothing", &["--size", "8MiB", "--drain", "-o", "json"]) else {
-        return;
-    };
-    let summary = document(&output);
+    let Some(summary) = demo("a_drain_loses_nothing", "--size 8MiB --drain") else { return };
     assert_invariants(&summary);
     assert_eq!((&summary["killed"], &summary["probes_lost"]), (&Value::Null, &0.into()), "{summary}");
 }
 
 #[test]
 fn single_node_resumes_after_restart() {
-    let arguments = ["--nodes", "1", "--size", "8MiB", "-o", "json"];
-    let Some(output) = demo("single_node_resumes_after_restart", &arguments) else { return };
-    let summary = document(&output);
+    let arguments = "--nodes 1 --size 8MiB";
+    let Some(summary) = demo("single_node_resumes_after_restart", arguments) else { return };
     assert_invariants(&summary);
     assert_eq!(summary["killed"], "edge-1");
 }
 
 #[test]
 fn one_byte_download_succeeds_without_failure() {
-    let arguments = ["--size", "1B", "--kill", "none", "--nodes", "1", "-o", "json"];
-    let Some(output) = demo("one_byte_download_succeeds_without_failure", &arguments) else { return };
-    let summary = document(&output);
+    let arguments = "--size 1B --kill none --nodes 1";
+    let Some(summary) = demo("one_byte_download_succeeds_without_failure", arguments) else { return };
     assert_eq!(
         (&summary["octets"], &summary["killed"], &summary["gap"]),
         (&1.into(), &Value::Null, &Value::Null)
@@ -100,19 +91,11 @@ fn one_byte_download_succeeds_without_failure() {
     assert_eq!(summary["file_intact"], true);
 }
 
-/// Starts a single-node demo and reads `lines` lines of its output. Returns the process, its stdout and its directory,
+/// Starts a demo and reads `lines` lines of its output. Returns the process, its stdout and its directory,
 /// or `None` if the machine does not allow the demo.
-fn start_demo(test: &str, lines: usize) -> Option<(Child, BufReader<ChildStdout>, PathBuf)> {
-    start_demo_with(test, &["--nodes", "1", "--size", "1GiB"], lines)
-}
-
-fn start_demo_with(
-    test: &str,
-    arguments: &[&str],
-    lines: usize,
-) -> Option<(Child, BufReader<ChildStdout>, PathBuf)> {
+fn start_demo(test: &str, arguments: &str, lines: usize) -> Option<(Child, BufReader<ChildStdout>, PathBuf)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-    command.arg("demo").args(arguments).stdout(Stdio::piped());
+    command.arg("demo").args(arguments.split(' ')).stdout(Stdio::piped());
     let mut demo = command.stderr(Stdio::piped()).spawn().expect("the program starts");
     let dir = std::env::temp_dir().join(format!("pontoon-demo-{}", demo.id()));
     let mut stdout = BufReader::new(demo.stdout.take().expect("a pipe"));
@@ -133,7 +116,7 @@ fn start_demo_with(
 #[test]
 fn interrupted_demo_cleans_up() {
     // The heading, the node, the client, an empty line, and the start of the download.
-    let Some((demo, _story, dir)) = start_demo("interrupted_demo_cleans_up", 5) else { return };
+    let Some((demo, _story, dir)) = start_demo("interrupted_demo_cleans_up", LONG, 5) else { return };
     assert!(dir.is_dir(), "the directory exists while the demo runs");
     let parts = descendants(demo.id());
     assert_eq!(parts.len(), 4, "machine, node, client and server");
@@ -147,7 +130,9 @@ fn interrupted_demo_cleans_up() {
 /// As with `pontoon demo | head -1`.
 #[test]
 fn demo_cleans_up_when_stdout_is_closed() {
-    let Some((demo, stdout, dir)) = start_demo("demo_cleans_up_when_stdout_is_closed", 1) else { return };
+    let Some((demo, stdout, dir)) = start_demo("demo_cleans_up_when_stdout_is_closed", LONG, 1) else {
+        return;
+    };
     drop(stdout);
     let output = demo.wait_with_output().expect("it ends");
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -161,9 +146,7 @@ fn kept_demo_serves_its_console_and_its_commands_work() {
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let test = "kept_demo_serves_its_console_and_its_commands_work";
     // `--drain` selects the relaxed timing, under which a busy machine causes no failover.
-    let Some((demo, stdout, dir)) = start_demo_with(test, &["--size", "1MiB", "--drain", "--keep"], 1) else {
-        return;
-    };
+    let Some((demo, stdout, dir)) = start_demo(test, "--size 1MiB --drain --keep", 1) else { return };
     let mut demo = Interrupting(demo);
     // A demo that fails ends its output early, and gives the reason on stderr.
     let stderr = demo.0.stderr.take().expect("a pipe");

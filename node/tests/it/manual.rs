@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use testbed_support::root;
+
 /// A key that no table has.
 const UNKNOWN_KEY: &str = "no_such_key";
 
@@ -182,8 +184,4 @@ fn read_all(pattern: &str) -> Vec<(PathBuf, String)> {
     let pattern = format!("{}/{pattern}", glob::Pattern::escape(root().to_str().unwrap()));
     let files = glob::glob(&pattern).unwrap().map(Result::unwrap).filter(|path| path.is_file());
     files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
-}
-
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }

@@ -66,10 +66,9 @@ pub fn restore(args: &RestoreArgs, context: &Context) -> Result<Exit, UserError>
         client.call(call::RestorePart { content: HexSecret(Secret::from_slice(part)) }, timeout)?;
     }
     let Initialized { cluster, node, id, .. } = client.call(call::Restore, timeout)?;
-    context.out.document(&Restored { cluster, node, id, backup }, restored_text, |done| {
+    context.finish(&Restored { cluster, node, id, backup }, restored_text, |done| {
         rows([("node", done.node.clone()), ("id", id.to_string())], &done.backup)
-    })?;
-    Ok(Exit::Done)
+    })
 }
 
 fn describe(content: &Secret) -> Result<BackupInfo, UserError> {

@@ -35,11 +35,8 @@ impl RecordFile {
     /// Fails if `path` exists: other users might have it open, or it might be a link.
     pub fn create(path: &Path) -> Result<RecordFile, UserError> {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-        Ok(RecordFile {
-            file: file.map_err(|error| create_error(path, &error))?,
-            path: path.to_owned(),
-            len: 0,
-        })
+        let file = file.map_err(|error| create_error(path, &error))?;
+        Ok(RecordFile { file, path: path.to_owned(), len: 0 })
     }
 
     /// Appends all of `records`, or nothing if the disk is full.

@@ -13,6 +13,7 @@ use futures_util::future::select_all;
 use node_api::capture::{Capture, CapturePoll, CaptureSummary, Captured};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash, shell_quoted};
+use node_api::table;
 use node_config::units::duration;
 use node_control::call;
 use tokio::runtime::{Builder, Runtime};
@@ -103,8 +104,7 @@ pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError>
             || args.duration.is_some_and(|duration| started.elapsed() >= duration);
         reply = poll(&recording, stop);
     }
-    context.out.document(&recording.finish(&args.peer, &args.write)?, text, rows)?;
-    Ok(Exit::Done)
+    context.finish(&recording.finish(&args.peer, &args.write)?, text, rows)
 }
 
 fn require_a_node(captured: Captured) -> Result<Captured, UserError> {
@@ -135,16 +135,12 @@ impl StopSignals {
 }
 
 fn rows(summary: &CaptureSummary) -> Rows {
-    let mut rows = Rows::new(&["node", "packets>", "dropped>", "interrupted"]);
-    for it in &summary.nodes {
-        rows.push(vec![
-            it.node.clone(),
-            it.packets.to_string(),
-            it.dropped.to_string(),
-            or_dash(&it.interrupted),
-        ]);
-    }
-    rows
+    table!(for it in &summary.nodes =>
+        "node" = it.node,
+        "packets>" = it.packets,
+        "dropped>" = it.dropped,
+        "interrupted" = or_dash(&it.interrupted),
+    )
 }
 
 fn text(summary: &CaptureSummary) -> String {

@@ -1,14 +1,15 @@
 //! Writes a source to a directory: private to the user, without replacing anything, and completely or not at all.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use node_api::error::{UserError, describe_io_error};
+use node_api::error::UserError;
 use node_config::portable::MAIN_FILE;
 use node_config::{GatewaySource, read_bounded};
+use node_pki::files::{create_dir, write_error};
 
 /// Writes `source` to `dir`. Returns the path of the main file and the names of the others, relative to `dir`.
 ///
@@ -44,16 +45,7 @@ pub fn write(source: &GatewaySource, dir: &Path) -> Result<(PathBuf, Vec<String>
     }
     files.push((main.clone(), source.toml.as_bytes()));
 
-    let failed = |path: &Path, error: io::Error| {
-        UserError::failed(format!("cannot write {}", path.display())).why(describe_io_error(&error))
-    };
-    for folder in &folders {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(folder)
-            .map_err(|error| failed(folder, error))?;
-    }
+    folders.iter().try_for_each(|folder| create_dir(folder))?;
     let mut created = Vec::new();
     for (path, content) in &files {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
@@ -63,7 +55,7 @@ pub fn write(source: &GatewaySource, dir: &Path) -> Result<(PathBuf, Vec<String>
                 // The error of the write is the one to report.
                 let _ = fs::remove_file(path);
             }
-            return Err(failed(path, error));
+            return Err(write_error(path, &error));
         }
     }
     Ok((main, source.named_files().map(|(name, _)| name.clone()).collect()))

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use node_api::error::UserError;
+use node_api::error::{Exit, UserError};
 use node_api::{ConfigExported, rows};
 use node_control::call;
 use node_control::wire::ExportContent;
@@ -14,11 +14,11 @@ use crate::Context;
 /// The default time limit of the reply, which carries every file.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn export(dir: &Path, context: &Context) -> Result<(), UserError> {
+pub fn export(dir: &Path, context: &Context) -> Result<Exit, UserError> {
     let ExportContent { revision, confirmed, source } = context.slow_call(call::ConfigExport, TIMEOUT)?;
     let (main, files) = directory::write(&source.into(), dir)?;
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
-    context.out.document(&done, text, |it| rows!(it => revision, confirmed, file, files = it.files.len()))
+    context.finish(&done, text, |it| rows!(it => revision, confirmed, file, files = it.files.len()))
 }
 
 fn text(done: &ConfigExported) -> String {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use node_api::error::UserError;
+use node_api::error::{Exit, UserError};
 use node_api::{ConfigImported, rows};
 use node_config::diagnostic::Code;
 use node_config::{Diagnostic, GatewaySource, Loaded, Report, ipsec_conf, read_text, swanctl};
@@ -30,7 +30,7 @@ const TABLES: [(&str, &str); 5] = [
     ("[secrets.", "Pre-shared keys and passwords. File names are relative to this file."),
 ];
 
-pub fn import(path: &Path, dir: &Path, context: &Context) -> Result<(), UserError> {
+pub fn import(path: &Path, dir: &Path, context: &Context) -> Result<Exit, UserError> {
     let original = read_text(path)?;
     if !ipsec_conf::is_ipsec_conf(path, &original) && !swanctl::is_swanctl(&original) {
         return Err(UserError::usage(format!("{} is not a swanctl.conf or an ipsec.conf", path.display()))
@@ -47,7 +47,7 @@ pub fn import(path: &Path, dir: &Path, context: &Context) -> Result<(), UserErro
     let (main, files) = directory::write(&source, dir)?;
     let gaps = listed(&report, true);
     let done = ConfigImported { file: main.display().to_string(), files, gaps, warnings: report.warnings() };
-    context.out.document(
+    context.finish(
         &done,
         text,
         |it| rows!(it => file, files = it.files.len(), gaps = it.gaps.len(), warnings),

@@ -128,12 +128,12 @@ struct Entry {
 pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<Exit, UserError> {
     let dir = dir.as_deref();
     match command {
-        PkiCommand::Init { name, days } => init(dir.unwrap_or(Path::new(DEFAULT_DIR)), name, days, context)?,
+        PkiCommand::Init { name, days } => init(dir.unwrap_or(Path::new(DEFAULT_DIR)), name, days, context),
         PkiCommand::Issue { name, gateway, san, options } => {
             let kind = if gateway { CertificateKind::Gateway } else { CertificateKind::User };
             let request = CertificateRequest { name, kind, alternative_names: san, days: options.days };
             check_request(&request)?;
-            issue(Store::open(dir, Some(&request.name), true, context)?, &request, &options, false, context)?;
+            issue(Store::open(dir, Some(&request.name), true, context)?, &request, &options, false, context)
         }
         PkiCommand::Renew { name, options } => {
             let store = Store::open(dir, Some(&name), true, context)?;
@@ -142,19 +142,18 @@ pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<E
                     .hint(format!("pontoon pki issue {name}   (admits the name again)"))
             })?;
             let request = CertificateRequest { days: options.days, ..record::renewal(newest) };
-            issue(store, &request, &options, true, context)?;
+            issue(store, &request, &options, true, context)
         }
         PkiCommand::Revoke { name, serial, superseded } => {
-            revoke(Store::open(dir, Some(&name), true, context)?, &name, serial, superseded, context)?;
+            revoke(Store::open(dir, Some(&name), true, context)?, &name, serial, superseded, context)
         }
         PkiCommand::List { name } => {
             let store = Store::open(dir, name.as_deref(), false, context)?;
             let records = name.as_ref().map_or(Ok(store.records.as_slice()), |name| store.named(name))?;
             let text = |listed: &Listed| format!("{}issued by {}\n", rows(listed).table(), listed.source);
-            context.out.document(&listed(store.source(), records), text, rows)?;
+            context.finish(&listed(store.source(), records), text, rows)
         }
     }
-    Ok(Exit::Done)
 }
 
 pub(super) fn now_s() -> u64 {
@@ -166,7 +165,7 @@ pub(super) fn default_ca_name() -> String {
     format!("pontoon CA {:08x}", OsRng.u32())
 }
 
-fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Result<(), UserError> {
+fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Result<Exit, UserError> {
     let directory = Directory::create(dir, &name.unwrap_or_else(default_ca_name), days, now_s())?;
     let (ca, path) = (directory.authority.certificate(), |file: &str| dir.join(file).display().to_string());
     let created = Created {
@@ -189,7 +188,7 @@ fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Resul
             dir.display()
         )
     };
-    context.out.document(&created, text, |it| rows!(it => subject, certificate, key, crl, expires_at))
+    context.finish(&created, text, |it| rows!(it => subject, certificate, key, crl, expires_at))
 }
 
 fn issue(
@@ -198,7 +197,7 @@ fn issue(
     options: &IssueOptions,
     is_renewal: bool,
     context: &Context,
-) -> Result<(), UserError> {
+) -> Result<Exit, UserError> {
     let out = options.out.clone().unwrap_or_else(|| store.out_dir());
     let outputs = Outputs::prepare(&out, request, options.passphrase_file.as_deref(), is_renewal)?;
     let issued = store.issue(request, context)?;
@@ -228,9 +227,7 @@ fn issue(
         )
     };
     let written = Written { source: store.source(), certificate, files };
-    context
-        .out
-        .document(&written, text, |_| rows(&listed(store.source(), std::slice::from_ref(&issued.record))))
+    context.finish(&written, text, |_| rows(&listed(store.source(), std::slice::from_ref(&issued.record))))
 }
 
 fn revoke(
@@ -239,7 +236,7 @@ fn revoke(
     serial: Option<String>,
     superseded: bool,
     context: &Context,
-) -> Result<(), UserError> {
+) -> Result<Exit, UserError> {
     let mut chosen = store.named(name)?.to_vec();
     if let Some(serial) = serial {
         chosen.retain(|it| hex::encode(&it.serial).eq_ignore_ascii_case(&serial.replace(':', "")));
@@ -269,7 +266,7 @@ fn revoke(
             revoked.source
         )
     };
-    context.out.document(&listed(store.source(), &chosen), text, rows)
+    context.finish(&listed(store.source(), &chosen), text, rows)
 }
 
 fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {

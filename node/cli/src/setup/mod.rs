@@ -124,7 +124,7 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
     let plan = plan::plan(args, &host, &mut ask)?;
     let may_ask = is_default_dir && !args.no_start && Path::new("/run/systemd/system").exists();
     let question = "Set the required kernel settings, and enable and start the pontoon service? (--start)";
-    let start = args.start || may_ask && ask.confirm(question, true)?.unwrap_or(false);
+    let start = args.start || may_ask && ask.confirm(question)?.unwrap_or(false);
 
     let (config, files) = write(&plan, &args.dir, args.force)?;
     let mut kernel_settings = Vec::new();
@@ -138,8 +138,7 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
     }
     let report =
         Report::new(&plan, &host, (&config, args.dir.as_path()), files, start.then_some(kernel_settings));
-    context.out.document(&report, Report::text, Report::rows)?;
-    Ok(Exit::Done)
+    context.finish(&report, Report::text, Report::rows)
 }
 
 /// Checks and writes the files of `plan`.
@@ -169,10 +168,8 @@ fn write(plan: &Plan, dir: &Path, force: bool) -> Result<(NodeConfig, Vec<File>)
         .hint("add --force, which keeps each as FILE.old")
         .hint("name another directory with --dir"));
     }
-    let io_error = |path: &Path, error: std::io::Error| {
-        UserError::failed(format!("cannot write {}", path.display())).why(describe_io_error(&error))
-    };
-    std::fs::create_dir_all(dir).map_err(|error| io_error(dir, error).hint("sudo pontoon setup"))?;
+    std::fs::create_dir_all(dir)
+        .map_err(|error| files::write_error(dir, &error).hint("sudo pontoon setup"))?;
     let mut written = Vec::new();
     if let Some((access, toml)) = plan.access.as_ref().zip(gateway) {
         written.extend(certificates(plan, access, &dir.join("pki"))?);
@@ -191,7 +188,7 @@ fn write(plan: &Plan, dir: &Path, force: bool) -> Result<(NodeConfig, Vec<File>)
             while files::exists(&old) {
                 old.add_extension("old");
             }
-            std::fs::rename(path, &old).map_err(|error| io_error(&old, error))?;
+            std::fs::rename(path, &old).map_err(|error| files::write_error(&old, &error))?;
         }
         if action != Action::Kept {
             files::write(path, text.as_bytes(), files::PUBLIC)?;

@@ -76,7 +76,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
     }
     let is_first = !args.join
         && (args.address.is_some()
-            || ask.confirm("Is this the first node of a new cluster?", true)?.unwrap_or(true));
+            || ask.confirm("Is this the first node of a new cluster?")?.unwrap_or(true));
     let Some(sides) = sides(args, host, ask)? else { return Err(ask.unanswered()) };
     let inside = host.device(&sides[1].device).unwrap_or(&host.devices[0]);
     let access = if is_first { access(args, host, &sides, inside, ask)? } else { None };

@@ -49,12 +49,10 @@ impl<'a> Questions<'a> {
         }
     }
 
-    /// Asks for yes or no. Returns `None` without a terminal.
-    pub fn confirm(&mut self, question: &str, default: bool) -> Result<Option<bool>, UserError> {
-        let choices = if default { "[Y/n]" } else { "[y/N]" };
-        self.offer(&format!("{question} {choices}"), |answer| match answer.to_ascii_lowercase().as_str() {
-            "" => Ok(default),
-            "y" | "yes" => Ok(true),
+    /// Asks for yes, the default, or no. Returns `None` without a terminal.
+    pub fn confirm(&mut self, question: &str) -> Result<Option<bool>, UserError> {
+        self.offer(&format!("{question} [Y/n]"), |answer| match answer.to_ascii_lowercase().as_str() {
+            "" | "y" | "yes" => Ok(true),
             "n" | "no" => Ok(false),
             _ => Err("answer yes or no".to_owned()),
         })

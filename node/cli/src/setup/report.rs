@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use node_api::output::{Rows, or_dash};
-use node_api::variant_name;
+use node_api::{rows, variant_name};
 use node_config::NodeConfig;
 use node_daemon::daemon::steering_config;
 use node_steering::requirements::{self, Requirement};
@@ -221,15 +221,9 @@ impl Report {
 
     pub fn rows(&self) -> Rows {
         let address = |link: &Option<Link>| or_dash(&link.as_ref().and_then(|link| link.address.clone()));
-        Rows::pairs(vec![
-            ("node", self.node.clone()),
-            ("role", self.role.to_owned()),
-            ("advertise", self.advertise.clone()),
-            ("address", address(&self.outside)),
-            ("inside_address", address(&self.inside)),
-            ("public_name", or_dash(&self.public_name)),
-            ("pool", or_dash(&self.pool)),
-            ("started", self.started.to_string()),
-        ])
+        rows!(for it in [self] =>
+            node, role, advertise, address = address(&it.outside), inside_address = address(&it.inside),
+            public_name, pool, started
+        )
     }
 }

@@ -81,8 +81,7 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
         })?,
         UserCommand::List => return list(context),
     };
-    context.out.document(&changed, text::changed, text::changed_rows)?;
-    Ok(Exit::Done)
+    context.finish(&changed, text::changed, text::changed_rows)
 }
 
 /// Adds or updates a user. An update that names only addresses keeps the password.
@@ -135,8 +134,7 @@ fn list(context: &Context) -> Result<Exit, UserError> {
         }
         after = next;
     }
-    context.out.document(&all, text::list, text::list_rows)?;
-    Ok(Exit::Done)
+    context.finish(&all, text::list, text::list_rows)
 }
 
 fn user_name(text: &str) -> Result<UserName, String> {

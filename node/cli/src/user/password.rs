@@ -6,7 +6,6 @@ use std::path::Path;
 
 use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
-use crypto::rng::{OsRng, Rng as _};
 use node_api::error::{Exit, UserError, describe_io_error};
 use node_api::output::Output;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
@@ -15,10 +14,6 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 const CHARACTERS_MAX: usize = 256;
 /// More bytes than the longest password has in any encoding.
 const INPUT_LEN_MAX: usize = 4_096;
-
-/// 32 characters, without those that are easily confused. A generated password has 100 bits.
-const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
-const GENERATED_LEN: usize = 20;
 
 /// Reads the password from a file. `-` is stdin, with a prompt if that is a terminal.
 pub fn from_file(path: &Path, out: &Output) -> Result<PasswordHash, UserError> {
@@ -58,8 +53,7 @@ pub fn from_terminal(out: &Output) -> Result<PasswordHash, UserError> {
 }
 
 pub fn generate() -> String {
-    let character = |octet: &u8| char::from(ALPHABET[usize::from(*octet) % ALPHABET.len()]);
-    OsRng.vec(GENERATED_LEN).iter().map(character).collect()
+    String::from_utf8_lossy(node_pki::passphrase().as_bytes()).into_owned()
 }
 
 /// Reads one line without echo. The interrupt key ends the line instead of the process, so the echo is always restored.
@@ -180,7 +174,7 @@ mod tests {
 
     #[test]
     fn generated_passwords_differ() {
-        assert_eq!(generate().len(), GENERATED_LEN);
+        assert_eq!(generate().len(), 20);
         assert_ne!(generate(), generate());
     }
 }

@@ -118,14 +118,7 @@ mod tests {
                 r"add 'o'\''neil' --address 10.99.0.7   (the password is not kept)",
             ),
         ] {
-            let user = User {
-                name: "o'neil".into(),
-                addresses: ip(7),
-                unusable_addresses: Vec::new(),
-                tunnels: 0,
-                added_at: String::new(),
-                password_set_at: String::new(),
-            };
+            let user = User { name: "o'neil".into(), addresses: ip(7), ..User::default() };
             let text = changed(&UserChanged {
                 action,
                 user,

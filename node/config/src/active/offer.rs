@@ -35,23 +35,20 @@ impl OfferSlot {
 
 #[cfg(test)]
 mod tests {
-    use crypto::Secret;
 
     use super::*;
+    use crate::gateway_toml::tests::certificates::source;
 
     #[test]
     fn offer_is_taken_once_for_its_own_source_while_it_is_held() {
-        let source = |secret: &[u8]| GatewaySource {
-            toml: "version = 1".to_owned(),
-            files: [("a.psk".to_owned(), Secret::from_slice(secret))].into(),
-        };
+        let source = |secret| source("version = 1", &[("a.psk", secret)]);
         let slot = OfferSlot::default();
-        drop(slot.offer(source(b"one"), Gateway::default()));
-        assert!(slot.take(&source(b"one")).is_none());
+        drop(slot.offer(source("one"), Gateway::default()));
+        assert!(slot.take(&source("one")).is_none());
 
-        let _offer = slot.offer(source(b"one"), Gateway::default());
-        assert!(slot.take(&source(b"two")).is_none());
-        assert!(slot.take(&source(b"one")).is_some());
-        assert!(slot.take(&source(b"one")).is_none());
+        let _offer = slot.offer(source("one"), Gateway::default());
+        assert!(slot.take(&source("two")).is_none());
+        assert!(slot.take(&source("one")).is_some());
+        assert!(slot.take(&source("one")).is_none());
     }
 }

@@ -56,8 +56,21 @@ secrets {
 
 fn loaded(files: &[(&str, &str)]) -> Loaded {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), files);
-    GatewaySource::load(&dir.path().join(files[0].0)).unwrap()
+    loaded_in(dir.path(), files)
+}
+
+fn loaded_in(base: &Path, files: &[(&str, &str)]) -> Loaded {
+    write(base, files);
+    GatewaySource::load(&base.join(files[0].0)).unwrap()
+}
+
+/// Writes a CA, and a certificate for gw.example.org with its key, to their folders in `base`.
+fn write_credentials(base: &Path) -> Ca {
+    let root = Ca::root("corp");
+    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
+    write(base, &[("x509ca/corp.pem", &root.certificate)]);
+    write(base, &[("x509/gw.pem", &own.certificate), ("private/gw.key", &own.key)]);
+    root
 }
 
 fn diagnose(loaded: &Loaded) -> Vec<String> {
@@ -201,20 +214,15 @@ secrets {
    }
 }
 ";
-    let files = |text| {
-        let [root, middle, own, key, other] =
-            [&root.certificate, &middle.certificate, &own.certificate, &own.key, &other.key]
-                .map(String::as_str);
-        [
-            ("swanctl.conf", text),
-            ("x509ca/corp.pem", root),
-            ("x509ca/issuing.pem", middle),
-            ("x509/gw.pem", own),
-            ("private/a-other.key", other),
-            ("private/b-gw.key", key),
-        ]
-    };
-    let gateway = gateway(loaded(&files(text)));
+    let files = [
+        ("swanctl.conf", text),
+        ("x509ca/corp.pem", &root.certificate),
+        ("x509ca/issuing.pem", &middle.certificate),
+        ("x509/gw.pem", &own.certificate),
+        ("private/a-other.key", &other.key),
+        ("private/b-gw.key", &own.key),
+    ];
+    let gateway = gateway(loaded(&files));
     let (staff, admins) = (&gateway.connections[0], &gateway.connections[1]);
     assert!(matches!((&staff.remote_auth, staff.unique), (Auth::Eap, Unique::Replace)));
     assert!(
@@ -229,12 +237,9 @@ secrets {
     assert_eq!(networks, ["10.3.0.1/32", "10.3.0.2/31", "10.3.0.4/31", "10.3.0.6/32",]);
     assert_eq!((pool.dns.len(), gateway.users.len()), (2, 1));
 
-    let without_key = loaded(&files(text)[..5]);
-    assert!(
-        diagnose(&without_key).contains(&"3:15 file: no private key matches x509/gw.pem".to_owned()),
-        "{:?}",
-        diagnose(&without_key)
-    );
+    let without_key = diagnose(&loaded(&files[..5]));
+    let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();
+    assert!(without_key.contains(&expected), "{without_key:?}");
 }
 
 /// The cases of strongSwan's quickstart: site-to-site, host-to-host, and roadwarriors without and with a virtual IP.
@@ -307,8 +312,8 @@ authorities {
 /// Based on strongSwan's test `rw-eap-tls-only`, with split DNS domains in the pool.
 #[test]
 fn eap_tls_on_both_sides() {
-    let root = Ca::root("corp");
-    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
+    let dir = tempfile::tempdir().unwrap();
+    write_credentials(dir.path());
     let text = "\
 connections {
    rw-eap {
@@ -333,14 +338,7 @@ pools.staff {
    subnet = 10.1.0.0/16
 }
 ";
-    let loaded = |text: &str| {
-        loaded(&[
-            ("swanctl.conf", text),
-            ("x509ca/corp.pem", &root.certificate),
-            ("x509/gw.pem", &own.certificate),
-            ("private/gw.key", &own.key),
-        ])
-    };
+    let loaded = |text: &str| loaded_in(dir.path(), &[("swanctl.conf", text)]);
     let both = loaded(text);
     assert_eq!(notable(&both), ["21:13 advice: subnet is ignored"]);
     let read = gateway(both);
@@ -372,8 +370,6 @@ fn additional_key_exchanges_and_ppks_are_translated() {
 
 #[test]
 fn crls_come_from_x509crl_and_uris() {
-    let root = Ca::root("corp");
-    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let text = "\
 connections {
    staff {
@@ -398,25 +394,18 @@ authorities {
 }
 ";
     let dir = tempfile::tempdir().unwrap();
-    let files = [
-        ("x509ca/corp.pem", &*root.certificate),
-        ("x509/gw.pem", &own.certificate),
-        ("private/gw.key", &own.key),
-        ("swanctl.conf", text),
-    ];
-    write(dir.path(), &files);
+    let root = write_credentials(dir.path());
     fs::create_dir(dir.path().join("x509crl")).unwrap();
     fs::write(dir.path().join("x509crl/corp.crl"), root.revoke(&[7], (1_780_000_000, 4_000_000_000)))
         .unwrap();
-    let load = || GatewaySource::load(&dir.path().join("swanctl.conf")).unwrap();
-    let messages = notable(&load());
+    let load = |text: &str| loaded_in(dir.path(), &[("swanctl.conf", text)]);
+    let messages = notable(&load(text));
     assert!(
         messages.len() == 1 && messages[0].starts_with("19:18 file: cannot read /nowhere/corp.crl"),
         "{messages:?}"
     );
 
-    fs::write(dir.path().join("swanctl.conf"), text.replace(", file:///nowhere/corp.crl", "")).unwrap();
-    let gateway = gateway(load());
+    let gateway = gateway(load(&text.replace(", file:///nowhere/corp.crl", "")));
     assert_eq!(gateway.crl_sources[0].urls, ["http://pki.example.org/corp.crl"]);
     let issuer = crypto::certificate::IssuerId::of(&gateway.crl_sources[0].certificates[0]);
     assert_eq!(gateway.revocations.lists_of(issuer)[0].len(), 1);
@@ -472,11 +461,8 @@ fn includes_are_read_and_syntax_errors_located() {
     let found = with_error.report.diagnostics.iter().find(|found| found.is_error()).unwrap();
     assert!(with_error.report.file(found).ends_with("conf.d/c.conf"));
     assert_eq!(with_error.report.position(found), (4, 11));
-    assert!(
-        with_error.report.render(false).contains("conf.d/c.conf:4:11"),
-        "{}",
-        with_error.report.render(false)
-    );
+    let shown = with_error.report.render(false);
+    assert!(shown.contains("conf.d/c.conf:4:11"), "{shown}");
 
     for (text, expected) in [
         (

@@ -2,6 +2,7 @@
 
 use ipsec::types::{Segment, Spi};
 use node_api::error::UserError;
+use node_config::url::percent_decoded;
 
 /// Number of tunnels on a page of the list.
 pub const PAGE_LEN: usize = 50;
@@ -67,15 +68,7 @@ impl TunnelQuery {
 
 /// Decodes a value of `application/x-www-form-urlencoded`. Returns `None` for a broken escape or invalid UTF-8.
 fn decode(value: &str) -> Option<String> {
-    let value = value.replace('+', " ");
-    let mut parts = value.split('%');
-    let mut octets = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        octets.extend(hex::decode(digits).ok()?);
-        octets.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(octets).ok()
+    String::from_utf8(percent_decoded(&value.replace('+', " "))?).ok()
 }
 
 #[cfg(test)]

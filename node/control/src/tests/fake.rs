@@ -7,22 +7,16 @@ use crate::wire::SasPage;
 use crate::{AnyResponse, BoxFuture, Response};
 
 /// A fake daemon with one node, one tunnel and an in-memory configuration history.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Fake {
     pub observe: Observe,
-    ready: Mutex<Ready>,
+    ready: Mutex<Option<Ready>>,
     revisions: Mutex<Vec<ConfigSource>>,
-}
-
-impl Default for Fake {
-    fn default() -> Fake {
-        Fake { observe: Observe::new(), ready: Mutex::new(Ready::Yes), revisions: Mutex::default() }
-    }
 }
 
 impl Fake {
     pub fn set_ready(&self, ready: Ready) {
-        *self.ready.lock().unwrap() = ready;
+        *self.ready.lock().unwrap() = Some(ready);
     }
 }
 
@@ -81,7 +75,7 @@ impl Backend for Fake {
     }
 
     fn ready(&self) -> BoxFuture<'_, Ready> {
-        Box::pin(async move { self.ready.lock().unwrap().clone() })
+        Box::pin(async move { self.ready.lock().unwrap().clone().unwrap_or(Ready::Yes) })
     }
 
     fn fingerprint_key(&self) -> Secret {

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use crypto::Secret;
 use crypto::certificate::{Credential, TrustStore};
+use crypto::container::pem;
 use crypto::mschapv2::PasswordHash;
 use crypto::rng::{OsRng, Rng};
 use crypto::signature::KeyType;
@@ -63,7 +62,7 @@ impl AuthMethod {
         let root = RootCa::new()?;
         let (certificate, key) = root.issue(SanType::DnsName(parse_name(GATEWAY_ID)?), kind)?;
         let text = [("ca.pem", &root.certificate), ("gw.pem", &certificate), ("gw.key", &key)];
-        files.extend(text.map(|(name, text)| (name.to_owned(), Secret::from_slice(text.as_bytes()))));
+        files.extend(text.map(|(name, text)| (name.to_owned(), text.clone())));
         let mut authorities = TrustStore::default();
         authorities
             .add(root.certificate.as_bytes())
@@ -132,15 +131,10 @@ pub fn generate_key(kind: KeyType) -> Result<KeyPair, String> {
     made.map_err(describe_error)
 }
 
-/// Encodes DER as PEM (RFC 7468).
-pub fn pem(label: &str, der: &[u8]) -> String {
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(der))
-}
-
 /// A self-signed CA.
 struct RootCa {
     issuer: Issuer<'static, KeyPair>,
-    certificate: String,
+    certificate: Secret,
 }
 
 impl RootCa {
@@ -155,7 +149,7 @@ impl RootCa {
     }
 
     /// Issues a certificate for `name`, and returns it with its private key.
-    fn issue(&self, name: SanType, kind: KeyType) -> Result<(String, String), String> {
+    fn issue(&self, name: SanType, kind: KeyType) -> Result<(Secret, Secret), String> {
         let key = generate_key(kind)?;
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![name];

@@ -59,7 +59,7 @@ pub fn measure(rounds: u32, limit: Deadline) -> (EspResults, super::RunStatus) {
     });
     let status = super::RunStatus::of(&taken);
     let figure = |CaseResult { case: (suite, octets), costs, .. }: CaseResult<(EspProposal, usize), 2>| {
-        let (costs, fault) = super::split_result(costs);
+        let (costs, fault) = (costs.clone().ok(), costs.err());
         let [seal, open] = costs.map_or([None; 2], |costs| costs.map(Some));
         EspResult { suite: suite.protection.to_string(), octets, seal, open, fault }
     };

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::authentication::AuthMethod;
 use super::gateway::Gateway;
 use super::results::{CaseResult, Cost, Deadline, Sample, mean_us, measure_cases, timed};
-use super::{RunStatus, authentication, split_result};
+use super::{RunStatus, authentication};
 
 const KEYS: [KeyType; 4] = [KeyType::P256, KeyType::P384, KeyType::Ed25519, KeyType::Rsa];
 
@@ -77,7 +77,7 @@ fn to_results<C: Copy, const N: usize>(
     name: impl Fn(C) -> String,
 ) -> Vec<IkeResult> {
     let each = taken.into_iter().flat_map(|CaseResult { case, costs, .. }| {
-        let (costs, fault) = split_result(costs);
+        let (costs, fault) = (costs.clone().ok(), costs.err());
         let name = name(case);
         std::array::from_fn::<_, N, _>(|at| {
             let cost = costs.map(|costs| costs[at]);
@@ -104,7 +104,7 @@ fn key_exchange(group: Group) -> Result<[f64; 1], String> {
 
 fn signature(kind: KeyType) -> Result<[f64; 2], String> {
     let pair = authentication::generate_key(kind)?;
-    let pem = authentication::pem("PRIVATE KEY", &pair.serialize_der());
+    let pem = crypto::container::pem("PRIVATE KEY", &pair.serialize_der());
     let key = SigningKey::from_pem(pem.as_bytes()).map_err(|why| why.to_string())?;
     let public =
         VerifyingKey::from_spki(&pair.subject_public_key_info()).ok_or("cannot parse the public key")?;
@@ -155,20 +155,12 @@ impl IkeResults {
     }
 
     pub fn rows(&self) -> Rows {
-        let mut rows = Rows::new(&["what", "name", "per_second", "cpu_us", "fault"]);
-        for IkeResult { what, name, cost, fault } in &self.ike {
-            let number = |of: fn(&Cost) -> f64| {
-                cost.as_ref().map_or_else(|| "-".into(), |it| format!("{:.1}", of(it)))
-            };
-            rows.push(vec![
-                node_api::variant_name(what),
-                name.clone(),
-                number(|cost| cost.per_second),
-                number(|cost| cost.cpu_us),
-                fault.clone().unwrap_or_default(),
-            ]);
-        }
-        rows
+        node_api::rows!(for it in &self.ike =>
+            what, name,
+            per_second = it.cost.map(|cost| format!("{:.1}", cost.per_second)),
+            cpu_us = it.cost.map(|cost| format!("{:.1}", cost.cpu_us)),
+            fault = it.fault.as_deref().unwrap_or_default(),
+        )
     }
 }
 

@@ -89,14 +89,6 @@ impl RunStatus {
     }
 }
 
-/// Splits a case's result into its costs and its error, exactly one of which is present.
-fn split_result<T>(costs: Result<T, String>) -> (Option<T>, Option<String>) {
-    match costs {
-        Ok(costs) => (Some(costs), None),
-        Err(fault) => (None, Some(fault)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use node_api::error::Exit;

@@ -48,12 +48,8 @@ impl Deadline {
         Deadline(now.checked_add(time).unwrap_or(now + Duration::from_secs(1_000_000_000)))
     }
 
-    pub fn remaining(&self) -> Duration {
-        self.0.saturating_duration_since(Instant::now())
-    }
-
     pub fn has_passed(&self) -> bool {
-        self.remaining().is_zero()
+        Instant::now() >= self.0
     }
 }
 

@@ -16,14 +16,14 @@ mod tests;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use ipsec::ike::Cause;
 use node_api::diagnose::{Attempt, Attempts, LISTED_MAX, UNVERIFIED_LISTED_MAX};
 pub use report::{Details, record_success, report_failure, report_unverified};
 
-use super::rfc3339;
+use super::{lock, rfc3339};
 
 const FAILED_KEPT: usize = 2_048;
 const ESTABLISHED_KEPT: usize = 4_096;
@@ -90,7 +90,7 @@ impl AttemptLog {
         let mut hasher = DefaultHasher::new();
         outcome.hash(&mut hasher);
         let key = (outcome.address, outcome.cause, hasher.finish());
-        let mut lists = self.lock();
+        let mut lists = lock(&self.0);
         let position = lists.advance();
         match outcome.cause {
             Some(_) => lists.failed.put(position, key, outcome, FAILED_KEPT),
@@ -103,7 +103,7 @@ impl AttemptLog {
     ///
     /// This runs for each refused packet, on a segment's actor. It takes one short lock and allocates nothing.
     pub fn admit_unverified(&self, address: IpAddr, cause: Cause, now: Instant) -> bool {
-        let mut lists = self.lock();
+        let mut lists = lock(&self.0);
         let Lists { unverified, windows, unrecorded, .. } = &mut *lists;
         let position = unverified.positions.get(&(Some(address), Some(cause), 0));
         let known = position.and_then(|position| unverified.entries.get_mut(position));
@@ -126,7 +126,7 @@ impl AttemptLog {
 
     /// Stores a failure that `admit_unverified` has admitted.
     pub fn record_unverified(&self, outcome: Outcome) {
-        let mut lists = self.lock();
+        let mut lists = lock(&self.0);
         let position = lists.advance();
         lists.unverified.put(position, (outcome.address, outcome.cause, 0), outcome, UNVERIFIED_KEPT);
     }
@@ -139,7 +139,7 @@ impl AttemptLog {
             None => outcome.cause.is_some(),
         };
         let (mut found, mut omitted) = (Vec::new(), 0);
-        let lists = self.lock();
+        let lists = lock(&self.0);
         for (list, verified) in
             [(&lists.failed, true), (&lists.established, true), (&lists.unverified, false)]
         {
@@ -153,10 +153,6 @@ impl AttemptLog {
         found.sort_by_key(|(position, ..)| std::cmp::Reverse(*position));
         let attempts = found.into_iter().map(|(_, entry, verified)| entry.into_api(node, verified)).collect();
         Attempts { peer: peer.map(str::to_owned), attempts, omitted, unrecorded, missing_nodes: Vec::new() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Lists> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,9 +10,9 @@ use ipsec::record::{CloseReason, Side};
 use ipsec::wire::NotifyType;
 use node_config::active::CurrentGateway;
 use node_config::words;
-use serde_json::{Value, json};
 
 use super::Outcome;
+use crate::event::fields::{Fields, fields};
 use crate::{Event, Observe};
 
 /// Maximum characters of an identity, and of what was offered or accepted.
@@ -30,12 +30,12 @@ pub struct Details {
 
 impl Details {
     /// Appends these fields to an event's own.
-    pub fn after(&self, mut fields: Vec<(&'static str, Value)>) -> Vec<(&'static str, Value)> {
-        fields.push(("cause", json!(self.cause.map(Cause::code))));
+    pub fn after(&self, mut fields: Fields) -> Fields {
+        fields.extend(fields![cause = self.cause.map(Cause::code)]);
         if fields.iter().all(|(name, _)| *name != "connection") {
-            fields.push(("connection", json!(self.connection)));
+            fields.extend(fields![connection = self.connection]);
         }
-        fields.extend([("offered", json!(self.offered)), ("accepted", json!(self.accepted))]);
+        fields.extend(fields![offered = self.offered, accepted = self.accepted]);
         fields
     }
 }
@@ -85,10 +85,7 @@ pub fn report_failure(observe: &Observe, event: ike::Event) {
             let outcome =
                 Outcome { ours, ..outcome(*diagnosis, &format!("rekey of {rekeyed}: {why}"), notify) };
             let event = Event::RekeyFailed {
-                spi_i: ike.spi_i,
-                spi_r: ike.spi_r,
-                connection: ike.connection,
-                peer_id: ike.peer.to_string(),
+                ike,
                 child: child.map(|child| (child.name, child.spi_in)),
                 notify: outcome.notify.clone(),
                 why,

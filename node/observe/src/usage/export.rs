@@ -6,7 +6,7 @@ use std::fmt;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use raft_state::{PoolCount, SaCount};
@@ -23,7 +23,7 @@ impl Collector for UsageMeter {
         let excess = [("connection", gateway.connections.len()), ("pool", gateway.pools.len())]
             .map(|(kind, count)| ([("kind", kind)], count.saturating_sub(LABELLED_MAX) as u64));
         let help = "Connections or pools that are summed under the overflow label";
-        family(&mut encoder, "unlabelled_names", help, MetricType::Gauge, excess)
+        family(&mut encoder, "unlabelled_names", help, Gauge, excess)
     }
 }
 
@@ -63,11 +63,11 @@ fn encode_connections(encoder: &mut DescriptorEncoder<'_>, rows: &[ConnectionRow
         rows.iter().map(move |(name, sas, totals)| ([("connection", *name)], value(sas, totals)))
     };
     let help = "IKE SAs in the segments that this node owns, by connection";
-    family(encoder, "connection_ike_sas", help, MetricType::Gauge, each(|sas, _| sas.ike))?;
+    family(encoder, "connection_ike_sas", help, Gauge, each(|sas, _| sas.ike))?;
     let help = "Child SAs in the segments that this node owns, by connection";
-    family(encoder, "connection_child_sas", help, MetricType::Gauge, each(|sas, _| sas.children))?;
+    family(encoder, "connection_child_sas", help, Gauge, each(|sas, _| sas.children))?;
     let help = "IKE SAs that this node has established, without rekeys, by connection";
-    family(encoder, "connection_setups", help, MetricType::Counter, each(|_, totals| totals.setups))?;
+    family(encoder, "connection_setups", help, Counter, each(|_, totals| totals.setups))?;
 
     let both = |values: fn(&ConnectionTotals) -> [u64; 2]| {
         rows.iter().flat_map(move |&(name, _, totals)| {
@@ -76,25 +76,19 @@ fn encode_connections(encoder: &mut DescriptorEncoder<'_>, rows: &[ConnectionRow
         })
     };
     let help = "Inner packets that this node has processed, by connection";
-    family(
-        encoder,
-        "connection_packets",
-        help,
-        MetricType::Counter,
-        both(|it| [it.packets_in, it.packets_out]),
-    )?;
+    family(encoder, "connection_packets", help, Counter, both(|it| [it.packets_in, it.packets_out]))?;
     let help = "Bytes of the inner packets that this node has processed, by connection";
-    family(encoder, "connection_bytes", help, MetricType::Counter, both(|it| [it.octets_in, it.octets_out]))
+    family(encoder, "connection_bytes", help, Counter, both(|it| [it.octets_in, it.octets_out]))
 }
 
 fn encode_pools(encoder: &mut DescriptorEncoder<'_>, rows: &[PoolCount]) -> fmt::Result {
     let labelled = rows.iter().map(|pool| ([("pool", pool.name.as_str()), ("family", pool.family())], pool));
     let help = "Addresses in use in the whole cluster, by pool";
     let leased = labelled.clone().map(|(labels, pool)| (labels, pool.leased));
-    family(encoder, "pool_leases", help, MetricType::Gauge, leased)?;
+    family(encoder, "pool_leases", help, Gauge, leased)?;
     // An IPv6 pool can exceed any integer gauge.
     let help = "Addresses that can be leased, by pool";
-    let mut sizes = encoder.encode_descriptor("pool_size", help, None, MetricType::Gauge)?;
+    let mut sizes = encoder.encode_descriptor("pool_size", help, None, Gauge)?;
     for (labels, pool) in labelled {
         ConstGauge::new(pool.size as f64).encode(sizes.encode_family(&labels)?)?;
     }
@@ -109,7 +103,7 @@ fn family<L: EncodeLabelSet>(
     kind: MetricType,
     series: impl IntoIterator<Item = (L, u64)>,
 ) -> fmt::Result {
-    let is_counter = matches!(kind, MetricType::Counter);
+    let is_counter = matches!(kind, Counter);
     let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
     for (labels, value) in series {
         let line = metric.encode_family(&labels)?;

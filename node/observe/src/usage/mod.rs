@@ -9,13 +9,14 @@ mod export;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use ipsec::esp::Tally;
 use ipsec::policy::Gateway;
 use raft_state::{LeaseCounter, NodeId, PoolCount, SaCount, SaCounter, State};
 
 use self::counters::Counters;
+use crate::lock;
 use crate::proto::ConnectionTotals;
 
 /// The number of connections, and of pools, that have a label of their own: the first ones in the configuration.
@@ -95,8 +96,4 @@ impl Tallies {
     pub fn of(&self, connection: &str) -> Arc<Tally> {
         lock(&self.meter.counters).tally(connection, self.worker)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -59,12 +59,19 @@ pub fn diagnose(source: &GatewaySource) -> Vec<String> {
     crate::testing::found(&Report::new("gateway.toml", source.toml.as_str(), diagnostics))
 }
 
+/// Checks for each case that replacing its first text in `toml` with the second gives the third as a diagnostic.
+#[track_caller]
+pub fn assert_edits_report(toml: &str, cases: &[(&str, &str, &str)]) {
+    for &(from, to, expected) in cases {
+        assert!(toml.contains(from), "{from}");
+        let messages = diagnose(&with_all_files(&toml.replace(from, to)));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
+    }
+}
+
 #[test]
 fn certificate_authentication_compiles() {
-    let root = Ca::root("corp");
-    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
-    let files = [("corp-ca.pem", &*root.certificate), ("gw.pem", &own.certificate), ("gw.key", &own.key)];
-    let staff = source(STAFF, &files);
+    let staff = with_all_files(STAFF);
     assert_eq!(diagnose(&staff), Vec::<String>::new());
     let connection = compile(&staff, 1).unwrap().connections.remove(0);
     let (Auth::Certificate(credential), Auth::Certificate(authorities)) =
@@ -75,7 +82,7 @@ fn certificate_authentication_compiles() {
     assert_eq!((credential.chain.len(), authorities.certificates().len()), (1, 1));
 
     // The full subject is also a valid identity.
-    let by_subject = source(&STAFF.replace("gw.example.org", "O=Example, CN=gateway"), &files);
+    let by_subject = with_all_files(&STAFF.replace("gw.example.org", "O=Example, CN=gateway"));
     let connection = compile(&by_subject, 1).unwrap().connections.remove(0);
     assert_eq!(connection.local_id.kind, IdKind::Dn);
 }
@@ -85,13 +92,6 @@ fn certificate_errors_are_reported_at_reference() {
     let root = Ca::root("corp");
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let other = root.issue("other", &["other.example.org"], Key::P256);
-    let dated = |from: i32, until: i32| {
-        root.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
-            params.not_before = rcgen::date_time_ymd(from, 1, 1);
-            params.not_after = rcgen::date_time_ymd(until, 6, 10);
-        })
-    };
-    let (old, soon, early) = (dated(2020, 2025), dated(2020, 2026), dated(2027, 2030));
     let ca = root.certificate.as_str();
     for (ca, cert, key, expected) in [
         ("", &*own.certificate, &*own.key, "5:8 file: the file contains no readable PEM certificate"),
@@ -105,35 +105,28 @@ fn certificate_errors_are_reported_at_reference() {
             "7:57 conflict: the certificate does not contain the identity \"gw.example.org\", so \
              clients would reject it",
         ),
-        (
-            ca,
-            &old.certificate,
-            &old.key,
-            "7:57 expired: the certificate of O=Example, CN=gateway expired on 2025-06-10",
-        ),
-        (
-            ca,
-            &soon.certificate,
-            &soon.key,
-            "7:57 expired: the certificate of O=Example, CN=gateway expires on 2026-06-10",
-        ),
-        (
-            ca,
-            &early.certificate,
-            &early.key,
-            "7:57 expired: the certificate of O=Example, CN=gateway is not valid before 2027-01-01",
-        ),
     ] {
         let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", cert), ("gw.key", key)]);
         let messages = diagnose(&source);
         assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
-        // The policy that a node derives must not depend on the date.
-        if expected.contains("expire") {
-            assert!(compile(&source, 1).is_ok(), "{expected}");
-        }
     }
-    let files = [("corp-ca.pem", ca), ("gw.pem", &own.certificate), ("gw.key", &own.key)];
-    for (from, to, expected) in [
+    for (from, until, problem) in [
+        (2020, 2025, "expired on 2025-06-10"),
+        (2020, 2026, "expires on 2026-06-10"),
+        (2027, 2030, "is not valid before 2027-01-01"),
+    ] {
+        let own = root.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+            params.not_before = rcgen::date_time_ymd(from, 1, 1);
+            params.not_after = rcgen::date_time_ymd(until, 6, 10);
+        });
+        let source =
+            source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &own.certificate), ("gw.key", &own.key)]);
+        let expected = format!("7:57 expired: the certificate of O=Example, CN=gateway {problem}");
+        assert!(diagnose(&source).contains(&expected), "{expected}: {:?}", diagnose(&source));
+        // The policy that a node derives must not depend on the date.
+        assert!(compile(&source, 1).is_ok(), "{expected}");
+    }
+    let cases = [
         (
             "[authorities.corp]\nfile = \"corp-ca.pem\"\n",
             "",
@@ -146,10 +139,8 @@ fn certificate_errors_are_reported_at_reference() {
         ),
         ("cert = \"gw.pem\", ", "", "7:1 missing: connections.staff.local has no cert"),
         ("\"gw.key\"", "\"gone.key\"", "7:73 file: the file \"gone.key\" was not supplied"),
-    ] {
-        let messages = diagnose(&source(&STAFF.replace(from, to), &files));
-        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
-    }
+    ];
+    assert_edits_report(STAFF, &cases);
 }
 
 #[test]
@@ -187,22 +178,15 @@ fn crls_come_from_files_and_urls() {
         let listed: usize = gateway.revocations.lists_of(issuer).iter().map(|list| list.len()).sum();
         assert_eq!(listed, entries, "{crl}");
     }
+    let no_crl = "9:50 missing: revocation cannot be checked: [authorities.corp] has no crl";
     for (crl, revocation, expected) in [
         ("crl = \"other.crl\"", "", "6:7 file: the CRL is from another CA"),
         ("crl = \"gw.key\"", "", "6:7 file: it contains no valid CRL (PEM or DER)"),
         ("crl = \"old.crl\"", "", "6:7 expired: the CRL expired on 2026-05-31"),
         ("crl = \"gone.crl\"", "", "6:7 file: the file \"gone.crl\" was not supplied"),
         ("crl = [\"corp.crl\", \"https://a/b\"]", "", "6:20 value: \"https://a/b\" cannot be fetched"),
-        (
-            "",
-            ", revocation = \"strict\"",
-            "9:50 missing: revocation cannot be checked: [authorities.corp] has no crl",
-        ),
-        (
-            "",
-            ", revocation = \"ifuri\"",
-            "9:50 missing: revocation cannot be checked: [authorities.corp] has no crl",
-        ),
+        ("", ", revocation = \"strict\"", no_crl),
+        ("", ", revocation = \"ifuri\"", no_crl),
         ("", ", revocation = \"lax\"", "9:50 value: \"lax\" is not a valid value for revocation"),
     ] {
         let messages = diagnose(&with(crl, revocation));

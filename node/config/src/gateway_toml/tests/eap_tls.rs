@@ -1,7 +1,7 @@
 //! Tests for EAP-TLS users and split DNS domains.
 
 use super::super::*;
-use super::certificates::{diagnose, with_all_files as staff};
+use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
 
 const STAFF: &str = r#"version = 1
 [pools.staff]
@@ -37,7 +37,7 @@ fn eap_tls_and_domains_compile() {
 
 #[test]
 fn eap_tls_and_domain_errors_are_reported() {
-    for (from, to, expected) in [
+    let cases = [
         (
             "authority = \"corp\"",
             "authority = \"crop\"",
@@ -62,11 +62,8 @@ fn eap_tls_and_domain_errors_are_reported() {
         ("dns       = [\"10.10.0.53\"]\n", "", "4:14 missing: domains requires a DNS server in the pool"),
         ("corp.example.org", "corp..org", "5:14 value: \"corp..org\" is not a valid domain"),
         ("corp.example.org", "bücher.example", "5:14 value: \"bücher.example\" is not a valid domain"),
-    ] {
-        assert!(STAFF.contains(from), "{from}");
-        let messages = diagnose(&staff(&STAFF.replace(from, to)));
-        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
-    }
+    ];
+    assert_edits_report(STAFF, &cases);
     let many: Vec<String> = (0..33).map(|at| format!("\"d{at}.example.org\"")).collect();
     let messages = diagnose(&staff(&STAFF.replace("\"corp.example.org\"", &many.join(", "))));
     assert!(

@@ -3,7 +3,7 @@
 use crypto::mschapv2::PasswordHash;
 
 use super::super::*;
-use super::certificates::{diagnose, with_all_files as staff};
+use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
 
 /// The gateway authenticates by certificate and its clients by password, as in docs/reference/configuration.md.
 const STAFF: &str = r#"version = 1
@@ -51,7 +51,7 @@ fn section_can_hold_password_and_psk() {
 
 #[test]
 fn password_errors_are_reported() {
-    for (from, to, expected) in [
+    let cases = [
         (
             "auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\"",
             "auth = \"psk\"",
@@ -84,8 +84,6 @@ fn password_errors_are_reported() {
             "id = \"*@example.org\"",
             "4:14 reference: no password matches the users of connection \"staff\"",
         ),
-    ] {
-        let messages = diagnose(&staff(&STAFF.replace(from, to)));
-        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
-    }
+    ];
+    assert_edits_report(STAFF, &cases);
 }

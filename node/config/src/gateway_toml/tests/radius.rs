@@ -1,7 +1,7 @@
 //! Tests for RADIUS authentication settings and their diagnostics.
 
 use super::super::*;
-use super::certificates::{diagnose, with_all_files as staff};
+use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
 
 const STAFF: &str = r#"version = 1
 [pools.staff]
@@ -54,7 +54,7 @@ fn long_timeout_needs_dialect_2() {
 fn radius_errors_are_reported() {
     let second =
         "[radius.lab]\nservers = \"10.10.0.7\"\nsecret = { file = \"corp.secret\" }\n[connections.staff]";
-    for (from, to, expected) in [
+    let cases = [
         ("[radius.corp]", "[radius.corp]\nserver = 1", "5:1 unknown-key: unknown key server in radius.corp"),
         (
             "servers = [\"10.10.0.5:1645\", ",
@@ -76,6 +76,7 @@ fn radius_errors_are_reported() {
         ),
         ("\"2s\"", "\"1m\"", "7:11 value: timeout is out of range"),
         ("= true", "= \"yes\"", "8:14 value: expected a boolean, found a string"),
+        ("[radius.corp]", "[pools.other]", "12:22 reference: no RADIUS server is configured"),
         ("[connections.staff]", second, "15:22 reference: several RADIUS sections are defined; select one"),
         (
             "\"eap-radius\"",
@@ -93,11 +94,6 @@ fn radius_errors_are_reported() {
             "11:1 conflict: passwords require a gateway certificate: any holder of the pre-shared key \
              could pose as the gateway",
         ),
-    ] {
-        let messages = diagnose(&staff(&STAFF.replace(from, to)));
-        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
-    }
-    let none = STAFF.replace("[radius.corp]", "[pools.other]");
-    let expected = "12:22 reference: no RADIUS server is configured".to_owned();
-    assert!(diagnose(&staff(&none)).contains(&expected));
+    ];
+    assert_edits_report(STAFF, &cases);
 }

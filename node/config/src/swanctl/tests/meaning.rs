@@ -25,19 +25,10 @@ fn site(lines: &str) -> String {
 
 /// Loads each text with a CA, a gateway certificate and `strongswan.conf`, and compares the outcome.
 fn check(dialect: Dialect, daemon: &str, cases: &[(String, Outcome)]) {
-    let root = Ca::root("corp");
-    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let dir = tempfile::tempdir().unwrap();
     let base = dir.path().join("swanctl");
-    write(
-        &base,
-        &[
-            ("x509ca/corp.pem", &root.certificate),
-            ("x509/gw.pem", &own.certificate),
-            ("private/gw.key", &own.key),
-            ("pubkey/gw.pem", &own.certificate),
-        ],
-    );
+    write_credentials(&base);
+    write(&base, &[("pubkey/gw.pem", &fs::read_to_string(base.join("x509/gw.pem")).unwrap())]);
     write(dir.path(), &[("strongswan.conf", daemon)]);
     let mut failures = Vec::new();
     for (text, outcome) in cases {
@@ -246,6 +237,7 @@ fn strongswan_conf_is_read() {
     let two = "servers.a.address = 10.1.0.5\nservers.a.secret = a shared secret of servers\n\
                servers.b.address = 10.1.0.6\nservers.b.auth_port = 1645\nservers.b.preference = 9\nservers.b.secret =";
     let one = "server = 10.1.0.5\nsecret = a shared secret of servers";
+    let text = site(&format!("{CERTS}remote.auth = eap-radius\npools = p"));
     for (daemon, outcome) in [
         (radius(&format!("{one}\naccounting = yes")), Writes("accounting = true")),
         (
@@ -263,11 +255,7 @@ fn strongswan_conf_is_read() {
         (radius(one) + "charon.plugins.revocation.enable_ocsp = no", Writes("certificate_urls = [\"crl\"]")),
         (radius(one) + "charon.rdn_matching = relaxed", Warns("rdn_matching is ignored")),
     ] {
-        check(
-            Dialect::V2,
-            &daemon,
-            &[(site(&format!("{CERTS}remote.auth = eap-radius\npools = p")), outcome)],
-        );
+        check(Dialect::V2, &daemon, &[(text.clone(), outcome)]);
     }
 }
 
