@@ -13,7 +13,8 @@ pub const JOBS: usize = 3;
 /// Name prefixes of the quick tier's scenarios. Their results must not depend on the speed of the host.
 const QUICK: &[&str] = &["smoke::", "monitoring::alerts", "rekey::pfs_group"];
 
-/// Name prefixes of the scenarios that load the machine or check latency or loss.
+/// Name prefixes of the scenarios that load the machine or check latency or loss, or need an earlier release,
+/// which is built while the others run.
 const EXCLUSIVE: &[&str] = &[
     "chaos::",
     "config::large",
@@ -25,7 +26,9 @@ const EXCLUSIVE: &[&str] = &[
     "membership::",
     "nat::rebinding",
     "paths::silence",
+    "radius::beside_first_release",
     "replay::five_nodes",
+    "restore::beside_first_release",
     "upgrade::",
     "witness::distant",
 ];

@@ -1,8 +1,8 @@
 //! `cargo verify`: the steps of the two test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, spec, scenarios, compose, [mutants] ──────────────────────┬─ [other scenarios, real-time tests]
-//!          └─ at low priority: format, deny, tsc, clippy, docs, simulation ────┘
+//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests]
+//!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
 //! ```
 //!
 //! Only `--full` runs the steps in brackets, the longer simulation and the advisory check. No result of the quick tier
@@ -12,6 +12,7 @@
 mod deny;
 mod run;
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
@@ -55,33 +56,28 @@ pub fn verify(options: Options) -> Result<bool> {
     let Some(suite) = suite else { return run.finish() };
     let with = |variables: &'static [_]| Mode { variables, ..PARALLEL };
     let is_quick_scenario = |test: &Test| test.is_scenario() && is_quick(test);
-    std::thread::scope(|scope| {
-        scope.spawn(|| in_background(&run, options.full));
+    let release = std::thread::scope(|scope| {
+        let background = scope.spawn(|| in_background(&run, options));
         run.tests("tests", &suite, PARALLEL, |test| !test.is_scenario() && is_quick(test));
         let is_upgrade = |test: &Test| test.program == "raft::it" && test.name.starts_with("upgrade::");
         run.tests("next version", &suite, with(&[("PONTOON_NEXT_VERSION", "1")]), is_upgrade);
         run.step("spec", cover);
         run.tests("quick scenarios", &suite, PARALLEL, is_quick_scenario);
-        run.step("compose", || {
-            let development = cargo::target_dir()?.join("debug/pontoon");
-            compose::check(Some(development).filter(|_| !options.full))
-        });
         if options.full {
             run.step("mutants", || mutants::run(&suite));
             run.tests("with one worker", &suite, with(&[("PONTOON_WORKERS", "1")]), is_quick_scenario);
             run.tests("with four workers", &suite, with(&[("PONTOON_WORKERS", "4")]), is_quick_scenario);
+            run.tests("scenarios", &suite, PARALLEL, |test| !is_quick(test) && !is_exclusive(test));
+        } else {
+            run.step("compose", || compose::check(Some(cargo::target_dir()?.join("debug/pontoon"))));
         }
+        background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
-    if options.full {
-        if !options.without_scenarios {
-            run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
-        }
-        run.tests("scenarios", &suite, PARALLEL, |test| !is_quick(test) && !is_exclusive(test));
+    if let Some(program) = release {
+        run.step("compose", || compose::check(None));
         // The bounds on outages and loss apply to the binary that users run.
-        if let Some(program) = run.prepare("release build", package::release_program) {
-            let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
-            run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
-        }
+        let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
+        run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
     }
     run.finish()
 }
@@ -95,8 +91,9 @@ pub fn fix() -> Result {
     cargo::run(&mut cargo::command(&["fmt", "--all"]))
 }
 
-/// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused.
-fn in_background(run: &Run, full: bool) {
+/// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused. Returns the release
+/// binary, which only the full tier builds.
+fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) -> Option<PathBuf> {
     // On Linux the priority belongs to the calling thread, and its child processes inherit it.
     if let Err(error) = rustix::process::nice(19) {
         println!("   the background steps run at normal priority: {error}");
@@ -115,6 +112,10 @@ fn in_background(run: &Run, full: bool) {
     run.step("docs", || quietly(cargo::workspace("doc", &doc).env("RUSTDOCFLAGS", "-D warnings")));
     run.step("doc tests", || quietly(&mut cargo::workspace("test", &["--doc", "--quiet"])));
     run.step("simulation", || simulate(full));
+    if full && !without_scenarios {
+        run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
+    }
+    full.then(|| run.prepare("release build", package::release_program))?
 }
 
 /// Checks the JSDoc types of the console's JavaScript. Skipped without the TypeScript compiler.
