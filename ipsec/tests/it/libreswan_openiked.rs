@@ -35,7 +35,7 @@ fn unspecified_host_selector_means_the_lease() {
     let mut gateway = policy();
     gateway.connections[0].children[0].local_ts.push(Selector::network(net("2001:db8:10::/48")));
     let mut lab = Lab::with(gateway);
-    let (client, auth) = lab.complete_init(client::Config {
+    let (_, auth) = lab.complete_init(client::Config {
         ask_ip6: true,
         local_ts: selectors(&["0.0.0.0/32", "::/128"]),
         remote_ts: selectors(&["0.0.0.0/0", "::/0"]),

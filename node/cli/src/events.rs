@@ -51,8 +51,9 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> 
 /// Formats an event. `source` is the name of its node, for `--all`.
 pub fn line(event: &Map<String, Value>, source: Option<&str>, format: Format) -> String {
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-");
-    let columns =
-        |rest: &[&str], separator| [&[text("at")], source.as_slice(), rest].concat().join(separator);
+    let columns = |rest: &[&str], separator: &str| {
+        [&[text("at")][..], source.as_slice(), rest].concat().join(separator)
+    };
     match format {
         // One object per line, so that a consumer can parse events as they arrive.
         Format::Json => {

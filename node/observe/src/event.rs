@@ -259,6 +259,11 @@ impl Event {
         }
     }
 
+    /// Returns the event's name within its kind.
+    pub fn what(&self) -> &'static str {
+        self.name().1
+    }
+
     /// Logs this event at the level that matches its severity.
     pub fn log(&self) {
         match self {

@@ -287,7 +287,7 @@ impl Metrics {
                     self.handover_seconds.get_or_create(&[("phase", phase.name())]).observe(millis / 1e3);
                 }
             }
-            Event::IkeUp { connection, .. } => self.usage.count_setup(connection),
+            Event::IkeUp { ike, .. } => self.usage.count_setup(&ike.connection),
             Event::HealthRaised { code, .. } => self.set_health(*code, 1),
             Event::HealthCleared { code } => self.set_health(*code, 0),
             _ => {}

@@ -3,6 +3,7 @@
 
 use super::{recovery, *};
 use crate::continuity::{Continuity, save_vote};
+use crate::store::Vote;
 
 pub(crate) async fn start(
     options: &Options,

@@ -18,7 +18,7 @@ use super::snapshot::Meta;
 use super::{Engine, Entry, LogId, LogStore, Members, Payload, StoreError};
 use crate::golden;
 use crate::pki::Credentials;
-use crate::state::{Command, CreateCluster, NodeId, State};
+use crate::state::{Command, NodeId, State};
 use crate::test_support::{CLUSTER, create_cluster, identity, open_log, open_snapshots, temp_data_dir};
 
 const LAST: LogId = LogId { term: 2, node: 1, index: 30 };
