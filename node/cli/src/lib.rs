@@ -108,7 +108,7 @@ pub struct Global {
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
     #[arg(hide_possible_values = true)]
     pub output: Format,
-    /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
+    /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, diff, rollback: 2m; wait:
     /// 30s; recover, backup, restore, config export, terminate without an SPI: 60s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
