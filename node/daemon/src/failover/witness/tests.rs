@@ -68,8 +68,8 @@ fn placement_gives_witness_nothing() {
         placement::plan(state, LeaderView { voters: &VOTERS, liveness: &liveness(silent) }, Millis(2))
     };
     // The state refuses a witness as owner or standby.
-    plan(&state, &[]).orphans.into_iter().for_each(|assign| apply(&mut state, Command::Assign(assign)));
-    plan(&state, &[]).standbys.into_iter().for_each(|set| apply(&mut state, Command::SetStandby(set)));
+    plan(&state, &[]).orphans.into_iter().for_each(|assign| drop(apply(&mut state, Command::Assign(assign))));
+    plan(&state, &[]).standbys.into_iter().for_each(|set| drop(apply(&mut state, Command::SetStandby(set))));
     assert_eq!(VOTERS.map(|node| state.segments().owned_by(node).count()), [128, 0, 128]);
     assert!(state.segments().iter().all(|(_, grant)| grant.standby.is_some()));
     assert_eq!(plan(&state, &[A]).takeovers.iter().map(|it| it.to).collect::<Vec<_>>(), [B]);
