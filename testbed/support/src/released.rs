@@ -40,16 +40,20 @@ impl Release {
             Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()),
         )
         .map_err(|_| Stop::Skipped(format!("this checkout's history lacks the released commit {commit}")))?;
-        // The releases share a target directory, so their files need the current time for cargo to see a change.
+        // The releases share a build directory, so their files need the current time for cargo to see a change.
         exec::run(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&dir))?;
-        let mut build =
-            cargo::command(&["build", "--locked", "--package", "node", "--target-dir", "../target"]);
-        // The scenarios need speed only from `crypto` and `ipsec`.
-        for part in ["", ".package.raft", ".package.node"] {
-            build.args(["--config", &format!("profile.dev{part}.opt-level=0")]);
-        }
-        cargo::run(build.env("CARGO_INCREMENTAL", "0").current_dir(&dir))?;
-        fs::copy(dir.join("../target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
+        // With this workspace's profiles and build directory, cargo reuses the dependencies that have not changed.
+        let (theirs, ours) =
+            (fs::read_to_string(dir.join("Cargo.toml"))?, include_str!("../../../Cargo.toml"));
+        let profiles = |manifest: &str| manifest.find("[profile.dev]").context("no profiles");
+        fs::write(
+            dir.join("Cargo.toml"),
+            [&theirs[..profiles(&theirs)?], &ours[profiles(ours)?..]].concat(),
+        )?;
+        let mut build = cargo::command(&["build", "--locked", "--package", "node", "--target-dir", "target"]);
+        build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()?).env("CARGO_INCREMENTAL", "0");
+        exec::run(build.current_dir(&dir))?;
+        fs::copy(dir.join("target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
     }
 
     fn dir(self) -> PathBuf {
