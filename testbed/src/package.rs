@@ -17,7 +17,6 @@ pub fn deb() -> Result {
     let cargo_deb = cargo_deb()?;
     let program = release_program()?;
     generate_assets(&program, &program.with_file_name("dist"))?;
-    // Without `--strip`, cargo-deb keeps the line tables of the release profile.
     let arguments = ["--package", "node", "--no-build", "--locked", "--strip"];
     cargo::run(Command::new(cargo_deb).args(arguments).current_dir(root()))
 }
