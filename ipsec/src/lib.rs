@@ -10,6 +10,7 @@
 //!   ike        the IKE engine: takes a record and an input, returns a `Decision`; changes nothing
 //!   radius     RADIUS packets: authentication, accounting, dynamic authorization
 //!   esp        packet processing: sequence numbers, windows, selectors, encapsulation
+//!   labels     declares the enums whose variants are metric labels
 //!   proto      the protobuf messages, generated from `proto/*.proto`
 //!   mutants    faults that a test build can inject, to check that the tests detect them
 //!   tiny       limits that a test build can shrink, so that they are reached quickly

@@ -9,9 +9,7 @@ use crate::ike::nat;
 use crate::policy::IkeProposal;
 use crate::spec::{COOKIE_LEN_MAX, COOKIE_LEN_MIN};
 use crate::types::{MessageId, Millis, Spi};
-use crate::wire::{
-    Auth, ExchangeType, Header, Ke, Message, Nonce, Notify, NotifyType, Payloads, Proposal, Sa,
-};
+use crate::wire::{Auth, Header, Ke, Message, Nonce, Notify, NotifyType, Payloads, Proposal, Sa};
 
 use super::auth::InitTranscript;
 use super::mobike::Mobility;

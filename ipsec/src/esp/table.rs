@@ -71,16 +71,15 @@ pub struct Install {
 impl Install {
     /// Returns the parameters for a new Child SA with default settings and its own counters.
     pub fn new(ike: Spi, child: ChildRecord, path: Path) -> Install {
-        let (routing, sizing, stats) = Default::default();
         Install {
             ike,
             child,
-            routing,
+            routing: Routing::default(),
             path,
             rekey_octets: 0,
-            sizing,
+            sizing: Sizing::default(),
             replay: Replay::Fresh,
-            stats,
+            stats: Arc::default(),
             tally: None,
         }
     }

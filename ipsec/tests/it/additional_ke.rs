@@ -1,21 +1,20 @@
 //! Additional key exchanges before IKE_AUTH and in rekeys by either side, with owner failure at every step.
 
 use crypto::kex::Group;
-use crypto::mschapv2::PasswordHash;
 use ipsec::client::{self, Client, Dialect, PayloadSlot};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, ExchangeResult, SaCommand};
 use ipsec::limits;
-use ipsec::policy::{AdditionalKe, EspProposal, Gateway, IkeProposal, Start};
+use ipsec::policy::{AdditionalKe, EspProposal, Gateway, IkeProposal};
 use ipsec::types::{MessageId, Millis};
 use ipsec::wire::{ExchangeType, Message, Notify, NotifyType, PayloadType, Payloads};
 
 use crate::ca::Key;
-use crate::certificates::{Corp, start};
+use crate::certificates::{Corp, try_connect};
 use crate::common::crafted;
 use crate::common::lab::{Lab, client_config, policy};
-use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, mirror_steps, send};
-use crate::rekey::collide;
+use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, log_in_with, mirror_steps};
+use crate::rekey::{collide, rekey};
 use crate::start::Sites;
 
 /// Returns three exchanges: some that fit into one packet, one that does not, and a gap in their numbers.
@@ -104,25 +103,16 @@ fn additional_ke_works_with_certificate_and_password() {
     let corp = Corp::new(Key::P256);
     let gateway = with_additional(corp.policy(|_| {}), three());
     let mut lab = Lab::with(gateway.clone());
-    let (mut client, first) = start(&mut lab, proposing(&gateway), corp.anna(Key::Rsa));
-    lab.settle(&mut client, first);
+    let client = try_connect(&mut lab, proposing(&gateway), corp.anna(Key::Rsa));
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
     lab.assert_in_sync(&client);
 
     let gateway = with_additional(crate::eap::policy(&corp), three());
     let mut lab = Lab::with(gateway.clone());
-    let (mut client, first) = log_in(&mut lab, &corp, proposing(&gateway));
+    let (mut client, first) = log_in_with(&mut lab, &corp, proposing(&gateway), (ANNA, PASSWORD));
     lab.settle(&mut client, first);
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
     lab.assert_in_sync(&client);
-}
-
-/// Starts a client that logs in with Anna's password.
-pub fn log_in(lab: &mut Lab, corp: &Corp, config: client::Config) -> (Client, Vec<Datagram>) {
-    let certificates = client::Certificates { own: None, ..corp.anna(Key::P256) };
-    let (mut client, first) = start(lab, config, certificates);
-    client.log_in_as(client::User { name: ANNA.into(), password: PasswordHash::of(PASSWORD) });
-    (client, first)
 }
 
 /// A peer that proposes none, or does not support IKE_INTERMEDIATE, connects without them.
@@ -174,7 +164,7 @@ fn intermediate_survives_step_unknown_to_standby() {
         let mut lab = Lab::with(gateway.clone());
         let (mut client, mut request) = lab.client(proposing(&gateway));
         let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last - 1, true);
-        send(&mut lab, &request);
+        lab.deliver_all(&request);
         finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
     }
 }
@@ -185,8 +175,7 @@ fn skipped_key_exchange_fails_attempt() {
     let gateway = policy_requiring(AdditionalKe::first(Group::MlKem768));
     let mut lab = Lab::with(gateway.clone());
     let (mut client, first) = lab.client(proposing(&gateway));
-    let reply = lab.deliver(&first[0]);
-    let due = lab.client_handle(&mut client, &reply);
+    let due = lab.step(&mut client, &first);
     let early =
         crafted::seal(&mut lab, &client, ExchangeType::IKE_AUTH, (false, MessageId(1)), Payloads::default());
     assert!(lab.deliver(&early).is_empty(), "IKE_AUTH before the key exchange");
@@ -200,24 +189,6 @@ fn skipped_key_exchange_fails_attempt() {
     assert!(received.has_notify(NotifyType::INVALID_SYNTAX));
     lab.settle(&mut client, due);
     assert!(!client.is_up() && lab.records.is_empty());
-}
-
-/// Starts a rekey by the gateway (`ours`) or the client. Returns the client's first datagrams.
-fn rekey(lab: &mut Lab, client: &mut Client, ours: bool, ike: bool) -> Vec<Datagram> {
-    let record = lab.only();
-    if ours {
-        let child = record.children[0].spi_in;
-        let sent = lab.command(match ike {
-            true => SaCommand::RekeyIke(record.spi),
-            false => SaCommand::RekeyChild(record.spi, child),
-        });
-        return lab.client_handle(client, &sent);
-    }
-    let child = client.children()[0].spi_in;
-    lab.client_command(
-        client,
-        if ike { client::ClientCommand::RekeyIke } else { client::ClientCommand::RekeyChild(child) },
-    )
 }
 
 /// Advances the time so that lost messages are retransmitted.
@@ -311,14 +282,8 @@ fn rekey_collision_leaves_one_sa() {
         let (mut lab, mut client) = connected(additional);
         lab.rng = crypto::rng::SeededRng::new(seed);
         let record = lab.only();
-        let ours = lab.command(match ike {
-            true => SaCommand::RekeyIke(record.spi),
-            false => SaCommand::RekeyChild(record.spi, record.children[0].spi_in),
-        });
-        let child = client.children()[0].spi_in;
-        let command =
-            if ike { client::ClientCommand::RekeyIke } else { client::ClientCommand::RekeyChild(child) };
-        let theirs = lab.client_command(&mut client, command);
+        let ours = lab.command(lab.rekey(ike));
+        let theirs = rekey(&mut lab, &mut client, false, ike);
         collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
         catch_up(&mut lab, &mut client);
         lab.assert_in_sync(&client);
@@ -335,7 +300,7 @@ fn abandoned_follow_up_state_expires() {
     for ike in [false, true] {
         let (mut lab, mut client) = connected(three());
         let sent = rekey(&mut lab, &mut client, false, ike);
-        let agreed = send(&mut lab, &sent);
+        let agreed = lab.deliver_all(&sent);
         let late = lab.client_handle(&mut client, &agreed);
         assert!(lab.only().follow_up.is_some());
         // The gateway starts no rekey in the meantime.
@@ -347,7 +312,7 @@ fn abandoned_follow_up_state_expires() {
         let record = lab.only();
         assert!(record.follow_up.is_none(), "its keys are gone");
 
-        let refused = send(&mut lab, &late);
+        let refused = lab.deliver_all(&late);
         let received = crafted::open(&client, &refused[0]);
         assert!(received.has_notify(NotifyType::STATE_NOT_FOUND), "{received:?}");
         lab.continue_with(&mut client, &refused);
@@ -370,7 +335,7 @@ fn state_not_found_retries_rekey() {
         let (mut lab, mut client) = connected(two);
         let record = lab.only();
         let agreed = rekey(&mut lab, &mut client, true, ike);
-        let exchange = send(&mut lab, &agreed);
+        let exchange = lab.deliver_all(&agreed);
         lab.client_handle(&mut client, &exchange);
         let sent = lab.only().outstanding.clone().unwrap();
         assert_eq!(
@@ -388,8 +353,7 @@ fn state_not_found_retries_rekey() {
         let answer = crafted::seal(&mut lab, &client, ExchangeType::IKE_FOLLOWUP_KE, place, forgotten);
         assert!(lab.deliver(&answer).is_empty());
         assert_eq!(lab.only().spi, record.spi, "nothing has changed");
-        let again = lab.sleep(limits::TEMPORARY_FAILURE_WAIT_MS);
-        lab.continue_with(&mut client, &again);
+        lab.pass(&mut client, limits::TEMPORARY_FAILURE_WAIT_MS);
         lab.assert_in_sync(&client);
         let now = (lab.only().spi != record.spi, lab.only().children[0].spi_in != record.children[0].spi_in);
         assert_eq!(now, (ike, !ike));
@@ -405,21 +369,16 @@ fn initiator_performs_additional_key_exchanges() {
     let both = |lyon: &mut Gateway, paris: &mut Gateway| {
         (*lyon, *paris) = (with_additional(lyon.clone(), three()), with_additional(paris.clone(), three()));
     };
-    let mut sites = Sites::with(Start::Always, Start::None, both);
-    sites.pass(0);
-    sites.assert_one();
+    let mut sites = Sites::initiating(both).connect();
     assert_eq!(sites.lyon.only().suite.additional, three());
     for exchange in [ExchangeType::IKE_SA_INIT, ExchangeType::IKE_INTERMEDIATE, ExchangeType::IKE_AUTH] {
         let expected = if exchange == ExchangeType::IKE_INTERMEDIATE { 3 } else { 1 };
         assert_eq!(done(&sites.lyon, exchange), expected, "{exchange}");
     }
     for at_paris in [false, true] {
-        let record = if at_paris { sites.paris.only() } else { sites.lyon.only() };
-        for command in
-            [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
-        {
+        for ike in [false, true] {
             let lab = if at_paris { &mut sites.paris } else { &mut sites.lyon };
-            assert!(lab.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+            lab.submit(lab.rekey(ike));
             sites.pass(0);
             sites.assert_one();
             assert_eq!(sites.lyon.only().children[0].suite.additional, three());
@@ -428,7 +387,7 @@ fn initiator_performs_additional_key_exchanges() {
 
     // A takeover after each response that Lyon receives.
     for dies_at in 1..=4 {
-        let mut sites = Sites::with(Start::Always, Start::None, both);
+        let mut sites = Sites::initiating(both);
         let mut to_paris = sites.lyon.sleep(0);
         for _ in 0..dies_at {
             let answers: Vec<Datagram> =
@@ -441,14 +400,13 @@ fn initiator_performs_additional_key_exchanges() {
     }
 
     // A peer without additional key exchanges, and then a lost request.
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+    let sites = Sites::initiating(|lyon, _| {
         let plain = lyon.connections[0].ike[0];
         lyon.connections[0].ike.insert(0, IkeProposal { additional: three(), ..plain });
-    });
-    sites.pass(0);
-    sites.assert_one();
+    })
+    .connect();
     assert!(sites.lyon.only().suite.additional.is_none());
-    let mut sites = Sites::with(Start::Always, Start::None, both);
+    let mut sites = Sites::initiating(both);
     let first = sites.lyon.sleep(0);
     let answer = sites.paris.deliver(&first[0].reversed());
     let lost = sites.lyon.deliver(&answer[0].reversed());

@@ -5,13 +5,14 @@ use crypto::mschapv2::PasswordHash;
 use ipsec::admission::{self, Deletion, Denial};
 use ipsec::client::{self, Client, ClientCommand, EndReason};
 use ipsec::limits::{DELETE_INTERVAL_MS, SELECTORS_PER_SIDE};
-use ipsec::policy::{Auth, Child, Gateway, IdPattern, Selector, SharedSecret, Start};
+use ipsec::policy::{Auth, Child, Gateway, IdPattern, Selector};
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Millis;
 
 use crate::ca::Key;
 use crate::certificates::Corp;
-use crate::common::lab::{Lab, client_config, net, policy};
+use crate::children::add_child;
+use crate::common::lab::{Lab, client_config, net, policy, secret, selectors};
 use crate::eap;
 use crate::start::Sites;
 
@@ -19,18 +20,6 @@ const NOW: Millis = Millis(1_700_000_001_000);
 const PSK: &str = "a long shared secret";
 
 type Edit = fn(&mut Gateway);
-
-fn secret(id: &str, value: &str) -> SharedSecret {
-    SharedSecret {
-        name: id.into(),
-        ids: vec![IdPattern(id.into())],
-        psk: Secret::from_slice(value.as_bytes()),
-    }
-}
-
-fn selectors(networks: &[&str]) -> Vec<Selector> {
-    networks.iter().map(|text| Selector::network(net(text))).collect()
-}
 
 fn child(gateway: &mut Gateway) -> &mut Child {
     &mut gateway.connections[0].children[0]
@@ -44,11 +33,6 @@ fn connected() -> (Lab, Client) {
     let ppk = Some(client::Ppk { id: "first".into(), key: Secret::from_slice(b"first PPK"), required: true });
     let client = lab.connect(client::Config { ppk, ..client_config("anna") });
     (lab, client)
-}
-
-fn exchange(lab: &mut Lab, client: &mut Client) {
-    let sent = lab.sleep(0);
-    lab.continue_with(client, &sent);
 }
 
 #[test]
@@ -101,7 +85,7 @@ fn config_change_deletes_only_unadmitted_sas() {
             } else {
                 lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
             }
-            exchange(&mut lab, &mut client);
+            lab.pass(&mut client, 0);
             assert_eq!(client.ended(), denial.map(|_| EndReason::GatewayDeleted), "case {number}");
         }
     }
@@ -128,19 +112,14 @@ fn records_of_an_older_release_are_checked_without_their_secrets() {
 #[test]
 fn a_password_removed_during_eap_admits_no_tunnel() {
     let corp = Corp::new(Key::P256);
-    let mut lab = Lab::with(eap::policy(&corp));
-    let (mut client, mut request) = eap::log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
-    for _ in 0..5 {
-        let reply = eap::send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
-    }
+    let (mut lab, mut client, mut request) = eap::logging_in(&corp);
+    lab.steps(&mut client, &mut request, 5);
     let users = std::mem::take(&mut lab.gateway.users);
     lab.settle(&mut client, request);
     assert!(lab.records.is_empty() && !client.is_up());
 
     lab.gateway.users = users;
-    let (mut client, request) = eap::log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
-    lab.settle(&mut client, request);
+    eap::try_log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
     let mut new = lab.gateway.clone();
     new.users[0].password = PasswordHash::of("a new password");
     assert_eq!(admission::deletion(&new, &lab.only(), NOW), None);
@@ -179,14 +158,9 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
 
 #[test]
 fn removing_a_child_deletes_only_its_sa() {
-    let add = |gateway: &mut Gateway, local: &str, remote: &str| {
-        let (local_ts, remote_ts) = (selectors(&[local]), selectors(&[remote]));
-        let second = Child { name: "second".into(), local_ts, remote_ts, ..child(gateway).clone() };
-        gateway.connections[0].children.push(second);
-    };
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
-        add(lyon, "172.16.1.0/24", "172.16.2.0/24");
-        add(paris, "172.16.2.0/24", "172.16.1.0/24");
+    let mut sites = Sites::initiating(|lyon, paris| {
+        add_child(lyon, "172.16.1.0/24", "172.16.2.0/24");
+        add_child(paris, "172.16.2.0/24", "172.16.1.0/24");
     });
     sites.pass_in_steps(3_000);
     let before = sites.lyon.only();
@@ -204,14 +178,13 @@ fn a_full_ts_payload_is_carried_in_both_roles_and_through_a_rekey() {
     let many = |side: u8| -> Vec<Selector> {
         (0..SELECTORS_PER_SIDE).map(|n| Selector::network(net(&format!("fd00:{side}:{n:x}::/64")))).collect()
     };
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+    let mut sites = Sites::initiating(|lyon, paris| {
         (child(lyon).local_ts, child(lyon).remote_ts) = (many(1), many(2));
         (child(paris).local_ts, child(paris).remote_ts) = (many(2), many(1));
     });
     sites.pass(0);
     let first = sites.lyon.only();
-    let rekey = ipsec::ike::SaCommand::RekeyChild(first.spi, first.children[0].spi_in);
-    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(rekey, ctx)));
+    sites.lyon.submit(ipsec::ike::SaCommand::RekeyChild(first.spi, first.children[0].spi_in));
     sites.pass(0);
     let (lyon, paris) = (sites.lyon.only(), sites.paris.only());
     assert_ne!(lyon.children[0].spi_in, first.children[0].spi_in);

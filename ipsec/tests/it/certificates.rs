@@ -3,17 +3,17 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crypto::certificate::{Credential, TrustStore};
+use crypto::certificate::{Certificate, Credential, RevocationList, TrustStore};
 use crypto::hash::sha1;
-use ipsec::client::{Certificates, Client, Config, EndReason, PayloadSlot};
+use ipsec::client::{Certificates, Client, Config, PayloadSlot};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{DropReason, Event, ExchangeResult};
+use ipsec::ike::{DropReason, ExchangeResult};
 use ipsec::policy::{Auth, Connection, Gateway, IdKind, IdPattern, Identity};
 use ipsec::types::Millis;
-use ipsec::wire::{CertEncoding, CertReq, Message, NotifyType, PayloadType};
+use ipsec::wire::{CertEncoding, CertReq, Message, PayloadType};
 
 use crate::ca::{Ca, Issued, Key};
-use crate::common::lab::{Lab, client_config, policy};
+use crate::common::lab::{AUTH_FAILED, Lab, client_config, policy};
 
 /// The lab's UTC time when its monotonic clock is zero.
 const EPOCH_S: u64 = 1_700_000_000;
@@ -28,6 +28,20 @@ pub fn trusting(root: &Ca) -> Arc<TrustStore> {
     let mut authorities = TrustStore::default();
     authorities.add(root.certificate.as_bytes()).unwrap();
     Arc::new(authorities)
+}
+
+/// Like `trusting`, and subject to the CRLs of `gateway`.
+pub fn trusting_with_crls(root: &Ca, gateway: &Gateway) -> Arc<TrustStore> {
+    let mut authorities = TrustStore::with_revocations(gateway.revocations.clone());
+    authorities.add(root.certificate.as_bytes()).unwrap();
+    Arc::new(authorities)
+}
+
+/// Puts a CRL into force that was issued `made` seconds after `EPOCH_S`.
+pub fn revoke(lab: &Lab, root: &Ca, serials: &[u64], made: u64) {
+    let own = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
+    let octets = root.revoke(serials, (EPOCH_S + made, 1_800_000_000));
+    assert!(lab.gateway.revocations.put(RevocationList::parse_all(&octets, &own).unwrap().remove(0).into()));
 }
 
 /// A test PKI: one root CA and the gateway's credential.
@@ -61,6 +75,31 @@ impl Corp {
     pub fn anna(&self, key: Key) -> Certificates {
         self.client(&self.root.issue("anna", &["anna@example.org"], key))
     }
+
+    /// Returns a valid certificate of Anna with the private key of another.
+    pub fn anna_with_wrong_key(&self) -> Certificates {
+        let [own, other] = [(); 2].map(|()| self.root.issue("anna", &["anna@example.org"], Key::P256));
+        let key = crypto::signature::SigningKey::from_pem(other.key.as_bytes()).unwrap();
+        let own = Credential { ca_key_hashes: Vec::new(), chain: credential(&own).chain.clone(), key };
+        Certificates { own: Some(Arc::new(own)), ..self.anna(Key::P256) }
+    }
+
+    /// Returns certificates that must not authenticate Anna, each with the reason that the gateway reports.
+    pub fn unacceptable(&self) -> [(Certificates, &'static str); 4] {
+        let anna = &["anna@example.org"];
+        let issue =
+            |shape: fn(&mut rcgen::CertificateParams)| self.root.issue_with("anna", anna, Key::P256, shape);
+        let expired = issue(|it| it.not_after = rcgen::date_time_ymd(2023, 1, 1));
+        let mail = issue(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection]);
+        let bob = self.root.issue("bob", &["bob@example.org"], Key::P256);
+        [
+            (Ca::root("Other").issue("anna", anna, Key::P256), "a certificate from an untrusted CA"),
+            (expired, "a certificate that has expired or is not yet valid"),
+            (mail, "a certificate for another purpose"),
+            (bob, "the certificate does not match the identity"),
+        ]
+        .map(|(issued, reason)| (self.client(&issued), reason))
+    }
 }
 
 /// Starts a client that sends small fragments. Returns it with its first request.
@@ -70,7 +109,7 @@ pub fn start(lab: &mut Lab, config: Config, certificates: Certificates) -> (Clie
     (client, output.datagrams)
 }
 
-fn try_connect(lab: &mut Lab, config: Config, certificates: Certificates) -> Client {
+pub fn try_connect(lab: &mut Lab, config: Config, certificates: Certificates) -> Client {
     let (mut client, first) = start(lab, config, certificates);
     lab.settle(&mut client, first);
     client
@@ -147,12 +186,8 @@ fn identity_of_another_type_is_rejected() {
                 client.log_in_with_tls("boss.corp.org", crypto::tls::Version::Tls13, false);
             }
             lab.settle(&mut client, first);
-            let reported = |event: &Event| matches!(event, Event::Refused { reason, .. } if reason.contains("identity type does not match"));
-            assert!(
-                lab.records.is_empty() && lab.events.iter().any(reported),
-                "{identity}: {:?}",
-                lab.events
-            );
+            let reported = lab.refusals().iter().any(|it| it.contains("identity type does not match"));
+            assert!(lab.records.is_empty() && reported, "{identity}: {:?}", lab.events);
         }
     }
 }
@@ -195,56 +230,16 @@ fn certreq_selects_gateway_certificate() {
 #[test]
 fn refusal_does_not_reveal_reason() {
     let corp = Corp::new(Key::P256);
-    let other = Ca::root("Other");
-    let expired = |params: &mut rcgen::CertificateParams| params.not_after = rcgen::date_time_ymd(2023, 1, 1);
-    let mail = |params: &mut rcgen::CertificateParams| {
-        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
-    };
-    let (root, anna) = (&corp.root, &["anna@example.org"][..]);
-    let mut other_key = root.issue("anna", anna, Key::P256);
-    let unlike = root.issue("anna", anna, Key::P256);
-    let mismatched = Credential {
-        ca_key_hashes: Vec::new(),
-        chain: credential(&unlike).chain.clone(),
-        key: crypto::signature::SigningKey::from_pem(other_key.key.as_bytes()).unwrap(),
-    };
-    other_key.key.clear();
-    let with = |issued: &Issued| corp.client(issued);
-    for (what, certificates, reason) in [
-        ("untrusted CA", with(&other.issue("anna", anna, Key::P256)), "a certificate from an untrusted CA"),
-        (
-            "expired",
-            with(&root.issue_with("anna", anna, Key::P256, expired)),
-            "a certificate that has expired or is not yet valid",
-        ),
-        (
-            "email usage only",
-            with(&root.issue_with("anna", anna, Key::P256, mail)),
-            "a certificate for another purpose",
-        ),
-        (
-            "another identity",
-            with(&root.issue("bob", &["bob@example.org"], Key::P256)),
-            "the certificate does not match the identity",
-        ),
-        (
-            "wrong private key",
-            Certificates { own: Some(Arc::new(mismatched)), ..corp.anna(Key::P256) },
-            "invalid signature",
-        ),
-        (
-            "no certificate",
-            Certificates { own: None, ..corp.anna(Key::P256) },
-            "the authentication method does not match the configuration",
-        ),
-    ] {
+    let none = Certificates { own: None, ..corp.anna(Key::P256) };
+    for (certificates, reason) in corp.unacceptable().into_iter().chain([
+        (corp.anna_with_wrong_key(), "invalid signature"),
+        (none, "the authentication method does not match the configuration"),
+    ]) {
         let mut lab = Lab::with(corp.policy(|_| {}));
         let client = try_connect(&mut lab, client_config("anna"), certificates);
-        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
-        assert!(lab.records.is_empty(), "{what}");
-        let reported =
-            |event: &Event| matches!(event, Event::Refused { reason: reported, .. } if *reported == reason);
-        assert!(lab.events.iter().any(reported), "{what}: {:?}", lab.events);
+        assert_eq!(client.ended(), AUTH_FAILED, "{reason}");
+        assert!(lab.records.is_empty(), "{reason}");
+        assert!(lab.refusals().contains(&reason), "{reason}: {:?}", lab.events);
     }
 }
 
@@ -260,8 +255,7 @@ fn client_rejects_untrusted_gateway() {
 /// Completes IKE_SA_INIT. Returns the client and the fragments of its IKE_AUTH request.
 fn fragments(lab: &mut Lab, corp: &Corp) -> (Client, Vec<Datagram>) {
     let (mut client, first) = start(lab, client_config("anna"), corp.anna(Key::P256));
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
+    let auth = lab.step(&mut client, &first);
     assert!(auth.len() > 2, "{} fragments", auth.len());
     (client, auth)
 }
@@ -303,12 +297,11 @@ fn retransmitted_request_gets_all_fragments_from_any_node() {
     let corp = Corp::new(Key::Rsa);
     let mut lab = Lab::with(corp.policy(|_| {}));
     let (mut client, auth) = fragments(&mut lab, &corp);
-    let send = |lab: &mut Lab| auth.iter().flat_map(|it| lab.deliver(it)).collect::<Vec<_>>();
-    let reply = send(&mut lab);
+    let reply = lab.deliver_all(&auth);
     assert!(reply.len() > 1);
-    assert_eq!(send(&mut lab), reply);
+    assert_eq!(lab.deliver_all(&auth), reply);
     lab.take_over();
-    assert_eq!(send(&mut lab), reply, "by the next owner");
+    assert_eq!(lab.deliver_all(&auth), reply, "by the next owner");
     lab.client_handle(&mut client, &reply);
     lab.assert_in_sync(&client);
 }
@@ -320,7 +313,7 @@ fn auth_survives_takeover_between_fragments() {
     for delivered in 0..3 {
         let mut lab = Lab::with(corp.policy(|_| {}));
         let (mut client, auth) = fragments(&mut lab, &corp);
-        let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx));
+        let mirrored = lab.export_changed();
         auth.iter().take(delivered).for_each(|fragment| assert!(lab.deliver(fragment).is_empty()));
         lab.take_over_with(|_, _| mirrored);
         auth.iter().skip(delivered).for_each(|fragment| {
@@ -331,9 +324,7 @@ fn auth_survives_takeover_between_fragments() {
         lab.settle(&mut client, auth);
         assert!(client.is_up(), "{delivered}: {:?}", lab.events);
         lab.assert_in_sync(&client);
-        let initiated =
-            |event: &&Event| matches!(event, Event::Exchange { result: ExchangeResult::Done, .. });
-        assert_eq!(lab.events.iter().filter(initiated).count(), 2, "one IKE_SA_INIT and one IKE_AUTH");
+        assert_eq!(lab.exchanges(ExchangeResult::Done), 2, "one IKE_SA_INIT and one IKE_AUTH");
     }
 }
 
@@ -350,8 +341,7 @@ fn reassembly_is_bounded_in_memory_and_time() {
         let mut to_gateway = first;
         // The gateway may request a cookie first.
         while to_gateway.len() == 1 {
-            let reply = lab.deliver(&to_gateway[0]);
-            to_gateway = lab.client_handle(&mut client, &reply);
+            to_gateway = lab.step(&mut client, &to_gateway);
         }
         to_gateway.pop();
         to_gateway.iter().for_each(|fragment| assert!(lab.deliver(fragment).is_empty()));

@@ -1,11 +1,11 @@
 //! Which Child SAs the initiator requests: `start` per child, and the networks that a peer has narrowed away.
 
 use ipsec::ike::{Event, SaCommand, StartTrigger};
-use ipsec::policy::{Child, Gateway, Selector, Start};
+use ipsec::policy::{Child, Gateway, Start};
 use ipsec::record::ChildRecord;
 use ipsec::wire::NotifyType;
 
-use crate::common::lab::net;
+use crate::common::lab::selectors;
 use crate::start::Sites;
 
 /// Returns sites with the children `lab`, `office` and `voice`, which Lyon starts as given.
@@ -24,8 +24,14 @@ pub fn names(sites: &Sites) -> Vec<String> {
     sites.lyon.only().children.iter().map(|child| child.name.clone()).collect()
 }
 
+/// Adds the child `voice`, which differs from the first in its networks.
+pub fn add_child<'a>(gateway: &'a mut Gateway, ours: &str, theirs: &str) -> &'a mut Child {
+    let voice = child(gateway, "voice", &[ours], &[theirs]);
+    gateway.connections[0].children.push(voice);
+    gateway.connections[0].children.last_mut().unwrap()
+}
+
 fn child(gateway: &Gateway, name: &str, ours: &[&str], theirs: &[&str]) -> Child {
-    let selectors = |texts: &[&str]| texts.iter().map(|text| Selector::network(net(text))).collect();
     let model = gateway.connections[0].children[0].clone();
     Child { name: name.into(), local_ts: selectors(ours), remote_ts: selectors(theirs), ..model }
 }
@@ -45,9 +51,7 @@ fn start_of_child_overrides_connection() {
         sites.start(StartTrigger::Administrator);
         sites.pass_in_steps(10_000);
         assert_eq!(names(&sites), ["office", "voice", "lab"]);
-        sites
-            .paris
-            .engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(ctx.view.records()[0].spi), ctx));
+        sites.paris.submit(SaCommand::Terminate(sites.paris.only().spi));
         sites.pass_in_steps(3_000);
         assert_eq!(names(&sites), ["office"], "only this child is kept up");
     }
@@ -85,8 +89,7 @@ fn narrowed_child_is_completed_pair_by_pair() {
     assert_pairs(&sites, &PAIRS);
     sites.lyon.take_over();
     let record = sites.paris.only();
-    let command = SaCommand::TerminateChild(record.spi, record.children[2].spi_in);
-    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    sites.paris.submit(SaCommand::TerminateChild(record.spi, record.children[2].spi_in));
     sites.pass_in_steps(5_000);
     assert_pairs(&sites, &PAIRS);
     assert!(!sites.lyon.events.iter().any(|event| matches!(event, Event::NetworksRefused { .. })));

@@ -5,19 +5,12 @@ use crypto::cipher::{Cipher, Integ};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::client::{ClientCommand, EndReason, Event};
-use ipsec::ike;
 use ipsec::policy::{EspProposal, IkeProposal};
-use ipsec::types::Spi;
 use ipsec::wire::{Header, Message, NotifyType};
 
 use crate::common::gateway::{cbc, esp_suite, ike_suite, policy};
-use crate::common::lab::aead;
+use crate::common::lab::{AUTH_FAILED, aead};
 use crate::common::world::{World, config};
-
-fn gateway_spi(world: &World) -> Spi {
-    let [record] = &world.established()[..] else { panic!("one IKE SA: {:?}", world.established()) };
-    record.spi
-}
 
 //= test IK-31
 //= test IK-42
@@ -116,11 +109,8 @@ fn session_survives_loss_and_duplication() {
             0 => assert!(world.client_command(ClientCommand::Liveness)),
             1 => assert!(world.client_command(ClientCommand::RekeyChild(child))),
             2 => assert!(world.client_command(ClientCommand::RekeyIke)),
-            3 => world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world))),
-            _ => {
-                let spi_in = world.established()[0].children[0].spi_in;
-                world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), spi_in));
-            }
+            3 => world.gateway_command(world.gateway.ike_rekey()),
+            _ => world.gateway_command(world.gateway.child_rekey()),
         }
     }
     for _ in 0..10 {
@@ -182,10 +172,10 @@ fn refused_client_receives_matching_notify() {
         (world.client.ended(), world.events)
     };
     let wrong_psk = ipsec::client::Config { psk: Secret::from_slice(b"another secret"), ..config() };
-    assert_eq!(attempt(wrong_psk, policy()).0, Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(attempt(wrong_psk, policy()).0, AUTH_FAILED);
     let mut only_bob = policy();
     only_bob.connections[0].remote_id = ipsec::policy::IdPattern("bob@example.org".into());
-    assert_eq!(attempt(config(), only_bob).0, Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(attempt(config(), only_bob).0, AUTH_FAILED);
     let other = IkeProposal { protection: aead(Cipher::ChaCha20Poly1305), ..ike_suite() };
     let no_ike = ipsec::client::Config { ike: vec![other], ..config() };
     assert_eq!(attempt(no_ike, policy()).0, Some(EndReason::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
@@ -212,8 +202,7 @@ fn refused_client_receives_matching_notify() {
 #[test]
 fn liveness_checks_work_in_both_directions() {
     let mut world = World::up(config(), policy());
-    world.client_command(ClientCommand::Liveness);
-    world.settle();
+    world.run(ClientCommand::Liveness);
     assert_eq!(world.events.last(), Some(&Event::Alive));
 
     let mut asking = policy();
@@ -241,31 +230,6 @@ fn client_times_out_after_last_retransmission() {
     world.assert_retransmissions_are_exact();
 }
 
-//= test IK-84
-//= test IK-86
-#[test]
-fn deletes_work_in_both_directions() {
-    let mut world = World::up(config(), policy());
-    let child = world.client.children()[0].spi_in;
-    world.client_command(ClientCommand::DeleteChild(child));
-    world.settle();
-    assert!(world.client.children().is_empty() && world.established()[0].children.is_empty());
-    world.client_command(ClientCommand::Delete);
-    world.settle();
-    assert_eq!(world.client.ended(), Some(EndReason::WeDeleted));
-    assert!(world.gateway.records.is_empty());
-
-    let mut world = World::up(config(), policy());
-    let (spi, child) = (gateway_spi(&world), world.established()[0].children[0].spi_in);
-    world.gateway_command(ike::SaCommand::TerminateChild(spi, child));
-    world.settle();
-    assert!(world.client.children().is_empty() && world.established()[0].children.is_empty());
-    world.gateway_command(ike::SaCommand::Terminate(spi));
-    world.settle();
-    assert_eq!(world.client.ended(), Some(EndReason::GatewayDeleted));
-    assert!(world.gateway.records.is_empty());
-}
-
 //= test IK-69
 //= test IK-73
 //= test IK-80
@@ -274,14 +238,11 @@ fn repeated_rekeys_leak_no_sas() {
     let mut world = World::up(config(), policy());
     for round in 0..50 {
         let child = world.client.children()[0].spi_in;
-        world.client_command(ClientCommand::RekeyChild(child));
+        world.run(ClientCommand::RekeyChild(child));
+        world.run(ClientCommand::RekeyIke);
+        world.gateway_command(world.gateway.ike_rekey());
         world.settle();
-        world.client_command(ClientCommand::RekeyIke);
-        world.settle();
-        world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world)));
-        world.settle();
-        let child = world.established()[0].children[0].spi_in;
-        world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), child));
+        world.gateway_command(world.gateway.child_rekey());
         world.settle();
         assert_eq!(world.gateway.records.len(), 1, "round {round}");
         assert_eq!(world.client.ike_keys().count(), 1, "round {round}");
@@ -308,9 +269,9 @@ fn child_rekey_collision_leaves_one_child() {
     for seed in 0..24 {
         let mut world = World::new(config(), policy(), seed);
         world.settle();
-        let (ours, theirs) = (world.client.children()[0].spi_in, world.established()[0].children[0].spi_in);
+        let ours = world.client.children()[0].spi_in;
         world.client_command(ClientCommand::RekeyChild(ours));
-        world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), theirs));
+        world.gateway_command(world.gateway.child_rekey());
         resolve_collision(&mut world, seed % 2 == 0);
         assert_eq!(world.client.children().len(), 1, "seed {seed}: {:?}", world.events);
         world.assert_children_agree();
@@ -325,13 +286,12 @@ fn ike_rekey_collision_leaves_one_ike_sa() {
         let mut world = World::new(config(), policy(), seed);
         world.settle();
         world.client_command(ClientCommand::RekeyIke);
-        world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world)));
+        world.gateway_command(world.gateway.ike_rekey());
         resolve_collision(&mut world, seed % 2 == 0);
         assert_eq!(world.gateway.records.len(), 1, "seed {seed}: {:?}", world.gateway.events);
         assert_eq!(world.client.ike_keys().count(), 1, "seed {seed}: {:?}", world.events);
         world.assert_children_agree();
-        world.client_command(ClientCommand::Liveness);
-        world.settle();
+        world.run(ClientCommand::Liveness);
         assert_eq!(world.events.last(), Some(&Event::Alive), "seed {seed}");
         world.assert_retransmissions_are_exact();
     }

@@ -76,7 +76,7 @@ fn retransmitted_init_gets_identical_reply() {
     let (_, first) = lab.client(client_config("anna"));
     let replies = (lab.deliver(&first[0]), lab.deliver(&first[0]));
     assert_eq!(replies.0, replies.1);
-    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), 1);
+    assert_eq!(lab.half_open(), 1);
 }
 
 //= test IK-20
@@ -88,11 +88,11 @@ fn cookie_is_required_under_load() {
         let (_, first) = lab.client(client_config(&format!("flood{number}")));
         lab.deliver(&first[0]);
     }
-    let before = lab.endpoint.as_ref().unwrap().half_open();
+    let before = lab.half_open();
     let (_, first) = lab.client(client_config("unknown"));
     let reply = lab.deliver(&first[0]);
     assert!(reply[0].octets.len() < 100, "a cookie and nothing else");
-    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), before, "no state is created without a cookie");
+    assert_eq!(lab.half_open(), before, "no state is created without a cookie");
     lab.connect(client_config("anna"));
 }
 
@@ -111,13 +111,12 @@ fn send_init_only(lab: &mut Lab, from: &str) {
 //= test EX-14
 #[test]
 fn flood_from_one_source_does_not_block_others() {
-    let waiting = |lab: &Lab| lab.endpoint.as_ref().unwrap().half_open();
     let sources: [fn(usize) -> String; 2] =
         [|_| "203.0.113.9".into(), |number| format!("2001:db8:7:7::{number:x}")];
     for from in sources {
         let mut lab = Lab::new();
         (0..HALF_OPEN_PER_SOURCE + 20).for_each(|number| send_init_only(&mut lab, &from(number)));
-        assert_eq!(waiting(&lab), HALF_OPEN_PER_SOURCE);
+        assert_eq!(lab.half_open(), HALF_OPEN_PER_SOURCE);
         assert_eq!(lab.drops, [DropReason::Overload; 20]);
         lab.outside = None;
         let mut anna = lab.connect(client_config("anna"));
@@ -126,7 +125,7 @@ fn flood_from_one_source_does_not_block_others() {
         lab.drops.clear();
         lab.now += HALF_OPEN_MIN_AGE_MS;
         (0..HALF_OPEN_PER_SOURCE + 1).for_each(|number| send_init_only(&mut lab, &from(900 + number)));
-        assert_eq!(waiting(&lab), HALF_OPEN_PER_SOURCE, "the oldest were evicted");
+        assert_eq!(lab.half_open(), HALF_OPEN_PER_SOURCE, "the oldest were evicted");
         assert_eq!(lab.drops, [DropReason::Overload], "the new entries also get their grace period");
     }
 }
@@ -136,14 +135,12 @@ fn flood_from_one_source_does_not_block_others() {
 #[test]
 fn single_entry_source_survives_full_table() {
     let mut lab = Lab::new();
-    let (mut anna, first) = lab.client(client_config("anna"));
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut anna, &reply);
+    let (mut anna, auth) = lab.complete_init(client_config("anna"));
     for number in 0..2 * HALF_OPEN_PER_SEGMENT {
         lab.now += 1;
         send_init_only(&mut lab, &format!("203.0.113.{}", number % 16));
     }
-    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), HALF_OPEN_PER_SEGMENT);
+    assert_eq!(lab.half_open(), HALF_OPEN_PER_SEGMENT);
     lab.outside = None;
     lab.settle(&mut anna, auth);
     assert!(anna.is_up(), "{:?}", lab.drops.last());
@@ -155,8 +152,7 @@ fn reconnect_keeps_address_and_replaces_old_sa() {
     for initial_contact in [true, false] {
         let (mut lab, mut old) = connected();
         let config = ipsec::client::Config { initial_contact, ..client_config("anna") };
-        let (mut new, first) = lab.client(config);
-        lab.settle(&mut new, first);
+        let new = lab.attempt(config);
         assert_eq!(new.addresses(), old.addresses());
         let sent_before = lab.sent.len();
         let deletes = lab.sleep(0);
@@ -170,20 +166,12 @@ fn reconnect_keeps_address_and_replaces_old_sa() {
     }
 }
 
-/// Completes IKE_SA_INIT. Returns the client and its undelivered IKE_AUTH request.
-fn complete_init(lab: &mut Lab) -> (Client, Vec<Datagram>) {
-    let (mut client, first) = lab.client(client_config("anna"));
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
-    (client, auth)
-}
-
 #[test]
 fn abandoned_attempt_does_not_replace_newer_sa() {
     for at_the_standby in [false, true] {
         let mut lab = Lab::new();
-        let (_, recorded) = complete_init(&mut lab);
-        let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx)).unwrap();
+        let (_, recorded) = lab.complete_init(client_config("anna"));
+        let mirrored = lab.export_changed().unwrap();
         lab.sleep(4_000);
         let client = lab.connect(client_config("anna"));
         if at_the_standby {
@@ -198,9 +186,9 @@ fn abandoned_attempt_does_not_replace_newer_sa() {
 #[test]
 fn abandoned_attempt_does_not_block_newer_attempt() {
     let mut lab = Lab::new();
-    let (_, recorded) = complete_init(&mut lab);
+    let (_, recorded) = lab.complete_init(client_config("anna"));
     lab.sleep(4_000);
-    let (mut client, auth) = complete_init(&mut lab);
+    let (mut client, auth) = lab.complete_init(client_config("anna"));
     lab.sleep(4_000);
     lab.deliver(&recorded[0]);
     let abandoned = lab.only().spi;
@@ -235,7 +223,7 @@ fn run_until_decision(
 ) -> (Client, Decision) {
     lab.hold = true;
     while lab.held.is_empty() {
-        let replies: Vec<_> = request.iter().flat_map(|datagram| lab.deliver(datagram)).collect();
+        let replies = lab.deliver_all(&request);
         assert!(!(replies.is_empty() && lab.held.is_empty()), "{:?}", lab.drops);
         request = lab.client_handle(&mut client, &replies);
     }

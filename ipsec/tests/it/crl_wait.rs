@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use crypto::certificate::{Certificate, PeerRules, RevocationList, RevocationPolicy, TrustStore};
+use crypto::certificate::{PeerRules, RevocationPolicy, TrustStore};
 use crypto::tls::Version;
 use ipsec::client::Client;
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, Event};
-use ipsec::policy::{Auth, CrlDiscovery, Dialect, Gateway, Start};
+use ipsec::policy::{Auth, CrlDiscovery, Dialect, Gateway};
 
 use crate::ca::{Ca, Issued, Key};
-use crate::certificates::{Corp, credential, start};
+use crate::certificates::{Corp, credential, revoke, start};
 use crate::common::lab::{Lab, client_config};
-use crate::eap::{ANNA, send};
+use crate::eap::ANNA;
 use crate::start::Sites;
 
 const URL: &str = "http://pki.example.org/corp.crl";
@@ -50,9 +50,8 @@ fn follow(gateway: &mut Gateway, root: &Ca, policy: RevocationPolicy) -> Arc<Tru
 fn fetch(lab: &Lab, root: &Ca, serials: Option<&[u64]>) {
     let [wait] = &lab.crl_waits[..] else { panic!("{:?} {:?}", lab.crl_waits, lab.events) };
     assert_eq!(wait.missing[0].urls, [URL]);
-    let own = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
-    for list in serials.iter().map(|serials| root.revoke(serials, (1_700_000_000, 1_800_000_000))) {
-        lab.gateway.revocations.put(RevocationList::parse_all(&list, &own).unwrap().remove(0).into());
+    if let Some(serials) = serials {
+        revoke(lab, root, serials, 0);
     }
 }
 
@@ -76,7 +75,7 @@ fn log_in(lab: &mut Lab, corp: &Corp, ca: &Ca, tls: Option<Version>) -> (Client,
     let (mut client, mut request) = start(lab, client_config("anna"), corp.client(&issue(ca, ANNA)));
     tls.into_iter().for_each(|version| client.log_in_with_tls(ANNA, version, false));
     for _ in 0..16 {
-        let reply = send(lab, &request);
+        let reply = lab.deliver_all(&request);
         if reply.is_empty() {
             break;
         }
@@ -92,7 +91,7 @@ fn responder_decides_only_after_the_fetch() {
         for tls in [None, Some(Version::Tls12), Some(Version::Tls13)] {
             let mut lab = responder(&corp, policy, tls.is_some());
             let (mut client, request) = log_in(&mut lab, &corp, &corp.root, tls);
-            assert!(send(&mut lab, &request).is_empty() && lab.records.is_empty());
+            assert!(lab.deliver_all(&request).is_empty() && lab.records.is_empty());
             assert_eq!(lab.drops, [DropReason::Busy], "a retransmission is not held again");
             fetch(&lab, &corp.root, serials);
             let reply = lab.settle_crls();
@@ -124,7 +123,7 @@ fn held_message_is_dropped_once_its_sa_has_expired() {
 fn initiator_decides_only_after_the_fetch() {
     let root = Ca::root("Corp");
     for (serials, policy, expected) in CASES {
-        let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        let mut sites = Sites::initiating(|lyon, paris| {
             lyon.connections[0].remote_auth = Auth::Certificate(follow(lyon, &root, policy));
             paris.connections[0].local_auth = Auth::Certificate(credential(&issue(&root, "paris")));
         });

@@ -10,8 +10,8 @@ use ipsec::policy::*;
 
 use crate::ca::Key;
 use crate::certificates::{Corp, start};
-use crate::common::lab::{Lab, aead, client_config, net, policy};
-use crate::eap::{self, ANNA, PASSWORD, log_in, send};
+use crate::common::lab::{Lab, aead, client_config, connected, net, policy, secret};
+use crate::eap::{self, ANNA, PASSWORD, log_in};
 use crate::start::Sites;
 
 /// Returns the diagnosis of the only failure.
@@ -35,8 +35,7 @@ fn texts(diagnosis: &Diagnosis) -> (&str, &str) {
 /// Runs an attempt, and lets its half-open SA expire: that must not report it again.
 fn fail(gateway: Gateway, config: Config) -> Diagnosis {
     let mut lab = Lab::with(gateway);
-    let (mut client, first) = lab.client(config);
-    lab.settle(&mut client, first);
+    lab.attempt(config);
     lab.sleep(HALF_OPEN_MS);
     only_failure(&lab)
 }
@@ -67,8 +66,7 @@ fn nearest_connection_is_reported_in_any_order() {
 
 #[test]
 fn missing_local_ppk_is_not_attributed_to_the_peer() {
-    let key = SharedSecret { name: "q".into(), ids: vec![IdPattern("q".into())], psk: Secret::from([7; 32]) };
-    for (ppks, cause) in [(vec![], Cause::PpkMissing), (vec![key], Cause::PpkUnused)] {
+    for (ppks, cause) in [(vec![], Cause::PpkMissing), (vec![secret("q", [7; 32])], Cause::PpkUnused)] {
         let mut gateway = Gateway { ppks, ..policy() };
         gateway.connections[0].ppk = Ppk { id: IdPattern("q".into()), required: true };
         assert_eq!(fail(gateway, client_config("anna")).cause, cause);
@@ -91,8 +89,7 @@ fn refused_children_name_both_sides() {
         (Config { ask_ip4: false, ..anna }, Cause::AddressNotRequested, "requests no address", "pool staff"),
     ] {
         let mut lab = Lab::new();
-        let (mut client, first) = lab.client(config);
-        lab.settle(&mut client, first);
+        lab.attempt(config);
         let found = only_failure(&lab);
         assert_eq!(found.cause, cause);
         assert!(texts(&found).0.contains(offered) && texts(&found).1.starts_with(accepted), "{found:?}");
@@ -101,8 +98,7 @@ fn refused_children_name_both_sides() {
 
 #[test]
 fn refused_rekey_names_both_proposals() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.gateway.connections[0]
         .ike
         .iter_mut()
@@ -125,12 +121,8 @@ fn silent_peer_is_reported_when_its_attempt_expires() {
         (2, Cause::EapSilent, id_i),
         (3, Cause::EapSilent, Some(Identity::parse(ANNA))),
     ] {
-        let mut lab = Lab::with(eap::policy(&corp));
-        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        for _ in 0..requests {
-            let reply = send(&mut lab, &request);
-            request = lab.client_handle(&mut client, &reply);
-        }
+        let (mut lab, mut client, mut request) = eap::logging_in(&corp);
+        lab.steps(&mut client, &mut request, requests);
         lab.sleep(HALF_OPEN_MS);
         let found = only_failure(&lab);
         assert_eq!((found.cause, found.peer), (cause, peer));
@@ -141,11 +133,11 @@ fn silent_peer_is_reported_when_its_attempt_expires() {
 fn refused_attempt_is_not_reported_again_after_a_takeover() {
     let mut lab = Lab::new();
     let (mut client, first) = lab.client(Config { psk: Secret::from([9; 32]), ..client_config("anna") });
-    let reply = send(&mut lab, &first);
-    let mut mirrored = Vec::from_iter(lab.engine(|endpoint, ctx| endpoint.export_changed(ctx)));
+    let reply = lab.deliver_all(&first);
+    let mut mirrored = Vec::from_iter(lab.export_changed());
     let request = lab.client_handle(&mut client, &reply);
-    send(&mut lab, &request);
-    mirrored.extend(lab.engine(|endpoint, ctx| endpoint.export_changed(ctx)));
+    lab.deliver_all(&request);
+    mirrored.extend(lab.export_changed());
     eap::take_over(&mut lab, &mirrored);
     lab.sleep(HALF_OPEN_MS);
     assert_eq!(only_failure(&lab).cause, Cause::PskWrong);
@@ -156,9 +148,8 @@ fn lost_fragments_are_distinguished_from_silence() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(corp.policy(|_| {}));
     let (mut client, first) = start(&mut lab, client_config("anna"), corp.anna(Key::P256));
-    let reply = send(&mut lab, &first);
-    let fragments = lab.client_handle(&mut client, &reply);
-    assert!(send(&mut lab, &fragments[1..]).is_empty());
+    let fragments = lab.step(&mut client, &first);
+    assert!(lab.deliver_all(&fragments[1..]).is_empty());
     lab.sleep(HALF_OPEN_MS);
     assert_eq!(only_failure(&lab).cause, Cause::FragmentsLost);
 }
@@ -209,7 +200,7 @@ fn our_failed_attempts_have_a_cause_and_an_address() {
         (|_, paris| paris.connections[0].children[0].esp.clear(), Cause::EspProposal),
     ];
     for (shape, cause) in cases {
-        let mut sites = Sites::with(Start::Always, Start::None, shape);
+        let mut sites = Sites::initiating(shape);
         sites.pass(0);
         let found = only_failure(&sites.lyon);
         assert_eq!((found.cause, found.address), (cause, sites.paris.gateway.addresses.first().copied()));

@@ -4,16 +4,15 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::Event;
 use ipsec::policy::{Auth, Gateway, IdPattern, Identity, User};
 use ipsec::types::MessageId;
 use ipsec::wire::mschapv2::Response;
 use ipsec::wire::{self, AuthMethod, Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
 
 use crate::ca::Key;
-use crate::certificates::{Corp, start};
+use crate::certificates::{Corp, start, try_connect};
 use crate::common::crafted;
-use crate::common::lab::{Lab, client_config};
+use crate::common::lab::{AUTH_FAILED, Lab, client_config};
 
 pub const ANNA: &str = "anna@example.org";
 pub const PASSWORD: &str = "correct horse";
@@ -31,14 +30,33 @@ pub fn policy(corp: &Corp) -> Gateway {
 /// Starts a client that sends its address in IDi, as Windows does. Returns it with its first request.
 pub fn log_in(lab: &mut Lab, corp: &Corp, name: &str, password: &str) -> (Client, Vec<Datagram>) {
     let config = Config { local_id: Identity::parse(crate::common::lab::CLIENT), ..client_config("anna") };
-    let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
-    let (mut client, first) = start(lab, config, certificates);
+    log_in_with(lab, corp, config, (name, password))
+}
+
+/// Like `log_in`, with any client configuration.
+pub fn log_in_with(
+    lab: &mut Lab,
+    corp: &Corp,
+    config: Config,
+    (name, password): (&str, &str),
+) -> (Client, Vec<Datagram>) {
+    let (mut client, first) = start(lab, config, Certificates { own: None, ..corp.anna(Key::P256) });
     client.log_in_as(ipsec::client::User { name: name.into(), password: PasswordHash::of(password) });
     (client, first)
 }
 
-pub fn send(lab: &mut Lab, request: &[Datagram]) -> Vec<Datagram> {
-    request.iter().flat_map(|datagram| lab.deliver(datagram)).collect()
+/// Runs a login until it has succeeded or failed.
+pub fn try_log_in(lab: &mut Lab, corp: &Corp, name: &str, password: &str) -> Client {
+    let (mut client, first) = log_in(lab, corp, name, password);
+    lab.settle(&mut client, first);
+    client
+}
+
+/// Returns a new gateway, and Anna's client with its first request.
+pub fn logging_in(corp: &Corp) -> (Lab, Client, Vec<Datagram>) {
+    let mut lab = Lab::with(policy(corp));
+    let (client, first) = log_in(&mut lab, corp, ANNA, PASSWORD);
+    (lab, client, first)
 }
 
 //= test EX-8
@@ -50,8 +68,7 @@ fn password_login_commits_only_after_last_request() {
     let (mut client, mut request) = log_in(&mut lab, &corp, "CORP\\Anna@example.org", PASSWORD);
     for step in 1..=REQUESTS {
         assert!(lab.records.is_empty() && !client.is_up(), "before request {step}");
-        let reply = send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
+        request = lab.step(&mut client, &request);
     }
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
     lab.assert_in_sync(&client);
@@ -75,15 +92,10 @@ fn refusal_does_not_reveal_reason() {
         ("eva@elsewhere.org", PASSWORD, "no connection for this user"),
     ] {
         let mut lab = Lab::with(policy(&corp));
-        let (mut client, first) = log_in(&mut lab, &corp, name, password);
-        lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{name}");
+        let client = try_log_in(&mut lab, &corp, name, password);
+        assert_eq!(client.ended(), AUTH_FAILED, "{name}");
         assert!(lab.records.is_empty(), "{name}");
-        let refused = lab.events.iter().filter_map(|event| match event {
-            Event::Refused { reason, .. } => Some(*reason),
-            _ => None,
-        });
-        assert_eq!(refused.collect::<Vec<_>>(), [reason]);
+        assert_eq!(lab.refusals(), [reason]);
         traces.push(lab.sent.iter().map(|datagram| datagram.octets.len()).collect::<Vec<_>>());
     }
     assert!(traces.iter().all(|trace| *trace == traces[0]), "{traces:?}");
@@ -95,25 +107,20 @@ fn refusal_does_not_reveal_reason() {
 #[test]
 fn wrong_method_is_refused() {
     let corp = Corp::new(Key::P256);
-    for gateway in [corp.policy(|_| {}), corp.policy(|connection| connection.local_auth = Auth::Psk)] {
-        let mut lab = Lab::with(gateway);
-        let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
-    }
     // A gateway without a certificate never requests a password: any holder of the pre-shared key could obtain it.
     let mut by_key = policy(&corp);
     by_key.connections[0].local_auth = Auth::Psk;
-    let mut lab = Lab::with(by_key);
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    for gateway in [corp.policy(|_| {}), corp.policy(|connection| connection.local_auth = Auth::Psk), by_key]
+    {
+        let mut lab = Lab::with(gateway);
+        let client = try_log_in(&mut lab, &corp, ANNA, PASSWORD);
+        assert_eq!(client.ended(), AUTH_FAILED);
+    }
 
     let mut lab = Lab::with(policy(&corp));
     let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
-    let (mut client, first) = start(&mut lab, client_config("anna"), certificates);
-    lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    let client = try_connect(&mut lab, client_config("anna"), certificates);
+    assert_eq!(client.ended(), AUTH_FAILED);
 }
 
 /// The client notifies the gateway once and does not use its password.
@@ -122,8 +129,7 @@ fn wrong_method_is_refused() {
 fn client_rejects_untrusted_gateway() {
     let (corp, other) = (Corp::new(Key::P256), Corp::new(Key::P256));
     let mut lab = Lab::with(policy(&other));
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    lab.settle(&mut client, first);
+    let client = try_log_in(&mut lab, &corp, ANNA, PASSWORD);
     assert_eq!(client.ended(), Some(EndReason::NotAuthentic), "{:?}", lab.drops);
     assert!(lab.records.is_empty());
 }
@@ -132,16 +138,15 @@ fn client_rejects_untrusted_gateway() {
 #[test]
 fn every_retransmission_gets_identical_reply() {
     let corp = Corp::new(Key::P256);
-    let mut lab = Lab::with(policy(&corp));
-    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    let (mut lab, mut client, mut request) = logging_in(&corp);
     let mut before: Option<Vec<Datagram>> = None;
     for step in 1..=REQUESTS {
-        let reply = send(&mut lab, &request);
+        let reply = lab.deliver_all(&request);
         assert!(!reply.is_empty(), "request {step}: {:?}", lab.drops);
-        assert_eq!(send(&mut lab, &request), reply, "request {step}");
+        assert_eq!(lab.deliver_all(&request), reply, "request {step}");
         if let Some(before) = before.filter(|_| step > 2) {
             assert!(
-                send(&mut lab, &before).is_empty(),
+                lab.deliver_all(&before).is_empty(),
                 "the request before request {step} is outside the window"
             );
         }
@@ -157,8 +162,7 @@ fn login_survives_takeover_at_every_step() {
     for (last, delivered, reversed) in
         (1..REQUESTS).flat_map(|last| [(last, true, true), (last, false, false)])
     {
-        let mut lab = Lab::with(policy(&corp));
-        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        let (mut lab, mut client, mut request) = logging_in(&corp);
         let mut mirrored = mirror_steps(&mut lab, &mut client, &mut request, last, delivered);
         if reversed {
             mirrored.reverse();
@@ -172,8 +176,7 @@ fn login_survives_takeover_at_every_step() {
 fn login_survives_step_unknown_to_standby() {
     let corp = Corp::new(Key::P256);
     for last in 2..=REQUESTS {
-        let mut lab = Lab::with(policy(&corp));
-        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+        let (mut lab, mut client, mut request) = logging_in(&corp);
         let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last - 1, true);
         lose_step(&mut lab, &request);
         finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
@@ -191,14 +194,14 @@ pub fn mirror_steps(
 ) -> Vec<Secret> {
     let mut mirrored = Vec::new();
     for step in 1..=steps {
-        let reply = send(lab, request);
-        mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+        let reply = lab.deliver_all(request);
+        mirrored.extend(lab.export_changed());
         if step < steps || delivered {
             *request = lab.client_handle(client, &reply);
             continue;
         }
         take_over(lab, &mirrored);
-        assert_eq!(send(lab, request), reply, "request {step} again, to the next owner");
+        assert_eq!(lab.deliver_all(request), reply, "request {step} again, to the next owner");
     }
     mirrored
 }
@@ -207,7 +210,7 @@ pub fn mirror_steps(
 pub fn lose_step(lab: &mut Lab, request: &[Datagram]) {
     let sent = lab.sent.len();
     lab.hold = true;
-    send(lab, request);
+    lab.deliver_all(request);
     lab.hold = false;
     // Replies before the end of IKE_AUTH may differ between owners (I3).
     lab.sent.truncate(sent);
@@ -241,8 +244,8 @@ pub fn settle_with_takeovers(lab: &mut Lab, client: &mut Client, mut request: Ve
     let (mut mirrored, mut most) = (Vec::new(), 0);
     while !request.is_empty() {
         most = most.max(request.len());
-        let reply = send(lab, &request);
-        mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+        let reply = lab.deliver_all(&request);
+        mirrored.extend(lab.export_changed());
         take_over(lab, &mirrored);
         request = lab.client_handle(client, &reply);
     }
@@ -250,7 +253,7 @@ pub fn settle_with_takeovers(lab: &mut Lab, client: &mut Client, mut request: Ve
 }
 
 /// Sends a crafted IKE_AUTH request under the client's keys, and returns the response.
-fn forge(lab: &mut Lab, client: &Client, message_id: usize, payloads: Payloads) -> Payloads {
+pub fn forge(lab: &mut Lab, client: &Client, message_id: usize, payloads: Payloads) -> Payloads {
     crafted::request(lab, client, ExchangeType::IKE_AUTH, MessageId(message_id as u32), payloads)
 }
 
@@ -279,12 +282,8 @@ fn skipped_or_unexpected_step_fails_attempt() {
         ("AUTH with another key", 5, auth()),
         ("no AUTH", 5, Payloads::default()),
     ] {
-        let mut lab = Lab::with(policy(&corp));
-        let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        for _ in 0..message_id {
-            let reply = send(&mut lab, &request);
-            request = lab.client_handle(&mut client, &reply);
-        }
+        let (mut lab, mut client, mut request) = logging_in(&corp);
+        lab.steps(&mut client, &mut request, message_id);
         let response = forge(&mut lab, &client, message_id, payloads);
         assert!(response.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {response:?}");
         let in_eap = message_id < 5;
@@ -304,10 +303,7 @@ fn success_after_wrong_password_is_rejected() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(policy(&corp));
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, "battery staple");
-    for _ in 0..4 {
-        let reply = send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
-    }
+    lab.steps(&mut client, &mut request, 4);
     let success = Eap::new(EapCode::RESPONSE, 3, EapType::MSCHAPV2, &Response::Success.emit());
     let response = forge(&mut lab, &client, 4, Payloads::default().with(success));
     assert_eq!(response.eap().map(|eap| eap.code), Some(EapCode::FAILURE));
@@ -318,13 +314,9 @@ fn success_after_wrong_password_is_rejected() {
 #[test]
 fn removing_connection_during_eap_fails_attempt() {
     let corp = Corp::new(Key::P256);
-    let mut lab = Lab::with(policy(&corp));
-    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    for _ in 0..3 {
-        let reply = send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
-    }
+    let (mut lab, mut client, mut request) = logging_in(&corp);
+    lab.steps(&mut client, &mut request, 3);
     lab.gateway.connections.clear();
     lab.settle(&mut client, request);
-    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(client.ended(), AUTH_FAILED);
 }

@@ -1,25 +1,22 @@
 //! EAP-TLS: admission, information disclosed on refusal, and owner failure between any two handshake messages.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
-use crypto::certificate::{Certificate, Credential, RevocationList, Revocations, TrustStore};
 use crypto::mschapv2::PasswordHash;
 use crypto::tls::Version;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::Event;
 use ipsec::limits::{EAP_ROUNDS_MAX, EAP_TLS_LEN_MAX, EAP_TLS_PER_SEGMENT, HALF_OPEN_BEFORE_COOKIE};
 use ipsec::policy::{Auth, Gateway, IdKind, IdPattern, Identity, User};
 use ipsec::types::MessageId;
 use ipsec::wire::eap_tls::Fragment;
 use ipsec::wire::{Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
 
-use crate::ca::{Ca, Issued, Key};
-use crate::certificates::{Corp, credential, start, trusting};
+use crate::ca::Key;
+use crate::certificates::{Corp, revoke, start, trusting, trusting_with_crls};
 use crate::common::crafted;
-use crate::common::lab::{Lab, client_config};
-use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, lose_step, mirror_steps, send};
+use crate::common::lab::{AUTH_FAILED, Lab, client_config};
+use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, forge, lose_step, mirror_steps};
 
 const VERSIONS: [Version; 2] = [Version::Tls12, Version::Tls13];
 
@@ -59,8 +56,7 @@ fn tls_login_commits_only_after_last_request() {
             let (mut client, mut request) = log_in(&mut lab, corp.anna(annas), (ANNA, version, false));
             while !request.is_empty() {
                 assert!(lab.records.is_empty() && !client.is_up());
-                let reply = send(&mut lab, &request);
-                request = lab.client_handle(&mut client, &reply);
+                request = lab.step(&mut client, &request);
             }
             assert!(client.is_up(), "{version:?}: {:?} {:?}", client.ended(), lab.events);
             lab.assert_in_sync(&client);
@@ -98,7 +94,7 @@ fn handshake_survives_move_after_every_message() {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::Rsa), (ANNA, version, false));
         while !request.is_empty() {
-            let reply = send(&mut lab, &request);
+            let reply = lab.deliver_all(&request);
             lab.take_over_with(|engine, ctx| Some(engine.export(ctx)));
             request = lab.client_handle(&mut client, &reply);
         }
@@ -131,94 +127,28 @@ fn handshake_survives_step_unknown_to_standby() {
 #[test]
 fn refusal_does_not_reveal_reason() {
     let corp = Corp::new(Key::Ed25519);
-    let untrusted = Ca::root("Other");
-    let expired = |params: &mut rcgen::CertificateParams| params.not_after = rcgen::date_time_ymd(2023, 1, 1);
-    let mail = |params: &mut rcgen::CertificateParams| {
-        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
-    };
-    let numbered = |params: &mut rcgen::CertificateParams| params.serial_number = Some(7u64.into());
-    let (root, anna) = (&corp.root, &[ANNA][..]);
-    let other = credential(&root.issue("anna", anna, Key::P256));
-    let mismatched = |issued: &Issued| Credential {
-        ca_key_hashes: Vec::new(),
-        chain: other.chain.clone(),
-        key: crypto::signature::SigningKey::from_pem(issued.key.as_bytes()).unwrap(),
-    };
-    let mismatched = mismatched(&root.issue("anna", anna, Key::P256));
-    let with = |issued: &Issued| corp.client(issued);
+    let (root, eva) = (&corp.root, "eva@elsewhere.org");
+    let common = corp.unacceptable().map(|(certificates, reason)| (certificates, ANNA, reason));
     let mut observed = Vec::new();
-    for (what, certificates, name, reason) in [
-        (
-            "untrusted CA",
-            with(&untrusted.issue("anna", anna, Key::P256)),
-            ANNA,
-            "a certificate from an untrusted CA",
-        ),
-        (
-            "expired",
-            with(&root.issue_with("anna", anna, Key::P256, expired)),
-            ANNA,
-            "a certificate that has expired or is not yet valid",
-        ),
-        (
-            "email usage only",
-            with(&root.issue_with("anna", anna, Key::P256, mail)),
-            ANNA,
-            "a certificate for another purpose",
-        ),
-        ("revoked", with(&root.issue_with("anna", anna, Key::P256, numbered)), ANNA, "a revoked certificate"),
-        (
-            "another identity",
-            with(&root.issue("bob", &["bob@example.org"], Key::P256)),
-            ANNA,
-            "the certificate does not match the identity",
-        ),
-        (
-            "no matching connection",
-            with(&root.issue("eva", &["eva@elsewhere.org"], Key::P256)),
-            "eva@elsewhere.org",
-            "no connection for this user",
-        ),
-        (
-            "wrong private key",
-            Certificates { own: Some(Arc::new(mismatched)), ..corp.anna(Key::P256) },
-            ANNA,
-            "an invalid signature in the TLS handshake",
-        ),
-        (
-            "none",
-            Certificates { own: None, ..corp.anna(Key::P256) },
-            ANNA,
-            "no certificate in the TLS handshake",
-        ),
-    ] {
+    for (certificates, name, reason) in common.into_iter().chain([
+        (corp.client(&root.issue_numbered("anna", &[ANNA], 7)), ANNA, "a revoked certificate"),
+        (corp.client(&root.issue("eva", &[eva], Key::P256)), eva, "no connection for this user"),
+        (corp.anna_with_wrong_key(), ANNA, "an invalid signature in the TLS handshake"),
+        (Certificates { own: None, ..corp.anna(Key::P256) }, ANNA, "no certificate in the TLS handshake"),
+    ]) {
         for version in VERSIONS {
             let mut lab = Lab::with(policy(&corp));
-            lab.gateway.connections[0].remote_auth = Auth::Tls(Arc::new(trust_store_with_crl(root)));
+            lab.gateway.connections[0].remote_auth = Auth::Tls(trusting_with_crls(root, &lab.gateway));
+            revoke(&lab, root, &[7], 0);
             let (mut client, first) = log_in(&mut lab, certificates.clone(), (name, version, false));
             lab.settle(&mut client, first);
-            assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
-            assert!(lab.records.is_empty(), "{what}");
-            let refused = lab.events.iter().filter_map(|event| match event {
-                Event::Refused { reason, .. } => Some(*reason),
-                _ => None,
-            });
-            assert_eq!(refused.collect::<Vec<_>>(), [reason], "{what} {version:?}");
+            assert_eq!(client.ended(), AUTH_FAILED, "{reason}");
+            assert!(lab.records.is_empty(), "{reason}");
+            assert_eq!(lab.refusals(), [reason], "{reason} {version:?}");
             observed.push(lab.sent.last().unwrap().octets.len());
         }
     }
     assert!(observed.iter().all(|length| *length == observed[0]), "{observed:?}");
-}
-
-/// Returns a trust store with the root and a CRL that revokes serial number 7.
-fn trust_store_with_crl(root: &Ca) -> TrustStore {
-    let own = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
-    let list = root.revoke(&[7], (1_700_000_000, 1_800_000_000));
-    let revocations = Revocations::default();
-    revocations.put(Arc::new(RevocationList::parse_all(&list, &own).unwrap().remove(0)));
-    let mut authorities = TrustStore::with_revocations(revocations);
-    authorities.add(root.certificate.as_bytes()).unwrap();
-    authorities
 }
 
 /// The identity may come from EAP or IDi, in any form that clients use.
@@ -275,9 +205,8 @@ fn eap_only_requires_both_sides() {
             let mut lab = Lab::with(gateway.clone());
             let (mut client, first) =
                 log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, client_eap_only));
-            let reply = send(&mut lab, &first);
-            let request = lab.client_handle(&mut client, &reply);
-            let reply = send(&mut lab, &request);
+            let request = lab.step(&mut client, &first);
+            let reply = lab.deliver_all(&request);
             let observed = crafted::open(&client, &reply[0]);
             assert_eq!(
                 (observed.auth().is_some(), observed.certs().count() > 0),
@@ -320,16 +249,9 @@ fn nak_falls_back_to_password() {
             gateway.users = vec![User { name: "anna".into(), ids, password: PasswordHash::of(PASSWORD) }];
         }
         let mut lab = Lab::with(gateway);
-        let (mut client, request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls12, false));
-        run_until_tls_start(&mut lab, &mut client, request);
+        let client = run_until_tls_start(&mut lab, corp.anna(Key::P256));
         let nak = Eap::new(EapCode::RESPONSE, 2, EapType::NAK, &[EapType::MSCHAPV2.0]);
-        let observed = crafted::request(
-            &mut lab,
-            &client,
-            ExchangeType::IKE_AUTH,
-            MessageId(3),
-            Payloads::default().with(nak),
-        );
+        let observed = forge(&mut lab, &client, 3, Payloads::default().with(nak));
         let requested = observed.eap().and_then(Eap::method).map(|(method, _)| method);
         assert_eq!(requested, with_passwords.then_some(EapType::MSCHAPV2), "{observed:?}");
         assert_eq!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), !with_passwords);
@@ -337,12 +259,10 @@ fn nak_falls_back_to_password() {
 }
 
 /// Runs IKE_SA_INIT (with a cookie under load), the first IKE_AUTH and the identity exchange, up to EAP-TLS Start.
-fn run_until_tls_start(lab: &mut Lab, client: &mut Client, mut request: Vec<Datagram>) {
-    let waiting = lab.endpoint.as_ref().unwrap().half_open();
-    for _ in 0..3 + usize::from(waiting >= HALF_OPEN_BEFORE_COOKIE) {
-        let reply = send(lab, &request);
-        request = lab.client_handle(client, &reply);
-    }
+fn run_until_tls_start(lab: &mut Lab, certificates: Certificates) -> Client {
+    let (mut client, mut request) = log_in(lab, certificates, (ANNA, Version::Tls12, false));
+    lab.steps(&mut client, &mut request, 3 + usize::from(lab.half_open() >= HALF_OPEN_BEFORE_COOKIE));
+    client
 }
 
 fn send_fragment(lab: &mut Lab, client: &Client, message_id: u32, fragment: &Fragment) -> Payloads {
@@ -369,14 +289,11 @@ fn invalid_tls_ends_attempt() {
         ),
     ] {
         let mut lab = Lab::with(policy(&corp));
-        let (mut client, request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls12, false));
-        run_until_tls_start(&mut lab, &mut client, request);
+        let client = run_until_tls_start(&mut lab, corp.anna(Key::P256));
         let observed = send_fragment(&mut lab, &client, 3, &fragment);
         assert!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {observed:?}");
         assert_eq!(observed.eap().map(|eap| eap.code), Some(EapCode::FAILURE), "{what}");
-        let observed =
-            |event: &Event| matches!(event, Event::Refused { reason: observed, .. } if *observed == reason);
-        assert!(lab.events.iter().any(observed), "{what}: {:?}", lab.events);
+        assert!(lab.refusals().contains(&reason), "{what}: {:?}", lab.events);
     }
 }
 
@@ -393,22 +310,20 @@ fn endless_fragments_are_bounded() {
     let fragments = EAP_TLS_LEN_MAX / PIECE_LEN;
     for peer in 0..PEERS {
         lab.outside = Some(Ipv4Addr::new(203, 0, 113, peer as u8).into());
-        let (mut client, request) = log_in(&mut lab, anna.clone(), (ANNA, Version::Tls12, false));
-        run_until_tls_start(&mut lab, &mut client, request);
+        let client = run_until_tls_start(&mut lab, anna.clone());
         for at in 0..fragments + usize::from(peer == 0) {
             let observed = send_fragment(&mut lab, &client, 3 + at as u32, &fragment);
             assert_eq!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), at == fragments, "piece {at}");
         }
         lab.now += 1;
     }
-    let waiting = lab.endpoint.as_ref().unwrap().half_open();
+    let waiting = lab.half_open();
     assert!(
         waiting * fragments * PIECE_LEN <= EAP_TLS_PER_SEGMENT + 2 * EAP_TLS_LEN_MAX,
         "{waiting} of {PEERS}"
     );
     // Small fragments hit the limit on rounds instead.
-    let (mut client, request) = log_in(&mut lab, anna.clone(), (ANNA, Version::Tls12, false));
-    run_until_tls_start(&mut lab, &mut client, request);
+    let client = run_until_tls_start(&mut lab, anna.clone());
     let small = Fragment { data: vec![22], ..fragment };
     let refused = |id: &u32| {
         send_fragment(&mut lab, &client, *id, &small).has_notify(NotifyType::AUTHENTICATION_FAILED)

@@ -17,7 +17,7 @@ use crate::ca::Key;
 use crate::certificates::{Corp, start};
 use crate::common::crafted;
 use crate::common::lab::{CLIENT, Lab, client_config};
-use crate::eap::{ANNA, send};
+use crate::eap::ANNA;
 use crate::eap_tls::policy;
 use crate::radius_server::{ACCEPT, CHALLENGE, EAP_MESSAGE, REJECT, reply, value};
 
@@ -79,10 +79,10 @@ fn run(corp: &Corp, version: Version) -> String {
     let (mut client, first) = start(&mut lab, config, corp.anna(Key::P256));
     client.log_in_with_tls(ANNA, version, false);
     let request = first[0].octets.clone();
-    let answer = send(&mut lab, &first);
+    let answer = lab.deliver_all(&first);
     let nonce_r = Message::parse(&answer[0].octets).unwrap().payloads.nonce().unwrap().0.clone();
     let auth = lab.client_handle(&mut client, &answer);
-    let response = send(&mut lab, &auth);
+    let response = lab.deliver_all(&auth);
     assert!(crafted::open(&client, &response[0]).auth().is_some(), "the gateway authenticates first");
 
     let mut message_id = 2;

@@ -2,7 +2,6 @@
 
 use crypto::kex::Group;
 use ipsec::client::{Config, EndReason};
-use ipsec::ike::SaCommand;
 use ipsec::policy::suites::{legacy_esp, legacy_ike, modern_esp, modern_ike};
 use ipsec::policy::{Gateway, IkeProposal};
 use ipsec::wire::NotifyType;
@@ -30,8 +29,7 @@ fn legacy_suites_are_refused_unless_configured() {
     gateway.connections[0].ike = modern_ike();
     gateway.connections[0].children[0].esp = modern_esp();
     let mut lab = Lab::with(gateway);
-    let (mut client, first) = lab.client(old_client());
-    lab.settle(&mut client, first);
+    let client = lab.attempt(old_client());
     assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
 
     let config = Config { esp: legacy_esp(), ike: modern_ike()[..1].to_vec(), ..client_config("anna") };
@@ -45,12 +43,8 @@ fn legacy_client_connects_and_rekeys_if_configured() {
     let mut lab = Lab::with(permissive());
     let mut client = lab.connect(old_client());
     for _ in 0..2 {
-        let record = lab.only();
-        for command in
-            [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
-        {
-            let request = lab.command(command);
-            lab.continue_with(&mut client, &request);
+        for command in [lab.child_rekey(), lab.ike_rekey()] {
+            lab.run_ours(&mut client, command);
             lab.assert_in_sync(&client);
         }
     }
@@ -75,11 +69,8 @@ fn modern_suites_are_preferred_to_legacy() {
         let record = lab.only();
         assert_eq!((record.suite.group, record.suite.prf), (better[0].group, better[0].prf));
         assert_eq!(record.children[0].suite.protection, modern_esp()[0].protection);
-        for command in
-            [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
-        {
-            let request = lab.command(command);
-            lab.continue_with(&mut client, &request);
+        for command in [lab.child_rekey(), lab.ike_rekey()] {
+            lab.run_ours(&mut client, command);
         }
     }
 }

@@ -9,14 +9,11 @@ use ipsec::policy::Selector;
 use ipsec::wire::NotifyType;
 
 use crate::common::crafted;
-use crate::common::lab::{GATEWAY, Lab, client_config, connected, net, policy};
+use crate::common::lab::{GATEWAY, Lab, client_config, connected, net, policy, selectors};
 
 #[test]
 fn routability_check_carries_nat_detection() {
-    let mut lab = Lab::new();
-    let (mut client, first) = lab.client(client_config("anna"));
-    client.announce_mobike();
-    lab.settle(&mut client, first);
+    let (mut lab, mut client) = crate::mobike::mobile();
     let moved: SocketAddr = "203.0.113.9:4500".parse().unwrap();
     let update = lab.client_command(&mut client, ClientCommand::Move(moved));
     lab.deliver(&update[0]);
@@ -38,15 +35,12 @@ fn unspecified_host_selector_means_the_lease() {
     let mut gateway = policy();
     gateway.connections[0].children[0].local_ts.push(Selector::network(net("2001:db8:10::/48")));
     let mut lab = Lab::with(gateway);
-    let selectors = |texts: [&str; 2]| texts.map(|text| Selector::network(net(text))).to_vec();
-    let (mut client, first) = lab.client(client::Config {
+    let (_, auth) = lab.complete_init(client::Config {
         ask_ip6: true,
-        local_ts: selectors(["0.0.0.0/32", "::/128"]),
-        remote_ts: selectors(["0.0.0.0/0", "::/0"]),
+        local_ts: selectors(&["0.0.0.0/32", "::/128"]),
+        remote_ts: selectors(&["0.0.0.0/0", "::/0"]),
         ..client_config("anna")
     });
-    let response = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &response);
     lab.deliver(&auth[0]);
     let leases = ["10.99.0.1", "2001:db8:99::1"].map(|ip| Selector::host(ip.parse::<IpAddr>().unwrap()));
     assert_eq!(lab.only().children[0].remote_ts, leases);
@@ -67,7 +61,7 @@ fn unanswered_delete_of_rekeyed_sa_reports_no_down() {
             lab.deliver(&request[0]);
         }
         assert_eq!(lab.records.len(), 2);
-        (0..150).for_each(|_| drop(lab.sleep(1_000)));
+        lab.sleep_seconds(150);
         assert_eq!(lab.records.len(), 1, "the old IKE SA is removed");
         assert!(lab.only().spi != old && lab.only().children.len() == 1);
         assert!(!lab.events.iter().any(|event| matches!(event, Event::Down { .. })), "{:?}", lab.events);

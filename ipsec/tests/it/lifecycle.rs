@@ -30,12 +30,10 @@ fn peer_deletes_child_and_ike_sa() {
 fn gateway_deletes_child_and_ike_sa() {
     let (mut lab, mut client) = connected();
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
-    let sent = lab.command(SaCommand::TerminateChild(ike, child));
-    lab.continue_with(&mut client, &sent);
+    lab.run_ours(&mut client, SaCommand::TerminateChild(ike, child));
     assert!(lab.only().children.is_empty() && client.children().is_empty());
 
-    let sent = lab.command(SaCommand::Terminate(ike));
-    lab.continue_with(&mut client, &sent);
+    lab.run_ours(&mut client, SaCommand::Terminate(ike));
     assert!(lab.records.is_empty());
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
     assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::Terminated, .. })));
@@ -66,10 +64,7 @@ fn unanswered_liveness_check_removes_sa() {
     let sent = lab.sleep(2_000);
     assert_eq!(sent.len(), 1);
     assert!(lab.only().outstanding.is_some(), "committed before it is sent");
-    let mut copies = Vec::new();
-    for _ in 0..200 {
-        copies.extend(lab.sleep(1_000));
-    }
+    let copies = lab.sleep_seconds(200);
     assert!(copies.iter().all(|copy| copy.octets == sent[0].octets), "the same octets each time");
     assert_eq!(copies.len(), ipsec::limits::RETRANSMIT_TRIES as usize);
     assert!(lab.records.is_empty());
@@ -94,8 +89,7 @@ fn removed_connection_closes_its_sas() {
     let (mut lab, mut client) = connected();
     lab.gateway.connections.clear();
     lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
-    let sent = lab.sleep(0);
-    lab.continue_with(&mut client, &sent);
+    lab.pass(&mut client, 0);
     assert!(lab.records.is_empty());
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
 }
@@ -141,9 +135,7 @@ fn terminate_closes_sa_with_request_outstanding() {
     // The peer finally responds, and gets the Delete.
     lab.continue_with(&mut client, &sent);
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
-    for _ in 0..120 {
-        lab.sleep(1_000);
-    }
+    lab.sleep_seconds(120);
     assert!(lab.records.is_empty(), "{:?}", lab.records);
 }
 
@@ -154,12 +146,11 @@ fn command_is_retried_after_rejected_commit() {
     for command in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
         let record = lab.only();
         let child = record.children[0].spi_in;
-        assert!(lab.engine(|endpoint, ctx| endpoint.command(command(record.spi, child), ctx)));
+        lab.submit(command(record.spi, child));
         let decided = lab.engine(|endpoint, ctx| endpoint.timeout(ctx));
         assert!(matches!(decided, Some(Action::Commit(_))), "{decided:?}");
         lab.engine(|endpoint, ctx| endpoint.refused(record.spi, ctx));
-        let sent = lab.sleep(10_000);
-        lab.continue_with(&mut client, &sent);
+        lab.pass(&mut client, 10_000);
         assert!(lab.only().child(child).is_none(), "{:?} was lost", command(record.spi, child));
     }
 }

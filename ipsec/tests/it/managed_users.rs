@@ -4,19 +4,17 @@ use std::net::IpAddr;
 
 use crypto::mschapv2::PasswordHash;
 use ipsec::admission::{self, Deletion, Denial};
-use ipsec::client::{Client, ClientCommand, EndReason};
+use ipsec::client::ClientCommand;
 use ipsec::policy::{Auth, Identity, ManagedUser, Unique, UserName};
 use ipsec::record::{CloseReason, Phase};
 use ipsec::types::Millis;
-use ipsec::wire::NotifyType;
 
 use crate::ca::Key;
 use crate::certificates::Corp;
-use crate::common::lab::Lab;
-use crate::eap::{ANNA, PASSWORD, log_in, policy, send};
+use crate::common::lab::{AUTH_FAILED, Lab};
+use crate::eap::{ANNA, PASSWORD, log_in, policy, try_log_in};
 
 const OWN_PASSWORD: &str = "grüner Tee";
-const REFUSED: Option<EndReason> = Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED));
 
 /// Returns a gateway at which Anna is a managed user, and also has another password in `[secrets]`.
 fn lab_with(corp: &Corp, addresses: &[&str]) -> Lab {
@@ -35,18 +33,12 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn connect(lab: &mut Lab, corp: &Corp, name: &str, password: &str) -> Client {
-    let (mut client, first) = log_in(lab, corp, name, password);
-    lab.settle(&mut client, first);
-    client
-}
-
 #[test]
 fn managed_user_takes_precedence_over_secrets() {
     let corp = Corp::new(Key::P256);
     let mut lab = lab_with(&corp, &[]);
-    assert_eq!(connect(&mut lab, &corp, ANNA, PASSWORD).ended(), REFUSED);
-    assert!(connect(&mut lab, &corp, "CORP\\ANNA@example.org", OWN_PASSWORD).is_up());
+    assert_eq!(try_log_in(&mut lab, &corp, ANNA, PASSWORD).ended(), AUTH_FAILED);
+    assert!(try_log_in(&mut lab, &corp, "CORP\\ANNA@example.org", OWN_PASSWORD).is_up());
     assert_eq!(lab.only().peer_id, Identity::parse(ANNA));
     assert_eq!(lab.only().managed_user(), UserName::parse(ANNA).ok());
 }
@@ -61,14 +53,11 @@ fn removal_or_new_password_ends_a_login_in_progress() {
         for answered in 3..=5 {
             let mut lab = lab_with(&corp, &[]);
             let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
-            for _ in 0..answered {
-                let reply = send(&mut lab, &request);
-                request = lab.client_handle(&mut client, &reply);
-            }
+            lab.steps(&mut client, &mut request, answered);
             change(&mut lab.users);
             lab.take_over_with(|endpoint, ctx| Some(endpoint.export(ctx)));
             lab.settle(&mut client, request);
-            let expected = if case == 0 { (1, None) } else { (0, REFUSED) };
+            let expected = if case == 0 { (1, None) } else { (0, AUTH_FAILED) };
             assert_eq!((lab.records.len(), client.ended()), expected, "case {case} after {answered}");
         }
     }
@@ -78,7 +67,7 @@ fn removal_or_new_password_ends_a_login_in_progress() {
 fn admission_does_not_depend_on_secrets_even_after_a_rekey() {
     let corp = Corp::new(Key::P256);
     let mut lab = lab_with(&corp, &[]);
-    let mut client = connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+    let mut client = try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
     lab.run(&mut client, ClientCommand::RekeyIke);
     let (mut gateway, record) = (lab.gateway.clone(), lab.only());
     gateway.users.clear();
@@ -94,10 +83,10 @@ fn newest_login_takes_the_fixed_address() {
     for unique in [Unique::Never, Unique::Keep, Unique::Replace] {
         let mut lab = lab_with(&corp, &["10.99.0.200"]);
         lab.gateway.connections[0].unique = unique;
-        connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+        try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
         let first = lab.only();
         assert_eq!(first.inner_addresses[0], ip("10.99.0.200"));
-        let second = connect(&mut lab, &corp, ANNA, OWN_PASSWORD);
+        let second = try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
         assert_eq!(second.addresses()[0], ip("10.99.0.200"));
         assert_ne!(lab.only().spi, first.spi);
         let superseded = Phase::Closing { why: CloseReason::Superseded };
@@ -111,6 +100,6 @@ fn fixed_address_outside_the_pools_is_replaced_by_an_ordinary_lease() {
     let corp = Corp::new(Key::P256);
     for unusable in ["10.98.0.7", "10.99.0.255"] {
         let mut lab = lab_with(&corp, &[unusable]);
-        assert_eq!(connect(&mut lab, &corp, ANNA, OWN_PASSWORD).addresses()[0], ip("10.99.0.1"));
+        assert_eq!(try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD).addresses()[0], ip("10.99.0.1"));
     }
 }

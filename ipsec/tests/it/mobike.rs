@@ -26,7 +26,7 @@ fn at(address: &str) -> SocketAddr {
     address.parse().unwrap()
 }
 
-fn mobile() -> (Lab, Client) {
+pub fn mobile() -> (Lab, Client) {
     mobile_in(policy())
 }
 
@@ -48,8 +48,7 @@ fn reaching(client: &Client, mut sent: Vec<Datagram>) -> Vec<Datagram> {
 /// Exchanges messages until idle. Datagrams to a previous address of the client are lost.
 fn settle(lab: &mut Lab, client: &mut Client, mut to_gateway: Vec<Datagram>) {
     for _ in 0..32 {
-        let mut received: Vec<Datagram> =
-            to_gateway.iter().flat_map(|datagram| lab.deliver(datagram)).collect();
+        let mut received = lab.deliver_all(&to_gateway);
         received.extend(lab.sleep(0));
         received = reaching(client, received);
         if received.is_empty() {
@@ -82,6 +81,13 @@ fn assert_at(lab: &Lab, client: &Client, address: &str) {
     assert!(record.outstanding.is_none() && record.mobility.unwrap().unverified.is_none());
 }
 
+/// Moves the client, and asserts that the gateway follows.
+fn assert_moves(lab: &mut Lab, client: &mut Client, address: &str) {
+    let update = lab.client_command(client, ClientCommand::Move(at(address)));
+    settle(lab, client, update);
+    assert_at(lab, client, address);
+}
+
 //= test EX-5
 //= test IK-101
 //= test CL-2
@@ -99,8 +105,7 @@ fn mobike_and_additional_addresses_are_announced_on_request() {
             if announced {
                 client.announce_mobike();
             }
-            let reply = lab.deliver(&first[0]);
-            let auth = lab.client_handle(&mut client, &reply);
+            let auth = lab.step(&mut client, &first);
             assert_eq!(auth[0].peer.port(), 4500);
             let reply = lab.deliver(&auth[0]);
             let response = crafted::open(&client, &reply[0]);
@@ -126,9 +131,7 @@ fn mobike_works_with_certificate_and_password() {
     for (mut lab, mut client, first) in [(by_password, user, hello), (by_certificate, anna, first)] {
         client.announce_mobike();
         lab.settle(&mut client, first);
-        let update = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));
-        settle(&mut lab, &mut client, update);
-        assert_at(&lab, &client, SECOND_ADDRESS);
+        assert_moves(&mut lab, &mut client, SECOND_ADDRESS);
     }
 }
 
@@ -196,8 +199,7 @@ fn move_survives_loss_and_duplication() {
         };
         let mut to_gateway = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));
         for _ in 0..12 {
-            let mut received: Vec<Datagram> =
-                copies(to_gateway).iter().flat_map(|datagram| lab.deliver(datagram)).collect();
+            let mut received = lab.deliver_all(&copies(to_gateway));
             received.extend(lab.sleep(1_000));
             let received = copies(reaching(&client, received));
             to_gateway = lab.client_handle(&mut client, &received);
@@ -219,8 +221,7 @@ fn second_move_repeats_routability_check() {
     let first = lab.sleep(0);
     lab.client_handle(&mut client, &reply);
     let update = lab.client_command(&mut client, ClientCommand::Move(at(THIRD_ADDRESS)));
-    let reply = lab.deliver(&update[0]);
-    lab.client_handle(&mut client, &reply);
+    lab.step(&mut client, &update);
     let again = lab.sleep(0);
     assert_eq!(
         (&again[0].octets, again[0].local),
@@ -264,9 +265,7 @@ fn redirected_update_does_not_move_esp() {
     }
     // NAT detection in the reply shows the client that its address is wrong, so it repeats the update.
     settle(&mut lab, &mut client, update);
-    let update = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));
-    settle(&mut lab, &mut client, update);
-    assert_at(&lab, &client, SECOND_ADDRESS);
+    assert_moves(&mut lab, &mut client, SECOND_ADDRESS);
 }
 
 //= test IK-102
@@ -314,9 +313,7 @@ fn no_nats_allowed_reports_unexpected_nat() {
     let response = inform(&mut lab, &client, update().with(no_nats([198, 51, 100, 7])));
     assert!(response.error().is_none(), "{response:?}");
 
-    let (mut client, first) = lab.client(client_config("eva"));
-    let reply = lab.deliver(&first[0]);
-    lab.client_handle(&mut client, &reply);
+    let (client, _) = lab.complete_init(client_config("eva"));
     let hello = Payloads::default().with(no_nats([10, 0, 0, 7]));
     let response = crafted::request(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(1), hello);
     assert!(response.has_notify(NotifyType::UNEXPECTED_NAT_DETECTED));
@@ -407,14 +404,9 @@ fn move_during_gateway_rekey_completes() {
     for rekey_ike in [true, false] {
         let (mut lab, mut client) = mobile();
         let before = lab.only();
-        let lost = lab.command(if rekey_ike {
-            ike::SaCommand::RekeyIke(before.spi)
-        } else {
-            ike::SaCommand::RekeyChild(before.spi, before.children[0].spi_in)
-        });
+        let lost = lab.command(lab.rekey(rekey_ike));
         let update = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));
-        let reply = lab.deliver(&update[0]);
-        lab.client_handle(&mut client, &reply);
+        lab.step(&mut client, &update);
         let again = reaching(&client, lab.sleep(0));
         assert_eq!(again[0].octets, lost[0].octets, "retransmitted immediately to the new address");
         let answer = lab.client_handle(&mut client, &again);
@@ -480,9 +472,7 @@ fn move_survives_takeover_at_every_step() {
             assert!(lab.deliver(&answer[0]).is_empty(), "answered already");
         }
         assert_at(&lab, &client, SECOND_ADDRESS);
-        let update = lab.client_command(&mut client, ClientCommand::Move(at(THIRD_ADDRESS)));
-        settle(&mut lab, &mut client, update);
-        assert_at(&lab, &client, THIRD_ADDRESS);
+        assert_moves(&mut lab, &mut client, THIRD_ADDRESS);
     }
 }
 
@@ -492,14 +482,8 @@ fn move_survives_takeover_at_every_step() {
 fn mobike_peer_gets_longer_timeout() {
     let (mut lab, mut client) = mobile();
     lab.sleep(31_000);
-    for _ in 0..300 {
-        lab.sleep(1_000);
-    }
-    let update = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));
-    settle(&mut lab, &mut client, update);
-    assert_at(&lab, &client, SECOND_ADDRESS);
-    for _ in 0..600 {
-        lab.sleep(1_000);
-    }
+    lab.sleep_seconds(300);
+    assert_moves(&mut lab, &mut client, SECOND_ADDRESS);
+    lab.sleep_seconds(600);
     assert!(lab.records.is_empty());
 }

@@ -3,20 +3,17 @@
 use crypto::Secret;
 use crypto::kex::Group;
 use ipsec::client::{self, EndReason};
-use ipsec::policy::{AdditionalKe, Gateway, IdPattern, Ppk, SharedSecret, Start};
+use ipsec::policy::{AdditionalKe, Gateway, IdPattern, Ppk};
 use ipsec::wire::NotifyType;
 
-use crate::additional_ke::{log_in, with_additional};
+use crate::additional_ke::with_additional;
 use crate::ca::Key;
 use crate::certificates::{Corp, start};
-use crate::common::lab::{Lab, client_config, policy};
+use crate::common::lab::{AUTH_FAILED, Lab, client_config, policy, secret};
+use crate::eap::{ANNA, PASSWORD, log_in_with};
 use crate::start::Sites;
 
 const KEY: &[u8] = b"one that no quantum computer will guess";
-
-fn secret(id: &str, key: &[u8]) -> SharedSecret {
-    SharedSecret { name: id.into(), ids: vec![IdPattern(id.into())], psk: Secret::from_slice(key) }
-}
 
 fn with_ppk(mut gateway: Gateway, id: &str, required: bool) -> Gateway {
     gateway.ppks = vec![secret("quantum", KEY)];
@@ -34,7 +31,7 @@ fn client_ppk(id: &str, key: &[u8], required: bool) -> Option<client::Ppk> {
 //= test PP-3
 #[test]
 fn ppk_admission_follows_both_policies() {
-    let refused = Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED));
+    let refused = AUTH_FAILED;
     let (known, none) = (with_ppk(policy(), "*", false), policy());
     let required = with_ppk(policy(), "*", true);
     for (what, gateway, ppk, end) in [
@@ -66,8 +63,7 @@ fn ppk_admission_follows_both_policies() {
         ),
     ] {
         let mut lab = Lab::with(gateway.clone());
-        let (mut client, first) = lab.client(client::Config { ppk, ..client_config("anna") });
-        lab.settle(&mut client, first);
+        let mut client = lab.attempt(client::Config { ppk, ..client_config("anna") });
         assert_eq!(client.ended(), end, "{what}: {:?}", lab.events);
         if end.is_some() {
             assert!(lab.records.is_empty(), "{what}");
@@ -95,7 +91,7 @@ fn ppk_works_with_certificate_and_password() {
             let config =
                 client::Config { ike, ppk: client_ppk("quantum", key, true), ..client_config("anna") };
             let (mut client, first) = match by_password {
-                true => log_in(&mut lab, &corp, config),
+                true => log_in_with(&mut lab, &corp, config, (ANNA, PASSWORD)),
                 false => start(&mut lab, config, corp.anna(Key::P256)),
             };
             crate::eap::settle_with_takeovers(&mut lab, &mut client, first);
@@ -157,7 +153,7 @@ fn initiator_negotiates_ppk() {
         ),
     ];
     for (what, shape, failure) in cases {
-        let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        let mut sites = Sites::initiating(|lyon, paris| {
             (*lyon, *paris) =
                 (with_ppk(lyon.clone(), "quantum", true), with_ppk(paris.clone(), "quantum", true));
             shape(lyon, paris);

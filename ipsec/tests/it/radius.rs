@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crypto::Secret;
-use ipsec::client::{Client, ClientCommand, EndReason};
+use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
 use ipsec::limits::{HALF_OPEN_MS, HALF_OPEN_MS_MAX, RADIUS_TIMEOUT_MS_MAX};
@@ -12,13 +12,15 @@ use ipsec::policy::{Auth, Gateway, Identity, Radius};
 use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
 use ipsec::record::{CloseReason, Phase};
 use ipsec::types::Millis;
-use ipsec::wire::{Eap, EapCode, EapType, NotifyType};
+use ipsec::wire::{Eap, EapCode, EapType};
 
 use crate::ca::Key;
 use crate::certificates::Corp;
-use crate::common::lab::{CLIENT, GATEWAY, Lab};
-use crate::eap::{ANNA, PASSWORD, log_in, send, take_over};
-use crate::radius_server::{self, Server, value};
+use crate::common::lab::{AUTH_FAILED, CLIENT, GATEWAY, Lab};
+use crate::eap::{ANNA, PASSWORD, log_in, take_over};
+use crate::radius_server::{
+    self, ACCEPT, CHALLENGE, EAP_MESSAGE, SIGNATURE, STATE, Server, USER_NAME, value,
+};
 
 /// IKE_SA_INIT and five IKE_AUTH requests: IDi, EAP identity, challenge response, success, AUTH.
 const REQUESTS: usize = 6;
@@ -49,7 +51,7 @@ fn world() -> (Lab, Corp, Server) {
 
 /// Sends a request to the gateway and lets the server answer the resulting queries.
 fn deliver(lab: &mut Lab, server: &mut Server, request: &[Datagram]) -> Vec<Datagram> {
-    let mut reply = send(lab, request);
+    let mut reply = lab.deliver_all(request);
     while let Some(query) = lab.radius_queries.pop() {
         reply.extend(lab.radius_response(query.ticket, server.answer(&query)));
     }
@@ -63,12 +65,10 @@ fn settle(lab: &mut Lab, server: &mut Server, client: &mut Client, mut request: 
     }
 }
 
-fn reasons(lab: &Lab) -> Vec<&'static str> {
-    let refused = lab.events.iter().filter_map(|event| match event {
-        Event::Refused { reason, .. } => Some(*reason),
-        _ => None,
-    });
-    refused.collect()
+fn try_log_in(lab: &mut Lab, corp: &Corp, server: &mut Server, name: &str, password: &str) -> Client {
+    let (mut client, first) = log_in(lab, corp, name, password);
+    settle(lab, server, &mut client, first);
+    client
 }
 
 //= test RA-1
@@ -97,13 +97,9 @@ fn access_accept_admits_user_with_granted_attributes() {
 
     assert_eq!(server.requests.len(), 3);
     for packet in &server.requests {
-        assert_eq!(
-            packet[20],
-            radius_server::SIGNATURE,
-            "Message-Authenticator precedes all peer-controlled data"
-        );
+        assert_eq!(packet[20], SIGNATURE, "Message-Authenticator precedes all peer-controlled data");
         for (kind, expected) in [
-            (radius_server::USER_NAME, "CORP\\Anna@example.org".as_bytes()),
+            (USER_NAME, "CORP\\Anna@example.org".as_bytes()),
             (4, &[192, 0, 2, 1]),
             (30, GATEWAY.as_bytes()),
             (31, CLIENT.as_bytes()),
@@ -124,20 +120,15 @@ fn access_accept_admits_user_with_granted_attributes() {
 #[test]
 fn access_accept_user_name_overrides_identity() {
     for (grants, reason, connected) in [
-        (vec![(radius_server::USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
-        (
-            vec![(radius_server::USER_NAME, b"eva@elsewhere.org".to_vec())],
-            Some("no connection for this user"),
-            "",
-        ),
+        (vec![(USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
+        (vec![(USER_NAME, b"eva@elsewhere.org".to_vec())], Some("no connection for this user"), ""),
         // An address outside the pool is ignored.
         (vec![(8, vec![10, 99, 9, 9])], None, ANNA),
     ] {
         let (mut lab, corp, mut server) = world();
         server.grants = grants;
-        let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        settle(&mut lab, &mut server, &mut client, first);
-        assert_eq!(reasons(&lab), reason.into_iter().collect::<Vec<_>>());
+        let client = try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
+        assert_eq!(lab.refusals(), reason.into_iter().collect::<Vec<_>>());
         assert_eq!(client.is_up(), reason.is_none());
         if client.is_up() {
             assert_eq!(lab.only().peer_id, Identity::parse(connected));
@@ -151,8 +142,7 @@ fn log_in_restricted(grants: radius_server::Attributes, restrictions: Restrictio
     let (mut lab, corp, mut server) = world();
     lab.gateway.radius = vec![Arc::new(Radius { restrictions, ..(*radius()).clone() })];
     server.grants = grants;
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    settle(&mut lab, &mut server, &mut client, first);
+    let client = try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
     let mut reported = Vec::new();
     for event in &lab.events {
         if let Event::Unenforced { attributes, admitted, .. } = event {
@@ -161,8 +151,8 @@ fn log_in_restricted(grants: radius_server::Attributes, restrictions: Restrictio
         }
     }
     if !client.is_up() {
-        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
-        assert_eq!(reasons(&lab), [reported[0].rejection()]);
+        assert_eq!(client.ended(), AUTH_FAILED);
+        assert_eq!(lab.refusals(), [reported[0].rejection()]);
         assert!(lab.records.is_empty());
     }
     (client.is_up(), reported.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
@@ -225,8 +215,7 @@ fn restrictions_can_be_ignored_by_name_or_only_warned_about() {
 fn session_timeout_closes_sa() {
     let (mut lab, corp, mut server) = world();
     server.grants = vec![(27, vec![0, 0, 0, 100])];
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    settle(&mut lab, &mut server, &mut client, first);
+    let mut client = try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(Millis(1_700_000_101_000)));
     lab.gateway.connections[0].dpd_ms = 0;
     assert!(lab.sleep(99_000).is_empty());
@@ -243,8 +232,7 @@ fn session_timeout_closes_sa() {
 fn server_can_change_session_timeout() {
     let (mut lab, corp, mut server) = world();
     server.grants = vec![(27, vec![0, 0, 0, 100])];
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    settle(&mut lab, &mut server, &mut client, first);
+    try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
     lab.gateway.connections[0].dpd_ms = 0;
     let (spi, until) = (lab.only().spi, Millis(1_700_000_301_000));
     assert!(
@@ -290,7 +278,7 @@ fn disconnect_request_must_be_authentic() {
     let refused = demand.respond(Err(Cause::SessionNotFound)).unwrap();
     assert_eq!(refused, radius_server::reply(&good, 42, &[state, cause], secret));
 
-    let bad_signature = [(radius_server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
+    let bad_signature = [(SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
     for (what, datagram, stray) in [
         ("invalid signature", radius_server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
         ("an answer", radius_server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
@@ -330,21 +318,21 @@ fn radius_failures_refuse_user_and_report_reason() {
         let (mut lab, corp, _) = world();
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         let query = loop {
-            let reply = send(&mut lab, &request);
+            let reply = lab.deliver_all(&request);
             if let Some(query) = lab.radius_queries.pop() {
                 break query;
             }
             request = lab.client_handle(&mut client, &reply);
         };
         assert!(
-            send(&mut lab, &request).is_empty() && lab.radius_queries.is_empty(),
+            lab.deliver_all(&request).is_empty() && lab.radius_queries.is_empty(),
             "a retransmission causes no second query"
         );
         assert_eq!(lab.drops, [DropReason::Busy]);
         let reply = lab.radius_response(query.ticket, result);
         lab.client_handle(&mut client, &reply);
-        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{reason}");
-        assert_eq!(reasons(&lab), [reason]);
+        assert_eq!(client.ended(), AUTH_FAILED, "{reason}");
+        assert_eq!(lab.refusals(), [reason]);
         assert!(
             lab.radius_response(query.ticket, response(AccessResponse::Reject)).is_empty(),
             "a second response is ignored"
@@ -352,10 +340,9 @@ fn radius_failures_refuse_user_and_report_reason() {
         assert!(lab.records.is_empty());
     }
     let (mut lab, corp, mut server) = world();
-    let (mut client, first) = log_in(&mut lab, &corp, ANNA, "battery staple");
-    settle(&mut lab, &mut server, &mut client, first);
-    assert_eq!(reasons(&lab), ["rejected by the RADIUS server"]);
-    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    let client = try_log_in(&mut lab, &corp, &mut server, ANNA, "battery staple");
+    assert_eq!(lab.refusals(), ["rejected by the RADIUS server"]);
+    assert_eq!(client.ended(), AUTH_FAILED);
 }
 
 /// Authentication fails if the server supplies no key, or one that the client does not share.
@@ -369,7 +356,7 @@ fn missing_or_wrong_session_key_is_refused() {
         let (mut lab, corp, mut server) = world();
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         while !request.is_empty() {
-            let mut reply = send(&mut lab, &request);
+            let mut reply = lab.deliver_all(&request);
             while let Some(query) = lab.radius_queries.pop() {
                 let mut result = server.answer(&query);
                 if let Ok((_, AccessResponse::Accept(accept))) = &mut result {
@@ -379,7 +366,7 @@ fn missing_or_wrong_session_key_is_refused() {
             }
             request = lab.client_handle(&mut client, &reply);
         }
-        assert_eq!(reasons(&lab), [reason]);
+        assert_eq!(lab.refusals(), [reason]);
         assert!(lab.records.is_empty() && !client.is_up());
     }
 }
@@ -389,11 +376,8 @@ fn missing_or_wrong_session_key_is_refused() {
 fn query_overload_costs_one_retransmission() {
     let (mut lab, corp, mut server) = world();
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    for _ in 0..2 {
-        let reply = send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
-    }
-    assert!(send(&mut lab, &request).is_empty());
+    lab.steps(&mut client, &mut request, 2);
+    assert!(lab.deliver_all(&request).is_empty());
     let query = lab.radius_queries.pop().unwrap();
     assert!(lab.radius_response(query.ticket, Err(RadiusQueryError::Overload)).is_empty());
     settle(&mut lab, &mut server, &mut client, request);
@@ -412,15 +396,11 @@ fn until_password() -> (Lab, Server, Client, Vec<Datagram>) {
     (lab, server, client, request)
 }
 
-fn half_open(lab: &mut Lab) -> usize {
-    lab.engine(|engine, _| engine.half_open())
-}
-
 #[test]
 fn login_waits_for_second_factor() {
     let (mut lab, mut server, mut client, request) = until_password();
     for _ in 0..11 {
-        assert!(send(&mut lab, &request).is_empty() && lab.sleep(10_000).is_empty());
+        assert!(lab.deliver_all(&request).is_empty() && lab.sleep(10_000).is_empty());
     }
     assert_eq!(lab.radius_queries.len(), 1, "retransmissions cause no further query");
     let query = lab.radius_queries.remove(0);
@@ -434,10 +414,9 @@ fn login_waits_for_second_factor() {
 #[test]
 fn standby_keeps_login_that_waits_for_second_factor() {
     let (mut lab, mut server, mut client, request) = until_password();
-    let mut mirrored: Vec<Secret> =
-        lab.engine(|engine, ctx| engine.export_changed(ctx)).into_iter().collect();
-    send(&mut lab, &request);
-    mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+    let mut mirrored: Vec<Secret> = lab.export_changed().into_iter().collect();
+    lab.deliver_all(&request);
+    mirrored.extend(lab.export_changed());
     lab.radius_queries.clear();
     lab.sleep(70_000);
     lab.take_over();
@@ -453,19 +432,19 @@ fn standby_keeps_login_that_waits_for_second_factor() {
 fn only_a_slow_server_extends_a_half_open_sa() {
     let (mut lab, ..) = until_password();
     lab.sleep(HALF_OPEN_MS);
-    assert_eq!(half_open(&mut lab), 0, "prompt responses leave no extra time");
+    assert_eq!(lab.half_open(), 0, "prompt responses leave no extra time");
 
     let (mut lab, mut server, mut client, request) = until_password();
-    send(&mut lab, &request);
+    lab.deliver_all(&request);
     lab.sleep(RADIUS_TIMEOUT_MS_MAX);
     let query = lab.radius_queries.remove(0);
     let reply = lab.radius_response(query.ticket, server.answer(&query));
     let request = lab.client_handle(&mut client, &reply);
-    send(&mut lab, &request);
+    lab.deliver_all(&request);
     lab.sleep(HALF_OPEN_MS_MAX - RADIUS_TIMEOUT_MS_MAX - 1);
-    assert_eq!(half_open(&mut lab), 1);
+    assert_eq!(lab.half_open(), 1);
     lab.sleep(1);
-    assert_eq!(half_open(&mut lab), 0, "all queries together are limited");
+    assert_eq!(lab.half_open(), 0, "all queries together are limited");
 }
 
 /// The standby has the server's State attribute. An unanswered query is repeated.
@@ -477,19 +456,19 @@ fn login_survives_takeover_at_every_step() {
         let mut mirrored = Vec::new();
         for _ in 1..=last {
             let reply = deliver(&mut lab, &mut server, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+            mirrored.extend(lab.export_changed());
             request = lab.client_handle(&mut client, &reply);
         }
         let sent = lab.sent.len();
         if query_pending && last + 1 < REQUESTS {
-            send(&mut lab, &request);
+            lab.deliver_all(&request);
             lab.radius_queries.clear();
             // Replies before the end of IKE_AUTH may differ between owners (I3).
             lab.sent.truncate(sent);
         }
         take_over(&mut lab, &mirrored);
         settle(&mut lab, &mut server, &mut client, request);
-        assert!(client.is_up(), "after {last}: {:?} {:?} {:?}", client.ended(), lab.drops, reasons(&lab));
+        assert!(client.is_up(), "after {last}: {:?} {:?} {:?}", client.ended(), lab.drops, lab.refusals());
         lab.assert_in_sync(&client);
     }
 }
@@ -504,9 +483,8 @@ fn local_and_radius_users_coexist() {
     lab.gateway.connections[0].remote_id = ipsec::policy::IdPattern(ANNA.into());
     lab.gateway.connections[1].name = "company".into();
     for (name, sent) in [(ANNA, 0), ("eva@example.org", 3)] {
-        let (mut client, first) = log_in(&mut lab, &corp, name, PASSWORD);
-        settle(&mut lab, &mut server, &mut client, first);
-        assert!(client.is_up(), "{name}: {:?} {:?}", client.ended(), reasons(&lab));
+        let client = try_log_in(&mut lab, &corp, &mut server, name, PASSWORD);
+        assert!(client.is_up(), "{name}: {:?} {:?}", client.ended(), lab.refusals());
         assert_eq!(server.requests.len(), sent, "{name}");
     }
 }
@@ -519,8 +497,7 @@ fn forged_or_unrelated_responses_are_dropped() {
     let (mut lab, corp, _) = world();
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     while lab.radius_queries.is_empty() {
-        let reply = send(&mut lab, &request);
-        request = lab.client_handle(&mut client, &reply);
+        request = lab.step(&mut client, &request);
     }
     let mut query = lab.radius_queries.pop().unwrap();
     let secret = radius().secret.clone();
@@ -529,10 +506,9 @@ fn forged_or_unrelated_responses_are_dropped() {
     query.access.eap.clear();
     long.emit(&mut query.access.eap);
     let sent = query.access.request(9, [3; 16], &secret).unwrap();
-    assert_eq!(value(sent.octets(), radius_server::EAP_MESSAGE), query.access.eap);
-    let attributes =
-        [(radius_server::STATE, vec![1; 16]), (radius_server::EAP_MESSAGE, query.access.eap.clone())];
-    let good = radius_server::reply(sent.octets(), radius_server::CHALLENGE, &attributes, &secret);
+    assert_eq!(value(sent.octets(), EAP_MESSAGE), query.access.eap);
+    let attributes = [(STATE, vec![1; 16]), (EAP_MESSAGE, query.access.eap.clone())];
+    let good = radius_server::reply(sent.octets(), CHALLENGE, &attributes, &secret);
     let challenge = AccessResponse::Challenge { eap: query.access.eap.clone(), state: Some(vec![1; 16]) };
     assert_eq!(AccessResponse::from(&sent.open(&good).unwrap()), challenge);
     let padded = [&good[..], &[0; 9]].concat();
@@ -545,21 +521,17 @@ fn forged_or_unrelated_responses_are_dropped() {
     let other = query.access.request(9, [4; 16], &secret).unwrap();
     let answer = |code, secret: &Secret| radius_server::reply(sent.octets(), code, &attributes, secret);
     for (what, datagram, stray) in [
-        (
-            "another secret",
-            answer(radius_server::ACCEPT, &Secret::from_slice(b"guessed")),
-            DiscardReason::Forged,
-        ),
+        ("another secret", answer(ACCEPT, &Secret::from_slice(b"guessed")), DiscardReason::Forged),
         (
             "no signature",
-            radius_server::bare(sent.octets(), radius_server::ACCEPT, &attributes, &secret),
+            radius_server::bare(sent.octets(), ACCEPT, &attributes, &secret),
             DiscardReason::Unsigned,
         ),
         ("an accounting response", answer(5, &secret), DiscardReason::Unsolicited),
         ("our own request", sent.octets().to_vec(), DiscardReason::Unsolicited),
         (
             "to an earlier request",
-            radius_server::reply(other.octets(), radius_server::ACCEPT, &[], &secret),
+            radius_server::reply(other.octets(), ACCEPT, &[], &secret),
             DiscardReason::Forged,
         ),
         ("nothing", Vec::new(), DiscardReason::Malformed),

@@ -3,15 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crypto::Secret;
-use crypto::cipher::{Cipher, SealKey};
+use crypto::cipher::Cipher;
 use ipsec::client::{self, Client, ClientCommand, PayloadSlot};
-use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, SaCommand, StartTrigger};
 use ipsec::policy::{Dialect, EspProposal, Start, Unique};
 use ipsec::record::{CloseReason, Side};
 use ipsec::wire::{
-    Config, ConfigAttribute, ConfigType, ExchangeType, Header, Message, Notify, NotifyType, PayloadType,
-    Payloads,
+    Config, ConfigAttribute, ConfigType, ExchangeType, Notify, NotifyType, PayloadType, Payloads,
 };
 
 use crate::children::{names, three_children};
@@ -67,14 +65,8 @@ fn reauthentication_without_child_leaves_the_old_tunnel() {
     lab.gateway.connections[0].unique = Unique::Keep;
     let before = lab.only();
     let esp = vec![EspProposal::new(aead(Cipher::ChaCha20Poly1305), None, Some(false))];
-    let (mut new, first) = lab.client(client::Config { esp, ..requesting("anna", 4500, &old) });
-    lab.settle(&mut new, first);
+    lab.attempt(client::Config { esp, ..requesting("anna", 4500, &old) });
     assert_eq!(lab.records[&before.spi], before);
-}
-
-fn downs(lab: &Lab) -> Vec<CloseReason> {
-    let why = |event: &Event| if let Event::Down { why, .. } = event { Some(*why) } else { None };
-    lab.events.iter().filter_map(why).collect()
 }
 
 #[test]
@@ -96,8 +88,8 @@ fn responder_enforces_lifetime_across_rekeys_and_takeovers() {
         let delete = lab.sleep(1);
         assert!(lab.records.values().all(|record| record.children.is_empty()), "traffic stops on time");
         lab.continue_with(&mut client, &delete);
-        (0..100).for_each(|_| drop(lab.sleep(1_000)));
-        assert_eq!((lab.records.len(), downs(&lab)), (0, vec![CloseReason::AuthExpired]));
+        lab.sleep_seconds(100);
+        assert_eq!((lab.records.len(), lab.downs()), (0, vec![CloseReason::AuthExpired]));
     }
 }
 
@@ -123,8 +115,7 @@ fn initiator_reauthenticates_before_the_shorter_lifetime_ends() {
         for unique in [Unique::Keep, Unique::Replace] {
             let mut sites = sites_with(Dialect::V2, lifetimes, unique);
             sites.pass_in_steps(40_000);
-            let rekey = SaCommand::RekeyIke(sites.paris.only().spi);
-            assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(rekey, ctx)));
+            sites.paris.submit(SaCommand::RekeyIke(sites.paris.only().spi));
             sites.pass_in_steps(40_000);
             sites.lyon.take_over();
             assert_eq!(authentications(&sites), 1);
@@ -135,7 +126,7 @@ fn initiator_reauthenticates_before_the_shorter_lifetime_ends() {
             sites.assert_one();
             assert_eq!(authentications(&sites), 2, "{lifetimes:?} {unique:?}");
             assert_eq!(names(&sites), ["lab", "office", "voice"]);
-            assert!(unique == Unique::Replace || downs(&sites.lyon) == [CloseReason::Reauthenticated]);
+            assert!(unique == Unique::Replace || sites.lyon.downs() == [CloseReason::Reauthenticated]);
         }
     }
 }
@@ -143,7 +134,7 @@ fn initiator_reauthenticates_before_the_shorter_lifetime_ends() {
 #[test]
 fn responder_reauthenticates_in_place_of_a_peer_that_ignores_the_lifetime() {
     for unique in [Unique::Keep, Unique::Replace] {
-        let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+        let mut sites = Sites::initiating(|lyon, paris| {
             (lyon.connections[0].unique, paris.connections[0].unique) = (unique, unique);
             (paris.dialect, paris.connections[0].reauth_ms) = (Dialect::V2, LIFETIME_MS);
         });
@@ -152,7 +143,7 @@ fn responder_reauthenticates_in_place_of_a_peer_that_ignores_the_lifetime() {
         sites.pass_in_steps(20_000);
         sites.assert_one();
         assert_eq!(sites.paris.only().initiator, Side::Us);
-        assert!(!downs(&sites.paris).contains(&CloseReason::AuthExpired));
+        assert!(!sites.paris.downs().contains(&CloseReason::AuthExpired));
     }
 }
 
@@ -165,7 +156,7 @@ fn failed_reauthentication_backs_off_and_the_old_sa_expires() {
     assert_eq!(sites.lyon.only().spi, old);
     assert!((2..7).contains(&sites.failures().len()), "{:?}", sites.failures());
     sites.pass_in_steps(2_000);
-    assert_eq!((sites.lyon.records.len(), downs(&sites.lyon)), (0, vec![CloseReason::AuthExpired]));
+    assert_eq!((sites.lyon.records.len(), sites.lyon.downs()), (0, vec![CloseReason::AuthExpired]));
 }
 
 #[test]
@@ -174,15 +165,11 @@ fn announced_lifetime_is_stored_only_in_dialect_2_and_only_shortens() {
     for (data, expected) in [(&[0, 0, 0, 0][..], 2), (&[0, 0, 9, 0], 1), (&[0], 1)] {
         let mut sites = sites_with(Dialect::V2, (LIFETIME_MS, 0), Unique::Keep);
         let (record, before) = (sites.lyon.only(), sites.lyon.only().auth_lifetime);
-        let ((spi_i, spi_r), (encr, integ)) = (record.spis(), record.keys.sent_by_responder());
-        let (exchange, message_id) = (ExchangeType::INFORMATIONAL, record.expected);
-        let header = Header { spi_i, spi_r, exchange, initiator: false, response: false, message_id };
         let payloads = Payloads::default().with(Notify::new(NotifyType::AUTH_LIFETIME, data));
-        let rng = &mut sites.paris.rng;
-        let mut seal =
-            SealKey::reference(record.suite.protection, encr.as_bytes(), integ.as_bytes(), 99, rng).unwrap();
-        let octets = Message { header, payloads, encrypted: None }.seal(&mut seal).unwrap();
-        sites.lyon.deliver(&Datagram::new(record.path.peer, record.path.local, octets));
+        let place = (false, record.expected);
+        let request =
+            crafted::seal_as_gateway(&mut sites.paris, ExchangeType::INFORMATIONAL, place, payloads);
+        sites.lyon.deliver(&request);
         assert_eq!(sites.lyon.only().auth_lifetime == before, expected == 1);
         sites.pass_in_steps(20_000);
         assert_eq!(authentications(&sites), expected, "{data:?}");

@@ -44,6 +44,18 @@ fn restore(lab: &mut Lab, Backup(records, epoch): &Backup) {
     lab.take_over();
 }
 
+/// Returns a gateway that was restored right after its backup, and its client.
+fn restored() -> (Lab, Client) {
+    let (mut lab, client) = connected();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    (lab, client)
+}
+
+fn connect_many(lab: &mut Lab, count: usize) -> Vec<Client> {
+    (0..count).map(|at| lab.connect(client_config(&format!("user{at}")))).collect()
+}
+
 /// Runs `count` liveness checks of the gateway. Returns the client's responses.
 fn liveness_checks(lab: &mut Lab, client: &mut Client, count: u32) -> Vec<Datagram> {
     let mut recorded = Vec::new();
@@ -140,9 +152,7 @@ fn requests_and_moves_change_nothing_on_a_stale_sa() {
 
 #[test]
 fn an_unanswered_request_of_the_peer_does_not_hold_up_recovery() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
     let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
     assert_eq!(lab.deliver(&request[0]), []);
     run(&mut lab, Some(&mut client), 0);
@@ -154,8 +164,7 @@ fn a_recorded_response_does_not_derive_the_keys_of_the_lost_history() {
     for rekey_ike in [false, true] {
         let (mut lab, mut client) = connected();
         let record = lab.only();
-        let child = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
-        let request = lab.command(if rekey_ike { SaCommand::RekeyIke(record.spi) } else { child });
+        let request = lab.command(lab.rekey(rekey_ike));
         let backup = back_up(&mut lab);
         let recorded = lab.client_handle(&mut client, &request);
         lab.settle(&mut client, recorded.clone());
@@ -202,9 +211,7 @@ fn replayed_responses_only_delay_recovery() {
 #[test]
 fn rekey_survives_lost_responses_without_a_flood_of_probes() {
     for (lossy_ms, datagrams_max) in [(3_000, 3), (10_000, 40), (30_000, 4_400)] {
-        let (mut lab, mut client) = connected();
-        let backup = back_up(&mut lab);
-        restore(&mut lab, &backup);
+        let (mut lab, mut client) = restored();
         let probes = lab.sleep(0);
         let response = lab.client_handle(&mut client, &probes);
         lab.deliver(&response[0]);
@@ -235,20 +242,17 @@ fn a_forged_response_does_not_move_the_search() {
 
 #[test]
 fn waits_for_a_late_network() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
+    let before = lab.records.clone();
     run(&mut lab, None, TIMEOUT_MS / 2);
-    assert_eq!(lab.records, backup.0, "probes are not committed");
+    assert_eq!(lab.records, before, "probes are not committed");
     run(&mut lab, Some(&mut client), 20_000);
     assert_recovered(&lab, &client);
 }
 
 #[test]
 fn drops_the_sa_of_a_silent_peer_after_a_bounded_number_of_probes() {
-    let (mut lab, _) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, _) = restored();
     run(&mut lab, None, TIMEOUT_MS + CLOSING_TIMEOUT_MS);
     assert!(lab.records.is_empty());
     assert_eq!(failures(&lab), ["the peer does not answer"]);
@@ -270,9 +274,7 @@ fn deletes_the_ike_sa_if_the_peer_refuses_the_child_and_a_new_one() {
 
 #[test]
 fn deletes_the_ike_sa_if_the_peer_keeps_refusing_its_rekey() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
     // The client responds with TEMPORARY_FAILURE until this request is answered, which never happens.
     let child = client.children()[0].spi_in;
     lab.client_command(&mut client, client::ClientCommand::RekeyChild(child));
@@ -318,13 +320,11 @@ fn a_replaced_sa_is_removed_and_its_successor_recovered() {
 #[test]
 fn a_new_owner_continues_the_recovery() {
     for (exchanges, delivered) in (0..4).flat_map(|count| [(count, false), (count, true)]) {
-        let (mut lab, mut client) = connected();
-        let backup = back_up(&mut lab);
-        restore(&mut lab, &backup);
+        let (mut lab, mut client) = restored();
         let mut requests = lab.sleep(0);
         for _ in 0..exchanges {
             let responses = lab.client_handle(&mut client, &requests);
-            requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
+            requests = lab.deliver_all(&responses);
             requests.extend(lab.sleep(0));
         }
         if delivered {
@@ -340,9 +340,7 @@ fn a_new_owner_continues_the_recovery() {
 
 #[test]
 fn response_to_a_recovery_rekey_is_not_used_after_a_second_discontinuity() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
     let probes = lab.sleep(0);
     let response = lab.client_handle(&mut client, &probes);
     lab.deliver(&response[0]);
@@ -362,9 +360,7 @@ fn response_to_a_recovery_rekey_is_not_used_after_a_second_discontinuity() {
 /// The notification of one commit may reach the engine while the next one is in flight.
 #[test]
 fn recovery_is_reported_once_if_the_record_is_refreshed_during_commits() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
     lab.hold = true;
     let mut requests = lab.sleep(0);
     for _ in 0..20 {
@@ -382,9 +378,7 @@ fn recovery_is_reported_once_if_the_record_is_refreshed_during_commits() {
 
 #[test]
 fn a_refused_commit_is_tried_again() {
-    let (mut lab, mut client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    let (mut lab, mut client) = restored();
     lab.hold = true;
     for _ in 0..20 {
         run(&mut lab, Some(&mut client), 1_000);
@@ -399,8 +393,7 @@ fn a_refused_commit_is_tried_again() {
 #[test]
 fn commits_are_bounded_and_active_peers_go_first() {
     let mut lab = Lab::new();
-    let mut clients: Vec<Client> =
-        (0..6).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let mut clients = connect_many(&mut lab, 6);
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     let last = *lab.records.keys().last().unwrap();
@@ -422,35 +415,32 @@ fn commits_are_bounded_and_active_peers_go_first() {
 
     lab.hold = false;
     let held = std::mem::take(&mut lab.held);
-    let mut requests: Vec<Datagram> = held.into_iter().flat_map(|it| lab.commit(it).unwrap()).collect();
-    while !requests.is_empty() {
-        let responses: Vec<Datagram> =
-            clients.iter_mut().flat_map(|it| lab.client_handle(it, &requests)).collect();
-        requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
-        requests.extend(lab.sleep(0));
-    }
+    let requests = held.into_iter().flat_map(|it| lab.commit(it).unwrap()).collect();
+    settle_many(&mut lab, &mut clients, requests);
     assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 6);
 }
 
 /// Lets `millis` pass, and exchanges all resulting messages with the clients. Returns the gateway's first ones.
 fn serve(lab: &mut Lab, clients: &mut [Client], millis: u64) -> Vec<Datagram> {
     let first = lab.sleep(millis);
-    let mut requests = first.clone();
+    settle_many(lab, clients, first.clone());
+    first
+}
+
+fn settle_many(lab: &mut Lab, clients: &mut [Client], mut requests: Vec<Datagram>) {
     while !requests.is_empty() {
         let responses: Vec<Datagram> =
             clients.iter_mut().flat_map(|it| lab.client_handle(it, &requests)).collect();
-        requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
+        requests = lab.deliver_all(&responses);
         requests.extend(lab.sleep(0));
     }
-    first
 }
 
 #[test]
 fn slow_commits_stop_the_probes_and_cause_no_timeout() {
     let mut lab = Lab::new();
     lab.gateway.pools[0].addresses[0].prefix = 16;
-    let mut clients: Vec<Client> =
-        (0..20).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let mut clients = connect_many(&mut lab, 20);
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     lab.hold = true;
@@ -470,8 +460,7 @@ fn lost_rekey_is_retransmitted_before_queued_peers_are_probed() {
     const CLIENTS: usize = 60;
     let mut lab = Lab::new();
     lab.gateway.pools[0].addresses[0].prefix = 16;
-    let mut clients: Vec<Client> =
-        (0..CLIENTS).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let mut clients = connect_many(&mut lab, CLIENTS);
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     for &spi in backup.0.keys() {
@@ -493,8 +482,7 @@ fn lost_rekey_is_retransmitted_before_queued_peers_are_probed() {
 fn liveness_checks_that_a_takeover_makes_due_together_are_spread() {
     const CLIENTS: usize = 60;
     let mut lab = Lab::new();
-    let mut clients: Vec<Client> =
-        (0..CLIENTS).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let mut clients = connect_many(&mut lab, CLIENTS);
     lab.take_over();
     let mut checks = serve(&mut lab, &mut clients, DPD_MS);
     assert_eq!(checks.len() as u64, LIVENESS_BURST);
@@ -509,8 +497,7 @@ fn liveness_checks_that_a_takeover_makes_due_together_are_spread() {
 fn liveness_checks_wait_until_every_stale_sa_has_been_probed() {
     let mut lab = Lab::new();
     lab.gateway.pools[0].addresses[0].prefix = 16;
-    let mut clients: Vec<Client> =
-        (0..2 * BACKLOG_MAX).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let mut clients = connect_many(&mut lab, 2 * BACKLOG_MAX);
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     clients.push(lab.connect(client_config("new")));
@@ -527,16 +514,9 @@ fn liveness_checks_wait_until_every_stale_sa_has_been_probed() {
     assert!(lab.records[&new].next_request > before);
 }
 
-fn connected_sites() -> Sites {
-    let mut sites = Sites::new(Start::Always, Start::None);
-    sites.pass(0);
-    sites.assert_one();
-    sites
-}
-
 #[test]
 fn creates_a_child_with_the_same_selectors_if_the_peer_has_rekeyed_it() {
-    let mut sites = connected_sites();
+    let mut sites = Sites::new(Start::Always, Start::None).connect();
     let backup = back_up(&mut sites.lyon);
     let (old, theirs) = (sites.lyon.only(), sites.paris.only());
     let command = SaCommand::RekeyChild(theirs.spi, theirs.children[0].spi_in);
@@ -556,7 +536,7 @@ fn initiated_connection_restarts_with_initial_contact() {
     let keep = |_: &mut _, paris: &mut ipsec::policy::Gateway| {
         paris.connections[0].unique = ipsec::policy::Unique::Keep;
     };
-    let mut sites = Sites::with(Start::Always, Start::None, keep);
+    let mut sites = Sites::initiating(keep);
     sites.pass(0);
     let backup = back_up(&mut sites.lyon);
     let command = SaCommand::RekeyIke(sites.lyon.only().spi);

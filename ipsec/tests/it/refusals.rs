@@ -10,7 +10,7 @@ use ipsec::policy::*;
 use ipsec::types::Millis;
 use ipsec::wire::NotifyType;
 
-use crate::common::lab::{CLIENT, Lab, aead, client_config, net, policy};
+use crate::common::lab::{CLIENT, Lab, aead, client_config, net, policy, selectors};
 
 //= test IK-24
 //= test IK-41
@@ -18,43 +18,26 @@ use crate::common::lab::{CLIENT, Lab, aead, client_config, net, policy};
 #[test]
 fn refused_client_receives_matching_notify() {
     let odd = IkeProposal::new(aead(Cipher::ChaCha20Poly1305), Prf::HmacSha512, Group::Modp2048);
-    for (what, config, notify, reason) in [
-        (
-            "wrong secret",
-            Config { psk: Secret::from(b"another".to_vec()), ..client_config("anna") },
-            NotifyType::AUTHENTICATION_FAILED,
-            "wrong pre-shared key",
-        ),
-        (
-            "wrong identity",
-            Config { local_id: Identity::parse("anna@elsewhere.org"), ..client_config("anna") },
-            NotifyType::AUTHENTICATION_FAILED,
-            "no connection for these identities",
-        ),
-        (
-            "asks for another gateway",
-            Config { gateway_id: Some(Identity::parse("other.example.org")), ..client_config("anna") },
-            NotifyType::AUTHENTICATION_FAILED,
-            "the peer asks for another gateway identity",
-        ),
-        (
-            "no common proposal",
-            Config { ike: vec![odd], ..client_config("anna") },
-            NotifyType::NO_PROPOSAL_CHOSEN,
-            "no IKE proposal in common",
-        ),
+    let anna = client_config("anna");
+    let wrong_key = Config { psk: Secret::from(b"another".to_vec()), ..anna.clone() };
+    let wrong_id = Config { local_id: Identity::parse("anna@elsewhere.org"), ..anna.clone() };
+    let wrong_gateway = Config { gateway_id: Some(Identity::parse("other.example.org")), ..anna.clone() };
+    for (config, notify, reason) in [
+        (wrong_key, NotifyType::AUTHENTICATION_FAILED, "wrong pre-shared key"),
+        (wrong_id, NotifyType::AUTHENTICATION_FAILED, "no connection for these identities"),
+        (wrong_gateway, NotifyType::AUTHENTICATION_FAILED, "the peer asks for another gateway identity"),
+        (Config { ike: vec![odd], ..anna }, NotifyType::NO_PROPOSAL_CHOSEN, "no IKE proposal in common"),
     ] {
         let mut lab = Lab::new();
-        let (mut client, first) = lab.client(config);
-        lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(EndReason::Refused(notify)), "{what}");
-        assert!(lab.records.is_empty(), "{what}: nothing is committed for an unauthenticated peer (I11)");
+        let client = lab.attempt(config);
+        assert_eq!(client.ended(), Some(EndReason::Refused(notify)), "{reason}");
+        assert!(lab.records.is_empty(), "{reason}: nothing is committed for an unauthenticated peer (I11)");
         let reported = |event: &Event| match event {
             Event::Refused { reason: reported, .. } => *reported == reason,
             Event::InitRefused(refusal) => refusal.reason.text == reason,
             _ => false,
         };
-        assert!(lab.events.iter().any(reported), "{what}: {:?}", lab.events);
+        assert!(lab.events.iter().any(reported), "{reason}: {:?}", lab.events);
     }
 }
 
@@ -68,36 +51,20 @@ fn refused_child_keeps_ike_sa() {
     let esp = EspProposal::new(aead(Cipher::ChaCha20Poly1305), None, Some(false));
     let mut no_pool = policy();
     no_pool.pools[0].addresses.clear();
-    for (what, gateway, config, notify) in [
-        ("pool", no_pool, client_config("anna"), NotifyType::INTERNAL_ADDRESS_FAILURE),
-        (
-            "no CFG_REQUEST",
-            policy(),
-            Config { ask_ip4: false, ..client_config("anna") },
-            NotifyType::FAILED_CP_REQUIRED,
-        ),
-        (
-            "selectors",
-            policy(),
-            Config { remote_ts: vec![Selector::network(net("172.16.0.0/12"))], ..client_config("anna") },
-            NotifyType::TS_UNACCEPTABLE,
-        ),
-        (
-            "proposal",
-            policy(),
-            Config { esp: vec![esp], ..client_config("anna") },
-            NotifyType::NO_PROPOSAL_CHOSEN,
-        ),
+    let (anna, foreign) = (client_config("anna"), selectors(&["172.16.0.0/12"]));
+    for (gateway, config, notify) in [
+        (no_pool, anna.clone(), NotifyType::INTERNAL_ADDRESS_FAILURE),
+        (policy(), Config { ask_ip4: false, ..anna.clone() }, NotifyType::FAILED_CP_REQUIRED),
+        (policy(), Config { remote_ts: foreign, ..anna.clone() }, NotifyType::TS_UNACCEPTABLE),
+        (policy(), Config { esp: vec![esp], ..anna }, NotifyType::NO_PROPOSAL_CHOSEN),
     ] {
         let mut lab = Lab::with(gateway);
-        let (mut client, first) = lab.client(config);
-        let reply = lab.deliver(&first[0]);
-        let auth = lab.client_handle(&mut client, &reply);
+        let (mut client, auth) = lab.complete_init(config);
         let reply = lab.deliver(&auth[0]);
         let output = client.handle(&reply[0], Millis(lab.now), &mut lab.rng).unwrap();
         let refused = |event: &ClientEvent| matches!(event, ClientEvent::Refused { notify: reported, .. } if *reported == notify);
-        assert!(output.events.iter().any(refused), "{what}: {:?}", output.events);
-        assert!(lab.only().children.is_empty(), "{what}");
+        assert!(output.events.iter().any(refused), "{notify}: {:?}", output.events);
+        assert!(lab.only().children.is_empty(), "{notify}");
     }
 }
 
@@ -105,9 +72,7 @@ fn refused_child_keeps_ike_sa() {
 #[test]
 fn forged_ike_auth_does_not_end_attempt() {
     let mut lab = Lab::new();
-    let (mut client, first) = lab.client(client_config("anna"));
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
+    let (mut client, auth) = lab.complete_init(client_config("anna"));
     let mut forged = auth[0].clone();
     *forged.octets.last_mut().unwrap() ^= 1;
     assert!(lab.deliver(&forged).is_empty());
@@ -120,10 +85,8 @@ fn forged_ike_auth_does_not_end_attempt() {
 #[test]
 fn failed_attempt_retransmits_same_refusal() {
     let mut lab = Lab::new();
-    let (mut client, first) =
-        lab.client(Config { psk: Secret::from(b"another".to_vec()), ..client_config("anna") });
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
+    let (_, auth) =
+        lab.complete_init(Config { psk: Secret::from(b"another".to_vec()), ..client_config("anna") });
     let (once, again) = (lab.deliver(&auth[0]), lab.deliver(&auth[0]));
     assert!(!once.is_empty());
     assert_eq!(once, again);

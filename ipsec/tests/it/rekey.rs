@@ -1,7 +1,7 @@
 //! IKE SA and Child SA rekeys by both sides: on command, by lifetime, in collision and in conflict.
 
 use crypto::kex::Group;
-use ipsec::client::{self, Client};
+use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
 
@@ -16,19 +16,8 @@ fn either_side_rekeys_ike_and_child_sas() {
     let (mut lab, mut client) = connected();
     for round in 0..20 {
         let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
-        let theirs = client.children()[0].spi_in;
-        let started = match round % 4 {
-            0 => lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs)),
-            1 => lab.client_command(&mut client, client::ClientCommand::RekeyIke),
-            2 => {
-                let request = lab.command(SaCommand::RekeyChild(ike, child));
-                lab.client_handle(&mut client, &request)
-            }
-            _ => {
-                let request = lab.command(SaCommand::RekeyIke(ike));
-                lab.client_handle(&mut client, &request)
-            }
-        };
+        let (ours, of_ike) = (round % 4 >= 2, round % 2 == 1);
+        let started = rekey(&mut lab, &mut client, ours, of_ike);
         lab.settle(&mut client, started);
         lab.assert_in_sync(&client);
         let record = lab.only();
@@ -51,11 +40,19 @@ fn child_rekey_uses_configured_pfs_group() {
     config.esp = gateway.connections[0].children[0].esp.clone();
     let mut client = lab.connect(config);
     assert_eq!(lab.only().children[0].suite.group, None, "IKE_AUTH carries no key exchange");
-    let record = lab.only();
-    let request = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
-    lab.continue_with(&mut client, &request);
+    lab.run_ours(&mut client, lab.child_rekey());
     assert_eq!(lab.only().children[0].suite.group, Some(Group::Curve25519));
     lab.assert_in_sync(&client);
+}
+
+/// Starts a rekey by the gateway (`ours`) or the client. Returns the client's first datagrams.
+pub fn rekey(lab: &mut Lab, client: &mut Client, ours: bool, ike: bool) -> Vec<Datagram> {
+    if ours {
+        let sent = lab.command(lab.rekey(ike));
+        return lab.client_handle(client, &sent);
+    }
+    let child = client.children()[0].spi_in;
+    lab.client_command(client, if ike { ClientCommand::RekeyIke } else { ClientCommand::RekeyChild(child) })
 }
 
 /// Runs two simultaneous requests to completion. `ours_first` delivers the gateway's request first.
@@ -72,9 +69,7 @@ pub fn collide(
         to_gateway.extend(theirs);
         to_gateway.extend(lab.client_handle(client, &ours));
     } else {
-        for datagram in &theirs {
-            to_client.extend(lab.deliver(datagram));
-        }
+        to_client.extend(lab.deliver_all(&theirs));
         to_client.extend(ours);
         to_gateway.extend(lab.client_handle(client, &to_client));
     }
@@ -91,32 +86,17 @@ pub fn collide(
 }
 
 //= test IK-74
-#[test]
-fn child_rekey_collision_leaves_one_child() {
-    for seed in 0..8 {
-        let (mut lab, mut client) = connected();
-        lab.rng = crypto::rng::SeededRng::new(seed);
-        let record = lab.only();
-        let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
-        let theirs_spi = client.children()[0].spi_in;
-        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs_spi));
-        collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
-        assert_eq!(lab.only().children.len(), 1, "seed {seed}");
-        lab.assert_in_sync(&client);
-    }
-}
-
 //= test IK-75
 #[test]
-fn ike_rekey_collision_leaves_one_ike_sa() {
-    for seed in 0..8 {
+fn rekey_collision_leaves_one_sa() {
+    for (ike, seed) in (0..8).flat_map(|seed| [(false, seed), (true, seed)]) {
         let (mut lab, mut client) = connected();
         lab.rng = crypto::rng::SeededRng::new(seed);
-        let ours = lab.command(SaCommand::RekeyIke(lab.only().spi));
-        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+        let ours = lab.command(lab.rekey(ike));
+        let theirs = rekey(&mut lab, &mut client, false, ike);
         collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
         lab.assert_in_sync(&client);
-        assert_eq!(lab.only().children.len(), 1, "seed {seed}");
+        assert_eq!(lab.only().children.len(), 1, "ike {ike}, seed {seed}");
     }
 }
 
@@ -127,8 +107,8 @@ fn conflicting_rekey_is_refused_temporarily() {
     let (mut lab, mut client) = connected();
     let record = lab.only();
     // We rekey the Child SA while the peer rekeys the IKE SA. The peer gets TEMPORARY_FAILURE.
-    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
-    let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+    let ours = lab.command(lab.child_rekey());
+    let theirs = lab.client_command(&mut client, ClientCommand::RekeyIke);
     let refused = lab.deliver(&theirs[0]);
     assert_eq!(lab.only().spi, record.spi);
     let mut answers = lab.client_handle(&mut client, &refused);
@@ -151,8 +131,7 @@ fn lifetimes_trigger_rekeys() {
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
     let mut children = vec![child];
     for _ in 0..80 {
-        let request = lab.sleep(60_000);
-        lab.continue_with(&mut client, &request);
+        lab.pass(&mut client, 60_000);
         children.push(lab.only().children[0].spi_in);
     }
     children.dedup();
@@ -167,10 +146,10 @@ fn lifetimes_trigger_rekeys() {
 fn rekey_of_deleted_child_leaves_no_child() {
     let (mut lab, mut client) = connected();
     let record = lab.only();
-    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let ours = lab.command(lab.child_rekey());
     let late_answer = lab.client_handle(&mut client, &ours);
     let old = client.children()[0].spi_in;
-    lab.run(&mut client, client::ClientCommand::DeleteChild(old));
+    lab.run(&mut client, ClientCommand::DeleteChild(old));
     assert!(lab.only().children.is_empty());
     lab.settle(&mut client, late_answer);
     assert!(
@@ -191,22 +170,16 @@ fn command_during_rekey_applies_to_new_ike_sa() {
             lab.command(SaCommand::RekeyChild(old.spi, old.children[0].spi_in)).is_empty(),
             "one at a time"
         );
-        let crossing = if peer_rekeys {
-            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
-        } else {
-            Vec::new()
-        };
+        let crossing =
+            if peer_rekeys { lab.client_command(&mut client, ClientCommand::RekeyIke) } else { Vec::new() };
         collide(&mut lab, &mut client, request, crossing, true);
         assert_ne!(lab.only().spi, old.spi);
         assert_ne!(lab.only().children[0].spi_in, old.children[0].spi_in, "crossed: {peer_rekeys}");
 
         let request = lab.command(SaCommand::RekeyIke(lab.only().spi));
         assert!(lab.command(SaCommand::Terminate(lab.only().spi)).is_empty());
-        let crossing = if peer_rekeys {
-            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
-        } else {
-            Vec::new()
-        };
+        let crossing =
+            if peer_rekeys { lab.client_command(&mut client, ClientCommand::RekeyIke) } else { Vec::new() };
         collide(&mut lab, &mut client, request, crossing, true);
         assert!(lab.records.is_empty(), "crossed: {peer_rekeys}; {:?}", lab.records);
     }
@@ -217,7 +190,7 @@ fn command_during_rekey_applies_to_new_ike_sa() {
 fn command_for_replaced_sa_reaches_successor() {
     let (mut lab, mut client) = connected();
     let old = lab.only();
-    let rekey = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+    let rekey = lab.client_command(&mut client, ClientCommand::RekeyIke);
     let answers = lab.deliver(&rekey[0]);
     let delete = lab.client_handle(&mut client, &answers);
     assert_ne!(lab.only().spi, old.spi);

@@ -7,11 +7,12 @@ use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, ExchangeResult, RekeyFailure, SaCommand};
 use ipsec::limits::{KE_RETRIES_MAX, TEMPORARY_FAILURE_WAIT_MS};
-use ipsec::policy::{Child, EspProposal, Gateway, IkeProposal, Selector, Start, suites};
+use ipsec::policy::{EspProposal, IkeProposal, suites};
 use ipsec::wire::{ExchangeType, GroupId, Header, Notify, NotifyType, Payloads, TransformType};
 
+use crate::children::add_child;
 use crate::common::crafted;
-use crate::common::lab::{Lab, aead, client_config, net, policy};
+use crate::common::lab::{Lab, aead, client_config, policy};
 use crate::start::Sites;
 
 fn gcm(group: Option<Group>) -> EspProposal {
@@ -30,19 +31,6 @@ fn connected(group: Group) -> (Lab, Client) {
     (lab, client)
 }
 
-fn child_rekey(lab: &Lab) -> SaCommand {
-    SaCommand::RekeyChild(lab.only().spi, lab.only().children[0].spi_in)
-}
-
-fn ike_rekey(lab: &Lab) -> SaCommand {
-    SaCommand::RekeyIke(lab.only().spi)
-}
-
-fn run(lab: &mut Lab, client: &mut Client, command: fn(&Lab) -> SaCommand) {
-    let request = lab.command(command(lab));
-    lab.continue_with(client, &request);
-}
-
 /// Answers our request with an error in the client's name. Returns what we send next without waiting.
 fn refuse(lab: &mut Lab, client: &Client, request: &[Datagram], error: Notify) -> Vec<Datagram> {
     let id = Header::peek(&request[0].octets).unwrap().message_id;
@@ -54,12 +42,6 @@ fn refuse(lab: &mut Lab, client: &Client, request: &[Datagram], error: Notify) -
 
 fn invalid_ke(group: Group) -> Notify {
     Notify::invalid_ke(GroupId::of(group))
-}
-
-fn refusals(lab: &Lab) -> usize {
-    let refused =
-        |event: &&Event| matches!(event, Event::Exchange { result: ExchangeResult::PeerRefused, .. });
-    lab.events.iter().filter(refused).count()
 }
 
 /// Returns each reported failure, and whether it concerns a Child SA.
@@ -79,11 +61,12 @@ fn child_rekey_reaches_every_accepted_group() {
         let expected = if group == Group::Curve25519 { 1 } else { 2 };
         for round in 0..3 {
             let old = lab.only().children[0].spi_in;
-            run(&mut lab, &mut client, child_rekey);
+            lab.run_ours(&mut client, lab.child_rekey());
             lab.assert_in_sync(&client);
             let child = lab.only().children[0].clone();
             assert!(child.spi_in != old && child.suite.group == Some(group), "{group:?}, round {round}");
-            assert_eq!(refusals(&lab), expected, "{group:?}: only the first rekey is refused");
+            let refusals = lab.exchanges(ExchangeResult::PeerRefused);
+            assert_eq!(refusals, expected, "{group:?}: only the first rekey is refused");
             if round == 1 {
                 lab.take_over();
             }
@@ -96,7 +79,7 @@ fn child_rekey_reaches_every_accepted_group() {
 fn new_owner_continues_at_each_step_of_the_group_negotiation() {
     for step in 1..3 {
         let (mut lab, mut client) = connected(Group::Ecp256);
-        let mut request = lab.command(child_rekey(&lab));
+        let mut request = lab.command(lab.child_rekey());
         for _ in 0..step {
             let answer = lab.client_handle(&mut client, &request);
             assert!(lab.deliver(&answer[0]).is_empty());
@@ -112,7 +95,7 @@ fn new_owner_continues_at_each_step_of_the_group_negotiation() {
 #[test]
 fn offer_with_all_groups_needs_no_fragments_and_has_no_legacy_group() {
     let (mut lab, client) = connected(Group::Ecp256);
-    let first = lab.command(child_rekey(&lab));
+    let first = lab.command(lab.child_rekey());
     let second = refuse(&mut lab, &client, &first, Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN));
     assert!(second.len() == 1 && second[0].octets.len() < 1_200, "{} octets", second[0].octets.len());
     let request = crafted::open(&client, &second[0]);
@@ -135,9 +118,9 @@ fn offer_with_all_groups_needs_no_fragments_and_has_no_legacy_group() {
 fn group_outside_the_offer_is_reported_and_not_followed() {
     let legacy = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Modp1024);
     for (command, of_child, group) in [
-        (child_rekey as fn(&Lab) -> SaCommand, true, Group::Modp1024),
-        (ike_rekey, false, Group::Modp1024),
-        (ike_rekey, false, Group::Ecp384),
+        (Lab::child_rekey as fn(&Lab) -> SaCommand, true, Group::Modp1024),
+        (Lab::ike_rekey, false, Group::Modp1024),
+        (Lab::ike_rekey, false, Group::Ecp384),
     ] {
         let (mut lab, client) = connected(Group::Ecp256);
         lab.gateway.connections[0].ike.push(legacy);
@@ -150,7 +133,7 @@ fn group_outside_the_offer_is_reported_and_not_followed() {
 
 #[test]
 fn peer_that_alternates_groups_causes_a_bounded_number_of_requests() {
-    for command in [child_rekey, ike_rekey] {
+    for command in [Lab::child_rekey, Lab::ike_rekey] {
         let (mut lab, client) = connected(Group::Ecp256);
         let mut request = lab.command(command(&lab));
         for group in
@@ -166,7 +149,7 @@ fn peer_that_alternates_groups_causes_a_bounded_number_of_requests() {
 #[test]
 fn ike_rekey_follows_invalid_ke_payload() {
     let (mut lab, client) = connected(Group::Ecp256);
-    let first = lab.command(ike_rekey(&lab));
+    let first = lab.command(lab.ike_rekey());
     let second = refuse(&mut lab, &client, &first, invalid_ke(Group::Ecp256));
     assert_eq!(crafted::open(&client, &second[0]).ke().unwrap().group.group(), Some(Group::Ecp256));
     assert_eq!(failures(&lab), []);
@@ -176,8 +159,8 @@ fn ike_rekey_follows_invalid_ke_payload() {
 fn ike_rekey_leaves_a_group_that_the_configuration_has_dropped() {
     let (mut lab, mut client) = connected(Group::Ecp256);
     lab.gateway.connections[0].ike.retain(|suite| suite.group == Group::Ecp256);
-    run(&mut lab, &mut client, ike_rekey);
-    assert_eq!((lab.only().suite.group, refusals(&lab)), (Group::Ecp256, 0));
+    lab.run_ours(&mut client, lab.ike_rekey());
+    assert_eq!((lab.only().suite.group, lab.exchanges(ExchangeResult::PeerRefused)), (Group::Ecp256, 0));
     lab.assert_in_sync(&client);
 }
 
@@ -185,13 +168,13 @@ fn ike_rekey_leaves_a_group_that_the_configuration_has_dropped() {
 fn failed_rekeys_are_reported_in_both_roles() {
     let (mut lab, mut client) = connected(Group::Modp1024);
     let no_proposal = NotifyType::NO_PROPOSAL_CHOSEN;
-    run(&mut lab, &mut client, child_rekey);
+    lab.run_ours(&mut client, lab.child_rekey());
     assert_eq!(failures(&lab), [(true, RekeyFailure::RefusedByPeer(no_proposal))]);
 
     lab.events.clear();
     lab.gateway.connections[0].children[0].esp = suites::legacy_esp();
     lab.gateway.connections[0].ike.clear();
-    assert!(lab.command(child_rekey(&lab)).is_empty() && lab.command(ike_rekey(&lab)).is_empty());
+    assert!(lab.command(lab.child_rekey()).is_empty() && lab.command(lab.ike_rekey()).is_empty());
     assert_eq!(failures(&lab), [(true, RekeyFailure::NoProposal), (false, RekeyFailure::NoProposal)]);
 
     lab.events.clear();
@@ -207,16 +190,10 @@ fn failed_rekeys_are_reported_in_both_roles() {
 //= test IK-70
 #[test]
 fn additional_child_follows_invalid_ke_without_affecting_others() {
-    let add = |gateway: &mut Gateway, local: &str, remote: &str, esp: Vec<EspProposal>| {
-        let children = &mut gateway.connections[0].children;
-        let (local_ts, remote_ts) =
-            (vec![Selector::network(net(local))], vec![Selector::network(net(remote))]);
-        children.push(Child { name: "voice".into(), local_ts, remote_ts, esp, ..children[0].clone() });
-    };
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+    let mut sites = Sites::initiating(|lyon, paris| {
         let first = EspProposal::new(aead(Cipher::ChaCha20Poly1305), Some(Group::Curve25519), Some(false));
-        add(lyon, "10.11.0.0/24", "10.21.0.0/16", vec![first, gcm(None)]);
-        add(paris, "10.21.0.0/16", "10.11.0.0/24", vec![gcm(Some(Group::Ecp256))]);
+        add_child(lyon, "10.11.0.0/24", "10.21.0.0/16").esp = vec![first, gcm(None)];
+        add_child(paris, "10.21.0.0/16", "10.11.0.0/24").esp = vec![gcm(Some(Group::Ecp256))];
     });
     let groups = |sites: &Sites| -> Vec<Option<Group>> {
         sites.lyon.only().children.iter().map(|child| child.suite.group).collect()
@@ -224,8 +201,7 @@ fn additional_child_follows_invalid_ke_without_affecting_others() {
     sites.pass_in_steps(1_000);
     assert_eq!((groups(&sites), sites.failures()), (vec![None, Some(Group::Ecp256)], vec![]));
 
-    let command = child_rekey(&sites.lyon);
-    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    sites.lyon.submit(sites.lyon.child_rekey());
     sites.pass(0);
     sites.assert_one();
     assert_eq!(groups(&sites), [Some(Group::Ecp256), None]);

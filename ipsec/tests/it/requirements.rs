@@ -7,15 +7,15 @@ use crypto::prf::Prf;
 use crypto::rng::{Rng, SeededRng};
 use ipsec::datagram::Datagram;
 use ipsec::ike;
-use ipsec::policy::{IkeProposal, Selector};
+use ipsec::policy::{EspProposal, IkeProposal, Selector};
 use ipsec::record::ChildPhase;
-use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
+use ipsec::types::{ChildSpi, Millis, Spi};
 use ipsec::wire::*;
 
-use crate::common;
 use crate::common::gateway::{cbc, esp_suite, ike_suite, local, policy};
 use crate::common::lab::{Lab, aead};
 use crate::common::world::{World, config};
+use crate::common::{self, crafted};
 
 /// Builds an IKE_SA_INIT request with the given SA payload.
 fn init(sa: Sa, group: Group) -> Message {
@@ -32,6 +32,12 @@ fn response_to(policy: ipsec::policy::Gateway, request: &Message) -> Payloads {
     let replies = gateway.deliver(&datagram);
     let [reply] = &replies[..] else { panic!("one reply: {:?}", gateway.drops) };
     Message::parse(&reply.octets).unwrap().payloads
+}
+
+/// Sends a crafted request on the gateway's only IKE SA, and returns the response.
+fn send_request(world: &mut World, exchange: ExchangeType, payloads: Payloads) -> Payloads {
+    let expected = world.gateway.only().expected;
+    crafted::request(&mut world.gateway, &world.client, exchange, expected, payloads)
 }
 
 /// The requests are padded with a vendor ID to the sizes that MUST and SHOULD be accepted.
@@ -64,23 +70,20 @@ fn only_complete_supported_proposals_are_accepted() {
     let encr = || Transform::encr(Cipher::AesGcm256);
     let (prf, ke) = (|| Transform::prf(Prf::HmacSha384), || Transform::group(Group::Ecp256));
     let none = |kind| Transform::new(kind, 0);
+    let unknown = |kind| Transform::new(kind, 999);
+    let integ = || Transform::integ(Integ::HmacSha256_128);
     let cbc = || Transform::encr(Cipher::AesCbc256);
     let odd = |kind| Transform { attributes: vec![Attribute::Short { kind: 99, value: 1 }], ..kind };
     for (why, transforms, taken) in [
         ("an AEAD", vec![encr(), prf(), ke()], Some(3)),
         ("an AEAD with integrity NONE", vec![encr(), prf(), none(TransformType::INTEG), ke()], Some(4)),
-        ("an AEAD with integrity", vec![encr(), prf(), Transform::integ(Integ::HmacSha256_128), ke()], None),
-        ("CBC with integrity", vec![cbc(), prf(), Transform::integ(Integ::HmacSha256_128), ke()], Some(4)),
+        ("an AEAD with integrity", vec![encr(), prf(), integ(), ke()], None),
+        ("CBC with integrity", vec![cbc(), prf(), integ(), ke()], Some(4)),
         ("CBC without integrity", vec![cbc(), prf(), ke()], None),
         ("CBC with integrity NONE", vec![cbc(), prf(), none(TransformType::INTEG), ke()], None),
         (
             "no encryption",
-            vec![
-                Transform::new(TransformType::ENCR, EncrId::NULL.0),
-                prf(),
-                Transform::integ(Integ::HmacSha256_128),
-                ke(),
-            ],
+            vec![Transform::new(TransformType::ENCR, EncrId::NULL.0), prf(), integ(), ke()],
             None,
         ),
         ("no key exchange", vec![encr(), prf()], None),
@@ -89,13 +92,7 @@ fn only_complete_supported_proposals_are_accepted() {
         ("an unknown type", vec![encr(), prf(), ke(), Transform::new(TransformType(200), 1)], None),
         (
             "additional unknown transforms",
-            vec![
-                Transform::new(TransformType::ENCR, 999),
-                encr(),
-                Transform::new(TransformType::PRF, 999),
-                prf(),
-                ke(),
-            ],
+            vec![unknown(TransformType::ENCR), encr(), unknown(TransformType::PRF), prf(), ke()],
             Some(3),
         ),
         ("a cipher with an unknown attribute", vec![odd(encr()), prf(), ke()], None),
@@ -169,7 +166,7 @@ fn an_ike_rekey_without_a_key_exchange_is_refused() {
         vec![encr.clone(), prf.clone(), Transform::new(TransformType::KE, 0)],
     ] {
         let mut world = World::up(config(), policy());
-        let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey_of_the_ike_sa(transforms));
+        let answer = send_request(&mut world, ExchangeType::CREATE_CHILD_SA, rekey_of_the_ike_sa(transforms));
         assert!(answer.has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{answer:?}");
         assert_eq!(world.gateway.records.len(), 1);
     }
@@ -181,7 +178,7 @@ fn cfg_set_gets_empty_ack() {
     let mut world = World::up(config(), policy());
     let address = ConfigAttribute::Ip4Address(Some([10, 99, 0, 200].into()));
     let set = Payloads::default().with(Config::new(ConfigType::CFG_SET, vec![address]));
-    let answer = world.send_request(ExchangeType::INFORMATIONAL, set);
+    let answer = send_request(&mut world, ExchangeType::INFORMATIONAL, set);
     assert_eq!(answer.config(), Some(&Config::new(ConfigType::CFG_ACK, vec![])));
     assert_eq!(answer.len(), 1);
 }
@@ -197,7 +194,7 @@ fn cp_precedes_sa() {
         }
     }
     let reply = world.to_client.pop_front().expect("the reply to IKE_AUTH");
-    let payloads = world.read(&world.established()[0].clone(), &reply.octets);
+    let payloads = crafted::open(&world.client, &reply);
     let kinds: Vec<PayloadType> = payloads.iter().map(Payload::kind).collect();
     let at = |kind| kinds.iter().position(|&it| it == kind).unwrap_or_else(|| panic!("{kind} in {kinds:?}"));
     assert!(at(PayloadType::CP) < at(PayloadType::SA), "{kinds:?}");
@@ -210,13 +207,15 @@ fn leases_follow_the_rekeyed_ike_sa_and_end_with_it() {
     let mut world = World::up(config(), policy());
     let leased = world.established()[0].inner_addresses.clone();
     assert_eq!(leased.len(), 2);
-    world.client_command(ipsec::client::ClientCommand::RekeyIke);
-    world.settle();
+    world.run(ipsec::client::ClientCommand::RekeyIke);
     let records: Vec<_> = world.gateway.records.values().collect();
     assert_eq!((records.len(), &records[0].inner_addresses), (1, &leased));
-    world.client_command(ipsec::client::ClientCommand::Delete);
-    world.settle();
+    world.run(ipsec::client::ClientCommand::Delete);
     assert!(world.gateway.records.is_empty(), "the leases are released with the record");
+}
+
+fn esp_offer(spi: u32) -> Sa {
+    Sa::response(Proposal::esp(1, ChildSpi(spi), &EspProposal { group: None, ..esp_suite() }, true))
 }
 
 /// Once our Delete is committed, the Child SA carries no traffic but its SPI stays reserved.
@@ -231,15 +230,14 @@ fn a_child_being_deleted_is_not_used_and_keeps_its_spi() {
     assert!(matches!(child.phase, ChildPhase::Closing { .. }));
     assert!(world.gateway.engine(|_, ctx| ctx.view.child_spi_taken(spi)));
     // It can no longer be rekeyed.
-    let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
     let everything = || Ts::new(world.client.children()[0].remote_ts.clone());
     let rekey = Payloads::default()
         .with(Notify::about_child(NotifyType::REKEY_SA, child.spi_out))
-        .with(Sa::response(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
+        .with(esp_offer(0x7000))
         .with(Nonce(vec![4; 32]))
         .with(Payload::TsI(everything()))
         .with(Payload::TsR(everything()));
-    let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey);
+    let answer = send_request(&mut world, ExchangeType::CREATE_CHILD_SA, rekey);
     assert!(answer.has_notify(NotifyType::TEMPORARY_FAILURE), "{answer:?}");
     world.settle();
     assert!(!world.gateway.engine(|_, ctx| ctx.view.child_spi_taken(spi)));
@@ -250,64 +248,25 @@ fn a_child_being_deleted_is_not_used_and_keeps_its_spi() {
 #[test]
 fn bad_requests_get_an_error() {
     let nonce = || Nonce(vec![4; 32]);
-    let esp = |spi: u32| {
-        let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
-        Sa::response(Proposal::esp(1, ChildSpi(spi), &suite, true))
-    };
     let host = |text: &str| Ts::new(vec![Selector::host(text.parse().unwrap())]);
+    let sa = |spi| Payloads::default().with(esp_offer(spi));
+    let child =
+        |spi, from, to| sa(spi).with(nonce()).with(Payload::TsI(host(from))).with(Payload::TsR(host(to)));
+    let rekey = Payloads::default().with(Notify::about_child(NotifyType::REKEY_SA, ChildSpi(0x4711)));
+    let rekey = rekey.with(esp_offer(999)).with(nonce());
+    let create = ExchangeType::CREATE_CHILD_SA;
     for (why, exchange, payloads, error) in [
-        (
-            "no SA",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default().with(nonce()),
-            NotifyType::INVALID_SYNTAX,
-        ),
-        (
-            "no nonce",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default().with(esp(999)),
-            NotifyType::INVALID_SYNTAX,
-        ),
-        (
-            "no selectors",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default().with(esp(999)).with(nonce()),
-            NotifyType::INVALID_SYNTAX,
-        ),
-        (
-            "foreign selectors",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default()
-                .with(esp(999))
-                .with(nonce())
-                .with(Payload::TsI(host("203.0.113.1")))
-                .with(Payload::TsR(host("203.0.113.2"))),
-            NotifyType::TS_UNACCEPTABLE,
-        ),
-        (
-            "a reserved SPI",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default()
-                .with(esp(255))
-                .with(nonce())
-                .with(Payload::TsI(host("10.99.0.1")))
-                .with(Payload::TsR(host("10.10.0.1"))),
-            NotifyType::INVALID_SYNTAX,
-        ),
-        (
-            "an unknown Child SA",
-            ExchangeType::CREATE_CHILD_SA,
-            Payloads::default()
-                .with(Notify::about_child(NotifyType::REKEY_SA, ChildSpi(0x4711)))
-                .with(esp(999))
-                .with(nonce()),
-            NotifyType::CHILD_SA_NOT_FOUND,
-        ),
+        ("no SA", create, Payloads::default().with(nonce()), NotifyType::INVALID_SYNTAX),
+        ("no nonce", create, sa(999), NotifyType::INVALID_SYNTAX),
+        ("no selectors", create, sa(999).with(nonce()), NotifyType::INVALID_SYNTAX),
+        ("foreign selectors", create, child(999, "203.0.113.1", "203.0.113.2"), NotifyType::TS_UNACCEPTABLE),
+        ("a reserved SPI", create, child(255, "10.99.0.1", "10.10.0.1"), NotifyType::INVALID_SYNTAX),
+        ("an unknown Child SA", create, rekey, NotifyType::CHILD_SA_NOT_FOUND),
         ("IKE_AUTH once more", ExchangeType::IKE_AUTH, Payloads::default(), NotifyType::INVALID_SYNTAX),
         ("an unknown exchange", ExchangeType(99), Payloads::default(), NotifyType::INVALID_SYNTAX),
     ] {
         let mut world = World::up(config(), policy());
-        let answer = world.send_request(exchange, payloads);
+        let answer = send_request(&mut world, exchange, payloads);
         assert_eq!(answer.error().map(|notify| notify.kind), Some(error), "{why}");
         assert_eq!(answer.len(), 1, "{why}: the response has only the error");
     }
@@ -328,15 +287,14 @@ fn peer_capabilities_are_recorded() {
 fn ipcomp_and_transport_mode_are_declined() {
     let mut world = World::up(config(), policy());
     let child = world.established()[0].children[0].clone();
-    let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
     let request = Payloads::default()
         .with(Notify::new(NotifyType::IPCOMP_SUPPORTED, vec![0x12, 0x34, 2]))
         .with(Notify::bare(NotifyType::USE_TRANSPORT_MODE))
-        .with(Sa::response(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
+        .with(esp_offer(0x7000))
         .with(Nonce(vec![4; 32]))
         .with(Payload::TsI(Ts::new(child.remote_ts.clone())))
         .with(Payload::TsR(Ts::new(child.local_ts.clone())));
-    let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, request);
+    let answer = send_request(&mut world, ExchangeType::CREATE_CHILD_SA, request);
     assert!(answer.sa().is_some(), "a child in tunnel mode: {answer:?}");
     assert_eq!(answer.notifies().count(), 0, "{answer:?}");
     assert_eq!(world.established()[0].children.len(), 2);

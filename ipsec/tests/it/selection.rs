@@ -4,13 +4,11 @@
 use crypto::Secret;
 use ipsec::admission::{self, Deletion, Denial};
 use ipsec::client::Config;
-use ipsec::policy::{
-    Auth, Connection, Gateway, IdPattern, Identity, Matching, RemoteAddress, SharedSecret, Start,
-};
+use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Identity, Matching, RemoteAddress, SharedSecret};
 use ipsec::types::Millis;
 
 use crate::ca::Key;
-use crate::certificates::{Corp, start};
+use crate::certificates::{Corp, start, try_connect};
 use crate::common::lab::{CLIENT, GATEWAY, Lab, PSK, client_config, policy};
 use crate::start::Sites;
 
@@ -77,8 +75,7 @@ fn sa_depends_on_the_less_specific_key_that_it_used() {
     let (old, new) = (secret(&["*"], PSK), secret(&["*@example.org"], b"the next key"));
     let mut lab = Lab::with(keeping(vec![old.clone(), new.clone()]));
     let certificates = ipsec::client::Certificates { own: None, ..corp.anna(Key::P256) };
-    let (mut client, first) = start(&mut lab, client_config("anna"), certificates);
-    lab.settle(&mut client, first);
+    try_connect(&mut lab, client_config("anna"), certificates);
     let deletion = |gateway| admission::deletion(&gateway, &lab.only(), Millis(0));
     assert_eq!(deletion(keeping(vec![old])), None);
     assert_eq!(deletion(keeping(vec![new])), Some(Deletion::Ike(Denial::Secret)));
@@ -97,7 +94,7 @@ fn default_identity_is_the_requested_one_or_the_service_address() {
 
 #[test]
 fn initiator_needs_no_identities() {
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
+    let mut sites = Sites::initiating(|lyon, paris| {
         for gateway in [lyon, paris] {
             let connection = &mut gateway.connections[0];
             (connection.local_id, connection.remote_id) = (Identity::ANY, IdPattern("*".into()));

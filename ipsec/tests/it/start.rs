@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crypto::Secret;
-use crypto::cipher::{Cipher, SealKey};
+use crypto::cipher::Cipher;
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::datagram::Datagram;
@@ -12,10 +12,12 @@ use ipsec::limits;
 use ipsec::policy::*;
 use ipsec::record::{Phase, Side};
 use ipsec::types::*;
-use ipsec::wire::{Header, Message, Notify, NotifyType, Payloads};
+use ipsec::wire::{Header, Notify, NotifyType, Payloads};
 
 use crate::ca::{Ca, Key};
-use crate::certificates::{credential, trusting};
+use crate::certificates::{credential, revoke, trusting, trusting_with_crls};
+use crate::children::{add_child, names};
+use crate::common::crafted;
 use crate::common::lab::{Lab, aead, client_config, net, policy};
 
 const NAME: &str = "branch";
@@ -61,6 +63,18 @@ impl Sites {
         let segment = Segment::of_connection(NAME);
         let (lyon, paris) = (Lab::of(here, segment, 1), Lab::of(there, segment, 2));
         Sites { lyon, paris, nat: false, cut: false }
+    }
+
+    /// Like `with`, where only Lyon initiates.
+    pub fn initiating(shape: impl FnOnce(&mut Gateway, &mut Gateway)) -> Sites {
+        Sites::with(Start::Always, Start::None, shape)
+    }
+
+    /// Runs the initial exchanges, and asserts that they succeed.
+    pub fn connect(mut self) -> Sites {
+        self.pass(0);
+        self.assert_one();
+        self
     }
 
     /// Advances the time, and exchanges messages until both sides are idle.
@@ -134,7 +148,7 @@ impl Sites {
 #[test]
 fn name_is_resolved_for_each_attempt_and_addresses_take_turns() {
     let name = PeerName::new("paris.example");
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+    let mut sites = Sites::initiating(|lyon, _| {
         let spare = PeerAddress::Host(PARIS.parse().unwrap());
         lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone()), spare]);
     });
@@ -162,7 +176,7 @@ fn name_is_resolved_for_each_attempt_and_addresses_take_turns() {
 
 #[test]
 fn attempt_fails_if_lookup_never_ends() {
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+    let mut sites = Sites::initiating(|lyon, _| {
         lyon.connections[0].remote_address =
             RemoteAddress(vec![PeerAddress::Name(PeerName::new("paris.example"))]);
     });
@@ -183,7 +197,7 @@ fn only_side_behind_nat_sends_keepalives_while_sa_exists() {
     sites.pass(1_000);
     assert_eq!(sites.lyon.keepalives.len(), 4, "a new owner does not wait for the interval");
     let spi = sites.lyon.only().spi;
-    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(spi), ctx)));
+    sites.lyon.submit(SaCommand::Terminate(spi));
     sites.pass_in_steps(2 * limits::KEEPALIVE_INTERVAL_MS);
     assert_eq!((sites.lyon.keepalives.len(), sites.paris.keepalives.len()), (4, 0));
 }
@@ -192,28 +206,17 @@ fn only_side_behind_nat_sends_keepalives_while_sa_exists() {
 //= test CL-45
 #[test]
 fn start_always_connects_and_rekeys() {
-    let mut sites = Sites::new(Start::Always, Start::None);
-    sites.pass(0);
-    sites.assert_one();
+    let mut sites = Sites::new(Start::Always, Start::None).connect();
     let record = sites.lyon.only();
     assert_eq!((record.initiator, record.segment()), (Side::Us, Segment::of_connection(NAME)));
     assert_eq!(record.children[0].spi_in.segment(), record.segment());
     assert!(sites.lyon.events.iter().any(|event| matches!(event, Event::Up { initiator: Side::Us, .. })));
-    for command in
-        [SaCommand::RekeyIke(record.spi), SaCommand::RekeyChild(record.spi, record.children[0].spi_in)]
-    {
-        let spi = sites.lyon.only().spi;
-        let command = if let SaCommand::RekeyChild(_, child) = command {
-            SaCommand::RekeyChild(spi, child)
-        } else {
-            command
-        };
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    for ike in [true, false] {
+        sites.lyon.submit(sites.lyon.rekey(ike));
         sites.pass(0);
         sites.assert_one();
     }
-    let theirs = sites.paris.only().spi;
-    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::RekeyIke(theirs), ctx)));
+    sites.paris.submit(sites.paris.ike_rekey());
     sites.pass(0);
     sites.assert_one();
     // An idle tunnel causes only liveness checks.
@@ -236,9 +239,7 @@ fn initiator_authenticates_with_fragmented_certificates() {
             gateway.connections[0].remote_auth = Auth::Certificate(trusting(&root));
         }
     };
-    let mut sites = Sites::with(Start::Always, Start::None, with_certificates);
-    sites.pass(0);
-    sites.assert_one();
+    let sites = Sites::initiating(with_certificates).connect();
     assert!(sites.lyon.sent.len() > 2, "IKE_AUTH is longer than a packet");
 
     // Paris authenticates with a pre-shared key, but Lyon requires a certificate.
@@ -246,7 +247,7 @@ fn initiator_authenticates_with_fragmented_certificates() {
         with_certificates(lyon, paris);
         paris.connections[0].local_auth = Auth::Psk;
     };
-    let mut sites = Sites::with(Start::Always, Start::None, by_key);
+    let mut sites = Sites::initiating(by_key);
     sites.pass(0);
     assert_eq!(sites.failures(), [("the authentication method does not match the configuration", None)]);
     assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty(), "both sides removed the SA");
@@ -281,7 +282,7 @@ fn wildcard_remote_id_accepts_matching_responder() {
         sites.pass_in_steps(30_000);
         assert_eq!(sites.lyon.only().spi, survivor);
     }
-    let mut sites = Sites::with(Start::Always, Start::None, with_pattern("l*.example.org"));
+    let mut sites = Sites::initiating(with_pattern("l*.example.org"));
     sites.pass(0);
     assert_eq!(sites.failures(), [("the responder's identity does not match remote.id", None)]);
 
@@ -295,8 +296,7 @@ fn wildcard_remote_id_accepts_matching_responder() {
 #[test]
 fn initiator_retries_with_cookie_and_group() {
     let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Ecp384);
-    let mut sites =
-        Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike.insert(0, other));
+    let mut sites = Sites::initiating(|lyon, _| lyon.connections[0].ike.insert(0, other));
     for number in 0..limits::HALF_OPEN_BEFORE_COOKIE {
         let (_, first) = sites.paris.client(ipsec::client::Config {
             local: SocketAddr::new(LYON.parse().unwrap(), 1_000),
@@ -312,7 +312,7 @@ fn initiator_retries_with_cookie_and_group() {
 //= test IK-28
 #[test]
 fn initiator_behind_nat_switches_to_port_4500() {
-    let mut sites = Sites::with(Start::Always, Start::None, |_, paris| {
+    let mut sites = Sites::initiating(|_, paris| {
         paris.connections[0].remote_address = OUTSIDE.parse::<IpAddr>().unwrap().into();
     });
     sites.nat = true;
@@ -330,7 +330,7 @@ fn initiator_behind_nat_switches_to_port_4500() {
 #[test]
 fn refused_initiator_backs_off() {
     let wrong = Secret::from(b"not the shared secret".to_vec());
-    let mut sites = Sites::with(Start::Always, Start::None, |_, paris| paris.secrets[0].psk = wrong);
+    let mut sites = Sites::initiating(|_, paris| paris.secrets[0].psk = wrong);
     let mut attempts = Vec::new();
     for _ in 0..400 {
         sites.pass(250);
@@ -355,7 +355,7 @@ fn refused_initiator_backs_off() {
 #[test]
 fn no_proposal_and_timeout_are_reported() {
     let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha512, Group::Ecp384);
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike = vec![other]);
+    let mut sites = Sites::initiating(|lyon, _| lyon.connections[0].ike = vec![other]);
     sites.pass(0);
     let refused = ("the peer refused IKE_SA_INIT", Some(NotifyType::NO_PROPOSAL_CHOSEN));
     assert_eq!(sites.failures(), [refused]);
@@ -441,26 +441,20 @@ fn simultaneous_initiation_leaves_one_sa() {
 fn closed_connection_restarts_by_start_policy() {
     for start in [Start::Always, Start::Trap, Start::None] {
         let mut sites = Sites::new(start, Start::None);
-        let initiate = |sites: &mut Sites| {
-            sites.start(if start == Start::None {
-                StartTrigger::Administrator
-            } else {
-                StartTrigger::Packet
-            });
-        };
+        let trigger = if start == Start::None { StartTrigger::Administrator } else { StartTrigger::Packet };
         sites.pass_in_steps(3_000);
         assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
-        initiate(&mut sites);
+        sites.start(trigger);
         sites.assert_one();
         sites.pass_in_steps(limits::START_STABLE_MS);
         let ended = sites.paris.only().spi;
-        assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(ended), ctx)));
+        sites.paris.submit(SaCommand::Terminate(ended));
         sites.pass(0);
         assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
         if start != Start::Always {
             sites.pass_in_steps(3_000);
             assert!(sites.lyon.records.is_empty(), "{start:?}: not initiated without a trigger");
-            initiate(&mut sites);
+            sites.start(trigger);
         }
         sites.assert_one();
         assert_ne!(sites.paris.only().spi, ended);
@@ -474,8 +468,7 @@ fn trapped_packets_respect_backoff_after_failure() {
     let mut sites = Sites::with(Start::Trap, Start::None, |_, paris| paris.secrets[0].psk = wrong);
     let mut initiate = |after_ms, trigger, failures| {
         sites.pass_in_steps(after_ms);
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, trigger, ctx)));
-        sites.pass(0);
+        sites.start(trigger);
         assert_eq!(sites.failures().len(), failures, "{trigger:?}");
     };
     initiate(0, StartTrigger::Packet, 1);
@@ -489,36 +482,24 @@ fn trapped_packets_respect_backoff_after_failure() {
 /// IKE_AUTH creates the first Child SA and the others follow. One that the peer deletes is created again.
 #[test]
 fn every_child_of_the_connection_comes_up() {
-    let two = |gateway: &mut Gateway, ours: &str, theirs: &str| {
-        let first = gateway.connections[0].children[0].clone();
-        gateway.connections[0].children.push(Child {
-            name: "voice".into(),
-            local_ts: vec![Selector::network(net(ours))],
-            remote_ts: vec![Selector::network(net(theirs))],
-            ..first
-        });
-    };
     let both = |lyon: &mut Gateway, paris: &mut Gateway| {
-        two(lyon, "10.11.0.0/24", "10.21.0.0/16");
-        two(paris, "10.21.0.0/16", "10.11.0.0/24");
+        add_child(lyon, "10.11.0.0/24", "10.21.0.0/16");
+        add_child(paris, "10.21.0.0/16", "10.11.0.0/24");
     };
-    let mut sites = Sites::with(Start::Always, Start::None, both);
+    let mut sites = Sites::initiating(both);
     sites.pass_in_steps(1_000);
     sites.assert_one();
-    let names = |sites: &Sites| -> Vec<String> {
-        sites.lyon.only().children.iter().map(|child| child.name.clone()).collect()
-    };
     assert_eq!(names(&sites), ["net", "voice"]);
     let record = sites.paris.only();
-    let command = SaCommand::TerminateChild(record.spi, record.children[0].spi_in);
-    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    sites.paris.submit(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
     sites.pass_in_steps(1_500);
     assert_eq!(names(&sites), ["voice", "net"]);
     assert_eq!(sites.lyon.only().spis(), record.spis(), "on the same IKE SA");
 
     // The peer refuses the second child. It is retried periodically, and the first one works.
-    let mut sites =
-        Sites::with(Start::Always, Start::None, |lyon, _| two(lyon, "10.11.0.0/24", "10.21.0.0/16"));
+    let mut sites = Sites::initiating(|lyon, _| {
+        add_child(lyon, "10.11.0.0/24", "10.21.0.0/16");
+    });
     sites.pass_in_steps(60_000);
     sites.assert_one();
     let refused = ("the peer refused an additional child SA", Some(NotifyType::TS_UNACCEPTABLE));
@@ -541,13 +522,10 @@ fn no_additional_sas_restarts_connection() {
     assert_eq!(request.len(), 1, "a new child");
     sites.paris.deliver(&request[0].reversed());
 
-    let (encr, integ) = record.keys.sent_by_responder();
-    let (protection, rng) = (record.suite.protection, &mut sites.paris.rng);
-    let mut key = SealKey::reference(protection, encr.as_bytes(), integ.as_bytes(), 99, rng).unwrap();
-    let header = Header::parse(&request[0].octets).unwrap().0.reply();
+    let header = Header::peek(&request[0].octets).unwrap();
     let no = Payloads::default().with(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
-    let octets = Message { header, payloads: no, encrypted: None }.seal(&mut key).unwrap();
-    let over = sites.lyon.deliver(&Datagram::new(request[0].local, request[0].peer, octets));
+    let refusal = crafted::seal_as_gateway(&mut sites.paris, header.exchange, (true, header.message_id), no);
+    let over = sites.lyon.deliver(&refusal);
     let bye = sites.paris.deliver(&over[0].reversed());
     sites.lyon.deliver(&bye[0].reversed());
     sites.pass(0);
@@ -559,22 +537,14 @@ fn no_additional_sas_restarts_connection() {
 //= test RV-5
 #[test]
 fn revoked_responder_is_disconnected() {
-    use crypto::certificate::{Certificate, RevocationList, TrustStore};
     let root = Ca::root("Corp");
     let own = root.issue_numbered("paris", &["paris"], 7);
-    let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
-        let mut authorities = TrustStore::with_revocations(lyon.revocations.clone());
-        authorities.add(root.certificate.as_bytes()).unwrap();
-        lyon.connections[0].remote_auth = Auth::Certificate(authorities.into());
+    let mut sites = Sites::initiating(|lyon, paris| {
+        lyon.connections[0].remote_auth = Auth::Certificate(trusting_with_crls(&root, lyon));
         paris.connections[0].local_auth = Auth::Certificate(credential(&own));
-    });
-    sites.pass(0);
-    sites.assert_one();
-    let corp = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
-    let list = RevocationList::parse_all(&root.revoke(&[7], (1_700_000_000, 1_800_000_000)), &corp)
-        .unwrap()
-        .remove(0);
-    assert!(sites.lyon.gateway.revocations.put(list.into()));
+    })
+    .connect();
+    revoke(&sites.lyon, &root, &[7], 0);
     sites.lyon.engine(|endpoint, ctx| endpoint.check_certificates(ctx));
     sites.pass_in_steps(5_000);
     assert!(sites.lyon.records.values().all(|record| record.phase != Phase::Established));

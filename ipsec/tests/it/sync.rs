@@ -1,28 +1,19 @@
 //! Message ID synchronization (RFC 6311). Paris acts as a cluster that has only an outdated record after a failover.
 
-use crypto::cipher::{OpenKey, SealKey};
+use crypto::cipher::OpenKey;
 use ipsec::datagram::Datagram;
-use ipsec::ike::{DropReason, SaCommand};
+use ipsec::ike::DropReason;
 use ipsec::limits::FIRST_BLOCK;
 use ipsec::policy::Start;
 use ipsec::record::{Change, IkeRecord, Purpose, Side, Step};
 use ipsec::types::{EspSeq, MessageId};
-use ipsec::wire::{
-    Delete, ExchangeType, Header, Message, MessageIdSync, Notify, NotifyType, Payload, Payloads,
-};
+use ipsec::wire::{Delete, ExchangeType, Message, MessageIdSync, Notify, NotifyType, Payload, Payloads};
 
 use crate::common::crafted;
-use crate::common::lab::{Lab, client_config};
+use crate::common::lab::{Lab, connected};
 use crate::start::Sites;
 
 const NONCE: [u8; 4] = *b"bons";
-
-fn connected(lyon: Start, paris: Start) -> Sites {
-    let mut sites = Sites::new(lyon, paris);
-    sites.pass(0);
-    sites.assert_one();
-    sites
-}
 
 fn sync_notify(next_request: u32, expected: u32) -> Notify {
     MessageIdSync { nonce: NONCE, next_request: MessageId(next_request), expected: MessageId(expected) }
@@ -31,24 +22,7 @@ fn sync_notify(next_request: u32, expected: u32) -> Notify {
 
 /// Builds a request from Paris to Lyon with message ID 0.
 fn request(paris: &mut Lab, content: Payloads) -> Datagram {
-    let record = paris.only();
-    let (encr, integ) = match record.initiator {
-        Side::Us => record.keys.sent_by_initiator(),
-        Side::Peer => record.keys.sent_by_responder(),
-    };
-    let (protection, epoch) = (record.suite.protection, 77);
-    let seal = SealKey::reference(protection, encr.as_bytes(), integ.as_bytes(), epoch, &mut paris.rng);
-    let (spi_i, spi_r) = record.spis();
-    let header = Header {
-        spi_i,
-        spi_r,
-        exchange: ExchangeType::INFORMATIONAL,
-        initiator: record.initiator == Side::Us,
-        response: false,
-        message_id: MessageId(0),
-    };
-    let octets = Message { header, payloads: content, encrypted: None }.seal(&mut seal.unwrap()).unwrap();
-    Datagram::new(record.path.local, record.path.peer, octets)
+    crafted::seal_as_gateway(paris, ExchangeType::INFORMATIONAL, (false, MessageId(0)), content)
 }
 
 fn opened(paris: &IkeRecord, content: &Datagram) -> Payloads {
@@ -84,10 +58,8 @@ fn synchronise(sites: &mut Sites, next_request: u32, expected: u32, more: Option
 #[test]
 fn both_sides_continue_from_synchronized_ids() {
     for (lyon, paris) in [(Start::Always, Start::None), (Start::None, Start::Always)] {
-        let mut sites = connected(lyon, paris);
-        let record = sites.lyon.only();
-        let command = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+        let mut sites = Sites::new(lyon, paris).connect();
+        sites.lyon.submit(sites.lyon.child_rekey());
         sites.pass(0);
         sites.assert_one();
         let before = sites.lyon.only().next_request;
@@ -101,9 +73,7 @@ fn both_sides_continue_from_synchronized_ids() {
         assert_eq!((answer.next_request, answer.expected), (MessageId(40), MessageId(60)));
         for ours in [true, false] {
             let lab = if ours { &mut sites.lyon } else { &mut sites.paris };
-            let record = lab.only();
-            let command = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
-            assert!(lab.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+            lab.submit(lab.child_rekey());
             sites.pass(0);
             sites.assert_one();
             assert!(sites.lyon.only().outstanding.is_none() && sites.paris.only().outstanding.is_none());
@@ -115,7 +85,7 @@ fn both_sides_continue_from_synchronized_ids() {
 //= test EX-13
 #[test]
 fn invalid_sync_requests_change_nothing() {
-    let mut sites = connected(Start::Always, Start::None);
+    let mut sites = Sites::new(Start::Always, Start::None).connect();
     let recorded = request(&mut sites.paris, Payloads::default().with(sync_notify(50, 40)));
     assert_eq!(sites.lyon.deliver(&recorded).len(), 1);
     let low = request(&mut sites.paris, Payloads::default().with(sync_notify(49, 90)));
@@ -136,13 +106,9 @@ fn invalid_sync_requests_change_nothing() {
 #[test]
 fn lost_request_is_repeated_after_sync() {
     for rekeys_ike in [false, true] {
-        let mut sites = connected(Start::Always, Start::None);
+        let mut sites = Sites::new(Start::Always, Start::None).connect();
         let record = sites.lyon.only();
-        let command = match rekeys_ike {
-            true => SaCommand::RekeyIke(record.spi),
-            false => SaCommand::RekeyChild(record.spi, record.children[0].spi_in),
-        };
-        assert_eq!(sites.lyon.command(command).len(), 1);
+        assert_eq!(sites.lyon.command(sites.lyon.rekey(rekeys_ike)).len(), 1);
         let lost = sites.lyon.only().outstanding.clone().unwrap();
         assert!(matches!(lost.purpose, Purpose::RekeyIke(_) | Purpose::RekeyChild(_)));
         let answer = synchronise(&mut sites, 50, 40, None);
@@ -159,7 +125,7 @@ fn lost_request_is_repeated_after_sync() {
 //= test EX-13
 #[test]
 fn replay_sync_skips_sequence_numbers_or_rekeys() {
-    let mut sites = connected(Start::Always, Start::None);
+    let mut sites = Sites::new(Start::Always, Start::None).connect();
     let skip = |delta: u32| Notify::new(NotifyType::IPSEC_REPLAY_COUNTER_SYNC, delta.to_be_bytes());
     let before = sites.lyon.only().children[0].clone();
     synchronise(&mut sites, 50, 40, Some(skip(100_000)));
@@ -175,8 +141,7 @@ fn replay_sync_skips_sequence_numbers_or_rekeys() {
 //= test EX-13
 #[test]
 fn sync_is_refused_unless_announced() {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
+    let (mut lab, client) = connected();
     let before = lab.only();
     let content = Payloads::default().with(sync_notify(50, 40));
     let request =

@@ -65,12 +65,7 @@ fn next_owner_reprocesses_uncommitted_request() {
 fn next_owner_retransmits_outstanding_request() {
     for rekey_ike in [true, false] {
         let (mut lab, mut client) = connected();
-        let record = lab.only();
-        let lost = lab.command(if rekey_ike {
-            SaCommand::RekeyIke(record.spi)
-        } else {
-            SaCommand::RekeyChild(record.spi, record.children[0].spi_in)
-        });
+        let lost = lab.command(lab.rekey(rekey_ike));
         lab.take_over();
         let again = lab.sleep(1_000);
         assert_eq!(again, lost, "the same octets");
@@ -82,9 +77,7 @@ fn next_owner_retransmits_outstanding_request() {
 #[test]
 fn client_reconnects_after_half_open_sa_is_lost() {
     let mut lab = Lab::new();
-    let (mut client, first) = lab.client(client_config("anna"));
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
+    let (_, auth) = lab.complete_init(client_config("anna"));
     lab.take_over();
     lab.deliver(&auth[0]);
     assert!(lab.records.is_empty());
@@ -112,9 +105,7 @@ fn failed_half_open_sa_fails_identically_after_takeover() {
     let mut lab = Lab::new();
     let mut config = client_config("anna");
     config.psk = crypto::Secret::from(b"not the shared secret".to_vec());
-    let (mut client, first) = lab.client(config);
-    let reply = lab.deliver(&first[0]);
-    let auth = lab.client_handle(&mut client, &reply);
+    let (_, auth) = lab.complete_init(config);
     let refusal = lab.deliver(&auth[0]);
     lab.take_over_with(|engine, ctx| Some(engine.export(ctx)));
     assert_eq!(lab.deliver(&auth[0]), refusal);
@@ -126,11 +117,11 @@ fn import_skips_established_sa() {
     let mut lab = Lab::new();
     let (mut client, first) = lab.client(client_config("anna"));
     let reply = lab.deliver(&first[0]);
-    let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx));
-    assert!(lab.engine(|engine, ctx| engine.export_changed(ctx)).is_none(), "exported only once");
+    let mirrored = lab.export_changed();
+    assert!(lab.export_changed().is_none(), "exported only once");
     lab.continue_with(&mut client, &reply);
     lab.take_over_with(|_, _| mirrored);
-    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), 0);
+    assert_eq!(lab.half_open(), 0);
     lab.run(&mut client, client::ClientCommand::Liveness);
     lab.assert_in_sync(&client);
 }
@@ -143,13 +134,12 @@ fn import_does_not_revive_deleted_sa() {
         let mut lab = Lab::new();
         let (mut client, first) = lab.client(client_config("anna"));
         let reply = lab.deliver(&first[0]);
-        let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx));
+        let mirrored = lab.export_changed();
         let auth = lab.client_handle(&mut client, &reply);
         lab.settle(&mut client, auth.clone());
         let spi = lab.only().spi;
         let last = if by_us {
-            let request = lab.command(SaCommand::Terminate(spi));
-            lab.continue_with(&mut client, &request);
+            lab.run_ours(&mut client, SaCommand::Terminate(spi));
             None
         } else {
             let request = lab.client_command(&mut client, client::ClientCommand::Delete);

@@ -1,7 +1,7 @@
 //! The message ID window: identical retransmissions, IDs outside the window, and replies held until commit.
 
 use ipsec::client::ClientCommand;
-use ipsec::ike::{self, DropReason};
+use ipsec::ike::DropReason;
 use ipsec::limits;
 use ipsec::record::Refusal;
 
@@ -57,8 +57,7 @@ fn response_is_sent_only_after_commit() {
 #[test]
 fn messages_are_queued_during_commit() {
     let (mut lab, mut client) = connected();
-    let record = lab.only();
-    let ours = lab.command(ike::SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let ours = lab.command(lab.child_rekey());
     let answer = lab.client_handle(&mut client, &ours);
     let request = lab.client_command(&mut client, ClientCommand::Liveness);
     lab.hold = true;

@@ -9,10 +9,7 @@ mod words;
 
 use std::collections::HashMap;
 
-use crypto::mschapv2::PasswordHash;
-use ipsec::client::{
-    Certificates, Client, ClientCommand, Config, Dialect, EndReason, PayloadSlot, Tunnel, User,
-};
+use ipsec::client::{Client, ClientCommand, Config, Dialect, EndReason, PayloadSlot, Tunnel};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, ExchangeResult};
 use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Identity, Selector, suites};
@@ -170,10 +167,7 @@ fn start_client(lab: &mut Lab, profile: &Profile, corp: &Corp) -> (Client, Vec<D
     if let Some(fragments) = fragments(profile) {
         return machine(lab, config, corp, fragments);
     }
-    let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
-    let (mut client, first) = start(lab, config, certificates);
-    client.log_in_as(User { name: ANNA.into(), password: PasswordHash::of(PASSWORD) });
-    (client, first)
+    eap::log_in_with(lab, corp, config, (ANNA, PASSWORD))
 }
 
 fn connect(lab: &mut Lab, profile: &Profile, corp: &Corp) -> Client {
@@ -190,8 +184,7 @@ fn run_session(lab: &mut Lab, client: &mut Client, profile: &Profile) {
     let mut first_seen = HashMap::new();
     for minute in 0..MINUTES {
         packets.pass(lab, client);
-        let ours = lab.sleep(MINUTE_MS);
-        lab.continue_with(client, &ours);
+        lab.pass(client, MINUTE_MS);
 
         let child = client.children()[0].spi_in;
         let ike = client.ike_keys().last().unwrap().0;
@@ -211,9 +204,7 @@ fn run_session(lab: &mut Lab, client: &mut Client, profile: &Profile) {
     }
     assert!(client.is_up() && client.children().len() == 1, "{:?}", client.ended());
     lab.assert_in_sync(client);
-    let refused =
-        |event: &&Event| matches!(event, Event::Exchange { result: ExchangeResult::PeerRefused, .. });
-    let refusals = lab.events.iter().filter(refused).count();
+    let refusals = lab.exchanges(ExchangeResult::PeerRefused);
     // A client that requires PFS can signal that only by refusing a rekey without it.
     let allowed = usize::from(profile.quirks.contains(&Quirk::RequiresPfs));
     assert!(refusals <= allowed, "the client refused {refusals} requests of the gateway");

@@ -70,6 +70,24 @@ const WINDOWS: Profile = Profile {
     expected: ("aes256gcm16-prfsha384-ecp384", "aes256gcm16"),
 };
 
+const APPLE: Profile = Profile {
+    name: "macOS 14 and iOS 17, by a profile that names no suite",
+    configured: MODERN,
+    ike: &[
+        "aes256gcm16-prfsha256-ecp256",
+        "aes256gcm16-prfsha256-modp2048",
+        "aes256-sha256-ecp256",
+        "aes256-sha256-modp2048",
+    ],
+    esp: &["aes256gcm16-ecp256", "aes256gcm16", "aes256-sha256-ecp256", "aes256-sha256"],
+    init: APPLE_INIT,
+    auth: APPLE_AUTH,
+    networks: &[],
+    rekeys: (24, 48),
+    quirks: &[KeepsProposalNumber],
+    expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
+};
+
 pub const PROFILES: &[Profile] = &[
     Profile {
         name: "Windows 10 and 11 out of the box",
@@ -89,12 +107,8 @@ pub const PROFILES: &[Profile] = &[
             "aes256-sha384-modp1024",
         ],
         esp: &["aes256-sha1", "aes128-sha1", "3des-sha1", "des-sha1", "null-sha1"],
-        init: WINDOWS_INIT,
-        auth: WINDOWS_AUTH,
-        networks: &[],
-        rekeys: (58, 0),
-        quirks: &[WidensSelectors, RefusesPeerRekey],
         expected: ("aes256-sha256-modp1024", "aes256-sha1"),
+        ..WINDOWS
     },
     WINDOWS,
     Profile {
@@ -114,43 +128,16 @@ pub const PROFILES: &[Profile] = &[
         quirks: &[WidensSelectors, RefusesPeerRekey, Machine { fragments: 64 }],
         ..WINDOWS
     },
-    Profile {
-        name: "macOS 14 and iOS 17, by a profile that names no suite",
-        configured: MODERN,
-        ike: &[
-            "aes256gcm16-prfsha256-ecp256",
-            "aes256gcm16-prfsha256-modp2048",
-            "aes256-sha256-ecp256",
-            "aes256-sha256-modp2048",
-        ],
-        esp: &["aes256gcm16-ecp256", "aes256gcm16", "aes256-sha256-ecp256", "aes256-sha256"],
-        init: APPLE_INIT,
-        auth: APPLE_AUTH,
-        networks: &[],
-        rekeys: (24, 48),
-        quirks: &[KeepsProposalNumber],
-        expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
-    },
+    APPLE,
     Profile {
         name: "macOS 14 and iOS 17, with the third proposal selected",
         configured: &["aes256-sha256-ecp256"],
-        ike: &[
-            "aes256gcm16-prfsha256-ecp256",
-            "aes256gcm16-prfsha256-modp2048",
-            "aes256-sha256-ecp256",
-            "aes256-sha256-modp2048",
-        ],
         esp: &["aes256-sha256-ecp256", "aes256-sha256"],
-        init: APPLE_INIT,
-        auth: APPLE_AUTH,
-        networks: &[],
-        rekeys: (24, 48),
-        quirks: &[KeepsProposalNumber],
         expected: ("aes256-sha256-ecp256", "aes256-sha256"),
+        ..APPLE
     },
     Profile {
         name: "iOS 16, set up by hand",
-        configured: MODERN,
         ike: &[
             "aes256-sha256-modp2048",
             "aes256-sha256-ecp256",
@@ -159,12 +146,10 @@ pub const PROFILES: &[Profile] = &[
             "3des-sha1-modp1024",
         ],
         esp: &["aes256-sha256-modp2048", "aes256-sha256", "aes128-sha1", "3des-sha1"],
-        init: APPLE_INIT,
-        auth: APPLE_AUTH,
-        networks: &[],
         rekeys: (0, 0),
         quirks: &[],
         expected: ("aes256-sha256-modp2048", "aes256-sha256"),
+        ..APPLE
     },
     Profile {
         name: "Android 11 and later",

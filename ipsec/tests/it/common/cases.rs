@@ -9,7 +9,7 @@ use crypto::kex::Group;
 use crypto::rng::SeededRng;
 use ipsec::policy::{Identity, Network, Selector, suites};
 use ipsec::spec::IKE_HEADER_LEN;
-use ipsec::types::{ChildSpi, MessageId, Spi};
+use ipsec::types::{ChildSpi, Spi};
 use ipsec::wire::*;
 
 /// Offset of the body of a message's first payload.

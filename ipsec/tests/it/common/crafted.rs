@@ -1,9 +1,10 @@
-//! Crafts messages with a client's keys that the client itself would never send.
+//! Crafts messages that a client or gateway would never send, under its keys.
 
 use crypto::cipher::{OpenKey, SealKey};
 use crypto::rng::Rng;
 use ipsec::client::Client;
 use ipsec::datagram::Datagram;
+use ipsec::record::Side;
 use ipsec::types::MessageId;
 use ipsec::wire::{ExchangeType, Header, Message, Payloads};
 
@@ -48,4 +49,22 @@ pub fn request(
     let replies = lab.deliver(&datagram);
     let [reply] = &replies[..] else { panic!("one reply: {:?}", lab.drops) };
     open(client, reply)
+}
+
+/// Seals a message as the gateway `lab` would on its only IKE SA.
+pub fn seal_as_gateway(
+    lab: &mut Lab,
+    exchange: ExchangeType,
+    (response, message_id): (bool, MessageId),
+    payloads: Payloads,
+) -> Datagram {
+    let record = lab.only();
+    let ((spi_i, spi_r), initiator) = (record.spis(), record.initiator == Side::Us);
+    let (encr, integ) =
+        if initiator { record.keys.sent_by_initiator() } else { record.keys.sent_by_responder() };
+    let seal =
+        SealKey::reference(record.suite.protection, encr.as_bytes(), integ.as_bytes(), 99, &mut lab.rng);
+    let header = Header { spi_i, spi_r, exchange, initiator, response, message_id };
+    let octets = Message { header, payloads, encrypted: None }.seal(&mut seal.unwrap()).unwrap();
+    Datagram::new(record.path.local, record.path.peer, octets)
 }

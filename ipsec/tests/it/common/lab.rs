@@ -13,21 +13,22 @@ use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use crypto::rng::SeededRng;
-use ipsec::client::{self, Client};
+use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{
-    Action, Context, CookieSecrets, CrlWait, Decision, DropReason, Endpoint, Event, RadiusQuery,
-    RadiusQueryError, SaCommand, Ticket, View,
+    Action, Context, CookieSecrets, CrlWait, Decision, DropReason, Endpoint, Event, ExchangeResult,
+    RadiusQuery, RadiusQueryError, SaCommand, Ticket, View,
 };
 use ipsec::policy::*;
 use ipsec::radius::AccessResponse;
-use ipsec::record::{Change, Guard, IkeRecord, Phase, Refusal, Tombstone};
+use ipsec::record::{Change, CloseReason, Guard, IkeRecord, Phase, Refusal, Tombstone};
 use ipsec::types::*;
-use ipsec::wire::{ExchangeType, Header};
+use ipsec::wire::{ExchangeType, Header, NotifyType};
 
 pub const GATEWAY: &str = "192.0.2.1";
 pub const CLIENT: &str = "198.51.100.7";
 pub const PSK: &[u8] = b"a long shared secret";
+pub const AUTH_FAILED: Option<EndReason> = Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED));
 
 pub struct Lab {
     pub gateway: Gateway,
@@ -143,6 +144,15 @@ pub fn net(text: &str) -> Network {
     Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() }
 }
 
+pub fn selectors(networks: &[&str]) -> Vec<Selector> {
+    networks.iter().map(|text| Selector::network(net(text))).collect()
+}
+
+/// Returns a secret that is named after its only identity.
+pub fn secret(id: &str, value: impl AsRef<[u8]>) -> SharedSecret {
+    SharedSecret { name: id.into(), ids: vec![IdPattern(id.into())], psk: Secret::from_slice(value.as_ref()) }
+}
+
 pub fn policy() -> Gateway {
     let ike = |cipher, group| IkeProposal::new(aead(cipher), Prf::HmacSha256, group);
     let esp = |group| EspProposal::new(aead(Cipher::AesGcm128), group, Some(false));
@@ -187,13 +197,7 @@ pub fn policy() -> Gateway {
             dns: vec!["10.10.0.53".parse().unwrap()],
             domains: vec![],
         }],
-        secrets: vec![SharedSecret {
-            name: "all".into(),
-            ids: vec![IdPattern("*".into())],
-            psk: Secret::from_slice(PSK),
-        }],
-        ppks: vec![],
-        users: vec![],
+        secrets: vec![SharedSecret { name: "all".into(), ..secret("*", PSK) }],
         addresses: vec![GATEWAY.parse().unwrap()],
         ..Gateway::default()
     }
@@ -304,6 +308,10 @@ impl Lab {
         self.outside.into_iter().for_each(|ip| arrived.peer.set_ip(ip));
         let action = self.engine(|endpoint, ctx| endpoint.handle(&arrived, ctx));
         self.execute(action)
+    }
+
+    pub fn deliver_all(&mut self, datagrams: &[Datagram]) -> Vec<Datagram> {
+        datagrams.iter().flat_map(|datagram| self.deliver(datagram)).collect()
     }
 
     /// Decides the messages that wait for CRLs, and returns the datagrams that the gateway sends.
@@ -419,8 +427,18 @@ impl Lab {
         sent
     }
 
-    pub fn command(&mut self, command: SaCommand) -> Vec<Datagram> {
+    /// Like `sleep`, in steps of one second, so that each timer fires on time.
+    pub fn sleep_seconds(&mut self, seconds: u64) -> Vec<Datagram> {
+        (0..seconds).flat_map(|_| self.sleep(1_000)).collect()
+    }
+
+    /// Queues a command, which the next `sleep` executes.
+    pub fn submit(&mut self, command: SaCommand) {
         assert!(self.engine(|endpoint, ctx| endpoint.command(command, ctx)));
+    }
+
+    pub fn command(&mut self, command: SaCommand) -> Vec<Datagram> {
+        self.submit(command);
         self.sleep(0)
     }
 
@@ -444,10 +462,7 @@ impl Lab {
     /// Exchanges messages until both sides are idle.
     pub fn settle(&mut self, client: &mut Client, mut to_gateway: Vec<Datagram>) {
         for _ in 0..64 {
-            let mut to_client = Vec::new();
-            for datagram in &to_gateway {
-                to_client.extend(self.deliver(datagram));
-            }
+            let mut to_client = self.deliver_all(&to_gateway);
             to_client.extend(self.sleep(0));
             if to_client.is_empty() {
                 return;
@@ -457,10 +472,34 @@ impl Lab {
         panic!("the exchange does not terminate");
     }
 
-    /// Connects a client and asserts that it is up.
-    pub fn connect(&mut self, config: client::Config) -> Client {
+    /// Runs one exchange, and returns the client's next request.
+    pub fn step(&mut self, client: &mut Client, request: &[Datagram]) -> Vec<Datagram> {
+        let reply = self.deliver_all(request);
+        self.client_handle(client, &reply)
+    }
+
+    /// Runs `count` exchanges. Leaves the client's next request in `request`.
+    pub fn steps(&mut self, client: &mut Client, request: &mut Vec<Datagram>, count: usize) {
+        (0..count).for_each(|_| *request = self.step(client, request));
+    }
+
+    /// Completes IKE_SA_INIT. Returns the client and its undelivered IKE_AUTH request.
+    pub fn complete_init(&mut self, config: client::Config) -> (Client, Vec<Datagram>) {
+        let (mut client, first) = self.client(config);
+        let auth = self.step(&mut client, &first);
+        (client, auth)
+    }
+
+    /// Runs a client until it is up or has failed.
+    pub fn attempt(&mut self, config: client::Config) -> Client {
         let (mut client, first) = self.client(config);
         self.settle(&mut client, first);
+        client
+    }
+
+    /// Connects a client and asserts that it is up.
+    pub fn connect(&mut self, config: client::Config) -> Client {
+        let client = self.attempt(config);
         assert!(client.is_up(), "{:?} {:?}", client.ended(), self.drops);
         client
     }
@@ -481,6 +520,58 @@ impl Lab {
     pub fn continue_with(&mut self, client: &mut Client, to_client: &[Datagram]) {
         let to_gateway = self.client_handle(client, to_client);
         self.settle(client, to_gateway);
+    }
+
+    /// Passes a command to the gateway, and settles.
+    pub fn run_ours(&mut self, client: &mut Client, command: SaCommand) {
+        self.submit(command);
+        self.pass(client, 0);
+    }
+
+    /// Advances the gateway's time, and settles.
+    pub fn pass(&mut self, client: &mut Client, millis: u64) {
+        let sent = self.sleep(millis);
+        self.continue_with(client, &sent);
+    }
+
+    /// Returns the command that rekeys the only IKE SA (`ike`) or its first Child SA.
+    pub fn rekey(&self, ike: bool) -> SaCommand {
+        if ike { self.ike_rekey() } else { self.child_rekey() }
+    }
+
+    pub fn ike_rekey(&self) -> SaCommand {
+        SaCommand::RekeyIke(self.only().spi)
+    }
+
+    pub fn child_rekey(&self) -> SaCommand {
+        SaCommand::RekeyChild(self.only().spi, self.only().children[0].spi_in)
+    }
+
+    /// Returns the half-open state that the standby has not received yet.
+    pub fn export_changed(&mut self) -> Option<Secret> {
+        self.engine(|endpoint, ctx| endpoint.export_changed(ctx))
+    }
+
+    pub fn half_open(&self) -> usize {
+        self.endpoint.as_ref().unwrap().half_open()
+    }
+
+    /// Returns the reported reason of each refused attempt.
+    pub fn refusals(&self) -> Vec<&'static str> {
+        let reason = |it: &Event| if let Event::Refused { reason, .. } = it { Some(*reason) } else { None };
+        self.events.iter().filter_map(reason).collect()
+    }
+
+    /// Returns the reported reason of each closed IKE SA.
+    pub fn downs(&self) -> Vec<CloseReason> {
+        let why = |event: &Event| if let Event::Down { why, .. } = event { Some(*why) } else { None };
+        self.events.iter().filter_map(why).collect()
+    }
+
+    /// Counts the exchanges that ended with this result.
+    pub fn exchanges(&self, with: ExchangeResult) -> usize {
+        let ended = |it: &&Event| matches!(it, Event::Exchange { result, .. } if *result == with);
+        self.events.iter().filter(ended).count()
     }
 
     /// Returns the only established IKE SA.

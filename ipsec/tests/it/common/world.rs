@@ -8,9 +8,9 @@ use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
 use ipsec::policy::Selector;
-use ipsec::record::{ChildRecord, IkeRecord, Phase, Side};
+use ipsec::record::{ChildRecord, IkeRecord, Phase};
 use ipsec::types::{Millis, Segment};
-use ipsec::wire::{ExchangeType, Header, Message, Payloads};
+use ipsec::wire::{Header, Message};
 
 use super::gateway;
 use super::lab::{Lab, client_config, net};
@@ -92,6 +92,12 @@ impl World {
         let (known, output) = self.client.command(command, self.now, &mut self.rng);
         self.take(output);
         known
+    }
+
+    /// Passes a command to the client, and settles.
+    pub fn run(&mut self, command: client::ClientCommand) {
+        self.client_command(command);
+        self.settle();
     }
 
     pub fn gateway_command(&mut self, command: SaCommand) {
@@ -190,47 +196,4 @@ pub fn inner_packet() -> Vec<u8> {
     let ip = [0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0, 10, 99, 0, 1, 10, 10, 0, 1];
     let udp = [0x30, 0x39, 0, 53, 0, 9, 0, 0];
     [&ip[..], &udp, &[0xaa]].concat()
-}
-
-/// Crafts messages with the client's keys that the client itself would never send.
-impl World {
-    /// Sends a request with these payloads on the gateway's only IKE SA, and returns the response.
-    pub fn send_request(&mut self, exchange: ExchangeType, payloads: Payloads) -> Payloads {
-        let record = self.established().pop().expect("an IKE SA");
-        let (spi_i, spi_r) = record.spis();
-        let header = Header {
-            spi_i,
-            spi_r,
-            exchange,
-            initiator: record.initiator == Side::Peer,
-            response: false,
-            message_id: record.expected,
-        };
-        let protection = record.suite.protection;
-        let (ours, theirs) = match record.initiator {
-            Side::Peer => (record.keys.sent_by_initiator(), record.keys.sent_by_responder()),
-            Side::Us => (record.keys.sent_by_responder(), record.keys.sent_by_initiator()),
-        };
-        let epoch = self.rng.u32() >> 8;
-        let (encr, integ) = (ours.0.as_bytes(), ours.1.as_bytes());
-        let mut seal = SealKey::reference(protection, encr, integ, epoch, &mut self.rng).unwrap();
-        let octets = Message { header, payloads, encrypted: None }.seal(&mut seal).unwrap();
-        let datagram = Datagram::new(record.path.peer, record.path.local, octets);
-        let replies = self.gateway.deliver(&datagram);
-        let [reply] = &replies[..] else { panic!("one reply: {replies:?} {:?}", self.gateway.drops) };
-        let open = OpenKey::reference(protection, theirs.0.as_bytes(), theirs.1.as_bytes()).unwrap();
-        let message = Message::parse(&reply.octets).unwrap();
-        message.encrypted.expect("a protected reply").open(&reply.octets, &open).unwrap()
-    }
-
-    /// Decrypts a message that the gateway sent on the IKE SA of `record`.
-    pub fn read(&self, record: &IkeRecord, octets: &[u8]) -> Payloads {
-        let keys = match record.initiator {
-            Side::Peer => record.keys.sent_by_responder(),
-            Side::Us => record.keys.sent_by_initiator(),
-        };
-        let (encr, integ) = (keys.0.as_bytes(), keys.1.as_bytes());
-        let open = OpenKey::reference(record.suite.protection, encr, integ).unwrap();
-        Message::parse(octets).unwrap().encrypted.unwrap().open(octets, &open).unwrap()
-    }
 }
