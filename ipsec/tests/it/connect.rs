@@ -154,9 +154,9 @@ fn reconnect_keeps_address_and_replaces_old_sa() {
         let config = ipsec::client::Config { initial_contact, ..client_config("anna") };
         let new = lab.attempt(config);
         assert_eq!(new.addresses(), old.addresses());
-        let sent_before = lab.sent.len();
-        let deletes = lab.sleep(0);
-        assert_eq!(deletes.is_empty(), initial_contact || sent_before == lab.sent.len());
+        assert!(lab.sleep(0).is_empty());
+        // Without INITIAL_CONTACT, the old SA remains until its peer confirms the Delete.
+        assert_eq!(lab.records.len(), if initial_contact { 1 } else { 2 });
         let left: Vec<_> = lab.sent.iter().rev().take(2).cloned().collect();
         let answers = lab.client_handle(&mut old, &left.iter().map(Datagram::reversed).collect::<Vec<_>>());
         answers.iter().for_each(|answer| {
