@@ -4,7 +4,7 @@ use crypto::certificate::{IssuerId, PathLink};
 
 use super::*;
 use crate::policy::{Identity, Network};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, Segment};
 
 pub fn record(segment: u8) -> IkeRecord {
     let spi = Spi((u64::from(segment) << 56) | 0x1234_5678);

@@ -52,7 +52,8 @@ impl Run {
     /// Runs a step on which others depend, in every shard.
     pub fn prepare<T>(&self, name: &'static str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         let mut value = None;
-        self.record(name, || vec![Item::new(name, work().map(|done| value = Some(done)))]);
+        let result = || work().inspect_err(|why| println!("   {name}: {why}"));
+        self.record(name, || vec![Item::new(name, result().map(|done| value = Some(done)))]);
         value
     }
 
