@@ -6,6 +6,7 @@
 use node_api::events::{ClusterEvents, EventCursor, EventGap, EventPosition, NodeEvent};
 use node_control::{ControlResult, Handle, call};
 use node_observe::Events;
+use raft::state::NodeId;
 use serde_json::{Map, Value};
 
 use crate::cluster::rpc::Method;
@@ -22,13 +23,15 @@ impl Handle<call::ClusterEvents> for Daemon {
     async fn handle(&self, call: call::ClusterEvents) -> ControlResult<ClusterEvents> {
         let call::ClusterEvents { cursor } = call;
         let members = self.all_members();
+        let own_request = own_request(&cursor, self.observe.events());
         if members.is_empty() {
-            let own = respond(self.observe.events(), request_for(&cursor, NO_NODE_ID));
+            let own = respond(self.observe.events(), own_request);
             return Ok(merge(cursor, vec![(NO_NODE_ID, self.config.name.clone(), own)]));
         }
-        let (responses, unanswered) = self
-            .fan_out::<_, EventsResponse>(members, Method::Events, |member| request_for(&cursor, member.id.0))
-            .await;
+        let me = self.cluster().map(|cluster| cluster.node());
+        let request = |id: NodeId| if Some(id) == me { own_request } else { request_for(&cursor, id.0) };
+        let (responses, unanswered) =
+            self.fan_out::<_, EventsResponse>(members, Method::Events, |member| request(member.id)).await;
         let responses = responses.into_iter().map(|(member, response)| (member.id.0, member.name, response));
         Ok(ClusterEvents { unanswered, ..merge(cursor, responses.collect()) })
     }
@@ -47,6 +50,13 @@ impl Daemon {
 fn request_for(cursor: &EventCursor, node: u64) -> EventsRequest {
     let EventPosition { process, count } = cursor.0.get(&node).copied().unwrap_or_default();
     EventsRequest { process, count }
+}
+
+/// Finds this node's position by its process, because its ID in the cursor changes when it starts or joins.
+fn own_request(cursor: &EventCursor, events: &Events) -> EventsRequest {
+    let process = events.process();
+    let counts = cursor.0.values().filter(|it| it.process == process).map(|it| it.count);
+    EventsRequest { process, count: counts.max().unwrap_or(0) }
 }
 
 fn respond(events: &Events, request: EventsRequest) -> EventsResponse {
@@ -124,6 +134,18 @@ mod tests {
         }
         let (seen, _) = poll(&EventCursor::default(), &[(1, &one), (2, &two)]);
         assert_eq!(seen, ["n1:1", "n2:4", "n1:2", "n1:3", "n2:5"]);
+    }
+
+    #[test]
+    fn own_events_are_not_repeated_once_the_node_is_a_member() {
+        let (old, new) = (Events::new(8), Events::new(8));
+        (1..=3).for_each(|term| push(&old, term, term));
+        let (_, before_restart) = poll(&EventCursor::default(), &[(1, &old)]);
+        push(&new, 4, 4);
+        let (_, starting) = poll(&before_restart.cursor, &[(NO_NODE_ID, &new)]);
+        push(&new, 5, 5);
+        let response = respond(&new, own_request(&starting.cursor, &new));
+        assert_eq!((response.events.len(), response.count), (1, 2));
     }
 
     #[test]
