@@ -18,6 +18,10 @@ use super::world::World;
 /// Range of a fault's duration. `PAUSE_MS` is the range of the time until the next fault.
 const DURATION_MS: (u64, u64) = (20, 3_000);
 const PAUSE_MS: (u64, u64) = (50, 2_500);
+/// A run with only some kinds of faults divides both by this, to repeat them more often.
+const FOCUSED_RATE: u64 = 4;
+/// Draws after which the requested kinds are considered not to exist.
+const DRAWS_MAX: usize = 10_000;
 
 /// Entries kept behind a snapshot: so few that a node that was down needs the snapshot.
 const KEPT_BEHIND_SNAPSHOT: u64 = 20;
@@ -113,8 +117,13 @@ impl World {
         if now < self.next_fault {
             return;
         }
-        self.next_fault = now + scaled(self.rng.between(PAUSE_MS.0, PAUSE_MS.1));
-        let fault = self.draw_fault();
+        let only = self.only_faults.clone();
+        let rate = if only.is_empty() { 1 } else { FOCUSED_RATE };
+        self.next_fault = now + scaled(self.rng.between(PAUSE_MS.0, PAUSE_MS.1)) / rate;
+        let mut drawn = std::iter::repeat_with(|| self.draw_fault()).take(DRAWS_MAX);
+        let fault = drawn
+            .find(|it| only.is_empty() || only.iter().any(|name| name == it.name()))
+            .expect("a known fault");
         // Two faults of one kind would end each other.
         let same = self.faults.iter().any(|(_, other)| other.name() == fault.name());
         let may_start = match fault {
@@ -126,7 +135,7 @@ impl World {
         if same || !may_start {
             return;
         }
-        let until = now + scaled(self.rng.between(DURATION_MS.0, DURATION_MS.1));
+        let until = now + scaled(self.rng.between(DURATION_MS.0, DURATION_MS.1)) / rate;
         self.log_event("fault", format!("{fault:?} for {} ms", until - now));
         *self.counts.entry(fault.name()).or_default() += 1;
         self.start_fault(fault);

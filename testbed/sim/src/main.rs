@@ -82,6 +82,9 @@ struct Arguments {
     alone: bool,
     #[arg(long, hide = true, value_parser = Invariant::parse)]
     plant: Option<Invariant>,
+    /// Inject only these kinds of faults
+    #[arg(long, hide = true, requires = "seed")]
+    fault: Vec<String>,
 }
 
 /// Enables the nodes' logs. Their timestamps are simulated time.
@@ -94,19 +97,20 @@ fn log_nodes(filter: String) {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, mutants, witness, alone, plant } =
-        Arguments::parse();
-    profile.choose();
-    if let Some(filter) = log {
+    let arguments = Arguments::parse();
+    let Arguments { seed, from, seeds, twice, storm, planted, mutants, witness, alone, plant, fault, .. } =
+        arguments;
+    arguments.profile.choose();
+    if let Some(filter) = arguments.log {
         log_nodes(filter);
     }
     let passed = match seed {
         Some(seed) if alone => {
-            println!("{}", Run::in_process(seed, storm, plant, false).to_json());
+            println!("{}", Run::in_process(seed, storm, plant, fault, false).to_json());
             true
         }
         Some(seed) => {
-            let run = Run::in_process(seed, storm, plant, true);
+            let run = Run::in_process(seed, storm, plant, fault, true);
             run.violations.iter().for_each(|(_, what)| println!("{what}"));
             println!("{run}");
             run.violations.is_empty()

@@ -21,23 +21,23 @@ const SEEDS_MAX: u64 = 1_000;
 
 /// The invariant that each mutant breaks, and the seed that last exposed it, where the search starts. S24 means that an
 /// assertion detects it first. `NeverAside` breaks no invariant and only delays a majority; `cargo mutate` covers it.
-const BREAKS: [(Mutant, Invariant, u64); 15] = [
-    (Mutant::OldBlock, Invariant::I2, 1),
-    (Mutant::OldEpoch, Invariant::I6, 168),
-    (Mutant::EarlyFlush, Invariant::Durable, 1),
+const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
+    (Mutant::OldBlock, Invariant::I2, &[], 1),
+    (Mutant::OldEpoch, Invariant::I6, &[], 168),
+    (Mutant::EarlyFlush, Invariant::Durable, &[], 1),
     // openraft asserts this only in a debug build.
-    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, 13),
-    (Mutant::LateLease, Invariant::I6, 5),
-    (Mutant::EarlyReply, Invariant::I4, 1),
-    (Mutant::OtherReply, Invariant::I3, 2),
-    (Mutant::EmptyWindow, Invariant::I7, 1),
-    (Mutant::LostDelete, Invariant::I5, 4),
-    (Mutant::EarlyPurge, Invariant::S24, 1),
-    (Mutant::OldNode, Invariant::S24, 7),
-    (Mutant::AnyOrder, Invariant::I10, 17),
-    (Mutant::NoPreVote, Invariant::PreVote, 8),
-    (Mutant::InClear, Invariant::I8, 22),
-    (Mutant::Unsorted, Invariant::I6, 5),
+    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, &[], 13),
+    (Mutant::LateLease, Invariant::I6, &[], 5),
+    (Mutant::EarlyReply, Invariant::I4, &[], 1),
+    (Mutant::OtherReply, Invariant::I3, &[], 2),
+    (Mutant::EmptyWindow, Invariant::I7, &[], 1),
+    (Mutant::LostDelete, Invariant::I5, &[], 4),
+    (Mutant::EarlyPurge, Invariant::S24, &[], 1),
+    (Mutant::OldNode, Invariant::S24, &[], 7),
+    (Mutant::AnyOrder, Invariant::I10, &[], 17),
+    (Mutant::NoPreVote, Invariant::PreVote, &[], 8),
+    (Mutant::InClear, Invariant::I8, &[], 22),
+    (Mutant::Unsorted, Invariant::I6, &[], 5),
 ];
 
 /// A deliberate defect in a run.
@@ -50,7 +50,8 @@ pub enum Defect {
 /// Returns whether the checker finds the violation injected for each invariant.
 pub fn check_injected(seed: u64) -> bool {
     let is_found = |fault: Invariant| {
-        Run::in_subprocess(seed, scaled(INJECTED_FAULT_PHASE_S), Some(Defect::Injected(fault))).breaks(fault)
+        Run::in_subprocess(seed, scaled(INJECTED_FAULT_PHASE_S), Some(Defect::Injected(fault)), &[])
+            .breaks(fault)
     };
     let missed: Vec<Invariant> =
         Invariant::INJECTABLE.into_iter().filter(|fault| !is_found(*fault)).collect();
@@ -61,8 +62,8 @@ pub fn check_injected(seed: u64) -> bool {
 
 /// Returns whether each mutant breaks its invariant in a run that passes without the mutant.
 pub fn check_mutants() -> bool {
-    let mut results = parallel_map(processors(), BREAKS.into_iter(), |(mutant, invariant, from)| {
-        let run = |seed, sabotage| Run::in_subprocess(seed, scaled(MUTANT_FAULT_PHASE_S), sabotage);
+    let mut results = parallel_map(processors(), BREAKS.into_iter(), |(mutant, invariant, faults, from)| {
+        let run = |seed, defect| Run::in_subprocess(seed, scaled(MUTANT_FAULT_PHASE_S), defect, faults);
         let catches = |&seed: &u64| {
             run(seed, Some(Defect::Mutant(mutant))).breaks(invariant) && run(seed, None).violations.is_empty()
         };

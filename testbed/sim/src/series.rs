@@ -62,7 +62,13 @@ pub struct Plan {
 
 impl Run {
     /// Runs a seed in this process, which must not execute any other run.
-    pub fn in_process(seed: u64, storm: u64, inject: Option<Invariant>, verbose: bool) -> Run {
+    pub fn in_process(
+        seed: u64,
+        storm: u64,
+        inject: Option<Invariant>,
+        only_faults: Vec<String>,
+        verbose: bool,
+    ) -> Run {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         if seed.is_multiple_of(TINY_EVERY) {
             ipsec::tiny::turn_on();
@@ -70,6 +76,7 @@ impl Run {
         listen_for_panics();
         libc::enter_simulation(seed);
         let mut world = World::new(seed, dir.path(), verbose);
+        world.only_faults = only_faults;
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);
         }
@@ -108,11 +115,12 @@ impl Run {
     }
 
     /// Runs a seed in a child process. An abnormal exit counts as a violation.
-    pub fn in_subprocess(seed: u64, storm: u64, defect: Option<Defect>) -> Run {
+    pub fn in_subprocess(seed: u64, storm: u64, defect: Option<Defect>, only_faults: &[&str]) -> Run {
         // This path works even if the program has been rebuilt since it started.
         let mut command = Command::new("/proc/self/exe");
         command.args([&seed.to_string(), "--alone", "--storm", &storm.to_string()]);
         command.args(["--profile", timing().raft.profile]);
+        command.args(only_faults.iter().flat_map(|name| ["--fault", name]));
         match defect {
             Some(Defect::Injected(fault)) => command.args(["--plant", &format!("{fault:?}")]),
             Some(Defect::Mutant(mutant)) => command.env("PONTOON_MUTANT", (mutant as usize).to_string()),
@@ -197,8 +205,8 @@ impl Plan {
     /// Runs one seed. Reports a failure immediately, because a series may take hours.
     fn run(self, seed: u64) -> Run {
         let Plan { from, twice, storm, .. } = self;
-        let mut run = Run::in_subprocess(seed, storm, None);
-        if seed - from < twice && Run::in_subprocess(seed, storm, None).digest != run.digest {
+        let mut run = Run::in_subprocess(seed, storm, None, &[]);
+        if seed - from < twice && Run::in_subprocess(seed, storm, None, &[]).digest != run.digest {
             run.violations.push(("Replay".into(), "the second run of this seed differed".into()));
         }
         if !run.violations.is_empty() {

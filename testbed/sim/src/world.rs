@@ -51,6 +51,8 @@ pub struct World {
     pub checker: checker::SharedChecker,
     pub faults: Vec<(u64, Fault)>,
     pub next_fault: u64,
+    /// The names of the kinds of faults to inject. Empty means all.
+    pub only_faults: Vec<String>,
     pub counts: BTreeMap<&'static str, u64>,
     /// Number of members that have started to leave or have lost their disk.
     pub replacements: u64,
@@ -115,6 +117,7 @@ impl World {
             checker,
             faults: Vec::new(),
             next_fault: 0,
+            only_faults: Vec::new(),
             counts: BTreeMap::new(),
             replacements: 0,
             client_path: PathQuality::GOOD,
