@@ -135,6 +135,8 @@ impl World {
         if same || !may_start {
             return;
         }
+        // A partition must last long enough for an isolated node to campaign.
+        let rate = if matches!(fault, Fault::Halves(_)) { 1 } else { rate };
         let until = now + scaled(self.rng.between(DURATION_MS.0, DURATION_MS.1)) / rate;
         self.log_event("fault", format!("{fault:?} for {} ms", until - now));
         *self.counts.entry(fault.name()).or_default() += 1;

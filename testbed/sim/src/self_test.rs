@@ -17,27 +17,33 @@ const INJECTED_FAULT_PHASE_S: u64 = 5;
 const MUTANT_FAULT_PHASE_S: u64 = 10;
 
 /// Number of seeds after which a mutant counts as surviving.
-const SEEDS_MAX: u64 = 1_000;
+const SEEDS_MAX: u64 = 100;
 
-/// The invariant that each mutant breaks, and the seed that last exposed it, where the search starts. S24 means that an
-/// assertion detects it first. `NeverAside` breaks no invariant and only delays a majority; `cargo mutate` covers it.
+/// The invariant that each mutant breaks, the faults that expose it (empty: all kinds), and the seed at which the search
+/// starts. S24 means that an assertion detects it first. `NeverAside` breaks no invariant and only delays a majority;
+/// `cargo mutate` covers it.
 const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
-    (Mutant::OldBlock, Invariant::I2, &[], 1),
-    (Mutant::OldEpoch, Invariant::I6, &[], 168),
+    (Mutant::OldBlock, Invariant::I2, &["crash"], 1),
+    (Mutant::OldEpoch, Invariant::I6, &["heard-late", "drain"], 7),
     (Mutant::EarlyFlush, Invariant::Durable, &[], 1),
     // openraft asserts this only in a debug build.
-    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, &[], 13),
-    (Mutant::LateLease, Invariant::I6, &[], 5),
+    (
+        Mutant::LostVote,
+        if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable },
+        &["blackout"],
+        1,
+    ),
+    (Mutant::LateLease, Invariant::I6, &["hears-late"], 1),
     (Mutant::EarlyReply, Invariant::I4, &[], 1),
-    (Mutant::OtherReply, Invariant::I3, &[], 2),
-    (Mutant::EmptyWindow, Invariant::I7, &[], 1),
-    (Mutant::LostDelete, Invariant::I5, &[], 4),
-    (Mutant::EarlyPurge, Invariant::S24, &[], 1),
-    (Mutant::OldNode, Invariant::S24, &[], 7),
-    (Mutant::AnyOrder, Invariant::I10, &[], 17),
-    (Mutant::NoPreVote, Invariant::PreVote, &[], 8),
-    (Mutant::InClear, Invariant::I8, &[], 22),
-    (Mutant::Unsorted, Invariant::I6, &[], 5),
+    (Mutant::OtherReply, Invariant::I3, &["rough"], 1),
+    (Mutant::EmptyWindow, Invariant::I7, &["crash"], 1),
+    (Mutant::LostDelete, Invariant::I5, &["compact", "crash"], 1),
+    (Mutant::EarlyPurge, Invariant::S24, &["compact", "crash"], 1),
+    (Mutant::OldNode, Invariant::S24, &["lost-disk"], 1),
+    (Mutant::AnyOrder, Invariant::I10, &[], 25),
+    (Mutant::NoPreVote, Invariant::PreVote, &["halves"], 1),
+    (Mutant::InClear, Invariant::I8, &["rough", "slow-disk"], 2),
+    (Mutant::Unsorted, Invariant::I6, &["halves", "one-way"], 1),
 ];
 
 /// A deliberate defect in a run.
