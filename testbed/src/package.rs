@@ -24,7 +24,8 @@ pub fn deb() -> Result {
 /// Builds `pontoon` as users install it, and returns its path. A release build cannot contain fault injection.
 pub fn release_program() -> Result<PathBuf> {
     let build = ["build", "--release", "--locked", "--package", "node", "--bin", "pontoon"];
-    cargo::run(&mut cargo::command(&build))?;
+    // The variable is meant for development builds, but would also change this one.
+    cargo::run(cargo::command(&build).env_remove("CARGO_INCREMENTAL"))?;
     Ok(cargo::target_dir()?.join("release/pontoon"))
 }
 
