@@ -9,11 +9,11 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 /// A key, a shared secret, a password.
 #[derive(Clone, Default, Zeroize, ZeroizeOnDrop)]
-pub struct Secret(Vec<u8>);
+pub struct Secret(Box<[u8]>);
 
 impl Secret {
     pub fn from_slice(bytes: &[u8]) -> Secret {
-        Secret(bytes.to_vec())
+        Secret(bytes.into())
     }
 
     /// Exposes the bytes. Copies are not zeroized, so keep them short-lived.
@@ -45,14 +45,20 @@ impl Secret {
 }
 
 impl From<Vec<u8>> for Secret {
-    fn from(bytes: Vec<u8>) -> Secret {
-        Secret(bytes)
+    fn from(mut bytes: Vec<u8>) -> Secret {
+        if bytes.len() == bytes.capacity() {
+            return Secret(bytes.into_boxed_slice());
+        }
+        // Shrinking the allocation could leave a copy behind.
+        let secret = Secret::from_slice(&bytes);
+        bytes.zeroize();
+        secret
     }
 }
 
 impl<const N: usize> From<[u8; N]> for Secret {
     fn from(mut bytes: [u8; N]) -> Secret {
-        let secret = Secret(bytes.to_vec());
+        let secret = Secret::from_slice(&bytes);
         bytes.zeroize();
         secret
     }
@@ -61,7 +67,7 @@ impl<const N: usize> From<[u8; N]> for Secret {
 impl PartialEq for Secret {
     /// Constant-time for secrets of equal length. The length is not secret.
     fn eq(&self, other: &Secret) -> bool {
-        self.0.ct_eq(&other.0).into()
+        self.as_bytes().ct_eq(other.as_bytes()).into()
     }
 }
 
@@ -115,6 +121,6 @@ mod tests {
         let mut secret = Secret::from_slice(b"abcd");
         wipes_on_drop(&secret);
         secret.zeroize();
-        assert!(secret.is_empty());
+        assert_eq!(secret.as_bytes(), [0; 4]);
     }
 }

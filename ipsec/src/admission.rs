@@ -170,7 +170,10 @@ fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial>
     // Without MOBIKE the path follows a NAT mapping to any address, which says nothing about the configuration.
     let pinned =
         if record.mobility.is_some() { !connection.criteria.roams } else { !record.path.peer_behind_nat };
-    if pinned && !connection.remote_address.keeps(record.ike_path().peer.ip()) {
+    if pinned
+        && !record.peer_supports.redirect_target
+        && !connection.remote_address.keeps(record.ike_path().peer.ip())
+    {
         return Err(Denial::Address);
     }
     if !connection.is_served_at(record.ike_path().local.ip()) {

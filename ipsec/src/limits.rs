@@ -82,12 +82,15 @@ pub const STRAY_REPLIES_PER_SECOND: u32 = 4;
 /// Messages per IKE SA that may wait for a pending commit: one request and one response.
 pub const WAITING_PER_IKE_SA: usize = 2;
 
-/// The average time between two liveness checks of one segment, and the checks that it may send at once. Each takes
-/// two commits, so 100,000 idle tunnels would otherwise saturate the log.
+/// The average time between two liveness checks of one segment, and the checks that it may send at once. Before
+/// cluster version 3 each takes two log entries, so 100,000 idle tunnels would otherwise saturate the log.
 pub const LIVENESS_SPACING_MS: u64 = 500;
 pub const LIVENESS_BURST: u64 = 16;
 /// How often one liveness check may be postponed for that limit, each time by at most its `dpd` interval.
 pub const LIVENESS_DEFERRALS_MAX: u8 = 7;
+/// From cluster version 3: the longest spacing of checks that are due together, and the granularity of their timers.
+pub const LIVENESS_BATCHED_SPACING_MS: u64 = 40;
+pub const LIVENESS_TICK_MS: u64 = 100;
 
 /// The retransmission schedule: first interval, backoff in percent, and tries. About 60 s in total.
 pub const RETRANSMIT_FIRST_MS: u64 = 1_000;
@@ -153,6 +156,22 @@ pub const REAUTH_OVERLAP_MS: u64 = 1_000;
 /// Additional local addresses announced to a peer.
 pub const ADDITIONAL_ADDRESSES_MAX: usize = 8;
 
+/// Limits on moving peers to another node or gateway. Rates are per segment.
+pub mod relocation {
+    /// Address updates that move a peer: this many at once, and then one per interval.
+    pub const MOVE_BURST: u64 = 8;
+    pub const MOVE_SPACING_MS: u64 = 20;
+    /// The interval between redirects of established peers, and between updates that only change the address list.
+    pub const BACKGROUND_SPACING_MS: u64 = 100;
+    /// Retransmissions of an address update from the new address alone. The next also uses the old one.
+    pub const DIRECT_TRIES: u32 = 1;
+    /// Half-open IKE SAs at which new peers are redirected to another node.
+    pub const HALF_OPEN_BEFORE_REDIRECT: usize = 16;
+    /// Redirects that a connection follows in one period (RFC 5685, 7).
+    pub const REDIRECTS_MAX: usize = 5;
+    pub const REDIRECT_PERIOD_MS: u64 = 300_000;
+}
+
 /// After TEMPORARY_FAILURE a rekey waits this long (RFC 7296, 2.25).
 pub const TEMPORARY_FAILURE_WAIT_MS: u64 = 5_000;
 
@@ -171,6 +190,12 @@ pub mod recovery {
     pub const BACKLOG_MAX: usize = 8;
     /// Message IDs that the first rounds of probes cover. The last one is about 34 hours of DPD every 30 s.
     pub const WIDTHS: [u32; 4] = [2, 32, 256, 4_096];
+    /// From this many IKE SAs in a segment, silence more likely means congestion than a wrong ID. `NARROW_ROUNDS` of
+    /// `NARROW_WIDTH` then precede each wider round, until a peer is found `GAP_MIN` IDs ahead of its record.
+    pub const CROWDED_FROM: usize = 8;
+    pub const NARROW_ROUNDS: u32 = 4;
+    pub const NARROW_WIDTH: u32 = 4;
+    pub const GAP_MIN: u32 = 8;
     /// The longest pause between two rounds.
     pub const PAUSE_MS: u64 = 5_000;
     /// Probes that are sent at once.
@@ -179,14 +204,20 @@ pub mod recovery {
     pub const PROBE_INTERVAL_MS: u64 = 3;
     /// The pause after the first probes of an IKE SA. It limits how many more are probed before the responses arrive.
     pub const START_INTERVAL_MS: u64 = 30;
+    /// How long a request waits after a probe with the next ID, which it must not overtake.
+    pub const REORDER_MS: u64 = 250;
+    /// The longest pause between two retransmissions of a request.
+    pub const RETRANSMIT_MAX_MS: u64 = 3_000;
     /// Retransmissions of a request before higher message IDs are probed again.
-    pub const QUIET_ROUNDS: u32 = 2;
+    pub const QUIET_TRIES: u32 = 2;
+    /// Retransmissions of a request before the next ID is probed, which makes the peer discard its response.
+    pub const PROTECTED_TRIES: u32 = 16;
     /// How long a silent peer is probed. Switches and uplinks may return minutes after a power cut.
     pub const TIMEOUT_MS: u64 = 600_000;
     /// The probe timeout for a locally initiated connection: long enough for each of `WIDTHS`.
     pub const INITIATOR_TIMEOUT_MS: u64 = 20_000;
-    /// How long a peer that has answered a probe has to answer a request.
-    pub const REQUEST_TIMEOUT_MS: u64 = 60_000;
+    /// How long a silent peer is still probed after the queue has last taken its turn.
+    pub const EXTENSION_MS: u64 = 60_000;
     /// How long Deletes are sent for a stale IKE SA that is replaced or closing.
     pub const CLOSING_TIMEOUT_MS: u64 = 10_000;
     /// The wait after a refused commit or request.

@@ -5,8 +5,10 @@
 mod additional;
 mod client;
 mod dn;
+mod gateway_id;
 mod identity;
 mod index;
+mod link;
 mod managed_user;
 mod matching;
 pub(crate) mod nearest;
@@ -18,13 +20,16 @@ mod routing;
 mod secrets;
 pub(crate) mod selection;
 mod sizing;
+pub mod snat;
 pub mod suites;
 mod typed;
 
 pub use additional::AdditionalKe;
 pub use client::ClientIdentities;
+pub use gateway_id::GatewayId;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use index::Index;
+pub use link::{Learn, Link};
 pub use managed_user::{ManagedUser, UserName};
 pub use matching::Matching;
 pub use pool::LeaseRange;
@@ -56,6 +61,9 @@ pub struct Gateway {
     /// In file order.
     pub connections: Vec<Connection>,
     pub pools: Vec<Pool>,
+    pub snat: snat::Snat,
+    /// The kernel table that gets the networks of the tunnels that are up.
+    pub publish_table: Option<u8>,
     pub secrets: Vec<SharedSecret>,
     /// Post-quantum pre-shared keys (RFC 8784). Their identities are PPK_IDs.
     pub ppks: Vec<SharedSecret>,
@@ -140,6 +148,7 @@ pub struct Child {
     pub remote_ts: Vec<Selector>,
     pub dynamic: Dynamic,
     pub routing: Routing,
+    pub link: Option<Box<Link>>,
     pub esp: Vec<EspProposal>,
     pub rekey_after_ms: u64,
     pub rekey_bytes: u64,

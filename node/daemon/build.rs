@@ -22,7 +22,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "session_timeout.proto",
         "settings.proto",
         "silence.proto",
+        "snat.proto",
         "stats.proto",
+        "stranded.proto",
     ];
     let descriptors = protox::compile(files, ["../proto"])?;
     prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?;

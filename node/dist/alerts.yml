@@ -19,13 +19,13 @@ groups:
         expr: |
           pontoon_health{code=~"no-quorum|no-leader|digest-mismatch|log-stopped|hung|disk-full|steering"} == 1
           or pontoon_health{code=~"steering-filter|steering-reception|tun-down|cut-off|segments-unowned"} == 1
-          or pontoon_health{code=~"config-unusable|certificate-expired|removed|evacuated"} == 1
+          or pontoon_health{code=~"config-unusable|certificate-expired|removed|evacuated|hook-failed"} == 1
         for: 10s
         labels: { severity: critical }
         annotations: { summary: "pontoon on {{ $labels.instance }}: {{ $labels.code }}" }
       - alert: PontoonWarning
         expr: |
-          pontoon_health{code=~"config-not-enforced|steering-settings|neighbour-proxy|guard-missing|route-conflict"} == 1
+          pontoon_health{code=~"config-not-enforced|steering-settings|neighbour-proxy|snat|guard-missing|route-conflict|dynamic-routes"} == 1
           or pontoon_health{code=~"firewall-drops|address-conflict|settings-differ"} == 1
           or pontoon_health{code=~"radius-unavailable|ocsp-unavailable"} == 1
           or pontoon_health{code=~"not-a-member|no-spare-node|even-voters|tunnel-down|node-down|catching-up"} == 1

@@ -79,6 +79,9 @@ impl Client {
         if self.config.ppk.is_some() {
             payloads.push(Notify::bare(NotifyType::USE_PPK));
         }
+        if self.config.follows_redirects {
+            payloads.push(Notify::redirect_support(self.redirects.last().map(|(_, from)| *from)));
+        }
         let payloads = dialect::arrange(&self.config.dialect.init, payloads);
         let request = Message { header, payloads, encrypted: None }.emit();
         let repeat = Retransmission::new(request.clone(), &self.config.retransmit, now);
@@ -107,6 +110,10 @@ impl Client {
         }
         let message = Message::parse(&datagram.octets).map_err(|_| Ignored::Malformed)?;
         let payloads = &message.payloads;
+        if let Some(to) = self.init.as_ref().and_then(|init| self.redirect_target(payloads, &init.nonce.0)) {
+            self.follow_redirect(to, now, rng);
+            return Ok(());
+        }
         let cookie = payloads.notify(NotifyType::COOKIE);
         if payloads.sa().is_none() {
             if let Some(cookie) = cookie {

@@ -38,6 +38,18 @@ impl Client {
         agreed
     }
 
+    /// Adopts the source of a request that lists the gateway's addresses (RFC 4555, 3.6), as strongSwan does.
+    pub(super) fn follow_address_update(&mut self, source: SocketAddr, payloads: &Payloads) {
+        let kinds = [
+            NotifyType::ADDITIONAL_IP4_ADDRESS,
+            NotifyType::ADDITIONAL_IP6_ADDRESS,
+            NotifyType::NO_ADDITIONAL_ADDRESSES,
+        ];
+        if self.mobility != Mobility::Disabled && kinds.into_iter().any(|kind| payloads.has_notify(kind)) {
+            self.gateway = source;
+        }
+    }
+
     /// Returns the local address for NAT detection. To force encapsulation its port is zero, so that the gateway
     /// detects a NAT.
     //= IK-27

@@ -22,6 +22,7 @@ mod init;
 mod mobike;
 mod offer;
 mod ppk;
+mod redirect;
 mod request;
 mod responder;
 mod sa;
@@ -81,6 +82,7 @@ pub struct Config {
     /// Pretends to be behind a NAT, so that ESP is UDP-encapsulated and needs no raw socket.
     pub encapsulate: bool,
     pub initial_contact: bool,
+    pub follows_redirects: bool,
     pub retransmit: Retransmit,
     /// The idle time before a liveness check; 0 disables it.
     pub dpd_ms: u64,
@@ -117,6 +119,7 @@ impl Config {
             remote_ts: vec![Selector::network(remote)],
             encapsulate: true,
             initial_contact: false,
+            follows_redirects: false,
             retransmit: Retransmit::default(),
             dpd_ms: 0,
             dialect: Dialect::default(),
@@ -184,6 +187,8 @@ pub enum Event {
     Alive,
     /// The gateway accepted the new address.
     Moved,
+    /// The client has left its SAs and connects to this gateway. Another `Up` follows.
+    Redirected(IpAddr),
     /// The last event.
     Down(EndReason),
 }
@@ -197,7 +202,7 @@ pub enum EndReason {
     NotAuthentic,
     /// The gateway's response is invalid or does not match the offer.
     BadResponse(&'static str),
-    /// The gateway kept requesting cookies or other groups.
+    /// The gateway kept requesting cookies or other groups, or redirecting.
     TooManyRounds,
     /// A request timed out.
     Silent,
@@ -272,6 +277,8 @@ pub struct Client {
     gateway: SocketAddr,
     nat_t: bool,
     mobility: Mobility,
+    /// The time and the source of each recent redirect.
+    redirects: Vec<(Millis, IpAddr)>,
     up: bool,
     /// The group that the gateway requested in a rekey.
     preferred: Option<Group>,
@@ -306,6 +313,7 @@ impl Client {
             addresses: Vec::new(),
             nat_t: false,
             mobility: Mobility::Disabled,
+            redirects: Vec::new(),
             up: false,
             preferred: None,
             last_received: now,
@@ -502,13 +510,17 @@ impl Client {
         if self.end.is_some() {
             return;
         }
+        self.discard_sas();
+        self.end = Some(end);
+        self.out.events.push(Event::Down(end));
+    }
+
+    fn discard_sas(&mut self) {
         for child in std::mem::take(&mut self.children) {
             self.out.events.push(Event::ChildDown { spi_in: child.spi_in });
         }
         self.init = None;
         self.sas.clear();
-        self.end = Some(end);
-        self.out.events.push(Event::Down(end));
     }
 
     fn remove_child(&mut self, spi_in: ChildSpi) {

@@ -71,7 +71,15 @@ impl Client {
         self.confirm(self.sas[at].spi);
         match header.exchange {
             //= IK-83
-            ExchangeType::INFORMATIONAL => self.handle_informational(at, header, datagram, payloads),
+            ExchangeType::INFORMATIONAL => {
+                if self.sas[at].phase == IkePhase::Live {
+                    self.follow_address_update(datagram.peer, payloads);
+                }
+                self.handle_informational(at, header, datagram, payloads);
+                if let Some(to) = self.redirect_target(payloads, &[]).filter(|_| self.is_up()) {
+                    self.follow_redirect(to, now, rng);
+                }
+            }
             ExchangeType::CREATE_CHILD_SA | ExchangeType::IKE_FOLLOWUP_KE => {
                 let response = match header.exchange {
                     ExchangeType::CREATE_CHILD_SA => self.handle_create_child(at, payloads, now, rng),

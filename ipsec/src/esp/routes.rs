@@ -10,7 +10,7 @@ use super::hash::NumberHasher;
 use super::selectors::number;
 use crate::policy::Selector;
 
-type Level<T> = HashMap<u128, Vec<T>, NumberHasher>;
+type Level<T> = HashMap<u128, Box<[T]>, NumberHasher>;
 
 /// Prefixes of one family, each with its SAs, newest last.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ impl<T: Copy + PartialEq> Routes<T> {
         for (prefix, length) in prefixes(number(selector.start), number(selector.end), width) {
             let sas = family.level(length).entry(prefix).or_default();
             if !sas.contains(&sa) {
-                sas.push(sa);
+                *sas = sas.iter().copied().chain([sa]).collect();
             }
         }
     }
@@ -48,7 +48,7 @@ impl<T: Copy + PartialEq> Routes<T> {
         for (prefix, length) in prefixes(number(selector.start), number(selector.end), width) {
             let level = family.level(length);
             if let Some(sas) = level.get_mut(&prefix) {
-                sas.retain(|other| *other != sa);
+                *sas = sas.iter().copied().filter(|other| *other != sa).collect();
                 if sas.is_empty() {
                     level.remove(&prefix);
                 }
@@ -67,7 +67,7 @@ impl<T: Copy + PartialEq> Routes<T> {
         family
             .levels
             .iter()
-            .filter_map(move |(length, level)| level.get(&mask(address, *length, width)).map(Vec::as_slice))
+            .filter_map(move |(length, level)| level.get(&mask(address, *length, width)).map(|sas| &sas[..]))
     }
 
     pub fn is_empty(&self) -> bool {

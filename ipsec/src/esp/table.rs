@@ -152,7 +152,8 @@ pub struct Table {
     by_ike: BTreeSet<(Segment, Spi, ChildSpi)>,
     free: Vec<ChildIndex>,
     routes: Routes<ChildIndex>,
-    removed: HashMap<u8, VecDeque<ChildSpi>>,
+    /// With `key_tag`, because a new Child SA may draw the SPI of a removed one.
+    removed: HashMap<u8, VecDeque<(ChildSpi, [u8; 4])>>,
     /// The replay windows of released segments. They let a restarted actor resume with exact windows.
     retained: BTreeMap<ChildSpi, Box<RetainedWindow>>,
     pub(super) drops: Drops,
@@ -278,7 +279,8 @@ impl Table {
     /// Gives a Child SA more sequence numbers, or the first ones of a new epoch. A repeated grant has no effect.
     pub fn grant(&mut self, spi_in: ChildSpi, block: Block, rng: &mut dyn Rng) -> Result<(), TableError> {
         let served = self.served(spi_in.segment()).ok_or(TableError::NotServed)?;
-        let removed = self.removed.get(&spi_in.segment().0).is_some_and(|gone| gone.contains(&spi_in));
+        let mut gone = self.removed.get(&spi_in.segment().0).into_iter().flatten();
+        let removed = gone.any(|&(spi, tag)| spi == spi_in && self.find(spi).map(key_tag) == Some(tag));
         let child = self.child_mut(spi_in).ok_or(TableError::Unknown)?;
         if removed {
             return Err(TableError::OldEpoch);
@@ -439,7 +441,7 @@ impl Table {
         if removed.len() == REMOVED_PER_SEGMENT {
             removed.pop_front();
         }
-        removed.push_back(spi_in);
+        removed.push_back((spi_in, key_tag(&child)));
         Ok(child)
     }
 
@@ -507,6 +509,12 @@ impl Table {
         let index = self.by_spi.get(&spi_in.0)?;
         self.children.get_mut(index.0 as usize)?.as_deref_mut()
     }
+}
+
+/// Identifies the sealing key of a Child SA without revealing it.
+fn key_tag(child: &Child) -> [u8; 4] {
+    let [a, b, c, d, ..] = crypto::hash::sha256(&[child.installed.child.keys.encr_out.as_bytes()]);
+    [a, b, c, d]
 }
 
 /// Queues an event. Returns false if the queue is full, in which case the caller must raise it again later.

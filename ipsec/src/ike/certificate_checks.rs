@@ -22,6 +22,9 @@ pub(super) struct CertificateChecks {
     checked_against: (u64, u64),
 }
 
+/// IKE SAs that one call checks. A call that takes a second counts as a hang.
+const CHECK_BATCH_MAX: usize = 256;
+
 impl Endpoint {
     /// Checks the certificates that are due, and closes up to `TERMINATE_BATCH_MAX` IKE SAs. Returns true if there may
     /// be more.
@@ -29,10 +32,12 @@ impl Endpoint {
     pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
         let (checks, now) = (&mut self.certificates, ctx.utc.0 / 1_000);
         checks.follow((ctx.gateway.revision, ctx.gateway.revocations.generation()));
-        let mut closed = 0;
+        let (mut checked, mut closed) = (0, 0);
         while closed < TERMINATE_BATCH_MAX
+            && checked < CHECK_BATCH_MAX
             && let Some(spi) = checks.take_due(now)
         {
+            checked += 1;
             let Some(record) = ctx.view.record(spi) else { continue };
             match revalidate(&record, now, ctx) {
                 Ok(next) => checks.schedule(spi, next.max(now + 1)),
@@ -45,7 +50,7 @@ impl Endpoint {
                 }
             }
         }
-        closed == TERMINATE_BATCH_MAX
+        closed == TERMINATE_BATCH_MAX || checked == CHECK_BATCH_MAX
     }
 }
 

@@ -39,6 +39,7 @@ use super::rekey_ike::awaits_collision_result;
 use super::{Context, Endpoint};
 
 const SPI_DRAWS: usize = 16;
+const DRAWN_SPIS_MAX: usize = 64;
 
 /// A peer's request for a Child SA.
 pub(super) struct ChildRequest<'a> {
@@ -147,7 +148,7 @@ impl Endpoint {
 
     /// Negotiates a Child SA and performs its key exchange. The error is the notify to send.
     pub(super) fn make_child(
-        &self,
+        &mut self,
         connection: &Connection,
         record: &IkeRecord,
         request: &ChildRequest<'_>,
@@ -222,7 +223,7 @@ impl Endpoint {
     /// Appends a Child SA request to `first`. Returns the payloads and the state needed to process the response.
     /// Without a group there is no key exchange. `additional` applies to proposals that specify no group.
     pub(super) fn child_request(
-        &self,
+        &mut self,
         first: Payloads,
         name: &str,
         (esp, group, additional): (&[&EspProposal], Option<Group>, AdditionalKe),
@@ -235,7 +236,7 @@ impl Endpoint {
 
     /// Like `child_request`, with the SA payload that `offer` builds for the new SPI.
     pub(super) fn child_request_with(
-        &self,
+        &mut self,
         first: Payloads,
         name: &str,
         (offer, group, additional): (impl FnOnce(ChildSpi) -> Sa, Option<Group>, AdditionalKe),
@@ -257,10 +258,13 @@ impl Endpoint {
     }
 
     //= IK-85
-    pub(super) fn fresh_child_spi(&self, ctx: &mut Context<'_>) -> Option<ChildSpi> {
-        (0..SPI_DRAWS)
+    pub(super) fn fresh_child_spi(&mut self, ctx: &mut Context<'_>) -> Option<ChildSpi> {
+        let spi = (0..SPI_DRAWS)
             .map(|_| ChildSpi::random(self.guard.segment, ctx.rng))
-            .find(|&spi| !ctx.view.child_spi_taken(spi))
+            .find(|spi| !ctx.view.child_spi_taken(*spi) && !self.drawn_spis.contains(spi))?;
+        self.drawn_spis.truncate(DRAWN_SPIS_MAX - 1);
+        self.drawn_spis.insert(0, spi);
+        Some(spi)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::diagnosis::{Cause, Diagnosis, Failure, Unverified};
-use crate::policy::{Gateway, Identity, Selector};
+use crate::policy::{Gateway, GatewayId, Identity, Selector};
 use crate::record::{ChildRecord, CloseReason, EspSuite, IkeRecord, IkeSuite, Side};
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{ExchangeType, NotifyType};
@@ -50,6 +50,7 @@ labelled! {
         /// Answered with the committed or cached reply.
         Retransmitted = "retransmitted",
         Cookie = "cookie",
+        Redirected = "redirected",
         InvalidKe = "invalid_ke",
         NoProposal = "no_proposal",
         AuthenticationFailed = "authentication_failed",
@@ -168,6 +169,17 @@ pub enum Event {
         ike: IkeName,
         from: SocketAddr,
         to: SocketAddr,
+    },
+    /// The peer has followed its IKE SA to this node's own address.
+    Relocated {
+        ike: IkeName,
+        from: IpAddr,
+        to: IpAddr,
+    },
+    /// The responder, which may be either side, has sent the initiator to another gateway.
+    Redirected {
+        ike: IkeName,
+        to: GatewayId,
     },
     /// An attempt was refused. The peer received `notify`; `reason` is only for the administrator.
     Refused {

@@ -233,6 +233,7 @@ impl Endpoint {
         {
             return Ok(held);
         }
+        self.relocation.note_response(record.spi, datagram.local.ip());
         self.decide_response(record, header, payloads.as_ref().ok(), ctx)
     }
 
@@ -286,6 +287,9 @@ impl Endpoint {
             Purpose::Liveness | Purpose::DeleteIke | Purpose::DeleteChildren { .. } => {
                 self.conclude_informational(record, &outstanding.purpose)
             }
+            Purpose::AddressUpdate => self.relocation.conclude_update(record).unwrap_or_default(),
+            // The peer deletes the IKE SA if it follows.
+            Purpose::Redirect => Conclusion::default(),
             Purpose::Routability { cookie } => {
                 mobike::conclude_routability_check(record, outstanding.message_id, cookie, payloads)
             }
@@ -392,5 +396,9 @@ pub(super) fn ours_survives(our_lower: &[u8], their_lower: &[u8]) -> bool {
 
 /// Returns the outstanding request to which `header` responds.
 fn answered_request<'r>(record: &'r IkeRecord, header: &Header) -> Result<&'r Outstanding, DropReason> {
-    record.outstanding.as_ref().filter(|it| it.message_id == header.message_id).ok_or(DropReason::Unsolicited)
+    record
+        .outstanding
+        .as_deref()
+        .filter(|it| it.message_id == header.message_id)
+        .ok_or(DropReason::Unsolicited)
 }

@@ -27,6 +27,11 @@ impl Endpoint {
             outcome.events.extend(auth_failed.then(|| abandoned::rejected(record, ctx.gateway)));
             return outcome;
         }
+        if record.phase == Phase::Established
+            && let Some((steps, event)) = self.follow_redirect(record, payloads, ctx)
+        {
+            return RequestOutcome { steps, events: vec![event], ..outcome };
+        }
         outcome.steps.extend(reauth::schedule(record, 0, payloads, ctx));
         let mut ours = Vec::new();
         for delete in payloads.deletes() {

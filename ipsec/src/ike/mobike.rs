@@ -15,10 +15,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crypto::hash::ct_eq;
-use crypto::rng::Rng;
 
 use crate::datagram::Datagram;
 use crate::limits::ADDITIONAL_ADDRESSES_MAX;
+use crate::policy::Connection;
 use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Path, Phase, Purpose, Step};
 use crate::spec::COOKIE2_LEN_MIN;
 use crate::types::MessageId;
@@ -26,23 +26,40 @@ use crate::wire::{ExchangeType, Header, Notify, NotifyType, Payloads};
 
 use super::diagnosis::{Cause, Failure, Reason};
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome};
+use super::nodes::{Nodes, digest};
 use super::{Context, Event, ExchangeResult, nat};
 
 pub(super) const FORBIDDEN_NAT: Reason =
     Cause::NatForbidden.because("NAT detected although the peer sent NO_NATS_ALLOWED");
 
-/// Returns the IKE_AUTH notifies for a MOBIKE peer: MOBIKE_SUPPORTED and our addresses other than `current`. These are
-/// service addresses, never a node's own (CL-2).
+/// Returns the IKE_AUTH notifies for a MOBIKE peer, and records the list in `mobility`. It has the service addresses,
+/// or the nodes' public ones if they share none.
 //= IK-101
 //= CL-2
-pub(super) fn announcements(current: IpAddr, addresses: &[IpAddr]) -> Vec<Notify> {
-    let additional = addresses.iter().filter(|address| **address != current).take(ADDITIONAL_ADDRESSES_MAX);
-    let mut notifies = vec![Notify::bare(NotifyType::MOBIKE_SUPPORTED)];
-    notifies.extend(additional.map(|address| match address {
+pub(super) fn announcements(
+    mobility: &mut Mobility,
+    connection: &Connection,
+    ctx: &Context<'_>,
+) -> Vec<Notify> {
+    let nodes = Nodes::of(ctx);
+    let mut addresses = nodes.serving();
+    match nodes.share_addresses() {
+        true => addresses.extend(connection.service_addresses(ctx.gateway)),
+        false => mobility.announced = digest(&addresses),
+    }
+    let list = address_list(mobility.path.local.ip(), &addresses, connection);
+    [vec![Notify::bare(NotifyType::MOBIKE_SUPPORTED)], list].concat()
+}
+
+/// Returns the notifies that list the connection's `addresses` in a message from `source` (RFC 4555, 3.4).
+pub(super) fn address_list(source: IpAddr, addresses: &[IpAddr], connection: &Connection) -> Vec<Notify> {
+    let additional = addresses.iter().filter(|ip| **ip != source && connection.is_served_at(**ip));
+    let mut notifies = Vec::new();
+    notifies.extend(additional.take(ADDITIONAL_ADDRESSES_MAX).map(|address| match address {
         IpAddr::V4(ip) => Notify::new(NotifyType::ADDITIONAL_IP4_ADDRESS, ip.octets()),
         IpAddr::V6(ip) => Notify::new(NotifyType::ADDITIONAL_IP6_ADDRESS, ip.octets()),
     }));
-    if notifies.len() == 1 {
+    if notifies.is_empty() {
         notifies.push(Notify::bare(NotifyType::NO_ADDITIONAL_ADDRESSES));
     }
     notifies
@@ -87,7 +104,7 @@ pub(super) fn handle_informational(
     }
     if has_nat_detection(payloads) {
         let (spi_i, spi_r) = (header.spi_i, header.spi_r);
-        for notify in nat::notifies(spi_i, spi_r, datagram.local, datagram.peer) {
+        for notify in nat::notifies(spi_i, spi_r, nat::source(datagram.local, ctx), datagram.peer) {
             outcome.payloads.push(notify);
         }
     }
@@ -129,13 +146,13 @@ fn address_update(
         ));
     }
     let (peer_behind_nat, we_behind_nat) = match has_nat_detection(payloads) {
-        true => nat::detect(header, payloads, datagram.local, datagram.peer),
+        true => nat::on_path(header, payloads, datagram, ctx),
         false => (before.path.peer_behind_nat, before.path.we_behind_nat),
     };
     let path = Path { local: datagram.local, peer: datagram.peer, peer_behind_nat, we_behind_nat };
     // A repeated update starts no second check, unless ESP traffic has since moved to another path.
     let new = before.path != path || before.unverified.is_none() && record.path != path;
-    Ok(new.then_some(Mobility { path, unverified: Some(record.next_request) }))
+    Ok(new.then_some(Mobility { path, unverified: Some(record.next_request), ..before }))
 }
 
 fn has_nat_detection(payloads: &Payloads) -> bool {
@@ -151,11 +168,11 @@ pub(super) fn needs_routability_check(record: &IkeRecord) -> bool {
 
 /// Builds a return routability check (RFC 4555, 3.7). Libreswan echoes COOKIE2 only beside NAT detection payloads.
 //= IK-102
-pub(super) fn routability_request(record: &IkeRecord, rng: &mut dyn Rng) -> OutgoingRequest {
+pub(super) fn routability_request(record: &IkeRecord, ctx: &mut Context<'_>) -> OutgoingRequest {
     let mut cookie = vec![0; 2 * COOKIE2_LEN_MIN];
-    rng.fill(&mut cookie);
+    ctx.rng.fill(&mut cookie);
     let ((spi_i, spi_r), path) = (record.spis(), record.ike_path());
-    let [source, destination] = nat::notifies(spi_i, spi_r, path.local, path.peer);
+    let [source, destination] = nat::notifies(spi_i, spi_r, nat::source(path.local, ctx), path.peer);
     let payloads = Payloads::default().with(source).with(destination);
     OutgoingRequest {
         exchange: ExchangeType::INFORMATIONAL,
@@ -181,11 +198,14 @@ pub(super) fn conclude_routability_check(
         return Conclusion { steps, refused: true, ..Conclusion::default() };
     }
     match record.mobility {
-        Some(Mobility { path, unverified: Some(since) }) if message_id >= since => {
+        Some(Mobility { path, unverified: Some(since), announced }) if message_id >= since => {
             let (from, to) = (record.path.peer, path.peer);
             let event = (from != to).then(|| Event::Moved { ike: record.into(), from, to });
             Conclusion {
-                steps: vec![Step::SetMobility(Mobility { path, unverified: None }), Step::Moved(path)],
+                steps: vec![
+                    Step::SetMobility(Mobility { path, unverified: None, announced }),
+                    Step::Moved(path),
+                ],
                 events: event.into_iter().collect(),
                 ..Conclusion::default()
             }

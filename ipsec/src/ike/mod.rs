@@ -23,6 +23,7 @@
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `dpd`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
+//! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
 pub mod keys;
@@ -48,6 +49,7 @@ mod message_id_sync;
 mod mobike;
 pub(crate) mod nat;
 mod negotiate;
+mod nodes;
 mod outline;
 mod port_selectors;
 mod ppk;
@@ -55,6 +57,7 @@ mod reauth;
 mod recovery;
 mod rekey_child;
 mod rekey_ike;
+mod relocation;
 mod responder;
 mod sa;
 mod sa_table;
@@ -65,12 +68,14 @@ mod unadmitted;
 
 pub use crl_wait::CrlWait;
 pub use diagnosis::{Cause, Diagnosis, Reason, Unverified};
+pub use dpd::LogLoad;
 pub use eap::radius::{RadiusQuery, RadiusQueryError, Ticket};
 pub use event::{ChildName, DropReason, Event, ExchangeResult, IkeName, RekeyFailure};
 pub use initiator::StartTrigger;
 pub use initiator::gap::incomplete_children;
 pub use initiator::notice::{Notice, NoticeKind};
 pub use negotiate::fits_one_offer;
+pub use nodes::{NodeAddress, NodeState};
 pub use outline::{HandshakeKeys, Outline};
 pub use responder::cookie::CookieSecrets;
 
@@ -80,7 +85,7 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 
 use crate::datagram::Datagram;
-use crate::policy::{Gateway, Identity, ManagedUser, Pool, UserName};
+use crate::policy::{Gateway, GatewayId, Identity, ManagedUser, PeerName, Pool, UserName};
 use crate::record::{Change, Guard, IkeRecord, Path, Phase, Sealed, Step, Tombstone};
 use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
@@ -92,6 +97,7 @@ use fragments::Fragments;
 use initiator::Starts;
 use keepalive::Keepalives;
 use recovery::Recovery;
+use relocation::Relocation;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
 use sa_table::SaTable;
@@ -103,6 +109,11 @@ pub fn segment_of(peer: SocketAddr, message: &[u8]) -> Option<Segment> {
     let header = wire::Header::peek(message)?;
     let ours = header.receiver_spi();
     Some(if ours.is_zero() { Segment::of_initiator(peer, header.spi_i) } else { ours.segment() })
+}
+
+/// Returns whether an IKE message has no SPI of this cluster yet, so that any segment could take it.
+pub fn is_initial_request(message: &[u8]) -> bool {
+    wire::Header::peek(message).is_some_and(|header| header.receiver_spi().is_zero())
 }
 
 /// Read-only access to the replicated state and to the datapath's activity times.
@@ -144,6 +155,25 @@ pub trait View {
     fn cookie_secrets(&self) -> CookieSecrets;
     /// Returns when this Child SA last received a packet, on the caller's monotonic clock.
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis>;
+    /// Returns true if this Child SA is known to have carried traffic shortly before the handover.
+    fn was_active(&self, _child: ChildSpi) -> bool {
+        false
+    }
+    /// Returns the public addresses of all nodes, in the same order on each. Empty if the nodes share their addresses.
+    fn node_addresses(&self) -> Vec<NodeAddress> {
+        Vec::new()
+    }
+    /// Returns true if ESP must be UDP-encapsulated because of a 1:1 NAT, which public addresses hide from NAT detection.
+    fn forces_encapsulation(&self) -> bool {
+        false
+    }
+    /// Returns where the administrator redirects the peer of this IKE SA or, for `None`, a peer not yet identified.
+    fn redirect_of(&self, _record: Option<&IkeRecord>) -> Option<GatewayId> {
+        None
+    }
+    fn log_load(&self) -> LogLoad {
+        LogLoad::Unbatched
+    }
     /// Returns false if the cluster has committed a configuration later than `revision`, or none at all.
     fn is_newest(&self, _revision: u64) -> bool {
         true
@@ -182,6 +212,8 @@ pub enum Action {
     Keepalive(Vec<Path>),
     /// A message for `Endpoint::notice` of another segment. It may be lost.
     Notice(Box<Notice>),
+    /// The caller must look up this name, to which a connection was redirected, and store the result in it.
+    Resolve(PeerName),
     /// A query for a RADIUS server. The caller must report every outcome to `Endpoint::radius_response`.
     QueryRadius(Box<RadiusQuery>),
     /// A message that waits for CRLs. The caller must pass it to `Endpoint::crls_settled`, whether they arrive or not.
@@ -237,13 +269,16 @@ pub struct Endpoint {
     half_open: HalfOpenTable,
     starts: Starts,
     sas: SaTable,
+    /// The latest inbound Child SA SPIs. The view does not know those whose changes are still being committed.
+    drawn_spis: Vec<ChildSpi>,
     fragments: Fragments,
     crl_waits: CrlWaits,
     unadmitted: Unadmitted,
     certificates: CertificateChecks,
     recovery: Recovery,
     keepalives: Keepalives,
-    /// The rate limit of liveness checks: each advances this time by `LIVENESS_SPACING_MS`.
+    relocation: Relocation,
+    /// The rate limit of liveness checks: each advances this time by its spacing.
     liveness_booked_until: Millis,
     /// (second, replies sent in it): the rate limit for unprotected notifies.
     stray_replies: (u64, u32),
@@ -251,25 +286,27 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Creates the engine of `guard.segment` for this epoch and loads the segment's IKE SAs. Their idle times start now
-    /// (CL-30).
+    /// (CL-30), unless there are so many that their liveness checks must be spread.
     pub fn new(guard: Guard, ctx: &mut Context<'_>) -> Endpoint {
         let mut endpoint = Endpoint {
             guard,
             half_open: HalfOpenTable::default(),
             starts: Starts::default(),
             sas: SaTable::default(),
+            drawn_spis: Vec::new(),
             fragments: Fragments::default(),
             crl_waits: CrlWaits::default(),
             unadmitted: Unadmitted::default(),
             certificates: CertificateChecks::default(),
             recovery: Recovery::default(),
             keepalives: Keepalives::default(),
+            relocation: Relocation::new(ctx),
             liveness_booked_until: Millis(0),
             stray_replies: (0, 0),
         };
-        for record in ctx.view.records() {
-            endpoint.load_sa(&record, ctx);
-        }
+        let records = ctx.view.records();
+        records.iter().for_each(|record| endpoint.load_sa(record, ctx));
+        endpoint.spread_liveness(&records, ctx);
         endpoint.starts.reconfigure(guard.segment, ctx);
         endpoint
     }
@@ -307,6 +344,7 @@ impl Endpoint {
         if let Some(sa) = self.sas.get_mut(&spi) {
             sa.free(|before| record.as_ref().is_none_or(|record| record.revision != before), ctx);
         }
+        self.relocation.resume(spi, ctx);
         match record {
             Some(record) => self.starts.changed(&record.connection, ctx.now),
             None => self.starts.refused(spi, ctx),
@@ -324,6 +362,7 @@ impl Endpoint {
         if let Some(sa) = self.sas.get_mut(&spi) {
             sa.free(|_| false, ctx);
         }
+        self.relocation.resume(spi, ctx);
         self.half_open.free(spi)
     }
 
@@ -339,6 +378,7 @@ impl Endpoint {
                     self.certificates.track(&record);
                     self.recovery.track(&record, ctx);
                     self.keepalives.track(&record, ctx.now);
+                    self.relocation.track(&record, ctx);
                 }
                 None => {
                     self.load_sa(&record, ctx);
@@ -349,6 +389,7 @@ impl Endpoint {
                 self.sas.remove(&spi);
                 self.certificates.forget(spi);
                 self.recovery.forget(spi);
+                self.relocation.forget(spi);
                 self.starts.ended(ctx.now);
             }
         }
@@ -387,7 +428,7 @@ impl Endpoint {
     pub fn timeout(&mut self, ctx: &mut Context<'_>) -> Option<Action> {
         self.fragments.expire(ctx.now);
         let action = self.expire_half_open(ctx).or_else(|| self.poll_starts(ctx));
-        let action = action.or_else(|| self.delete_unadmitted(ctx));
+        let action = action.or_else(|| self.delete_unadmitted(ctx)).or_else(|| self.relocate(ctx));
         if let Some(action) = action.or_else(|| self.recover(ctx)).or_else(|| self.keepalives.poll(ctx)) {
             return Some(action);
         }
@@ -404,6 +445,7 @@ impl Endpoint {
             self.unadmitted.next(),
             self.next_recovery(),
             self.keepalives.next(),
+            self.relocation.next(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -463,11 +505,14 @@ impl Endpoint {
     pub fn reconfigured(&mut self, ctx: &mut Context<'_>) {
         for record in ctx.view.records() {
             self.unadmitted.review(&record, ctx);
+            self.relocation.track(&record, ctx);
         }
         self.starts.reconfigure(self.guard.segment, ctx);
     }
 
     fn load_sa(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) {
+        // The record can appear before `committed` reports its IKE_AUTH. That call must not end a later decision.
+        let busy = self.half_open.get(record.spi).is_some_and(|half_open| half_open.busy);
         // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
         let half_open = self.half_open.remove(record.spi).map(|half_open| (half_open.seal, half_open.open));
         let keys = half_open.or_else(|| self.starts.committed(record.spi));
@@ -476,12 +521,14 @@ impl Endpoint {
             None => Sa::new(record, self.guard.epoch, ctx),
         };
         match sa {
-            Some(sa) => {
+            Some(mut sa) => {
+                sa.busy = busy;
                 self.sas.insert(record.spi, sa);
                 self.unadmitted.review(record, ctx);
                 self.certificates.track(record);
                 self.recovery.track(record, ctx);
                 self.keepalives.track(record, ctx.now);
+                self.relocation.track(record, ctx);
             }
             None => debug_assert!(false, "a record carries keys of its suite's lengths"),
         }

@@ -4,8 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use crypto::hash::sha1;
 
+use crate::datagram::Datagram;
 use crate::types::Spi;
 use crate::wire::{Header, Notify, NotifyType, Payloads};
+
+use super::Context;
 
 /// SHA-1(SPIi | SPIr | address | port), with the SPIs of the message that carries it.
 //= EX-4
@@ -43,4 +46,22 @@ pub(crate) fn notifies(spi_i: Spi, spi_r: Spi, local: SocketAddr, peer: SocketAd
         Notify::new(NotifyType::NAT_DETECTION_SOURCE_IP, hash(spi_i, spi_r, local).to_vec()),
         Notify::new(NotifyType::NAT_DETECTION_DESTINATION_IP, hash(spi_i, spi_r, peer).to_vec()),
     ]
+}
+
+/// Returns the source address to hash for `local`. Port zero makes the peer detect a NAT.
+pub(super) fn source(local: SocketAddr, ctx: &Context<'_>) -> SocketAddr {
+    if ctx.view.forces_encapsulation() { SocketAddr::new(local.ip(), 0) } else { local }
+}
+
+/// Like `detect`, but includes the NAT that `source` reports. That one is static, so it is omitted beside a NAT of the
+/// peer, whose changes must still be followed.
+pub(super) fn on_path(
+    header: &Header,
+    payloads: &Payloads,
+    datagram: &Datagram,
+    ctx: &Context<'_>,
+) -> (bool, bool) {
+    let (peer, we) = detect(header, payloads, datagram.local, datagram.peer);
+    let can_encapsulate = payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP);
+    (peer, we || !peer && can_encapsulate && ctx.view.forces_encapsulation())
 }

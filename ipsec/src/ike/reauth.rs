@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use crate::limits::{AUTH_LIFETIME_MS_MIN, REAUTH_MARGIN_MS_MAX, REAUTH_MARGIN_MS_MIN, REAUTH_OVERLAP_MS};
 use crate::policy::{Connection, Dialect};
-use crate::record::{AuthLifetime, ChildPhase, IkeRecord, Phase, Step};
+use crate::record::{AuthLifetime, ChildPhase, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment};
 use crate::wire::{Notify, NotifyType, Payloads};
 
 use super::Context;
+use super::nodes::Nodes;
 
 /// Returns the lifetime of a peer-initiated IKE SA and the notify that announces it, if `connection` has `reauth`.
 pub(super) fn require(connection: &Connection, utc: Millis) -> Option<(AuthLifetime, Notify)> {
@@ -56,10 +57,11 @@ pub(super) fn schedule(
     shortens.then_some(Step::LimitAuth(AuthLifetime { until, renew_at }))
 }
 
-/// Returns true if we should replace this IKE SA by a newly authenticated one.
+/// Returns true if we should replace this IKE SA by a newly authenticated one, because of its age or because it has
+/// lost its node's address.
 pub(super) fn is_due(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     let renew_at = record.auth_lifetime.and_then(|lifetime| lifetime.renew_at);
-    renew_at.is_some_and(|at| at <= ctx.utc)
+    (renew_at.is_some_and(|at| at <= ctx.utc) || Nodes::of(ctx).strands(record, ctx))
         && record.phase == Phase::Established
         && !ctx.view.is_stale_ike(record.spi)
 }
@@ -78,6 +80,17 @@ pub(super) fn replaced_by<'a>(
     let recreated = |name: &String| live_children(new).any(|other| other == name);
     let overlapped = ctx.utc.since(new.established_at) >= REAUTH_OVERLAP_MS;
     sas.iter().find(|old| overlapped && is_due(old, ctx) && live_children(old).all(recreated))
+}
+
+/// Returns (new, old) if the node of `old` has returned after we had initiated `new` from another node.
+pub(super) fn needless_pair<'a>(
+    sas: &'a [Arc<IkeRecord>],
+    ctx: &Context<'_>,
+) -> Option<(&'a Arc<IkeRecord>, &'a Arc<IkeRecord>)> {
+    let ours = || sas.iter().filter(|sa| sa.initiator == Side::Us && sa.phase == Phase::Established);
+    let new = ours().max_by_key(|sa| sa.established_at)?;
+    let old = ours().find(|old| old.path.local.ip() != new.path.local.ip() && old.peer_id == new.peer_id)?;
+    (!Nodes::of(ctx).share_addresses() && !is_due(old, ctx) && !is_due(new, ctx)).then_some((new, old))
 }
 
 /// Returns when to look again for a peer-initiated IKE SA that is due. No change in another segment tells us of it.

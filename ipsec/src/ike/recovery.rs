@@ -35,6 +35,8 @@ pub(super) struct Recovery {
     children: BTreeMap<Spi, StaleChildren>,
     /// No probe is sent before this time.
     next_probe: Millis,
+    /// A peer was far ahead of its record, so the log has really gone back.
+    has_gap: bool,
 }
 
 /// In order of priority: a recovery in progress is finished first.
@@ -170,8 +172,8 @@ impl Endpoint {
             let task = move |kind, at| Task { kind, silent, at, spi };
             let probe = stale.probe_at().filter(|_| may_search || !stale.is_searching());
             let commit = task(TaskKind::Commit, stale.commit_at(&sa.timers));
-            let kind = if stale.retransmits_next() { TaskKind::Retransmit } else { TaskKind::Probe };
-            probe.map(|at| task(kind, at)).into_iter().chain([commit])
+            let retransmit = stale.retransmit_at().map(|at| task(TaskKind::Retransmit, at));
+            [probe.map(|at| task(TaskKind::Probe, at)), retransmit, Some(commit)].into_iter().flatten()
         });
         let first = self.recovery.queue.first().filter(|_| may_search);
         let first = first.map(|&(silent, spi)| Task { kind: TaskKind::Probe, silent, at: Millis(0), spi });

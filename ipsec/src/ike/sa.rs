@@ -85,7 +85,7 @@ impl Sa {
     }
 
     pub fn schedule(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        self.next = self.timers.next(ctx.gateway.connection(&record.connection));
+        self.next = self.timers.next(ctx.gateway.connection(&record.connection), ctx.view.log_load());
     }
 
     pub fn next_timeout(&self) -> Millis {

@@ -54,7 +54,6 @@ impl Endpoint {
     //= IK-14
     //= IK-18
     fn retransmit(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
-        let outstanding = record.outstanding.as_ref()?;
         let sa = self.sas.get_mut(&record.spi)?;
         let timer = sa.timers.retransmit.as_mut()?;
         if timer.at > ctx.now {
@@ -90,7 +89,7 @@ impl Endpoint {
         let tries = timer.tries;
         sa.schedule(record, ctx);
         self.starts.retransmitted(record, tries, ctx);
-        let datagrams = mobike::retransmissions(record, outstanding);
+        let datagrams = self.relocation.retransmissions(record, tries, ctx);
         Some(Action::Send { datagrams, events: vec![Event::Retransmit { spi: record.spi, tries }] })
     }
 
@@ -122,7 +121,7 @@ impl Endpoint {
             return Some(self.commit(record, vec![Step::Await(None)], Vec::new(), Vec::new(), ctx));
         }
         if mobike::needs_routability_check(record) {
-            return self.request_with(record, Vec::new(), mobike::routability_request(record, ctx.rng), ctx);
+            return self.request_with(record, Vec::new(), mobike::routability_request(record, ctx), ctx);
         }
         if let Some(command) = (!sa.timers.commands.is_empty()).then(|| sa.timers.commands.remove(0)) {
             if let Some(action) = self.execute(record, command, ctx) {

@@ -21,7 +21,7 @@ use crate::policy::Connection;
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
-use super::{Context, SaCommand, mobike};
+use super::{Context, LogLoad, SaCommand, mobike};
 
 pub(super) struct Timers {
     /// The last time at which the peer was known to be alive.
@@ -228,7 +228,7 @@ impl Timers {
     }
 
     /// Returns the earliest deadline. An outstanding request blocks all others, because the window is one (IK-16).
-    pub fn next(&self, connection: Option<&Connection>) -> Millis {
+    pub fn next(&self, connection: Option<&Connection>, load: LogLoad) -> Millis {
         let end = self.end.map(|(at, _)| at);
         if let Some(retransmit) = &self.retransmit {
             // The end of the session or of the authentication still applies.
@@ -240,7 +240,7 @@ impl Timers {
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
-        let others = [self.ike.next(), end, self.follow_up, liveness];
+        let others = [self.ike.next(), end, self.follow_up, liveness.map(|at| load.align(at))];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

@@ -108,7 +108,10 @@ fn cause(why: CloseReason) -> u32 {
         CloseReason::Terminated | CloseReason::UserRemoved | CloseReason::AddressFixed => ADMIN_RESET,
         // The last two apply only to locally initiated connections, which have no RADIUS session.
         CloseReason::Misbehaved | CloseReason::Refused | CloseReason::NotAuthentic => PORT_ERROR,
-        CloseReason::Unconfigured | CloseReason::Revoked | CloseReason::Distrusted => NAS_REQUEST,
+        CloseReason::Unconfigured
+        | CloseReason::Revoked
+        | CloseReason::Distrusted
+        | CloseReason::Redirected => NAS_REQUEST,
         CloseReason::Superseded => PORT_PREEMPTED,
     }
 }

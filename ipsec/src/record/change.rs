@@ -154,6 +154,26 @@ impl Change {
         Tombstone { spi: ended, message_id, octets, at: self.at }
     }
 
+    /// Returns true if the change only starts a liveness check, or only concludes a request, as the check's response does.
+    pub fn is_liveness(&self) -> bool {
+        match &self.steps[..] {
+            [Step::Requested(request)] => request.purpose == Purpose::Liveness,
+            steps => matches!(steps, [Step::Concluded { .. }]),
+        }
+    }
+
+    /// Returns the SPIs of all records that this change may write, in order and without duplicates.
+    pub fn spis(&self) -> Vec<Spi> {
+        let others = self.steps.iter().filter_map(|step| match step {
+            Step::Supersede { spi, .. } | Step::Inherit { by: spi } => Some(*spi),
+            _ => None,
+        });
+        let mut spis: Vec<Spi> = others.chain(self.created_spis()).chain([self.spi]).collect();
+        spis.sort_unstable();
+        spis.dedup();
+        spis
+    }
+
     /// Returns the SPIs of the IKE SAs that this change creates.
     pub fn created_spis(&self) -> impl Iterator<Item = Spi> + '_ {
         self.steps.iter().filter_map(|step| match step {
@@ -322,7 +342,7 @@ impl IkeRecord {
             return Err(Refusal::OutOfOrder);
         }
         self.next_request = outstanding.message_id.next().ok_or(Refusal::Exhausted)?;
-        self.outstanding = Some(outstanding.clone());
+        self.outstanding = Some(Box::new(outstanding.clone()));
         Ok(())
     }
 

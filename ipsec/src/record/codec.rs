@@ -139,6 +139,7 @@ numbered!(why_number, why_of, CloseReason {
     14 = CloseReason::Reauthenticated,
     15 = CloseReason::UserRemoved,
     16 = CloseReason::AddressFixed,
+    140 = CloseReason::Redirected,
 });
 
 pub(crate) fn need<T>(field: Option<T>, what: &'static str) -> Result<T> {
@@ -149,7 +150,7 @@ pub(crate) fn secret(secret: &Secret) -> Vec<u8> {
     secret.as_bytes().to_vec()
 }
 
-fn ip_octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn ip_octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -219,7 +220,11 @@ impl TryFrom<pb::Path> for Path {
 
 impl From<&Mobility> for pb::Mobility {
     fn from(mobility: &Mobility) -> Self {
-        pb::Mobility { path: Some((&mobility.path).into()), unverified: mobility.unverified.map(|id| id.0) }
+        pb::Mobility {
+            path: Some((&mobility.path).into()),
+            unverified: mobility.unverified.map(|id| id.0),
+            announced: mobility.announced,
+        }
     }
 }
 
@@ -227,7 +232,7 @@ impl TryFrom<pb::Mobility> for Mobility {
     type Error = DecodeError;
     fn try_from(mobility: pb::Mobility) -> Result<Self> {
         let path = need(mobility.path, "a path")?.try_into()?;
-        Ok(Mobility { path, unverified: mobility.unverified.map(MessageId) })
+        Ok(Mobility { path, unverified: mobility.unverified.map(MessageId), announced: mobility.announced })
     }
 }
 
@@ -387,7 +392,7 @@ impl From<&IkeRecord> for pb::Ike {
             revision: record.revision.0,
             phase: Some(record.phase.into()),
             next_request: record.next_request.0,
-            outstanding: record.outstanding.as_ref().map(Into::into),
+            outstanding: record.outstanding.as_deref().map(Into::into),
             expected: record.expected.0,
             last_reply: record
                 .last_reply
@@ -398,12 +403,14 @@ impl From<&IkeRecord> for pb::Ike {
             tfc_padding: record.peer_supports.tfc_padding,
             non_first_fragments: record.peer_supports.non_first_fragments,
             mobility: record.mobility.as_ref().map(Into::into),
-            session: record.session.as_ref().map(Into::into),
+            session: record.session.as_deref().map(Into::into),
             auth_lifetime: record.auth_lifetime.map(Into::into),
             follow_up: record.follow_up.as_deref().map(Into::into),
             fragmentation: record.peer_supports.fragmentation,
             certified: record.certified.as_ref().map(Into::into),
             message_id_sync: record.peer_supports.message_id_sync,
+            redirect: record.peer_supports.redirect,
+            redirect_target: record.peer_supports.redirect_target,
             synchronised: record.synchronised.map(|it| it.0),
         }
     }
@@ -427,7 +434,7 @@ impl TryFrom<pb::Ike> for IkeRecord {
             revision: Revision(ike.revision),
             phase: need(ike.phase, "a phase")?.try_into()?,
             next_request: MessageId(ike.next_request),
-            outstanding: ike.outstanding.map(TryInto::try_into).transpose()?,
+            outstanding: ike.outstanding.map(TryInto::try_into).transpose()?.map(Box::new),
             expected: MessageId(ike.expected),
             last_reply: ike
                 .last_reply
@@ -439,10 +446,12 @@ impl TryFrom<pb::Ike> for IkeRecord {
                 non_first_fragments: ike.non_first_fragments,
                 fragmentation: ike.fragmentation,
                 message_id_sync: ike.message_id_sync,
+                redirect: ike.redirect,
+                redirect_target: ike.redirect_target,
             },
             synchronised: ike.synchronised.map(MessageId),
             mobility: ike.mobility.map(TryInto::try_into).transpose()?,
-            session: ike.session.map(Into::into),
+            session: ike.session.map(Into::into).map(Box::new),
             auth_lifetime: ike.auth_lifetime.map(Into::into),
             follow_up: ike.follow_up.map(|it| it.try_into().map(Box::new)).transpose()?,
             certified: ike.certified.map(TryInto::try_into).transpose()?,

@@ -113,7 +113,7 @@ mod tests {
     /// The peer may send on the Child SA as soon as it has responded to the last exchange.
     #[test]
     fn requested_child_is_reported_during_follow_up() {
-        let record = IkeRecord { outstanding: Some(samples::follow_up()), ..samples::record(1) };
+        let record = IkeRecord { outstanding: Some(Box::new(samples::follow_up())), ..samples::record(1) };
         assert_eq!(record.requested_child(), Some(samples::child(1).spi_in));
     }
 }

@@ -57,7 +57,8 @@ pub struct Tombstone {
     pub at: Millis,
 }
 
-/// An IKE SA, keyed by the local SPI, whose top byte is its segment.
+/// An IKE SA, keyed by the local SPI, whose top byte is its segment. Every node holds every record, so large fields
+/// that most records lack are boxed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IkeRecord {
     pub spi: Spi,
@@ -79,7 +80,7 @@ pub struct IkeRecord {
     /// The message ID of the next local request.
     pub next_request: MessageId,
     /// The local request that awaits a response. The window size is one (RFC 7296, 2.3).
-    pub outstanding: Option<Outstanding>,
+    pub outstanding: Option<Box<Outstanding>>,
     /// The message ID expected in the peer's next request.
     pub expected: MessageId,
     /// The response to the peer's previous request, for retransmission.
@@ -94,7 +95,7 @@ pub struct IkeRecord {
     /// The MOBIKE state, if the peer supports it (RFC 4555).
     pub mobility: Option<Mobility>,
     /// The session of a user authorized by a RADIUS server.
-    pub session: Option<Session>,
+    pub session: Option<Box<Session>>,
     /// Set if either side requires reauthentication.
     pub auth_lifetime: Option<AuthLifetime>,
     /// An SA requested by the peer that still needs additional key exchanges.
@@ -105,13 +106,15 @@ pub struct IkeRecord {
     pub secrets: Vec<UsedSecret>,
 }
 
-/// The path of the IKE SA itself under MOBIKE. Only UPDATE_SA_ADDRESSES changes it (RFC 4555, 3.5 and 3.8).
+/// The path of the IKE SA itself under MOBIKE. Only an address update changes it (RFC 4555, 3.5, 3.6 and 3.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mobility {
     pub path: Path,
     /// Set until the return routability check succeeds; ESP stays on the previous path meanwhile. Only a response to
     /// this message ID or a later one counts, because earlier requests also went to other addresses (RFC 4555, 3.7).
     pub unverified: Option<MessageId>,
+    /// The digest of the nodes' own addresses that the peer has. Zero if unknown, or if the nodes share their addresses.
+    pub announced: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,6 +221,8 @@ pub enum CloseReason {
     UserRemoved = 15,
     /// Its inner address became the fixed address of another user. From cluster version 2.
     AddressFixed = 16,
+    /// The responder redirected us to another gateway. From cluster version 3.
+    Redirected = 140,
 }
 
 /// An encoded response, from the IKE header on. Fragments are concatenated.
@@ -247,6 +252,9 @@ pub enum Purpose {
     Routability {
         cookie: Vec<u8>,
     },
+    /// Our list of addresses (RFC 4555, 3.6). From cluster version 3, like `Redirect`.
+    AddressUpdate,
+    Redirect,
     RekeyChild(Box<ChildRekey>),
     RekeyIke(Box<IkeRekey>),
     NewChild(Box<NewChild>),
@@ -309,6 +317,10 @@ pub struct PeerSupports {
     pub fragmentation: bool,
     /// Message ID synchronization, which a clustered peer uses after a failover (RFC 6311).
     pub message_id_sync: bool,
+    /// The peer initiated, and follows redirects (RFC 5685). From cluster version 3, like `redirect_target`.
+    pub redirect: bool,
+    /// The peer serves us in place of the gateway at `remote.address`, which redirected us.
+    pub redirect_target: bool,
 }
 
 /// A pair of ESP SAs.
@@ -443,6 +455,8 @@ impl IkeRecord {
             | Purpose::DeleteIke
             | Purpose::DeleteChildren { .. }
             | Purpose::Routability { .. }
+            | Purpose::AddressUpdate
+            | Purpose::Redirect
             | Purpose::RekeyIke(_) => None,
         }
     }

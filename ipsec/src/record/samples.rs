@@ -86,7 +86,7 @@ pub fn mobility() -> Mobility {
         peer_behind_nat: false,
         we_behind_nat: false,
     };
-    Mobility { path, unverified: Some(MessageId(0)) }
+    Mobility { path, unverified: Some(MessageId(0)), announced: 0 }
 }
 
 pub fn routability() -> Outstanding {

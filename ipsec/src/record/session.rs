@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn golden_session() {
-        let record = IkeRecord { session: Some(samples::session()), ..samples::record(7) };
+        let record = IkeRecord { session: Some(Box::new(samples::session())), ..samples::record(7) };
         assert_eq!(IkeRecord::decode(&golden::same("session.v1.bin", &record.encode())), Ok(record));
     }
 }

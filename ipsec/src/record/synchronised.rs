@@ -54,7 +54,8 @@ mod tests {
     //= test EX-13
     #[test]
     fn message_ids_only_increase() {
-        let mut record = IkeRecord { outstanding: Some(samples::child_rekey()), ..samples::record(1) };
+        let mut record =
+            IkeRecord { outstanding: Some(Box::new(samples::child_rekey())), ..samples::record(1) };
         let before = record.clone();
         for (expected, next_request) in [(1, 9), (9, 2)] {
             let counts = (MessageId(expected), MessageId(next_request));

@@ -32,6 +32,7 @@ pub mod mschapv2;
 pub mod nonce;
 pub mod notify;
 mod reader;
+mod redirect;
 pub mod registry;
 pub mod sa;
 pub mod sync;

@@ -3,6 +3,8 @@
 //!
 //! Each test ends with the check of `Lab` that no IV was used twice, over both histories.
 
+mod faults;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, Event, SaCommand};
 use ipsec::limits::recovery::{
-    BACKLOG_MAX, CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, START_INTERVAL_MS, TIMEOUT_MS,
+    BACKLOG_MAX, CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, REORDER_MS, START_INTERVAL_MS,
+    TIMEOUT_MS,
 };
 use ipsec::limits::{LIVENESS_BURST, LIVENESS_DEFERRALS_MAX, RETRANSMIT_FIRST_MS};
 use ipsec::policy::Start;
@@ -108,7 +111,8 @@ fn assert_recovered(lab: &Lab, client: &Client) {
 
 #[test]
 fn recovery_finds_message_id_and_rekeys_all_sas() {
-    for (lost, within_ms) in [(0, 0), (1, 0), (2, 300), (31, 300), (32, 2_000), (255, 2_000), (3_000, 15_000)]
+    for (lost, within_ms) in
+        [(0, 0), (1, 0), (2, 300 + REORDER_MS), (31, 300), (32, 2_000), (255, 2_000), (3_000, 15_000)]
     {
         let (mut lab, mut client) = connected();
         let backup = back_up(&mut lab);

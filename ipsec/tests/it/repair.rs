@@ -109,7 +109,7 @@ fn rebooted_peer_is_called_beside_the_old_sa() {
     ] {
         let mut sites = opened_by_lyon(start);
         let record = Arc::make_mut(sites.paris.records.values_mut().next().unwrap());
-        record.mobility = mobike.then_some(Mobility { path: record.path, unverified: None });
+        record.mobility = mobike.then_some(Mobility { path: record.path, unverified: None, announced: 0 });
         let old = record.spi;
         sites.cut = true;
         reboot(&mut sites.lyon);

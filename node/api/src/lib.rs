@@ -15,9 +15,11 @@ mod membership;
 pub mod output;
 mod pki;
 pub mod profile;
+pub mod redirect;
+pub mod routes;
 mod sas;
 pub mod sessions;
-mod text;
+pub mod text;
 pub mod usage;
 mod users;
 
@@ -79,6 +81,9 @@ pub struct Status {
     /// Those of `service_addresses` at which peers connect. Empty from an older release.
     #[serde(default)]
     pub outside_addresses: Vec<IpAddr>,
+    /// The rules of `pontoon redirect`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redirects: Vec<redirect::Redirect>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,9 @@ pub struct SessionQuery {
     pub peer: Option<String>,
     /// An inner or an outer address.
     pub address: Option<IpAddr>,
+    /// Makes `address` one of `snat`, and selects the sessions whose block had this port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// The session was open at some time from the first value until before the second, in Unix milliseconds.
     pub during_ms: Option<(u64, u64)>,
     /// A page may have fewer sessions, even if more follow.

@@ -33,6 +33,20 @@ pub fn headline(status: &Status) -> String {
     format!("{} of {} {noun} up{lagging}: {more}", quorum.up, quorum.voters)
 }
 
+/// Joins the first `max` items, and counts the rest.
+pub fn abridged(items: &[String], max: usize, separator: &str) -> String {
+    match items.len().saturating_sub(max) {
+        0 => items.join(separator),
+        more => format!("{}{separator}and {more} more", items[..max].join(separator)),
+    }
+}
+
+/// Returns the text of a health code with several findings.
+pub fn findings(items: &[String]) -> String {
+    const NAMED_MAX: usize = 5;
+    abridged(items, NAMED_MAX, "; ")
+}
+
 /// Returns the JSON name of an enum value.
 pub fn variant_name<T: Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {

@@ -1,9 +1,11 @@
 //! `pontoon check FILE`: reports all errors in a node.toml, gateway.toml or swanctl.conf. Changes nothing and needs no
 //! daemon.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use ipsec::policy::Gateway;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{rows, variant_name};
@@ -30,6 +32,9 @@ pub enum Kind {
     Gateway,
 }
 
+/// The size of the port blocks of `snat`, by pool.
+type PortsPerClient = BTreeMap<String, u16>;
+
 #[derive(Debug, Serialize)]
 pub struct CheckReport {
     pub file: String,
@@ -37,6 +42,8 @@ pub struct CheckReport {
     pub errors: usize,
     pub warnings: usize,
     pub diagnostics: Vec<CheckDiagnostic>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports_per_client: PortsPerClient,
 }
 
 #[derive(Debug, Serialize)]
@@ -53,21 +60,37 @@ pub struct CheckDiagnostic {
 }
 
 pub fn execute(args: &CheckArgs, context: &Context) -> Result<Exit, UserError> {
-    let (kind, report) = examine(&args.file, args.kind)?;
+    let (kind, report, ports_per_client) = examine(&args.file, args.kind)?;
     let colour = context.out.colour;
-    context.out.document(&checked(kind, &report), |_| render_report(&report, colour), rows)?;
+    let pools =
+        ports_per_client.iter().map(|(pool, ports)| format!("pool {pool}: {ports} ports per client\n"));
+    let text = pools.collect::<String>() + &render_report(&report, colour);
+    context.out.document(
+        &CheckReport { ports_per_client, ..checked(kind, &report) },
+        |_| text.clone(),
+        rows,
+    )?;
     Ok(if report.has_errors() { Exit::Usage } else { Exit::Done })
 }
 
-pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report), UserError> {
+pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report, PortsPerClient), UserError> {
     let kind = match kind {
         Some(kind) => kind,
         None => guess(path, &node_config::read_text(path)?),
     };
     match kind {
-        Kind::Node => super::run::read(path).map(|(_, report)| (kind, report)),
-        Kind::Gateway => GatewaySource::load(path).map(|loaded| (kind, loaded.report)),
+        Kind::Node => super::run::read(path).map(|(_, report)| (kind, report, BTreeMap::new())),
+        Kind::Gateway => GatewaySource::load(path).map(|loaded| {
+            (kind, loaded.report, loaded.gateway.as_ref().map(ports_per_client).unwrap_or_default())
+        }),
     }
+}
+
+fn ports_per_client(gateway: &Gateway) -> PortsPerClient {
+    let sizes = gateway.pools.iter().filter_map(|pool| {
+        Some((pool.name.clone(), gateway.snat.block(pool.leasable(true).next()?.first)?.len))
+    });
+    sizes.collect()
 }
 
 /// Detects the file type by keys that only one type has, then by the file name.
@@ -117,6 +140,7 @@ pub fn checked(kind: Kind, report: &Report) -> CheckReport {
         errors: report.errors(),
         warnings: report.warnings(),
         diagnostics,
+        ports_per_client: BTreeMap::new(),
     }
 }
 

@@ -17,7 +17,7 @@ const MARGIN: Duration = Duration::from_secs(5);
 pub struct DrainArgs {
     /// Node name or id [default: this node]
     pub node: Option<String>,
-    /// Time to wait; afterwards the drain continues in the background
+    /// Time to wait; afterwards the drain continues in the background, or disconnects peers still at an own address
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
     pub deadline: Duration,
 }

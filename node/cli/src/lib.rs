@@ -35,8 +35,10 @@ mod members;
 mod pki;
 mod profile;
 mod recover;
+mod redirect;
 #[cfg(test)]
 mod reference;
+mod routes;
 mod run;
 mod sa;
 mod sas;
@@ -148,6 +150,8 @@ pub enum Command {
     Upgrade,
     /// Show the owner of each segment
     Segments(segments::SegmentsArgs),
+    /// Show the routes that tunnels have learned over BGP
+    Routes(routes::RoutesArgs),
     /// Show the status of this node and the cluster
     Status(status::StatusArgs),
     /// Print the URL of the web console, with its token
@@ -158,6 +162,8 @@ pub enum Command {
     Sessions(sessions::SessionsArgs),
     /// Delete one SA, or all SAs of a peer or a connection
     Terminate(sa::TerminateArgs),
+    /// Send peers to another gateway
+    Redirect(redirect::RedirectArgs),
     /// Rekey one SA
     Rekey(sa::SaArgs),
     /// Initiate a connection to a peer
@@ -289,10 +295,12 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Members(args) => members::execute(args, context),
         Command::Upgrade => upgrade::execute(context),
         Command::Segments(args) => segments::execute(args, context),
+        Command::Routes(args) => routes::execute(args, context),
         Command::Status(args) => status::execute(&args, context),
         Command::Console => console::execute(context),
         Command::Sas(args) => sas::execute(args, context),
         Command::Sessions(args) => sessions::execute(args, context),
+        Command::Redirect(args) => redirect::execute(args, context),
         Command::Terminate(args) => sa::terminate(args, context),
         Command::Rekey(args) => sa::rekey(&args, context),
         Command::Events(args) => events::execute(&args, context),

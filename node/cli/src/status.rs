@@ -57,6 +57,7 @@ pub fn text(status: &Status) -> String {
     if let Some(handover) = &status.last_handover {
         text.push_str(&format!("  handover   {}\n", handover_line(handover)));
     }
+    text.extend(status.redirects.iter().map(|rule| format!("  redirect   {rule}\n")));
     text.push_str(&match status.config_revision {
         0 => "  config     none yet:  pontoon config apply gateway.toml\n".to_owned(),
         revision => format!("  config     revision {revision}\n"),

@@ -281,7 +281,7 @@ fn check_renders_and_lists_all_errors() {
         "version = 1\n[pools.a]\naddresses = \"10.0.0.0/33\"\n[connections.b]\npol = \"a\"\n",
     )
     .unwrap();
-    let (kind, report) = check::examine(&path, None).unwrap();
+    let (kind, report, _) = check::examine(&path, None).unwrap();
     assert_eq!(kind, check::Kind::Gateway);
     let rendered = check::render_report(&report, false);
     assert!(rendered.contains("error[value]: 10.0.0.0/33 is not a network"), "{rendered}");

@@ -33,6 +33,7 @@ mod certificates;
 mod domains;
 mod enforceable;
 mod identities;
+mod links;
 mod local_address;
 mod ocsp;
 mod peer_keys;
@@ -43,6 +44,7 @@ mod remote_address;
 mod secrets;
 mod selectors;
 mod sizing;
+mod snat;
 
 /// The file format version.
 const VERSION: &str = "1";
@@ -142,11 +144,12 @@ struct Compiler<'a> {
 impl<'a> Compiler<'a> {
     fn gateway(&self, mut file: Reader<'a>) -> Gateway {
         self.version(&mut file);
-        let pools = self.pools(&mut file);
+        let (pools, snat) = self.pools(&mut file);
         let trust = self.authorities(&mut file);
         let pool_names: BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
         let Secrets { psks: secrets, ppks, users } = self.secrets(&mut file);
         let radius = self.radius(&mut file);
+        let publish_table = self.publish_table(&mut file);
         let connections: Vec<(Range<usize>, Connection)> = file
             .named_tables("connections")
             .into_iter()
@@ -166,6 +169,8 @@ impl<'a> Compiler<'a> {
             index: Index::default(),
             connections,
             pools,
+            snat,
+            publish_table,
             secrets,
             ppks,
             users,
@@ -179,6 +184,7 @@ impl<'a> Compiler<'a> {
         };
         let gateway = gateway.indexed();
         self.check_secrets(&gateway, &spans);
+        self.check_links(&gateway, &spans);
         self.check_ppks(&gateway, &spans);
         self.check_radius_pools(&gateway, &spans);
         gateway
@@ -433,7 +439,9 @@ impl<'a> Compiler<'a> {
     }
 
     fn child(&self, name: String, mut table: Reader<'a>, has_pool: bool) -> Option<Child> {
-        let Traffic { local_ts, remote_ts, dynamic, routing } = self.traffic(&mut table, has_pool);
+        let mut traffic = self.traffic(&mut table, has_pool);
+        let link = self.link(&mut table, &mut traffic, has_pool);
+        let Traffic { local_ts, remote_ts, dynamic, routing } = traffic;
         let esp = self.proposals(&mut table, "esp", suites::esp, modern_esp, EspProposal::is_legacy);
         let (rekey_after_ms, rekey_bytes) = self.child_rekey(&mut table);
         let strict = table.word("replay", &[("bounded", false), ("strict", true)], &[]);
@@ -444,6 +452,7 @@ impl<'a> Compiler<'a> {
             remote_ts,
             dynamic,
             routing,
+            link,
             esp,
             rekey_after_ms,
             rekey_bytes,

@@ -25,6 +25,7 @@ mod model;
 pub mod networks;
 pub mod node_toml;
 mod notes;
+mod own_addresses;
 mod parallel;
 pub mod portable;
 pub mod proto;

@@ -63,11 +63,15 @@ pub struct Interfaces {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     pub device: String,
-    /// Service addresses, the same on every node, with the prefix of the link.
+    /// Service addresses with the prefix of the link. They are the same on every node, except with `Steering::Own`.
     pub addresses: Vec<LinkAddress>,
     pub steering: Steering,
+    /// With `Steering::Own`, what peers dial for each of `addresses`. Otherwise empty.
+    pub public: Vec<IpAddr>,
     /// Further addresses that this node must reach through the device.
     pub monitor: Vec<IpAddr>,
+    /// The program that moves the addresses to this node when it becomes the holder.
+    pub hook: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +88,8 @@ pub enum Steering {
     SharedMac,
     /// A router distributes packets across the nodes, which relay them to the owner.
     External,
+    /// Peers dial an address of the host, which differs on each node. Only on the outside.
+    Own,
 }
 
 /// A timing profile: the Raft timeouts, and the probe and lease times in milliseconds.
@@ -144,6 +150,24 @@ impl NodeConfig {
         self.interfaces.is_none()
     }
 
+    /// Returns the addresses that peers dial with `steering = "own"`, and none in the other modes.
+    pub fn public_addresses(&self) -> &[IpAddr] {
+        self.interfaces.as_ref().map_or(&[], |interfaces| &interfaces.outside.public)
+    }
+
+    /// Returns whether the outside has `steering = "own"`.
+    pub fn has_own_addresses(&self) -> bool {
+        !self.public_addresses().is_empty()
+    }
+
+    /// Returns each of `outside_addresses` as SAs record it.
+    pub fn dialled_addresses(&self) -> Vec<IpAddr> {
+        match self.public_addresses() {
+            [] => self.outside_addresses().iter().map(|address| address.ip).collect(),
+            public => public.to_vec(),
+        }
+    }
+
     /// Returns the service addresses that peers connect to. A witness has none.
     pub fn outside_addresses(&self) -> &[LinkAddress] {
         self.interfaces.as_ref().map_or(&[], |interfaces| &interfaces.outside.addresses)
@@ -184,7 +208,7 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
         reject_gateway_keys(&mut file);
         Some(None)
     } else {
-        interfaces(&mut file).map(Some)
+        interfaces(&mut file, base).map(Some)
     };
     let mut timing = Timing::LAN;
     if let Some(mut table) = file.table("timing") {
@@ -194,9 +218,14 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
         }
         table.finish();
     }
-    let mut balance_by_load = true;
+    let is_own = interfaces.iter().flatten().any(|it| it.outside.steering == Steering::Own);
+    let mut balance_by_load = !is_own;
     if let Some(mut table) = file.table("balance") {
-        balance_by_load = table.flag("by_load").is_none_or(|flag| flag.value);
+        balance_by_load = table.flag("by_load").map_or(balance_by_load, |flag| flag.value);
+        if is_own && balance_by_load {
+            let text = "with steering = \"own\", tunnels stay on the node that their peer dialled".to_owned();
+            table.error(Code::Conflict, "by_load", text).help("remove by_load");
+        }
         table.finish();
     }
     let history = history::read(&mut file).filter(|_| !witness);
@@ -218,9 +247,9 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
     })
 }
 
-fn interfaces(file: &mut Reader<'_>) -> Option<Interfaces> {
-    let outside = link(file, "outside", true, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]");
-    let inside = link(file, "inside", false, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
+fn interfaces(file: &mut Reader<'_>, base: &Path) -> Option<Interfaces> {
+    let outside = link(file, "outside", base, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]");
+    let inside = link(file, "inside", base, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
     let ((outside, _), (inside, tun)) = outside.zip(inside)?;
     Some(Interfaces { outside, inside, tun })
 }
@@ -261,7 +290,8 @@ fn http_address(control: &Reader<'_>, text: Located<String>) -> Option<SocketAdd
 }
 
 /// Reads a link table. Also returns the TUN device name, which only `[inside]` can set.
-fn link(file: &mut Reader<'_>, key: &'static str, outside: bool, example: &str) -> Option<(Link, String)> {
+fn link(file: &mut Reader<'_>, key: &'static str, base: &Path, example: &str) -> Option<(Link, String)> {
+    let outside = key == "outside";
     let Some(mut table) = file.table(key) else {
         if !file.has(key) {
             file.missing(&format!("[{key}]"), &format!("[{key}]\n{example}"));
@@ -292,15 +322,32 @@ fn link(file: &mut Reader<'_>, key: &'static str, outside: bool, example: &str) 
         ("announce", Steering::Announce),
         ("shared-mac", Steering::SharedMac),
         ("external", Steering::External),
+        ("own", Steering::Own),
     ];
     let steering = table.word("steering", &words, &[]).map_or(Steering::Announce, |word| word.value);
+    let is_own = steering == Steering::Own;
+    if is_own && !outside {
+        let text = "steering = \"own\" applies only to [outside]".to_owned();
+        table.error(Code::Conflict, "steering", text).help("remove address and steering from [inside]");
+    }
+    let public =
+        if outside { super::own_addresses::public(&mut table, is_own, &addresses) } else { Vec::new() };
     let tun = if outside { None } else { table.parse("tun", device_name) };
     let tun = tun.map_or(TUN.to_owned(), |name| name.value);
     let monitor = monitor(&mut table, &addresses);
+    // Without a directory, the program would be searched in PATH.
+    let hook = path(&mut table, "hook", &Path::new(".").join(base));
+    if hook.is_some() && steering != Steering::Announce {
+        table.error(
+            Code::Conflict,
+            "hook",
+            "hook needs steering = \"announce\", the only mode with a holder",
+        );
+    }
     table.finish();
     let addresses =
         addresses.into_iter().map(|at| LinkAddress { ip: at.value.0, prefix: at.value.1 }).collect();
-    Some((Link { device: device?.value, addresses, steering, monitor }, tun))
+    Some((Link { device: device?.value, addresses, steering, public, monitor, hook }, tun))
 }
 
 fn monitor(table: &mut Reader<'_>, service: &[Located<(IpAddr, u8)>]) -> Vec<IpAddr> {
@@ -485,6 +532,14 @@ profile = "fast"
             assert!(config.is_none() && report.has_errors(), "{broken:?}");
             assert!(!report.render(false).is_empty());
         }
+    }
+
+    #[test]
+    fn hook_needs_announce() {
+        let inside = parse(&format!("{SMALL}hook = \"holder\"")).0.unwrap().interfaces.unwrap().inside;
+        assert_eq!(inside.hook.unwrap(), Path::new("/etc/pontoon/holder"));
+        let (config, report) = parse(&format!("{SMALL}hook = \"holder\"\nsteering = \"external\""));
+        assert_eq!((config, report.diagnostics[0].code), (None, Code::Conflict));
     }
 
     #[test]

@@ -26,6 +26,10 @@ calls! {
         Console -> api::ConsoleLink;
         Members -> api::Members;
         Segments -> api::Segments;
+        /// Returns the links and learned routes of all connections, or of one.
+        Routes { connection: Option<String> } -> api::routes::Routes;
+        /// Ends the guard of a connection's withdrawn prefixes, and returns its remaining routes.
+        ForgetRoutes { connection: String, accept_risk: Vec<String> } -> api::routes::Routes;
         /// Returns a page of the IKE SAs of the whole cluster, optionally only of peers whose identity contains `peer`.
         SasPage { peer: Option<String>, first_segment: u8 } -> wire::SasPage;
         /// Returns all pages of `SasPage` in one reply.
@@ -97,6 +101,8 @@ calls! {
         Terminate { sa: api::SaRef } -> api::SaActionResult;
         /// Closes the IKE SAs of a peer or a connection. Fails with `NotFound` if there is none.
         TerminateAll(selection: api::SaSelection) -> api::Terminated;
+        /// Adds a rule that sends peers to another gateway. `None` removes all rules.
+        Redirect { rule: Option<api::redirect::Redirect> } -> api::redirect::Redirected;
         /// Starts the rekey of one SA. Returns when the request is committed.
         Rekey { sa: api::SaRef } -> api::SaActionResult;
         /// Initiates a connection. Returns when it is up or the first attempt has failed.

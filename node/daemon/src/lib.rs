@@ -40,6 +40,7 @@ mod radius;
 mod revocation;
 mod runtime;
 pub mod segment;
+mod snat;
 #[cfg(test)]
 mod test_support;
 

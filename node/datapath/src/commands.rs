@@ -64,6 +64,8 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Keepalive(paths) => paths.iter().for_each(|path| self.send_keepalive(path)),
             WorkerCommand::Link(link) => self.relay.set_link(link),
+            WorkerCommand::Senders(senders) => self.relay.senders = senders,
+            WorkerCommand::KeepInitialRequests => self.relay.keeps_initial = true,
             WorkerCommand::Owners(owners) => {
                 for (segment, owner) in owners {
                     self.relay.set_owner(segment, owner);

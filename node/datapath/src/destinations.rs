@@ -1,4 +1,4 @@
-//! The destinations that each IKE SA of the cluster carries, from its record and the `routes` and `priority` of the
+//! The destinations that each IKE SA of the cluster carries, from its record, its learned routes and the `routes` and `priority` of the
 //! configuration. The directory, the filter of `shared-mac` and kernel forwarding all derive their entries from here.
 
 use std::collections::HashMap;
@@ -43,8 +43,10 @@ impl ChildRoutes {
     pub fn children<'a>(&self, state: &'a State, spi: Spi) -> Vec<(&'a ChildRecord, Routing)> {
         let Some(record) = state.record(spi) else { return Vec::new() };
         let configured = self.0.get(&record.connection);
-        let routing =
-            |child: &ChildRecord| admission::routing(configured.and_then(|it| it.get(&child.name)), record);
+        let routing = |child: &ChildRecord| {
+            let routing = admission::routing(configured.and_then(|it| it.get(&child.name)), record);
+            state.learned().added_to(routing, &record.connection, &child.name)
+        };
         record.children.iter().map(|child| (child, routing(child))).collect()
     }
 

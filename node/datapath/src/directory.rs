@@ -7,18 +7,22 @@
 //! read lock once per batch, for the lookups only.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::flow::Ports;
 use ipsec::esp::{Flow, IcmpError, Routes, selectors};
+use ipsec::policy::snat::{Snat, is_alias};
 use ipsec::policy::{Routing, Selector};
 use ipsec::record::ChildRecord;
 use ipsec::types::{Millis, Segment, Spi};
 
 use super::admitted::Admitted;
 use super::destinations::sends;
+
+/// The most routes of a Child SA that a lookup compares one by one.
+const SCANNED_MAX: usize = 16;
 
 /// A handle to the directory. Clones share their state.
 #[derive(Clone, Default)]
@@ -27,9 +31,13 @@ pub struct Directory(Arc<RwLock<Index>>);
 #[derive(Default)]
 pub(super) struct Index {
     routes: Routes<Spi>,
-    sas: HashMap<Spi, Box<[Child]>>,
+    /// By segment, because the workers wait while a hash table grows.
+    sas: Vec<HashMap<Spi, Box<[Child]>>>,
+    /// For each Child SA with more routes than `SCANNED_MAX`, by its position: the positions of its routes.
+    indexed: BTreeMap<(Spi, usize), Routes<usize>>,
     /// The segments whose inner packets the filter of `shared-mac` passes.
     admitted: Admitted,
+    snat: Snat,
 }
 
 /// The parts of a Child SA that decide which packets it carries.
@@ -66,9 +74,14 @@ impl Directory {
         self.0.write().unwrap_or_else(PoisonError::into_inner).admitted.set(passes, now);
     }
 
+    /// Sets the port blocks by which replies to translated connections find their client.
+    pub fn set_snat(&self, snat: Snat) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).snat = snat;
+    }
+
     /// Returns the SPIs of all IKE SAs in the directory.
     pub fn spis(&self) -> Vec<Spi> {
-        self.read().sas.keys().copied().collect()
+        self.read().sas.iter().flat_map(HashMap::keys).copied().collect()
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -80,6 +93,10 @@ impl Index {
     /// Returns the segment of the SA that carries `flow`. Unless `exact` is set, the only SA for a destination is
     /// returned without reading its selectors: its owner checks the selectors in any case.
     pub fn segment(&self, flow: &Flow, exact: bool) -> Option<Segment> {
+        if let Some(client) = self.snat.client_of_alias(flow.destination) {
+            let flow = Flow { destination: client, ..*flow };
+            return self.best_segment(&flow, |_, _, _| true);
+        }
         let mut levels = self.routes.candidates(flow.destination);
         if let (false, Some([only]), None) = (exact, levels.next(), levels.next()) {
             return Some(only.segment());
@@ -102,12 +119,9 @@ impl Index {
         flow: &Flow,
         admit: impl Fn(&[Selector], &[Selector], &Flow) -> bool,
     ) -> Option<Segment> {
-        let carries = |child: &&Child| {
-            let (local, remote) = child.selectors.split_at(child.local_len);
-            admit(local, remote, flow)
-        };
         let best = |&spi: &Spi| {
-            Some((self.children(spi).iter().filter(carries).map(|child| child.preference).max()?, spi))
+            let carrying = self.matching(spi, flow.destination, |local, remote| admit(local, remote, flow));
+            Some((carrying.map(|child| child.preference).max()?, spi))
         };
         let (_, spi) =
             self.routes.candidates(flow.destination).find_map(|sas| sas.iter().filter_map(best).max())?;
@@ -123,23 +137,52 @@ impl Index {
     /// that has come out of a tunnel has not.
     pub fn may_be_shared(&self, flow: &Flow, segment: Segment, now: Millis) -> bool {
         let has = |selectors: &[Selector], ip| selectors.iter().any(|it| (it.start..=it.end).contains(&ip));
-        let accepts = |child: &Child| {
-            has(child.remote(), flow.source) && has(&child.selectors[..child.local_len], flow.destination)
+        let accepts = |local: &[Selector], remote: &[Selector]| {
+            has(remote, flow.source) && has(local, flow.destination)
         };
         self.admitted.contains(segment, now)
-            && !self.routed(flow.source).flat_map(|spi| self.children(spi)).any(accepts)
+            && !is_alias(flow.destination)
+            && !self.routed(flow.source).any(|spi| self.matching(spi, flow.source, accepts).next().is_some())
+    }
+
+    /// Returns the Child SAs whose local selectors and routes pass `test`, which may get only routes that contain `remote`.
+    fn matching(
+        &self,
+        spi: Spi,
+        remote: IpAddr,
+        test: impl Fn(&[Selector], &[Selector]) -> bool,
+    ) -> impl Iterator<Item = &Child> {
+        self.children(spi).iter().enumerate().filter_map(move |(at, child)| {
+            let (local, routes) = child.selectors.split_at(child.local_len);
+            let passes = match self.indexed.get(&(spi, at)) {
+                Some(index) => index.candidates(remote).flatten().any(|&n| test(local, &routes[n..=n])),
+                None => test(local, routes),
+            };
+            passes.then_some(child)
+        })
     }
 
     fn children(&self, spi: Spi) -> &[Child] {
-        self.sas.get(&spi).map_or(&[], |children| children)
+        self.sas
+            .get(usize::from(spi.segment().0))
+            .and_then(|sas| sas.get(&spi))
+            .map_or(&[], |children| children)
     }
 
     fn set(&mut self, spi: Spi, children: Box<[Child]>) {
-        let before = self.sas.remove(&spi).unwrap_or_default();
+        self.sas.resize_with(Segment::COUNT, HashMap::new);
+        let segment = usize::from(spi.segment().0);
+        let before = self.sas[segment].remove(&spi).unwrap_or_default();
         before.iter().flat_map(Child::remote).for_each(|selector| self.routes.remove(selector, spi));
         children.iter().flat_map(Child::remote).for_each(|selector| self.routes.insert(selector, spi));
+        (0..before.len()).for_each(|at| drop(self.indexed.remove(&(spi, at))));
+        for (at, child) in children.iter().enumerate().filter(|(_, child)| child.remote().len() > SCANNED_MAX)
+        {
+            let index = self.indexed.entry((spi, at)).or_default();
+            child.remote().iter().enumerate().for_each(|(n, route)| index.insert(route, n));
+        }
         if !children.is_empty() {
-            self.sas.insert(spi, children);
+            self.sas[segment].insert(spi, children);
         }
     }
 }

@@ -19,6 +19,7 @@ use node_io::{Coalescer, Inside};
 use tokio::sync::mpsc;
 
 use super::counters::LocalCounters;
+use super::intake::Outer;
 use super::message::WorkerReport;
 use super::ports::{self, PortKind};
 use super::relay::frame::RelayPayload;
@@ -43,20 +44,28 @@ impl<C: Clock> EventLoop<C> {
     pub fn process_inbound(&mut self, index: usize, now: Millis) -> io::Result<bool> {
         let core = &mut self.core;
         let port = &mut core.ports[index];
-        if port.outside.receive(&mut self.received)? == 0 {
+        let mut batch = Outer(&mut self.received, port.carries);
+        port.intake.receive(now, &mut batch, |batch| port.outside.receive(batch.0))?;
+        if self.received.is_empty() {
             return Ok(false);
         }
         let (local, carries) = (port.local, port.carries);
-        self.moderation.on_read(now, Some(carries), self.received.len());
         let (datagrams, arena) = self.received.parts();
         self.arrivals.clear();
         for datagram in datagrams {
             let octets = &arena[datagram.range()];
             let class = ports::classify(carries, octets);
+            if let Class::Esp { spi } = class {
+                core.ports[index].intake.observe(now, spi.segment());
+                if !datagram.aggregated {
+                    self.moderation.count_single();
+                }
+            }
             let (peer, tos) = (datagram.peer, datagram.tos);
             let payload = || RelayPayload::Outer { carries, peer, local: local.ip() };
             let segment = match class {
                 Class::Esp { spi } => Some(spi.segment()),
+                Class::Ike { at } if core.relay.keeps(&octets[at..]) => None,
                 Class::Ike { at } => ike::segment_of(datagram.peer, &octets[at..]),
                 Class::Keepalive | Class::Drop(_) => None,
             };

@@ -26,7 +26,8 @@
 //! | `traffic` | packets and bytes per segment |
 //! | `backlog` | the SAs of a newly served segment, installed on demand |
 //! | `worker` | the event loop |
-//! | `moderation` | short pauses that turn a stream of protocol 50 packets into batches |
+//! | `moderation` | short pauses that turn a stream of single packets into batches |
+//! | `intake`, `fair_queue` | the backlog of an overloaded worker, served tunnel by tunnel |
 //! | `commands` | the execution of commands |
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `related` | outbound fragments and ICMP errors, whose SA follows from another packet |
@@ -49,12 +50,14 @@ mod counters;
 pub mod destinations;
 pub mod directory;
 mod early;
+mod fair_queue;
 #[cfg(test)]
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
 mod handle;
 pub mod held;
 mod inbound;
+mod intake;
 pub mod lease;
 mod message;
 mod moderation;

@@ -1,11 +1,13 @@
 //! The commands and reports exchanged between the control side and a worker.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Event, Install, MigratedChild};
 use ipsec::record::{Block, Path};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
+use raft_state::NodeId;
 use tokio::sync::oneshot;
 
 use super::backlog::InheritedSas;
@@ -48,6 +50,10 @@ pub enum WorkerCommand {
     Link(Box<dyn RelayLink>),
     /// Update the owners of these segments; `None` means unowned.
     Owners(Vec<(Segment, Option<Owner>)>),
+    /// Set the source addresses whose packets another node sends, each with that node. Needs cluster version 3.
+    Senders(Vec<(IpAddr, NodeId)>),
+    /// Relay no IKE_SA_INIT request while this node owns a segment.
+    KeepInitialRequests,
     /// Start a migration to this node: hold the segment's packets until `Release`.
     Open { segment: Segment, epoch: Epoch, opened: oneshot::Sender<()> },
     /// Process the held packets, except those that the previous owner forwarded. Sent once the segment is served and

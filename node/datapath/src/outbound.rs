@@ -16,6 +16,7 @@ use ipsec::esp::flow::protocol;
 use ipsec::esp::pmtu::{self, Fragments, TooLong};
 use ipsec::esp::{ChildIndex, DropReason, Flow, Sealer, tunnel};
 use ipsec::mutants::Mutant;
+use ipsec::policy::snat::is_alias;
 use ipsec::record::Side;
 use ipsec::types::{ChildSpi, Millis};
 use ipsec::wire::Class;
@@ -24,7 +25,9 @@ use node_io::{Route, Segments};
 
 use super::counters::LocalCounters;
 use super::held::Forwarded;
-use super::ports::{self, Port};
+use super::ports::{self, Port, PortKind};
+use super::relay::Relay;
+use super::relay::senders::RemotePort;
 use super::tap::{Envelope, Taps};
 use super::waiting::WaitQueues;
 use super::worker::{EventLoop, WorkerCore};
@@ -39,8 +42,8 @@ const REPLIES_PER_SECOND: u64 = 200;
 impl<C: Clock> EventLoop<C> {
     /// Processes one batch from the TUN device. Returns false if the device was empty.
     pub fn process_outbound(&mut self, now: Millis) -> io::Result<bool> {
-        let packets = self.inside.receive(&mut self.read)?;
-        self.moderation.on_read(now, None, packets);
+        self.inside_intake.receive(now, &mut self.read, |batch| self.inside.receive(batch))?;
+        let packets = self.read.len();
         // Without traps, a packet that its destination's only SA does not admit is dropped wherever it is processed.
         let exact = !self.core.traps.is_empty();
         let directory = self.directory.read();
@@ -57,12 +60,18 @@ impl<C: Clock> EventLoop<C> {
             Some((flow, segment, foreign.is_some_and(|segment| directory.may_be_shared(&flow, segment, now))))
         }));
         drop(directory);
-        let EventLoop { core, read, flows, .. } = self;
+        let EventLoop { core, read, flows, moderation, inside_intake, .. } = self;
         for (index, found) in flows.iter().enumerate() {
             let (Some((flow, segment, seen_by_all)), Ok(mut packets)) = (found, read.segments(index)) else {
                 core.stats.drops.count(DropReason::Malformed);
                 continue;
             };
+            if let Some(segment) = segment {
+                inside_intake.observe(now, *segment);
+            }
+            if packets.len() == 1 {
+                moderation.count_single();
+            }
             let Some(segment) = segment.filter(|segment| !core.serves(*segment)) else {
                 core.send(now, flow, &mut packets);
                 continue;
@@ -74,7 +83,7 @@ impl<C: Clock> EventLoop<C> {
         Ok(packets > 0)
     }
 
-    /// Writes this iteration's ICMP errors to the TUN device.
+    /// Writes this iteration's ICMP errors and replies to translated connections to the TUN device.
     pub fn write_replies(&mut self) {
         let has_lease = self.core.holds_lease();
         let replies = &mut self.core.replies;
@@ -90,12 +99,20 @@ impl<C: Clock> EventLoop<C> {
             self.coalescer.clear();
         }
         replies.octets.clear();
+        replies.in_iteration = 0;
     }
 }
 
 impl<C: Clock> WorkerCore<C> {
     /// Sends the packets of one flow.
     pub fn send<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
+        if is_alias(flow.destination) {
+            // A reply to a translated connection, which only this node's kernel can match.
+            while let Some(packet) = packets.next() {
+                self.replies.push(packet);
+            }
+            return;
+        }
         self.install_for_destination(flow.destination, now);
         if flow.is_fragment {
             return self.send_fragment(now, flow, packets);
@@ -160,12 +177,16 @@ impl<C: Clock> WorkerCore<C> {
     ) -> Result<(), DropReason> {
         let mut sealer = self.table.sealer(index, now)?;
         let child = sealer.child().spi_in();
-        let port_index = ports::for_esp(&self.ports, sealer.path()).ok_or(DropReason::NoSocket)?;
+        let carries = if sealer.path().encapsulates() { PortKind::NatT } else { PortKind::Esp };
+        let remote = self.relay.remote_port(sealer.path().local, carries);
+        let port_index =
+            ports::for_esp(&self.ports, sealer.path()).or(remote.map(|_| 0)).ok_or(DropReason::NoSocket)?;
         if let Some(mtu) = self.ports[port_index].batch.take_refusal(sealer.path().peer) {
             sealer.lower_path_mtu(mtu);
         }
         let mut sender = FlowSender {
             port: &mut self.ports[port_index],
+            remote: remote.map(|port| (port, &mut self.relay)),
             route: Route { peer: sealer.path().peer, tos: tunnel::outer_tos(flow.tos) },
             inner_df: flow.dont_fragment,
             stats: &mut self.stats,
@@ -258,6 +279,8 @@ impl Packets for SinglePacket<'_> {
 /// The output port and route for the packets of one flow.
 struct FlowSender<'a, C> {
     port: &'a mut Port,
+    /// Set if another node sends the packets. `port` then only supplies a buffer.
+    remote: Option<(RemotePort, &'a mut Relay)>,
     route: Route,
     /// The DF bit of the inner packets.
     inner_df: bool,
@@ -276,12 +299,26 @@ impl<C: Clock> FlowSender<'_, C> {
         if self.port.batch.slot(room).is_none() {
             self.flush();
         }
-        let (carries, local, Route { peer, tos }) = (self.port.carries, self.port.local, self.route);
+        let Route { peer, tos } = self.route;
+        let (carries, local) = match &self.remote {
+            Some((port, _)) => (port.carries, port.local),
+            None => (self.port.carries, self.port.local),
+        };
         let slot = self.port.batch.slot(room).ok_or(DropReason::TooBig)?;
         let len = sealer.seal(packet, slot)?;
         let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos };
         self.taps.offer(self.now, Class::Esp { spi: sealer.child().spi_in() }, &slot[..len], envelope);
-        self.port.batch.commit_with_df(self.route, len, sealer.outer_df(len, packet.len(), self.inner_df));
+        if let Some((port, relay)) = &mut self.remote {
+            relay.send_through(*port, self.route, &slot[..len], self.stats, || {
+                self.lease.holds(self.clock.now())
+            });
+        } else {
+            self.port.batch.commit_with_df(
+                self.route,
+                len,
+                sealer.outer_df(len, packet.len(), self.inner_df),
+            );
+        }
         self.stats.packets_out += 1;
         self.stats.octets_out += packet.len() as u64;
         self.stats.traffic.count(sealer.child().spi_in().segment(), packet.len());
@@ -339,21 +376,27 @@ impl<C: Clock> FlowSender<'_, C> {
     }
 }
 
-/// Rate-limited ICMP errors for the inside (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f).
+/// Packets for the TUN device that come from no tunnel. ICMP errors are rate-limited (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f).
 #[derive(Debug, Default)]
-pub(super) struct IcmpReplies {
+pub(super) struct Replies {
     octets: Vec<u8>,
     ranges: Vec<std::ops::Range<usize>>,
     second: u64,
     in_second: u64,
+    in_iteration: usize,
 }
 
-impl IcmpReplies {
+impl Replies {
+    fn push(&mut self, packet: &[u8]) {
+        self.ranges.push(self.octets.len()..self.octets.len() + packet.len());
+        self.octets.extend_from_slice(packet);
+    }
+
     fn too_big(&mut self, now: Millis, packet: &[u8], flow: &Flow, mtu: usize) {
         if self.second != now.0 / 1_000 {
             (self.second, self.in_second) = (now.0 / 1_000, 0);
         }
-        if self.ranges.len() == REPLIES_PER_ITERATION || self.in_second == REPLIES_PER_SECOND {
+        if self.in_iteration == REPLIES_PER_ITERATION || self.in_second == REPLIES_PER_SECOND {
             return;
         }
         let start = self.octets.len();
@@ -363,6 +406,7 @@ impl IcmpReplies {
         if let Some(len) = len {
             self.ranges.push(start..start + len);
             self.in_second += 1;
+            self.in_iteration += 1;
         }
     }
 }

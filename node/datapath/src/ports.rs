@@ -7,6 +7,8 @@ use ipsec::record::Path;
 use ipsec::wire;
 use node_io::{Outside, SendBatch};
 
+use super::intake::{Intake, OuterMeta};
+
 /// The protocols that a socket carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
@@ -18,6 +20,17 @@ pub enum PortKind {
     Esp,
 }
 
+impl PortKind {
+    /// Returns the UDP port, or 0.
+    pub(super) fn number(self) -> u16 {
+        match self {
+            PortKind::Ike => ipsec::spec::PORT_IKE,
+            PortKind::NatT => ipsec::spec::PORT_NAT_T,
+            PortKind::Esp => 0,
+        }
+    }
+}
+
 /// A socket with its local address and its pending send batch.
 pub struct Port {
     /// The address that peers see. The port number applies only to UDP.
@@ -25,11 +38,12 @@ pub struct Port {
     pub carries: PortKind,
     pub(super) outside: Box<dyn Outside>,
     pub(super) batch: SendBatch,
+    pub(super) intake: Intake<OuterMeta>,
 }
 
 impl Port {
     pub fn new(local: SocketAddr, carries: PortKind, outside: Box<dyn Outside>) -> Port {
-        Port { local, carries, outside, batch: SendBatch::new() }
+        Port { local, carries, outside, batch: SendBatch::new(), intake: Intake::new() }
     }
 }
 

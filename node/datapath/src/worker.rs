@@ -9,7 +9,7 @@ use ipsec::record::{Path, Side};
 use ipsec::types::{ChildSpi, Millis, Segment};
 use ipsec::wire::Class;
 use node_io::clock::Clock;
-use node_io::{Coalescer, InnerBatch, Inside, KeptSegments, Poller, RecvBatch, Route};
+use node_io::{Coalescer, InnerBatch, Inside, KeptSegments, Poller, RecvBatch, Route, VirtioNetHdr};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -21,9 +21,10 @@ use super::early::EarlyPackets;
 use super::handle::{SharedMacSides, Worker};
 use super::held::{ForwardedLog, HeldPackets};
 use super::inbound::Inbox;
+use super::intake::Intake;
 use super::message::{WorkerCommand, WorkerReport};
 use super::moderation::{self, Moderation};
-use super::outbound::IcmpReplies;
+use super::outbound::Replies;
 use super::ports::{self, Port, PortKind};
 use super::relay::frame::RelayPayload;
 use super::relay::inlet::{Frames, Inlet, Outlet};
@@ -42,11 +43,11 @@ const POLL_INTERVAL_MS: u32 = 10;
 /// Minimum interval between audit events, so that a flood of bad packets yields one event and a count.
 const AUDIT_INTERVAL_MS: u64 = 100;
 
-/// Maximum batches read when emptying a source: more than a full kernel buffer holds.
+/// Maximum batches read when emptying a source: more than a full kernel buffer and intake hold.
 const DRAIN_BATCHES_MAX: usize = 1_024;
 
 /// DSCP CS6, "internetwork control", for IKE (RFC 4594, 3.1).
-const IKE_TOS: u8 = 0xc0;
+pub(super) const IKE_TOS: u8 = 0xc0;
 
 /// The worker's ends of the queues.
 pub(super) struct Queues {
@@ -70,7 +71,7 @@ pub(super) struct WorkerCore<C> {
     pub traps: Traps,
     pub taps: Taps,
     pub stats: LocalCounters,
-    pub replies: IcmpReplies,
+    pub replies: Replies,
     pub relay: Relay,
     pub held: HeldPackets,
     pub early: EarlyPackets,
@@ -89,6 +90,8 @@ pub(super) struct WorkerCore<C> {
 pub(super) struct EventLoop<C> {
     pub core: WorkerCore<C>,
     pub inside: Box<dyn Inside>,
+    pub inside_intake: Intake<VirtioNetHdr>,
+    pub inlet_intake: Intake<()>,
     pub received: RecvBatch,
     pub read: InnerBatch,
     pub arrivals: Vec<Arrival>,
@@ -96,7 +99,7 @@ pub(super) struct EventLoop<C> {
     pub inbox: Inbox,
     pub moderation: Moderation,
     pub outlet: Outlet,
-    pub from_link: Frames,
+    pub frames: Frames,
     pub directory: Directory,
     /// For each packet in `read` its flow, its segment, and whether every node may have it; `None` if it is malformed.
     pub flows: Vec<Option<(Flow, Option<Segment>, bool)>>,
@@ -149,7 +152,7 @@ impl<C: Clock> EventLoop<C> {
                 traps: Traps::default(),
                 taps: Taps::default(),
                 stats: LocalCounters { traffic: counters.traffic.clone(), ..LocalCounters::default() },
-                replies: IcmpReplies::default(),
+                replies: Replies::default(),
                 relay,
                 held: HeldPackets::default(),
                 early: EarlyPackets::default(),
@@ -161,6 +164,8 @@ impl<C: Clock> EventLoop<C> {
                 lease: LeaseSnapshot::new(queues.lease.clone()),
             },
             inside,
+            inside_intake: Intake::new(),
+            inlet_intake: Intake::new(),
             received: RecvBatch::new(),
             read: InnerBatch::new(),
             arrivals: Vec::with_capacity(2_048),
@@ -168,7 +173,7 @@ impl<C: Clock> EventLoop<C> {
             inbox: Inbox::default(),
             moderation: Moderation::default(),
             outlet,
-            from_link: Frames::default(),
+            frames: Frames::default(),
             directory: queues.directory.clone(),
             flows: Vec::new(),
             queues,
@@ -206,8 +211,9 @@ impl<C: Clock> EventLoop<C> {
                 Next::Wait(ms) => timeout = ms,
                 Next::Exit => return Ok(()),
             }
-            let pauses = self.moderation.should_pause(self.core.clock.now(), self.core.stats.packets());
-            if pauses && timeout != Some(0) {
+            // The link is read last and has no intake, so the batch shows whether it has more.
+            let has_work = timeout == Some(0) || self.received.is_full();
+            if self.moderation.should_pause(self.core.clock.now(), self.core.stats.packets(), has_work) {
                 std::thread::sleep(moderation::PAUSE);
             }
             let relay = &mut self.core.relay;
@@ -259,7 +265,13 @@ impl<C: Clock> EventLoop<C> {
             | !self.core.held.is_empty()
             | !self.core.early.is_idle();
         self.publish();
-        Ok(Next::Wait(if more_commands {
+        self.core.ports.iter_mut().for_each(|port| port.intake.release_if_unused(now));
+        self.inside_intake.release_if_unused(now);
+        self.inlet_intake.release_if_unused(now);
+        let is_behind = self.core.ports.iter().any(|port| port.intake.is_behind())
+            || self.inside_intake.is_behind()
+            || self.inlet_intake.is_behind();
+        Ok(Next::Wait(if more_commands || is_behind {
             Some(0)
         } else if has_backlog {
             Some(1)
@@ -274,15 +286,15 @@ impl<C: Clock> EventLoop<C> {
     fn process_packets(&mut self, sources: Sources<'_>, now: Millis) -> std::io::Result<()> {
         let ports = self.core.ports.len();
         for port in 0..ports {
-            if sources.contains(port) {
+            if sources.contains(port) || self.core.ports[port].intake.is_behind() {
                 self.process_inbound(port, now)?;
             }
         }
-        self.process_inlet(now);
+        self.process_inlet(now, true)?;
         if sources.contains(ports + 1) {
             self.process_link(now)?;
         }
-        if sources.contains(ports) {
+        if sources.contains(ports) || self.inside_intake.is_behind() {
             self.process_outbound(now)?;
         }
         Ok(())
@@ -294,7 +306,9 @@ impl<C: Clock> EventLoop<C> {
     fn discard_queued(&mut self) -> std::io::Result<()> {
         let mut discarded = self.core.waiting.clear() + self.core.traps.clear() + self.core.early.clear();
         discarded += self.core.table.fragments().discard();
+        discarded += self.inside_intake.discard() + self.inlet_intake.discard();
         for port in &mut self.core.ports {
+            discarded += port.intake.discard();
             for _ in 0..DRAIN_BATCHES_MAX {
                 self.counters.progress.step();
                 match port.outside.receive(&mut self.received)? {
@@ -312,9 +326,9 @@ impl<C: Clock> EventLoop<C> {
         }
         if let Some(link) = &mut self.core.relay.link {
             let mut left = DRAIN_BATCHES_MAX;
-            while left > 0 && link.receive(&mut self.received, &mut self.from_link)? {
-                discarded += self.from_link.ranges.len() as u64;
-                self.from_link.clear();
+            while left > 0 && link.receive(&mut self.received, &mut self.frames)? {
+                discarded += self.frames.ranges.len() as u64;
+                self.frames.clear();
                 self.counters.progress.step();
                 left -= 1;
             }
@@ -376,7 +390,12 @@ impl<C: Clock> EventLoop<C> {
         if !self.core.holds_lease() {
             return Ok(());
         }
-        self.process_inlet(now);
+        self.process_inlet(now, true)?;
+        // Later frames must wait, or an overloaded worker would never catch up.
+        while self.inlet_intake.is_behind() {
+            self.counters.progress.step();
+            self.process_inlet(now, false)?;
+        }
         let ports = if outside { self.core.ports.len() } else { 0 };
         for port in 0..ports {
             let mut left = DRAIN_BATCHES_MAX;
@@ -445,6 +464,8 @@ impl<C: Clock> EventLoop<C> {
         let mut io = *self.inside.drops();
         core.ports.iter().for_each(|port| io.merge(port.outside.drops()));
         core.relay.link.iter().for_each(|link| io.merge(&link.drops()));
+        let outer: u64 = core.ports.iter().map(|port| port.intake.dropped).sum();
+        io.count(node_io::Drop::FairQueue, outer + self.inside_intake.dropped + self.inlet_intake.dropped);
         self.counters.publish_io(&io);
     }
 }
@@ -458,6 +479,11 @@ impl<C: Clock> WorkerCore<C> {
     }
 
     pub(super) fn send_ike(&mut self, now: Millis, datagram: &Datagram) {
+        let kind =
+            if datagram.local.port() == PortKind::Ike.number() { PortKind::Ike } else { PortKind::NatT };
+        if let Some(port) = self.relay.remote_port(datagram.local, kind) {
+            return self.send_ike_through(port, now, datagram);
+        }
         let Some(index) = ports::for_ike(&self.ports, datagram.local) else {
             return self.stats.drops.count(DropReason::NoSocket);
         };
@@ -480,10 +506,13 @@ impl<C: Clock> WorkerCore<C> {
     }
 
     pub(super) fn send_keepalive(&mut self, path: &Path) {
+        let keepalive = [ipsec::spec::NAT_KEEPALIVE];
+        if let Some(port) = self.relay.remote_port(path.local, PortKind::NatT) {
+            return self.send_through(port, Route { peer: path.peer, tos: 0 }, &keepalive);
+        }
         let Some(index) = ports::for_esp(&self.ports, path) else {
             return self.stats.drops.count(DropReason::NoSocket);
         };
-        let keepalive = [ipsec::spec::NAT_KEEPALIVE];
         if self.ports[index].batch.slot(keepalive.len()).is_none() {
             self.flush_port(index);
         }

@@ -221,7 +221,7 @@ impl Connected {
             });
             for ClientEvent { event, .. } in events.map_err(io_error)? {
                 match event {
-                    Event::Alive => {}
+                    Event::Alive | Event::Redirected(_) => {}
                     Event::Down(end) => {
                         return Err(UserError::failed("the tunnel went down").why(format!("{end:?}")));
                     }

@@ -33,7 +33,11 @@ const SETTINGS: [(&str, &str); 7] = [
 /// Runs the machine until the demo ends.
 pub fn run() -> Result<(), UserError> {
     server::unshare_network()?;
-    server::block_on(serve())
+    // A killed node leaves its exit helper to be reaped. If this fails, init does that.
+    let _ = nix::sys::prctl::set_child_subreaper(true);
+    server::block_on(serve())?;
+    while nix::sys::wait::wait().is_ok() {}
+    Ok(())
 }
 
 async fn serve() -> Result<(), UserError> {

@@ -47,7 +47,7 @@ const RUNS_MAX: usize = 256;
 const INNER_ARENA: usize = 4 * INNER_SLOT;
 
 /// Maximum number of packets per inner batch.
-pub const INNER_PACKETS_MAX: usize = 64;
+pub const INNER_PACKETS_MAX: usize = 128;
 
 /// Buffer size for one device read: the offload header and a packet of up to 64 KiB.
 pub const INNER_SLOT: usize = VirtioNetHdr::LEN + SLOT_LEN;
@@ -85,6 +85,7 @@ impl Datagram {
 pub struct RecvBatch {
     arena: Box<[u8]>,
     datagrams: Vec<Datagram>,
+    pub(super) is_full: bool,
 }
 
 impl Default for RecvBatch {
@@ -98,6 +99,7 @@ impl RecvBatch {
         RecvBatch {
             arena: vec![0; RECV_SLOTS * SLOT_STRIDE].into_boxed_slice(),
             datagrams: Vec::with_capacity(RECV_DATAGRAMS_MAX),
+            is_full: false,
         }
     }
 
@@ -134,6 +136,20 @@ impl RecvBatch {
 
     pub fn clear(&mut self) {
         self.datagrams.clear();
+        self.is_full = false;
+    }
+
+    /// Returns whether the read used all slots that it offered, so that the socket may have more.
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// Adds a datagram of an earlier read, and returns the buffer for its payload. Panics if the arena has no room.
+    pub fn append(&mut self, datagram: Datagram) -> &mut [u8] {
+        let start = self.datagrams.last().map_or(0, |last| (last.start + last.len).next_multiple_of(64));
+        let datagram = Datagram { start, ..datagram };
+        self.datagrams.push(datagram);
+        &mut self.arena[datagram.range()]
     }
 
     /// Returns the buffer of one slot. Fill it, then call `accept`.
@@ -383,6 +399,22 @@ impl InnerBatch {
         &self.arena[packet.start..packet.start + packet.len]
     }
 
+    pub fn header(&self, index: usize) -> VirtioNetHdr {
+        self.packets[index].header
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.packets.len() >= INNER_PACKETS_MAX || self.used + INNER_SLOT > INNER_ARENA
+    }
+
+    /// Adds a packet of `len` bytes, and returns the buffer for them. Panics if the arena has no room.
+    pub fn append(&mut self, header: VirtioNetHdr, len: usize) -> &mut [u8] {
+        let start = self.used;
+        self.packets.push(InnerPacket { header, start, len });
+        self.used = (start + len).next_multiple_of(64);
+        &mut self.arena[start..start + len]
+    }
+
     /// Splits a (super-)packet into complete packets with valid checksums. Works in place, so call it only once per
     /// packet.
     pub fn segments(&mut self, index: usize) -> Result<Segments<'_>, Malformed> {
@@ -397,7 +429,7 @@ impl InnerBatch {
 
     /// Returns a buffer for one read (offload header and packet), or `None` if the batch is full.
     pub fn slot(&mut self) -> Option<&mut [u8]> {
-        if self.packets.len() == INNER_PACKETS_MAX {
+        if self.is_full() {
             return None;
         }
         self.arena.get_mut(self.used..self.used + INNER_SLOT)

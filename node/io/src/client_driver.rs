@@ -39,6 +39,8 @@ pub struct Driver {
     timers: BTreeSet<(Millis, usize)>,
     /// Each client's entry in `timers`.
     deadlines: Vec<Option<Millis>>,
+    /// When each client last accepted an IKE message, and the longest time between two, in milliseconds.
+    ike_silences: Vec<(Millis, u64)>,
     events: Vec<ClientEvent>,
     sockets: Vec<(SocketAddr, UdpSocket)>,
     device: Option<TunDevice>,
@@ -83,6 +85,7 @@ impl Driver {
             by_child_spi: BTreeSet::new(),
             timers: BTreeSet::new(),
             deadlines: Vec::new(),
+            ike_silences: Vec::new(),
             events: Vec::new(),
             sockets: (0..).zip(sockets).map(register).collect::<io::Result<_>>()?,
             device: None,
@@ -99,11 +102,21 @@ impl Driver {
     pub fn add(&mut self, client: Client, output: Output) {
         self.clients.push(client);
         self.deadlines.push(None);
+        self.ike_silences.push((SystemClock.now(), 0));
         self.apply(self.clients.len() - 1, output);
     }
 
     pub fn clients(&self) -> &[Client] {
         &self.clients
+    }
+
+    /// Returns each client's longest time without an IKE message that had not ended at the last call, in milliseconds.
+    pub fn take_ike_silences(&mut self) -> Vec<u64> {
+        let now = SystemClock.now();
+        self.ike_silences
+            .iter_mut()
+            .map(|(last, longest)| std::mem::take(longest).max(now.since(*last)))
+            .collect()
     }
 
     /// Attaches the TUN device of the first client.
@@ -206,6 +219,8 @@ impl Driver {
             let Some(&client) = client else { continue };
             // A rejected message, such as a replay, changes no state.
             if let Ok(output) = self.clients[client].handle(&message, now, &mut OsRng) {
+                let (last, longest) = self.ike_silences[client];
+                self.ike_silences[client] = (now, longest.max(now.since(last)));
                 self.apply(client, output);
             }
         }

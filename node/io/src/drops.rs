@@ -17,6 +17,8 @@ ipsec::labelled! {
         BadSource = "bad_source",
         /// Lost in the kernel because the receive buffer was full.
         ReceiveQueue = "receive_queue",
+        /// Received by an overloaded worker, and beyond its tunnel's share of the backlog. A super-packet counts once.
+        FairQueue = "fair_queue",
         /// Dropped in the kernel while the segment filter is installed, usually because another node owns the segment. The
         /// kernel does not distinguish these drops from receive buffer overflows.
         Filtered = "filtered",

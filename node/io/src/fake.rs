@@ -92,6 +92,7 @@ impl Outside for FakeOutside {
             room[..fits].copy_from_slice(&octets[..fits]);
             let filled = SlotMeta { peer: from.peer, tos: from.tos, skip: 0, len, stride };
             batch.accept(slot, filled, &mut self.drops);
+            batch.is_full = slot + 1 == super::batch::RECV_SLOTS;
         }
         Ok(batch.len())
     }

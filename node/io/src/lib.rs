@@ -15,8 +15,10 @@ pub mod client_driver;
 pub mod clock;
 pub mod drops;
 pub mod echo;
+pub mod exit_helper;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake;
+pub mod file;
 pub mod filter;
 pub mod icmp;
 pub mod linkwatch;

@@ -145,9 +145,22 @@ impl Netlink {
         Ok(messages.iter().filter_map(read_address).collect())
     }
 
+    /// Like `addresses`, without those that give the device `tun` a subnet: the link addresses, which move between nodes.
+    pub async fn addresses_without_links(&self, tun: &str) -> Result<Vec<Address>, NetlinkError> {
+        let tun = self.link(tun).await?.map(|link| link.index);
+        let mut addresses = self.addresses().await?;
+        addresses.retain(|own| Some(own.link) != tun || own.prefix == host_prefix(own.ip));
+        Ok(addresses)
+    }
+
     /// Adds a host address without duplicate address detection and waits until it is usable.
     pub async fn add_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
-        let mut request = self.handle.address().add(link, ip, host_prefix(ip)).replace();
+        self.add_address(link, ip, host_prefix(ip)).await
+    }
+
+    /// Like `add_host_address`, for an address with a subnet.
+    pub async fn add_address(&self, link: u32, ip: IpAddr, prefix: u8) -> Result<(), NetlinkError> {
+        let mut request = self.handle.address().add(link, ip, prefix).replace();
         if ip.is_ipv6() {
             request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
@@ -184,7 +197,12 @@ impl Netlink {
 
     /// Removes a host address. Succeeds if the address does not exist.
     pub async fn remove_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
-        let message = self.handle.address().add(link, ip, host_prefix(ip)).message_mut().clone();
+        self.remove_address(link, ip, host_prefix(ip)).await
+    }
+
+    /// Like `remove_host_address`, for an address with a subnet.
+    pub async fn remove_address(&self, link: u32, ip: IpAddr, prefix: u8) -> Result<(), NetlinkError> {
+        let message = self.handle.address().add(link, ip, prefix).message_mut().clone();
         ignore_not_found(self.handle.address().del(message).execute().await)
             .map_err(|error| request_error(format!("remove the address {ip}"), error))
     }

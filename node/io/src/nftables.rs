@@ -13,7 +13,9 @@
 //! `nft` checks types: the key of a lookup must be a packet field of the set's type, and never a constant.
 
 mod annotation;
+pub mod conntrack;
 mod expression;
+pub mod legacy;
 mod persistent;
 pub mod ruleset;
 
@@ -35,6 +37,8 @@ pub enum Key {
     Ipv4,
     Ipv6,
     Mac,
+    /// The first and the last IPv4 address and port, each padded to four bytes. Only as the value of a map.
+    PortRange,
 }
 
 impl Key {
@@ -46,6 +50,7 @@ impl Key {
             Key::Ipv4 => (TYPE_IPV4, 4),
             Key::Ipv6 => (TYPE_IPV6, 16),
             Key::Mac => (TYPE_MAC, 6),
+            Key::PortRange => (TYPE_IPV4 << TYPE_BITS | TYPE_PORT, 16),
         }
     }
 }
@@ -129,6 +134,12 @@ pub enum Hook {
     Forward,
     /// Locally generated packets, after destination NAT.
     Output,
+    /// Packets to the host, with this priority.
+    Input(i32),
+    /// The first packet of each connection, before the host's own source NAT.
+    SourceNat,
+    /// After source NAT.
+    Postrouting,
 }
 
 /// An element of a set or map.
@@ -166,9 +177,14 @@ impl Table {
     /// Creates the table for IPv4 and IPv6. Needs CAP_NET_ADMIN in the network namespace of the calling thread. Fails
     /// with EPERM if another process owns a table of that name.
     pub fn create(name: &str) -> io::Result<Table> {
-        let mut table = Table::connect(name, libc::NFPROTO_INET, true)?;
+        let mut table = Table::owned(name)?;
         table.replace(&[])?;
         Ok(table)
+    }
+
+    /// Like `create`, but the table does not exist until `replace` creates it.
+    pub fn owned(name: &str) -> io::Result<Table> {
+        Table::connect(name, libc::NFPROTO_INET, true)
     }
 
     /// Connects to a table for device ingress. It does not exist until `replace` creates it.
@@ -229,6 +245,8 @@ impl Table {
                     body.number(SET_ID, 1);
                     if *key == Key::Spi {
                         body.octets(SET_USERDATA, &annotation::spi_to_mac());
+                    } else if *value == Some(Key::PortRange) {
+                        body.octets(SET_USERDATA, &annotation::interval_values());
                     }
                 })]
             }
@@ -239,6 +257,9 @@ impl Table {
                         Hook::Prerouting => (libc::NF_INET_PRE_ROUTING, libc::NF_IP_PRI_RAW),
                         Hook::Forward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_FILTER),
                         Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
+                        Hook::Input(priority) => (libc::NF_INET_LOCAL_IN, *priority),
+                        Hook::SourceNat => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 1),
+                        Hook::Postrouting => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC + 1),
                     };
                     body.text(CHAIN_TABLE, table);
                     body.text(CHAIN_NAME, name);
@@ -250,7 +271,7 @@ impl Table {
                         }
                     });
                     body.number(CHAIN_POLICY, libc::NF_ACCEPT as u32);
-                    body.text(CHAIN_TYPE, "filter");
+                    body.text(CHAIN_TYPE, if *hook == Hook::SourceNat { "nat" } else { "filter" });
                 })]
             }
             Change::Target { name } => vec![self.message(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
@@ -303,16 +324,7 @@ impl Table {
     }
 
     fn message(&self, kind: libc::c_int, flags: u16, fill: impl FnOnce(&mut Body)) -> Vec<u8> {
-        let mut body = Body(Vec::with_capacity(256));
-        body.0.extend([0; 4]);
-        body.0.extend(((libc::NFNL_SUBSYS_NFTABLES as u16) << 8 | kind as u16).to_ne_bytes());
-        body.0.extend((flags | libc::NLM_F_REQUEST as u16).to_ne_bytes());
-        body.0.extend([0; 8]);
-        body.0.extend([self.family as u8, libc::NFNETLINK_V0 as u8, 0, 0]);
-        fill(&mut body);
-        let len = body.0.len() as u32;
-        body.0[..4].copy_from_slice(&len.to_ne_bytes());
-        body.0
+        request((libc::NFNL_SUBSYS_NFTABLES as u16) << 8 | kind as u16, flags, self.family, fill)
     }
 
     /// Sends one transaction. The kernel acknowledges the last message after applying all of them.
@@ -392,6 +404,20 @@ fn list(body: &mut Body, table: &str, set: &str, elements: &[Element]) {
 /// struct nlmsghdr and struct nfgenmsg.
 const HEADER_LEN: usize = 16 + 4;
 
+/// Builds a netfilter request, without its sequence number.
+fn request(kind: u16, flags: u16, family: libc::c_int, fill: impl FnOnce(&mut Body)) -> Vec<u8> {
+    let mut body = Body(Vec::with_capacity(256));
+    body.0.extend([0; 4]);
+    body.0.extend(kind.to_ne_bytes());
+    body.0.extend((flags | libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    body.0.extend([0; 8]);
+    body.0.extend([family as u8, libc::NFNETLINK_V0 as u8, 0, 0]);
+    fill(&mut body);
+    let len = body.0.len() as u32;
+    body.0[..4].copy_from_slice(&len.to_ne_bytes());
+    body.0
+}
+
 /// Builds a batch begin or batch end message.
 fn frame(kind: libc::c_int) -> Vec<u8> {
     let mut message = Vec::with_capacity(HEADER_LEN);
@@ -460,7 +486,10 @@ const TYPE_INTEGER: u32 = 4;
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_MAC: u32 = 9;
+const TYPE_PORT: u32 = 13;
 const TYPE_CLASSID: u32 = 23;
+/// The width of each type in that of a concatenation.
+const TYPE_BITS: u32 = 6;
 
 // Constants from linux/netfilter/nf_tables.h that the libc crate lacks.
 const TABLE_NAME: u16 = 1;

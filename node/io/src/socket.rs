@@ -171,7 +171,8 @@ fn open(kind: Kind, local: SocketAddr, joins_group: bool) -> io::Result<Bound> {
     set_dont_fragment(socket.as_fd(), local.is_ipv6(), false)?;
     if local.is_ipv4() {
         socket.set_freebind_v4(true)?;
-        socket.set_recv_tos_v4(true)?;
+        // A raw socket delivers the IP header, which has the TOS.
+        socket.set_recv_tos_v4(kind == Kind::Udp)?;
     } else {
         if kind == Kind::Udp {
             // Raw IPv6 sockets are always IPv6-only.

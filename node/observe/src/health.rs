@@ -46,6 +46,7 @@ health_codes! {
     Steering, "steering", Critical, "correct the reported problem, then run `pontoon doctor`";
     SteeringFilter, "steering-filter", Critical, "the kernel rejected the packet filter of shared-mac: run `pontoon doctor`, then restart the node";
     SteeringReception, "steering-reception", Critical, "configure the bridge or switch between the nodes to forward the reported frames, or use announce steering";
+    HookFailed, "hook-failed", Critical, "correct what the hook reports; if only this node is affected, `pontoon drain` makes another node the holder";
     TunDown, "tun-down", Critical, "run `pontoon doctor`; if the device stays down, restart the node";
     CutOff, "cut-off", Critical, "correct the reported problem; without a carrier, check the cable and the switch port; other nodes serve meanwhile";
     Evacuated, "evacuated", Critical, "repair what `check-failed` reports; other nodes serve meanwhile";
@@ -56,8 +57,10 @@ health_codes! {
     SteeringSettings, "steering-settings", Warning, "set the reported sysctl, also in /etc/sysctl.d/, then run `pontoon doctor`";
     AddressConflict, "address-conflict", Warning, "remove the address from the host with that MAC address; if it is a node, run `pontoon doctor` on it";
     NeighbourProxy, "neighbour-proxy", Warning, "correct the reported problem; until then hosts on the inside link cannot reach clients with an address in their subnet";
+    Snat, "snat", Warning, "correct the reported problem; until then translated connections may fail on this node";
     GuardMissing, "guard-missing", Warning, "load nf_tables, or make data_dir writable; until then cleartext may leave after a crash or a boot";
     RouteConflict, "route-conflict", Warning, "remove the reported route, or narrow the pool or remote_ts";
+    DynamicRoutes, "dynamic-routes", Warning, "filter the reported route in the routing daemon, or see `pontoon routes` and docs/clients/bgp.md";
     FirewallDrops, "firewall-drops", Warning, "accept packets from and to the TUN device in that table: in DOCKER-USER for Docker, with `ufw route allow` for ufw (docs/deploy/host.md)";
     Removed, "removed", Critical, "run `pontoon leave` on this node to delete its state; it can then join again";
     NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";

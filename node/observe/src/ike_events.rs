@@ -69,6 +69,12 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             old_address: from,
             new_address: to,
         }),
+        ike::Event::Relocated { ike, from, to } => {
+            tracing::info!(peer = %ike.peer, %from, %to, "IKE SA moved to this node's address");
+        }
+        ike::Event::Redirected { ike, to } => {
+            tracing::info!(connection = %ike.connection, peer = %ike.peer, %to, "IKE SA redirected");
+        }
         ike::Event::Unenforced { peer, radius, attributes, admitted } => {
             super::radius_restrictions::report(observe, &peer, &radius, &attributes, admitted);
         }
@@ -95,6 +101,7 @@ pub fn close_reason_text(why: CloseReason) -> &'static str {
         CloseReason::Terminated => "terminated",
         CloseReason::UserRemoved => "the user was removed",
         CloseReason::AddressFixed => "its address was assigned to another user",
+        CloseReason::Redirected => "redirected to another gateway",
         CloseReason::Rekeyed => "rekeyed",
         CloseReason::PeerSilent => "the peer does not answer",
         CloseReason::Superseded => "the peer has connected again",

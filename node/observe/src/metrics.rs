@@ -132,6 +132,8 @@ metrics! {
     pub false_suspicions: Counter =
         plain("false_suspicions", "Times that this node suspected a peer that then responded without having restarted");
     revocations_fetched: Family<Label, Counter> = plain("revocations_fetched", "CRL download attempts, by result");
+    pub snat_exhausted: Counter = plain("snat_exhausted", "First packets of connections that found no free port");
+    pub snat_copy_failures: Counter = plain("snat_copy_failures", "Failed requests to copy translated connections to another node");
     pub actor_restarts: Counter = plain("actor_restarts", "Segment tasks that failed and were restarted");
     pub radius_rejections: Counter =
         plain("radius_restriction_rejections", "Users rejected for a RADIUS restriction that is not enforced");
@@ -228,6 +230,7 @@ impl Metrics {
             (DropReason::IkeOverload.label(), Queue::Ike),
             (DropReason::Block.label(), Queue::Block),
             (io::Drop::ReceiveQueue.as_str(), Queue::Outside),
+            (io::Drop::FairQueue.as_str(), Queue::Outside),
             (io::Drop::SendQueue.as_str(), Queue::Outside),
         ];
         if let Some((_, queue)) = overflows.into_iter().find(|(label, _)| *label == reason) {

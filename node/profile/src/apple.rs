@@ -83,6 +83,7 @@ fn ikev2(profile: &Profile) -> Entries {
         ("ExtendedAuthEnabled", Value::Integer(is_eap.into())),
         ("EnablePFS", Value::Integer(child.group.is_some().into())),
     ];
+    entries.extend(profile.server.has_own_addresses.then(|| ("DeadPeerDetectionRate", text("High"))));
     entries.extend(ike(&profile.ike).map(|it| ("IKESecurityAssociationParameters", it)));
     entries.extend(esp(child).map(|it| ("ChildSecurityAssociationParameters", it)));
     entries.extend(profile.auth.uses_password().then(|| ("AuthName", text(&profile.user))));

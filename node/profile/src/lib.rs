@@ -60,6 +60,8 @@ pub struct Sources<'a> {
     pub files: &'a BTreeMap<String, Secret>,
     pub cluster_name: &'a str,
     pub cluster_id: &'a [u8],
+    /// The nodes have `steering = "own"`.
+    pub has_own_addresses: bool,
     /// The password of the user, if `pontoon user` manages it.
     pub managed_password: Option<&'a PasswordHash>,
 }

@@ -333,10 +333,6 @@ fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
     seen
 }
 
-fn listed(mut items: Vec<String>, separator: &str) -> String {
-    if items.len() > LISTED_MAX {
-        let more = items.split_off(LISTED_MAX).len();
-        items.push(format!("and {more} more"));
-    }
-    items.join(separator)
+fn listed(items: Vec<String>, separator: &str) -> String {
+    node_api::text::abridged(&items, LISTED_MAX, separator)
 }

@@ -24,6 +24,8 @@ pub(super) struct Server {
     pub root: Option<Certificate>,
     /// It may authenticate by EAP-TLS alone.
     pub eap_only: bool,
+    /// Each node has its own address, so the client may have to detect a failure and reconnect.
+    pub has_own_addresses: bool,
 }
 
 impl Server {
@@ -34,7 +36,13 @@ impl Server {
         warnings: &mut Vec<String>,
     ) -> Result<Server, UserError> {
         let (client, credential) = (request.client, connection.credential());
-        let address = address(request, connection.service_addresses(sources.gateway), connection)?;
+        let has_own_addresses = sources.has_own_addresses;
+        let service = if has_own_addresses { &[] } else { connection.service_addresses(sources.gateway) };
+        let address = address(request, service, connection)?;
+        if has_own_addresses && address.parse::<IpAddr>().is_ok() {
+            warnings
+                .push(format!("{address} reaches only one node; give --server a DNS name that lists all"));
+        }
         let is_any = connection.local_id == Identity::ANY;
         let id = if is_any { Identity::parse(&address) } else { connection.local_id.clone() };
         if client == ClientKind::Apple && matches!(id.kind, IdKind::Dn | IdKind::KeyId) {
@@ -50,7 +58,14 @@ impl Server {
             None => return Err(UserError::usage("--ca: the gateway has no certificate in this connection")),
         };
         let certificate = credential.map(|credential| credential.certificate().clone());
-        Ok(Server { address, id, certificate, root, eap_only: connection.allows_eap_only() })
+        Ok(Server {
+            address,
+            id,
+            certificate,
+            root,
+            has_own_addresses,
+            eap_only: connection.allows_eap_only(),
+        })
     }
 }
 

@@ -13,6 +13,12 @@ use node_api::profile::ClientAuth;
 use super::algorithms::{esp_text, ike_text};
 use super::{MARK, Profile, Tunnel};
 
+/// These settings are global, so a connection cannot contain them.
+const RETRANSMISSION_ADVICE: &str = "\
+# To give up on a failed gateway node after 6 s instead of 165 s, set in the section charon of strongswan.conf:
+#   retransmit_timeout = 1
+#   retransmit_tries = 2";
+
 pub(super) fn write(profile: &Profile) -> String {
     let name = &profile.name;
     let vips = [(profile.families.0, "0.0.0.0"), (profile.families.1, "::")];
@@ -22,7 +28,7 @@ pub(super) fn write(profile: &Profile) -> String {
         format!("remote_addrs = {}", profile.server.address),
         format!("vips = {}", vips.join(", ")),
         format!("proposals = {}", ike_text(&profile.ike)),
-        "dpd_delay = 30s".to_owned(),
+        format!("dpd_delay = {}s", if profile.server.has_own_addresses { 5 } else { 30 }),
         "keyingtries = 0".to_owned(),
     ];
     if let Some((id, _)) = &profile.ppk {
@@ -40,6 +46,9 @@ pub(super) fn write(profile: &Profile) -> String {
     lines.extend(
         profile.tunnels.iter().map(|it| format!("#   swanctl --initiate --ike {name} --child {}", it.name)),
     );
+    if profile.server.has_own_addresses {
+        lines.push(RETRANSMISSION_ADVICE.to_owned());
+    }
     if !profile.dns.is_empty() {
         let servers: Vec<String> = profile.dns.iter().map(ToString::to_string).collect();
         lines.push(format!(

@@ -77,6 +77,7 @@ fn derive_at(service: &str, toml: &str, request: &Request) -> Result<Written, Us
         files: &source.files,
         cluster_name: "lab",
         cluster_id: b"1",
+        has_own_addresses: false,
         managed_password: None,
     };
     Profile::new(request, sources).map(Profile::write)

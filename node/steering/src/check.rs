@@ -74,14 +74,14 @@ async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Res
     if !link.up {
         return Err(SteeringError::DeviceDown { device: link.name });
     }
-    if side.mode != Mode::External && link.mac.is_none() && !side.addresses.is_empty() {
+    if !matches!(side.mode, Mode::External | Mode::Own) && link.mac.is_none() && !side.addresses.is_empty() {
         return Err(SteeringError::NotEthernet { device: link.name, section });
     }
     Ok(link)
 }
 
 /// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. The
-/// other modes also fail if the service address is on any device but the TUN.
+/// other modes also fail if the service address is on any device but the TUN. In mode `own` it must be the host's.
 fn own_address(
     service: &ServiceAddress,
     (section, mode): (&'static str, Mode),
@@ -89,6 +89,12 @@ fn own_address(
     addresses: &[Address],
     tun: Option<u32>,
 ) -> Result<Option<IpAddr>, SteeringError> {
+    if mode == Mode::Own {
+        return match addresses.iter().any(|own| own.ip == service.ip) {
+            true => Ok(Some(service.ip)),
+            false => Err(SteeringError::NotHostAddress { ip: service.ip }),
+        };
+    }
     let elsewhere = |own: &&Address| own.ip == service.ip && tun.is_some_and(|tun| own.link != tun);
     if let Some(own) = addresses.iter().find(elsewhere).filter(|_| mode != Mode::External) {
         let device = if own.link == link.index { link.name.clone() } else { format!("device {}", own.link) };
@@ -127,7 +133,7 @@ pub(super) async fn networks(
     config: &Config,
 ) -> Result<(), SteeringError> {
     let on_link: Vec<ServiceAddress> = netlink
-        .addresses()
+        .addresses_without_links(&config.tun)
         .await?
         .into_iter()
         .map(|own| ServiceAddress { ip: own.ip, prefix: own.prefix })

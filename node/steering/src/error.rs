@@ -29,6 +29,9 @@ pub enum SteeringError {
     /// A service address is an address of the host, whose kernel would answer for it in place of pontoon.
     #[error("the service address {ip} is already installed on {device} of this node")]
     AddressInstalled { ip: IpAddr, device: String, section: &'static str },
+    /// In mode `own`, no device has the configured address.
+    #[error("{ip} is not an address of this host, which steering = \"own\" needs")]
+    NotHostAddress { ip: IpAddr },
     /// Another host on the link has the service address.
     #[error("the service address {ip} is in use on {device} by {}", mac_text(*by))]
     AddressTaken { ip: IpAddr, device: String, by: [u8; 6] },
@@ -74,6 +77,9 @@ impl SteeringError {
                 "to serve on the host's own address, set {section}.steering = \"external\"; otherwise set \
                  {section}.address to an unused address"
             )),
+            SteeringError::NotHostAddress { .. } => {
+                Some("set outside.address to the host's address, and outside.public to that of a NAT".into())
+            }
             SteeringError::AddressTaken { .. } => {
                 Some("choose a service address in node.toml that no other host uses".into())
             }

@@ -73,6 +73,7 @@ pub struct Filter {
     /// The IKE SAs that reach each address. The last has the lowest priority value, and is the newest of these.
     hosts: BTreeMap<IpAddr, Vec<Spi>>,
     sites: BTreeMap<(IpAddr, IpAddr), Vec<Spi>>,
+    /// Sorted by address range and priority.
     selectors: BTreeMap<Spi, Vec<Destination>>,
 }
 
@@ -139,15 +140,12 @@ impl Filter {
         let mut sites_changed = false;
         for (spi, remote) in sas {
             let gone = self.selectors.remove(&spi).unwrap_or_default();
-            let remote: Vec<Destination> = remote.into_iter().map(Into::into).collect();
-            for destination @ Destination { selector, .. } in gone.iter().chain(&remote) {
-                if is_host(selector) {
-                    before
-                        .entry(selector.start)
-                        .or_insert_with(|| segment_of(self.hosts.get(&selector.start)));
-                } else {
-                    sites_changed |= !(gone.contains(destination) && remote.contains(destination));
-                }
+            let mut remote: Vec<Destination> = remote.into_iter().map(Into::into).collect();
+            remote.sort_by_key(|it| (it.selector.start, it.selector.end, it.priority));
+            let is_site = |it: &&Destination| !is_host(&it.selector);
+            sites_changed |= gone.iter().filter(is_site).ne(remote.iter().filter(is_site));
+            for ip in gone.iter().chain(&remote).filter(|it| !is_site(it)).map(|it| it.selector.start) {
+                before.entry(ip).or_insert_with(|| segment_of(self.hosts.get(&ip)));
             }
             for destination in &gone {
                 self.remove_selector(&destination.selector, spi);
@@ -182,11 +180,16 @@ impl Filter {
 
     fn add_selector(&mut self, Destination { selector, priority }: &Destination, spi: Spi) {
         let is_preferred = |other: &Spi| {
-            let mut destinations = self.selectors.get(other).into_iter().flatten();
+            let all = self.selectors.get(other).map_or(&[][..], Vec::as_slice);
             let range = (selector.start, selector.end);
             *other != trap_spi(other.segment())
-                && destinations
-                    .any(|it| (it.selector.start, it.selector.end) == range && it.priority < *priority)
+                && all
+                    .get(all.partition_point(|it| (it.selector.start, it.selector.end) < range))
+                    .is_some_and(|it| {
+                        // All nodes must choose the same SA for a network, in whichever order they saw its changes.
+                        let wins_tie = it.priority == *priority && !is_host(selector) && *other > spi;
+                        (it.selector.start, it.selector.end) == range && (it.priority < *priority || wins_tie)
+                    })
         };
         let sas = match is_host(selector) {
             true => self.hosts.entry(selector.start).or_default(),

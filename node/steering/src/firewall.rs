@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use ipsec::policy::Network;
+use node_io::nftables::legacy;
 use node_io::nftables::ruleset::{self, Condition, Field, ForwardTable, Verdict};
 
 use super::ranges::{octets, supernets};
@@ -33,6 +34,8 @@ pub struct FirewallCheck {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inputs {
     generation: i32,
+    /// These have no generation, so each update reads them.
+    legacy: Vec<ForwardTable>,
     devices: [Interface; 3],
     /// For each family in use, the longest prefix that contains all networks behind tunnels.
     peers: Vec<Network>,
@@ -58,11 +61,13 @@ impl FirewallCheck {
     pub fn update(&mut self, networks: &[Network]) -> io::Result<()> {
         let inputs = Inputs {
             generation: ruleset::generation()?,
+            legacy: legacy::forward_tables()?,
             devices: self.devices.clone().map(|name| Interface { index: ruleset::device_index(&name), name }),
             peers: [true, false].into_iter().filter_map(|is_ipv4| common_prefix(networks, is_ipv4)).collect(),
         };
         if self.checked.as_ref() != Some(&inputs) {
-            let tables = ruleset::forward_tables()?;
+            let mut tables = ruleset::forward_tables()?;
+            tables.extend_from_slice(&inputs.legacy);
             self.findings =
                 inputs.peers.iter().filter_map(|peers| finding(&tables, &inputs.devices, *peers)).collect();
             self.checked = Some(inputs);

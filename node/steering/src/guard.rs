@@ -133,10 +133,9 @@ impl Guard {
         Guard { tun: tun.to_owned(), table: None, written: None }
     }
 
-    /// Deletes the table if it exists. Without nf_tables it cannot exist.
+    /// Deletes the table if it exists.
     pub(super) fn remove() -> io::Result<()> {
-        let Ok(mut table) = Table::persistent(TABLE) else { return Ok(()) };
-        if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
+        remove_table(TABLE)
     }
 
     /// Returns the addresses that an earlier process left protected. Fails with `NotFound` if there is no table.
@@ -162,6 +161,12 @@ impl Guard {
         self.table = Some(table);
         Ok(())
     }
+}
+
+/// Deletes a table without an owner if it exists. Without nf_tables it cannot exist.
+pub(super) fn remove_table(name: &str) -> io::Result<()> {
+    let Ok(mut table) = Table::persistent(name) else { return Ok(()) };
+    if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
 }
 
 fn content(policy: &Policy, tun: &str) -> Vec<Change> {

@@ -27,6 +27,7 @@
 mod bypass;
 mod check;
 mod conflicts;
+pub mod dynamic;
 mod error;
 mod filter;
 pub mod filter_handle;
@@ -44,6 +45,7 @@ mod responder;
 mod route_plan;
 mod routes;
 mod saved_guard;
+pub mod snat;
 mod sysctl;
 
 use std::collections::BTreeSet;
@@ -101,8 +103,10 @@ impl Config {
         Config { tun: tun.into(), mtu: MTU_DEFAULT, cluster_addresses: Vec::new(), outside, inside }
     }
 
+    /// Returns the addresses that pontoon installs. Those of mode `own` belong to the host.
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.outside.addresses.iter().chain(&self.inside.addresses).map(|address| address.ip)
+        let shared = [&self.outside, &self.inside].into_iter().filter(|side| side.mode != Mode::Own);
+        shared.flat_map(|side| &side.addresses).map(|address| address.ip)
     }
 }
 

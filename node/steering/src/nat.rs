@@ -1,4 +1,4 @@
-//! Finds source NAT on this host. Its mappings exist on one node only, so connections through it end when their tunnel
+//! Finds other programs' source NAT. Its mappings exist on one node only, so connections through it end when their tunnel
 //! moves.
 
 use std::io;
@@ -9,7 +9,7 @@ use node_io::nftables::Table;
 use super::requirements::{Requirement, unmet};
 
 const LAYOUT: &str =
-    "translate on the next hop instead (docs/deploy/networks.md), unless these rules match no tunnel traffic";
+    "set snat on the pool instead (docs/clients/nat.md), unless these rules match no tunnel traffic";
 
 /// The file that lists the loaded legacy tables of a family, and the program that prints their rules.
 const LEGACY: [(&str, &str); 2] = [
@@ -20,7 +20,9 @@ const LEGACY: [(&str, &str); 2] = [
 /// Checks nftables, which includes iptables-nft, and legacy iptables.
 pub fn check() -> Requirement {
     match chains() {
-        Ok(chains) if chains.is_empty() => Requirement::Met { text: "no source NAT on this node".into() },
+        Ok(chains) if chains.is_empty() => {
+            Requirement::Met { text: "no source NAT rules of other programs".into() }
+        }
         Ok(chains) => {
             let chains = chains.join(", ");
             let text = format!(
@@ -39,6 +41,7 @@ pub fn check() -> Requirement {
 /// Returns a description of each chain or legacy table that has a source NAT rule.
 fn chains() -> io::Result<Vec<String>> {
     let mut chains = Table::source_nat_chains()?;
+    chains.retain(|chain| chain.split(' ').nth(1) != Some(crate::snat::TABLE));
     for (names, program) in LEGACY {
         // Listing a table that is not loaded would load it.
         if !std::fs::read_to_string(names).is_ok_and(|names| names.lines().any(|name| name == "nat")) {

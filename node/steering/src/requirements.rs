@@ -69,8 +69,12 @@ pub fn addresses(config: &Config) -> Vec<Requirement> {
     let errors = runtime.map_err(|error| error.to_string());
     let errors = errors.and_then(|runtime| runtime.block_on(inspect).map_err(|error| error.to_string()));
     let about_address = |error: SteeringError| {
-        let applies =
-            matches!(error, SteeringError::AddressInstalled { .. } | SteeringError::NoOwnAddress { .. });
+        let applies = matches!(
+            error,
+            SteeringError::AddressInstalled { .. }
+                | SteeringError::NoOwnAddress { .. }
+                | SteeringError::NotHostAddress { .. }
+        );
         applies.then(|| unmet(error.to_string(), error.fix().unwrap_or_default(), true))
     };
     match errors {

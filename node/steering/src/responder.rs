@@ -280,7 +280,7 @@ impl DeviceResponder {
     fn sender_macs(&self, ip: IpAddr) -> SenderMacs {
         let advertised = match self.mode {
             Mode::SharedMac => neighbour::shared_mac(ip),
-            Mode::Announce | Mode::External => self.mac,
+            Mode::Announce | Mode::External | Mode::Own => self.mac,
         };
         SenderMacs { own: self.mac, advertised }
     }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipsec::policy::{Connection, Dialect, Gateway, Network, Selector};
+use node_config::active::host::Host;
 use node_config::networks::{cover, masked};
+use raft_state::{ChildName, LearnedRoutes};
 
 use super::ranges::{Ranges, host};
 
@@ -24,6 +26,11 @@ pub struct RoutePlan {
 
 impl RoutePlan {
     pub fn of(gateway: &Gateway) -> RoutePlan {
+        RoutePlan::with_learned(gateway, &LearnedRoutes::default(), &Host::default())
+    }
+
+    /// Like `of`, with the learned prefixes, announced or withdrawn, except those within a network of `machine`.
+    pub fn with_learned(gateway: &Gateway, learned: &LearnedRoutes, machine: &Host) -> RoutePlan {
         let mut plan = RoutePlan { bypasses: gateway.dialect >= Dialect::V2, ..RoutePlan::default() };
         let mut of_pool: BTreeMap<&str, BTreeSet<Selector>> = BTreeMap::new();
         let mut sources = Ranges::default();
@@ -43,6 +50,7 @@ impl RoutePlan {
                 }
             }
         }
+        plan.add_links(gateway, learned, machine);
         plan.peer_sources = sources.networks().flat_map(halve_default).collect();
         if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
             plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());
@@ -59,6 +67,23 @@ impl RoutePlan {
             plan.peer_networks.extend(peers.filter(|peer| routed.contains(*peer)).map(host));
         }
         plan
+    }
+
+    fn add_links(&mut self, gateway: &Gateway, learned: &LearnedRoutes, machine: &Host) {
+        let is_connected = |to: &Network| {
+            let mut own = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
+            own.any(|&(ip, prefix)| prefix <= to.prefix && masked(ip, prefix).overlaps(to))
+        };
+        for (connection, child, link) in gateway.links() {
+            // Without a host route or a named source, the owner reaches the peer from the link address.
+            self.networks.remove(&host(link.remote));
+            self.networks.insert(link.network, Vec::new());
+            let prefixes =
+                link.learn.and_then(|_| learned.get(&ChildName::new(&connection.name, &child.name)));
+            for (prefix, _) in prefixes.into_iter().flatten().filter(|(prefix, _)| !is_connected(prefix)) {
+                self.networks.entry(*prefix).or_default().extend(&child.local_ts);
+            }
+        }
     }
 
     /// Returns the networks to route into the TUN.

@@ -131,6 +131,11 @@ impl RouteManager {
         }
     }
 
+    /// Returns the name of the TUN device.
+    pub fn tun(&self) -> &str {
+        &self.config.tun
+    }
+
     /// Returns the networks of the last successful `set`.
     pub fn networks(&self) -> &[Network] {
         if self.source == Source::Configured { &self.networks } else { &[] }
@@ -147,6 +152,7 @@ impl RouteManager {
         let netlink = Netlink::open()?;
         let routes = remove_routes(&netlink, is_pontoon_route).await.and(Bypass::purge(&netlink).await);
         Guard::remove()
+            .and(crate::snat::purge())
             .map_err(|source| NetlinkError { operation: "remove the nftables guard".into(), source })?;
         Ok(routes?)
     }
@@ -280,7 +286,7 @@ impl RouteManager {
     async fn sources(&self) -> Result<Vec<IpAddr>, NetlinkError> {
         let inside = self.netlink.link(&self.config.inside.device).await?.map(|link| link.index);
         let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let mut addresses: Vec<Address> = self.netlink.addresses().await?;
+        let mut addresses: Vec<Address> = self.netlink.addresses_without_links(&self.config.tun).await?;
         addresses.retain(|own| !own.tentative && !own.ip.is_loopback() && !is_link_local(own.ip));
         let is_shared = |ip| self.config.service_addresses().any(|service| service == ip);
         addresses.sort_by_key(|own| (is_shared(own.ip), Some(own.link) != inside));

@@ -9,8 +9,8 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -81,15 +81,7 @@ impl SavedGuard {
     /// Replaces the file atomically. Blocks until it is on disk.
     pub(super) fn write(&self, data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(FILE);
-        let replace = || -> io::Result<()> {
-            let fresh = path.with_extension("new");
-            let mut file = File::create(&fresh)?;
-            file.write_all(self.text().as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&fresh, &path)?;
-            File::open(data_dir)?.sync_all()
-        };
-        replace().map_err(|error| {
+        node_io::file::replace(data_dir, FILE, self.text().as_bytes()).map_err(|error| {
             io::Error::other(format!("cannot write {} for the next boot: {error}", path.display()))
         })
     }

@@ -119,7 +119,7 @@ fn interrupted_demo_cleans_up() {
     let Some((demo, _story, dir)) = start_demo("interrupted_demo_cleans_up", LONG, 5) else { return };
     assert!(dir.is_dir(), "the directory exists while the demo runs");
     let parts = descendants(demo.id());
-    assert_eq!(parts.len(), 4, "machine, node, client and server");
+    assert_eq!(parts.len(), 5, "machine, node, exit helper, client and server");
     let pid = nix::unistd::Pid::from_raw(demo.id().cast_signed());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).expect("it runs");
     let output = demo.wait_with_output().expect("it ends");

@@ -3,6 +3,9 @@
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
+/// The nice value that background threads add to that of the process.
+pub const BACKGROUND_NICENESS: i32 = 10;
+
 /// Runs `work` on a blocking thread. On a single-threaded runtime, which only tests and the simulation use, runs it
 /// inline to keep the order of events deterministic.
 pub async fn run_blocking<T: Send + 'static>(
@@ -12,4 +15,29 @@ pub async fn run_blocking<T: Send + 'static>(
         RuntimeFlavor::CurrentThread => Ok(work()),
         _ => tokio::task::spawn_blocking(work).await,
     }
+}
+
+/// Like `run_blocking`, at a priority that yields to probes and packets. For work that grows with the number of SAs.
+/// A thread that `work` starts inherits that priority.
+pub async fn run_in_background<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return Ok(work());
+    }
+    tokio::task::spawn_blocking(move || {
+        let mut work = Some(work);
+        // An unprivileged thread cannot raise its priority again, so one of tokio's pool will not do.
+        let result = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("background".into()).spawn_scoped(scope, || {
+                // Linux applies this to the calling thread only. If it fails, the work is merely more intrusive.
+                let _ = rustix::process::nice(BACKGROUND_NICENESS);
+                work.take().map(|work| work())
+            });
+            thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        // Without a further thread, this one does the work.
+        result.or_else(|| work.map(|work| work())).expect("one of the two threads has done the work")
+    })
+    .await
 }

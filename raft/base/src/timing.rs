@@ -3,7 +3,7 @@
 //! `election_max` is also the leader's lease. The time from a leader crash to a campaign is between `election_max +
 //! election_min - heartbeat` and `2 * election_max`, plus one tick. Safety does not depend on these values.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A timing profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,13 @@ pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_RATE_MIN)
 }
 
+/// Sleeps until UTC is a multiple of `period`, and never longer than `period`. Waking a thread costs more than most
+/// periodic checks do, and those that wait in this way share their wake-ups.
+pub fn next_tick(period: Duration) -> tokio::time::Sleep {
+    let phase = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() % period.as_nanos();
+    tokio::time::sleep(period - Duration::from_nanos(phase as u64))
+}
+
 /// The lowest timeout of a heartbeat: twice the round trip to a distant witness.
 const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
@@ -63,6 +70,11 @@ impl Timing {
     /// Returns the time for which the leader waits for the response to a heartbeat.
     pub fn heartbeat_timeout(&self) -> Duration {
         self.heartbeat.max(HEARTBEAT_TIMEOUT_MIN)
+    }
+
+    /// Returns the interval of pings and of Raft's periodic checks. It is at most `election_max`.
+    pub fn idle_check(&self) -> Duration {
+        4 * self.heartbeat
     }
 
     /// Returns the time that a member may take to store and apply an entry before it stops counting as a replica.
@@ -85,6 +97,7 @@ mod tests {
     fn each_profile_leaves_room_for_a_lost_heartbeat() {
         for timing in PROFILES {
             assert!(timing.election_min >= 3 * timing.heartbeat, "{}", timing.profile);
+            assert!(timing.idle_check() <= timing.election_max, "{}", timing.profile);
             assert!(timing.election_max > timing.election_min, "{}", timing.profile);
             assert!(
                 timing.lag_max() > 4 * timing.election_max,

@@ -23,7 +23,7 @@ use super::{
     Answer, OrLogId, OrSnapshotMeta, OrStoredMembership, Proposal, TypeConfig, log_id, members, meta,
     or_entry, or_log_id, or_membership, or_meta,
 };
-use crate::blocking::run_blocking;
+use crate::blocking::run_in_background;
 use crate::continuity::era;
 use crate::state::{
     Command, Outcome, Refusal, Sas, State, Touched, supported_version, unsupported_version_message,
@@ -83,6 +83,8 @@ pub struct Published {
     pub(crate) superseded: watch::Sender<bool>,
     pub(crate) journal: JournalWriter,
     pub(crate) receipts: Receipts,
+    /// The size of the batches that were applied since they last caused a snapshot.
+    pub(crate) batch_bytes: AtomicUsize,
 }
 
 /// Callers that wait for the state directly after a given entry, to compare it with another node's.
@@ -120,6 +122,7 @@ impl Published {
             superseded,
             journal: JournalWriter::default(),
             receipts: Receipts::default(),
+            batch_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -307,8 +310,11 @@ impl StateMachine {
                     io::Error::other(format!("entry {id} violated an invariant of the state"))
                 })?;
                 self.note_transitions(&before, &command, &outcome);
-                if let Command::Sa(change) = &command {
-                    self.published.receipts.complete(change, outcome.result.is_ok().then_some(id.index));
+                for (change, is_accepted) in command.changes(&outcome) {
+                    self.published.receipts.complete(change, is_accepted.then_some(id.index));
+                }
+                if matches!(command, Command::SaBatch(_)) {
+                    self.published.batch_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
                 }
                 match self.state.cluster() {
                     Some(cluster) if cluster.version > supported_version() => {
@@ -330,8 +336,12 @@ impl StateMachine {
         if outcome.result.is_err() || !self.published.journal.is_read() {
             return;
         }
+        for (change, _) in command.changes(outcome).filter(|&(_, is_accepted)| is_accepted) {
+            let entry =
+                |transition| JournalEntry::Applied { index: outcome.index, at: change.at, transition };
+            self.unpublished.extend(self.state.transitions(before, change).into_iter().map(entry));
+        }
         let (at, transitions) = match command {
-            Command::Sa(change) => (change.at, self.state.transitions(before, change, &outcome.touched)),
             Command::Terminate(terminate) => (terminate.at, self.state.closures(&outcome.touched)),
             Command::ChangeUser(change) => (change.at, self.state.closures(&outcome.touched)),
             Command::Assign(assign) => {
@@ -451,7 +461,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             snapshots.adopt(&snapshot)?;
             Ok::<_, io::Error>(state)
         };
-        self.state = run_blocking(install).await.map_err(io::Error::other)??;
+        self.state = run_in_background(install).await.map_err(io::Error::other)??;
         self.last = meta.last;
         self.members = meta.members;
         self.members_at = meta.members_at;
@@ -475,7 +485,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<OrSnapshot, io::Error> {
         let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
         let write = move || snapshots.create(meta, |out| state.encode_snapshot(out));
-        let file = run_blocking(write).await.map_err(io::Error::other)??;
+        let file = run_in_background(write).await.map_err(io::Error::other)??;
         Ok(Snapshot { meta: or_meta(&file.meta).map_err(io::Error::other)?, snapshot: file })
     }
 }

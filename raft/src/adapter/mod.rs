@@ -100,7 +100,7 @@ pub fn config(cluster: &str, timing: &Timing, may_campaign: bool) -> Result<Arc<
         cluster_name: cluster.to_owned(),
         // openraft uses this interval as the timeout too; see `heartbeat`.
         heartbeat_interval: millis(timing.heartbeat_timeout()),
-        enable_heartbeat: !heartbeat::needs_ticker(timing),
+        enable_heartbeat: false,
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),

@@ -34,7 +34,7 @@ pub struct RaftNode {
     pub(super) raft: Raft,
     holdoff: CampaignHoldoff,
     guard: Arc<ContinuityGuard>,
-    _heartbeats: Option<HeartbeatTicker>,
+    _heartbeats: HeartbeatTicker,
 }
 
 impl RaftNode {
@@ -55,7 +55,7 @@ impl RaftNode {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
-            let _heartbeats = HeartbeatTicker::start(&raft, &timing);
+            let _heartbeats = HeartbeatTicker::start(&raft, timing, guard.continuity.clone());
             Ok(RaftNode { raft, holdoff, guard, _heartbeats })
         })
     }
@@ -223,10 +223,13 @@ impl RaftNode {
         Box::pin(async move { self.reached(timeout, move |status| status.snapshot >= Some(index)).await })
     }
 
+    pub async fn start_purge(&self, upto: u64) -> Result<(), ProposeError> {
+        self.raft.trigger().purge_log(upto).await.map_err(|error| ProposeError::Fatal(error.to_string()))
+    }
+
     pub fn purge(&self, upto: u64, timeout: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
-            let triggered = self.raft.trigger().purge_log(upto).await;
-            triggered.map_err(|error| ProposeError::Fatal(error.to_string()))?;
+            self.start_purge(upto).await?;
             self.reached(timeout, move |status| status.purged >= Some(upto)).await
         })
     }
@@ -243,6 +246,17 @@ impl RaftNode {
 
     pub fn status(&self) -> RaftStatus {
         status(&self.raft.metrics().borrow_watched())
+    }
+
+    pub fn until_leader(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut metrics = self.raft.metrics();
+            while metrics.borrow_and_update().state != ServerState::Leader {
+                if metrics.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        })
     }
 
     /// Starts a leadership transfer to `to`. The result is visible in `status`.

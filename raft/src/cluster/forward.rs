@@ -27,6 +27,10 @@ use crate::types::ProposeError;
 /// The number of election timeouts for which a proposal waits for a leader. A successful election takes two.
 const LEADER_WAIT_TIMEOUTS: u32 = 4;
 
+/// The first pause between attempts, which doubles up to a heartbeat interval. A new leader refuses proposals until a
+/// majority has acknowledged it.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+
 type Leader = (NodeId, Peer);
 
 pub async fn propose(cluster: &Cluster, proposal: Proposal) -> Result<Outcome, ProposeError> {
@@ -87,6 +91,7 @@ async fn forward(inner: &Inner, (leader, peer): &Leader, request: Request) -> Re
 struct Retry {
     until: Instant,
     pause: Duration,
+    pause_max: Duration,
     /// Reused across attempts: a new receiver would report a change immediately and never wait.
     changes: MembershipWatch,
 }
@@ -94,7 +99,12 @@ struct Retry {
 impl Retry {
     fn new(inner: &Inner) -> Retry {
         let until = Instant::now() + LEADER_WAIT_TIMEOUTS * inner.timing.election_max;
-        Retry { until, pause: inner.timing.heartbeat, changes: inner.raft.membership_changes() }
+        Retry {
+            until,
+            pause: PAUSE_MIN,
+            pause_max: inner.timing.heartbeat,
+            changes: inner.raft.membership_changes(),
+        }
     }
 
     /// Waits until a retry may succeed. Returns `refused` if it is not `NotLeader` or the deadline has passed.
@@ -105,7 +115,10 @@ impl Retry {
             return Err(refused);
         }
         // Retry after a change of leader or members, or after a pause in case a link has come up.
-        let _ = tokio::time::timeout(left.min(self.pause), self.changes.changed()).await;
+        self.pause = match tokio::time::timeout(left.min(self.pause), self.changes.changed()).await {
+            Ok(_) => PAUSE_MIN,
+            Err(_) => (2 * self.pause).min(self.pause_max),
+        };
         Ok(())
     }
 }

@@ -12,6 +12,7 @@
 //! administrator and is not rotated.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::adapter::Log;
@@ -25,6 +26,9 @@ use crate::store::seal::Superseded;
 fn snapshot_threshold(sas: usize) -> u64 {
     if ipsec::tiny::is_on() { 200 } else { (sas as u64 / 2).max(10_000) }
 }
+
+/// The bytes of batches that count as one entry towards that threshold: about those of a set-up.
+const BYTES_PER_ENTRY: usize = 800;
 
 /// The interval between checks for a due snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,18 +48,31 @@ pub struct Generation {
 }
 
 /// Takes a snapshot whenever enough entries have been applied since the last one and no committed entry is pending.
+///
+/// Raft retains a fixed number of entries, which may be gigabytes of batches. A snapshot that batches have caused
+/// therefore purges the log up to the previous such snapshot.
 pub async fn take_snapshots(inner: Weak<Inner>) {
     let mut check = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
     check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut previous = None;
     loop {
         check.tick().await;
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        if behind >= snapshot_threshold(inner.published.state().sas().len())
-            && status.applied == status.committed
-            && let Err(error) = inner.raft.snapshot().await
-        {
+        let threshold = snapshot_threshold(inner.published.state().sas().len());
+        let batched = (inner.published.batch_bytes.load(Relaxed) / BYTES_PER_ENTRY) as u64;
+        if behind.max(batched) < threshold || status.applied != status.committed {
+            continue;
+        }
+        let mut result = inner.raft.snapshot().await;
+        if batched >= threshold {
+            inner.published.batch_bytes.store(0, Relaxed);
+            if let Some(upto) = std::mem::replace(&mut previous, status.applied).min(status.snapshot) {
+                result = result.and(inner.raft.start_purge(upto).await);
+            }
+        }
+        if let Err(error) = result {
             tracing::debug!(%error, "snapshot skipped because Raft has stopped");
             return;
         }

@@ -89,11 +89,10 @@ pub fn next_change(
 async fn reconcile(cluster: WeakCluster, mut changed: watch::Receiver<()>, every: Duration) {
     let mut caught_up = BTreeSet::new();
     let mut ahead = DIGEST_AHEAD_MIN;
-    let mut tick = tokio::time::interval(every);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    changed.mark_changed();
     loop {
         tokio::select! {
-            _ = tick.tick() => {}
+            () = crate::timing::next_tick(every) => {}
             changed = changed.changed() => if changed.is_err() { return },
         }
         let Some(cluster) = cluster.upgrade() else { return };
@@ -199,7 +198,7 @@ impl Cluster {
     pub fn follow_members(&self) -> impl Future<Output = ()> + Send + 'static {
         self.inner.progress.set_started();
         let changed = self.inner.published.members_changed();
-        reconcile(self.downgrade(), changed, self.inner.timing.election_min)
+        reconcile(self.downgrade(), changed, self.inner.timing.idle_check())
     }
 
     /// Returns the digest of the state directly after the entry at `index`, or `None` if that entry is already applied

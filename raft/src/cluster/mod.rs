@@ -11,6 +11,7 @@
 //! proposal ends with its effect, a final refusal, or an unknown outcome. An unknown outcome must not be treated as a
 //! failure, because another leader may still commit the entry (`docs/internals/architecture.md`). `barrier` resolves it.
 
+mod batch;
 pub(crate) mod bootstrap;
 pub(crate) mod forward;
 mod handler;
@@ -118,6 +119,7 @@ pub(crate) struct Inner {
     pub(crate) log: Weak<dyn LogStore>,
     stop_reason: StopReason,
     proposals: Semaphore,
+    batcher: batch::Batcher,
     ca_fingerprint: [u8; 32],
     pub(crate) keyring: Arc<Keyring>,
     /// Held for the node's lifetime, so that no other process opens the directory.
@@ -234,8 +236,17 @@ impl Cluster {
         if Mutant::EarlyReply.is_injected() {
             return Ok((0, replies.open()));
         }
-        let committed = self.propose(Command::Sa(change)).await?;
-        Ok((committed.index, replies.open()))
+        let is_batched = self.state().supports_batches();
+        let index = match is_batched {
+            true => self.inner.batcher.commit(change).await?,
+            false => Box::pin(self.propose(Command::Sa(change))).await?.index,
+        };
+        Ok((index, replies.open()))
+    }
+
+    /// Returns true while so many of this node's changes wait for the log that optional ones should be postponed.
+    pub fn is_congested(&self) -> bool {
+        self.inner.batcher.is_congested()
     }
 
     /// Returns a receipt for `change`, which does not depend on the outcome of `commit`. Call it before proposing.
@@ -419,8 +430,12 @@ impl Cluster {
     async fn outcome(&self, command: Command) -> Result<Outcome, ProposeError> {
         // The version never decreases, so a command that is supported now is supported at any later index.
         self.state().check_supported(&command).map_err(ProposeError::Refused)?;
+        self.propose_encoded(command.encode()).await
+    }
+
+    async fn propose_encoded(&self, command: Vec<u8>) -> Result<Outcome, ProposeError> {
         let started = Instant::now();
-        let proposal = Proposal(Arc::new(Secret::from(command.encode())));
+        let proposal = Proposal(Arc::new(Secret::from(command)));
         let outcome = forward::propose(self, proposal).await?;
         self.inner.timings.commit.record(started.elapsed());
         Ok(outcome)

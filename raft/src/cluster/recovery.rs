@@ -26,10 +26,11 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// Runs until the node is closed.
 pub async fn run(node: Weak<Inner>) {
-    let Some(every) = node.upgrade().map(|node| node.timing.election_max) else { return };
+    let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
+    let every = timing.election_max;
     let (mut due_since, mut before) = (None, Outlook::Wait);
     loop {
-        tokio::time::sleep(every).await;
+        crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
         node.raft.allow_elections();
         let status = node.raft.status();

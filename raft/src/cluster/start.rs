@@ -2,6 +2,7 @@
 //! the membership to the links.
 
 use super::{recovery, *};
+use crate::blocking::run_in_background;
 use crate::continuity::{Continuity, save_vote};
 use crate::store::Vote;
 
@@ -19,16 +20,22 @@ pub(crate) async fn start(
     let timings = Arc::new(Timings::default());
     let published = Published::new();
     let keyring = Arc::new(keyring);
-    // This reads the whole log and the snapshot, so it must not block the runtime.
-    let open = {
-        let (keyring, timings, published) = (keyring.clone(), timings.clone(), published.clone());
+    // This reads the whole log and the snapshot, so it must not block the runtime. The log is not opened in the
+    // background, because its threads would keep the low priority.
+    let open_log = {
+        let (keyring, timings) = (keyring.clone(), timings.clone());
         let (identity, engine) = (identity.clone(), engine.clone());
-        move || match open_files(&*engine, &dir, &identity, keyring, timings, published) {
+        move || (engine.open(&dir, &identity, keyring, timings), dir)
+    };
+    let (log, dir) = run_blocking(open_log).await.map_err(|error| OpenError::Raft(error.to_string()))?;
+    let open = {
+        let (identity, keyring, published) = (identity.clone(), keyring.clone(), published.clone());
+        move || match log.and_then(|log| open_files(log, &dir, &identity, keyring, published)) {
             Ok((log, machine, snapshots)) => Ok((dir, log, machine, snapshots)),
             Err(error) => Err(dir.quarantine(error)),
         }
     };
-    let opened = run_blocking(open).await;
+    let opened = run_in_background(open).await;
     let (dir, log, machine, snapshots) = opened.map_err(|error| OpenError::Raft(error.to_string()))??;
     if identity.phase == Phase::Joining {
         // Must precede any acknowledgement: from now on, an empty log means data loss.
@@ -58,6 +65,7 @@ pub(crate) async fn start(
         dir.bind(&identity)?;
     }
     raft.campaign_if_alone().await.map_err(OpenError::Raft)?;
+    let (batcher, changes) = batch::Batcher::new();
     let inner = Arc::new(Inner {
         identity,
         raft,
@@ -71,6 +79,7 @@ pub(crate) async fn start(
         log: weak,
         stop_reason,
         proposals: Semaphore::new(PROPOSALS_MAX),
+        batcher,
         ca_fingerprint: pki::fingerprint(&credentials.ca_certificate),
         keyring,
         dir,
@@ -83,6 +92,7 @@ pub(crate) async fn start(
     let cluster = Cluster { inner };
     let Identity { cluster: id, node, .. } = *cluster.identity();
     let membership = cluster.membership();
+    tokio::spawn(changes.run(cluster.downgrade()));
     tokio::spawn(maintenance::rotate_keys(cluster.downgrade()));
     options.links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
     Ok(cluster)
@@ -92,14 +102,12 @@ pub(crate) async fn start(
 type Files = (Arc<dyn LogStore>, StateMachine, Arc<Snapshots>);
 
 fn open_files(
-    engine: &dyn LogEngine,
+    log: Arc<dyn LogStore>,
     dir: &DataDir,
     identity: &Identity,
     keyring: Arc<Keyring>,
-    timings: Arc<Timings>,
     published: Arc<Published>,
 ) -> Result<Files, StoreError> {
-    let log = engine.open(dir, identity, keyring.clone(), timings)?;
     let snapshots = Arc::new(Snapshots::open(&dir.file("snapshots"), identity, keyring)?);
     let machine = StateMachine::open(snapshots.clone(), published)?;
     check_snapshot(dir, &*log, &machine)?;

@@ -23,6 +23,11 @@ impl Cluster {
         self.inner.raft.matched()
     }
 
+    /// Waits until `status` reports this node as the leader. Wakes at every heartbeat and commit meanwhile.
+    pub async fn until_leader(&self) {
+        self.inner.raft.until_leader().await;
+    }
+
     pub fn timing(&self) -> Timing {
         self.inner.timing
     }

@@ -106,6 +106,10 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
                 };
             }
         }
+        // Even a sleep of zero lasts until the timer's next tick.
+        if wait.is_zero() {
+            continue;
+        }
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             // The peer has just dialled this node, so it is alive.
@@ -126,8 +130,12 @@ struct Flaps(Duration);
 impl Flaps {
     /// Returns the delay before the next attempt, after a connection that lasted for `lifetime`.
     fn delay_after(&mut self, lifetime: Duration) -> Duration {
-        self.0 = if lifetime >= STABLE_AFTER { Duration::ZERO } else { backoff(self.0) };
-        self.0
+        let (delay, next) = match lifetime >= STABLE_AFTER {
+            true => (Duration::ZERO, Duration::ZERO),
+            false => (self.0, backoff(self.0)),
+        };
+        self.0 = next;
+        delay
     }
 }
 
@@ -324,7 +332,7 @@ mod tests {
         let mut flaps = Flaps::default();
         let delays = [10, 10, 10, 10, 10, 10, 10, 10, 1_000, 10]
             .map(|lifetime_ms| flaps.delay_after(Duration::from_millis(lifetime_ms)).as_millis());
-        assert_eq!(delays, [5, 10, 20, 40, 80, 160, 200, 200, 0, 5]);
+        assert_eq!(delays, [0, 5, 10, 20, 40, 80, 160, 200, 0, 0]);
     }
 
     #[test]

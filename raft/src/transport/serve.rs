@@ -67,7 +67,7 @@ pub async fn serve(
 /// nothing and close the connection in the middle of a transfer.
 async fn keep_alive(responses: mpsc::Sender<Secret>, lane: Lane, every: Duration) -> CloseReason {
     loop {
-        tokio::time::sleep(every).await;
+        crate::timing::next_tick(every).await;
         send(&responses, lane, NO_REQUEST, Body::Pong(Empty {})).await;
     }
 }

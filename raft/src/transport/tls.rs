@@ -86,7 +86,7 @@ impl LinkTiming {
             connect: 2 * timing.election_max,
             next_path: timing.heartbeat,
             handshake: 8 * timing.election_max,
-            urgent: Liveness { ping_interval: 4 * timing.heartbeat, dead_after: 4 * timing.election_max },
+            urgent: Liveness { ping_interval: timing.idle_check(), dead_after: 4 * timing.election_max },
             bulk: Liveness { ping_interval: timing.proposal / 5, dead_after: timing.proposal },
             idle_timeout: 2 * timing.proposal,
             burst: timing.heartbeat,

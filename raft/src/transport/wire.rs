@@ -17,7 +17,7 @@ use std::time::Duration;
 use crypto::Secret;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use super::activity::Activity;
 use super::frame::{self, FrameError};
@@ -140,14 +140,16 @@ impl Wire {
     }
 
     async fn check_liveness(&self, activity: &Activity, liveness: Liveness) {
-        let mut ticker = tokio::time::interval(liveness.ping_interval);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticker.tick().await;
+            crate::timing::next_tick(liveness.ping_interval).await;
             let silence = activity.idle();
             if silence >= liveness.dead_after {
                 self.end(&format!("silent for {} ms", silence.as_millis()));
                 return;
+            }
+            // This lane has no unsolicited pongs, so a recent response proves both directions.
+            if self.lane == Lane::Urgent && silence < liveness.ping_interval / 2 {
+                continue;
             }
             if let Some(ping) = frame::encode(Frame::new(NO_REQUEST, Body::Ping(Empty {})), WRITE_LEN) {
                 // A ping can be dropped or delayed behind long frames; `serve` sends keepalives for that case.

@@ -15,9 +15,11 @@ use super::certificates::Certificates;
 use super::codec::{DecodeError, cluster_id};
 use super::command::CreateCluster;
 use super::config::Configurations;
+use super::learned::LearnedRoutes;
 use super::limits::RELEASED_MAX;
 use super::outcome::Refusal;
 use super::pools::{Lease, LeaseStatus, Leases};
+use super::redirects::Redirects;
 use super::users::{Users, decode_user, encode_user};
 use super::version::{ClusterId, check_name, supported_version};
 use crate::proto::backup as pb;
@@ -42,6 +44,8 @@ pub struct Backup {
     pub index: u64,
     pub configurations: Configurations,
     pub certificates: Certificates,
+    pub learned: LearnedRoutes,
+    pub redirects: Redirects,
     pub users: Users,
     /// Least recently used first, each with the status `Released(0)`.
     pub leases: Vec<Lease>,
@@ -85,6 +89,8 @@ impl Backup {
             users: state.users.clone(),
             configurations: state.configurations.clone(),
             certificates: state.certificates.clone(),
+            learned: state.learned.clone(),
+            redirects: state.redirects.clone(),
             leases,
         })
     }
@@ -99,6 +105,8 @@ impl Backup {
             users: self.users.after(None).map(encode_user).collect(),
             configurations: self.configurations.history().map(|it| (&**it).into()).collect(),
             certificates: self.certificates.iter().map(Into::into).collect(),
+            routes: self.learned.records().collect(),
+            redirects: self.redirects.records().collect(),
             leases: self.leases.iter().map(Into::into).collect(),
         };
         let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes()].concat();
@@ -145,6 +153,10 @@ impl Backup {
         configurations.check().map_err(invalid)?;
         let mut certificates = Certificates::default();
         message.certificates.into_iter().try_for_each(|it| certificates.restore(it)).map_err(invalid)?;
+        let mut redirects = Redirects::default();
+        message.redirects.into_iter().try_for_each(|it| redirects.restore(it)).map_err(invalid)?;
+        let mut learned = LearnedRoutes::default();
+        message.routes.into_iter().try_for_each(|it| learned.restore(it)).map_err(invalid)?;
         let leases: Result<Vec<Lease>, DecodeError> =
             message.leases.into_iter().map(Lease::try_from).collect();
         let backup = Backup {
@@ -154,6 +166,8 @@ impl Backup {
             created_at: Millis(message.created_at),
             index: message.index,
             certificates,
+            learned,
+            redirects,
             users,
             configurations,
             leases: leases.map_err(invalid)?,
@@ -183,6 +197,8 @@ impl State {
             users: backup.users.clone(),
             configurations: backup.configurations.clone(),
             certificates: backup.certificates.clone(),
+            learned: backup.learned.clone(),
+            redirects: backup.redirects.clone(),
             ..State::founded(create, index)?
         })
     }

@@ -51,7 +51,18 @@ pub(super) type Result<T> = std::result::Result<T, DecodeError>;
 
 impl Command {
     pub fn encode(&self) -> Vec<u8> {
-        let message = pb::Command { kind: Some(self.into()) };
+        Command::encode_kind(self.into())
+    }
+
+    /// Returns the encoding of the `SaBatch` of these encoded changes.
+    pub fn encode_batch<'a>(changes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+        Command::encode_kind(pb::Kind::SaBatch(pb::SaBatch {
+            changes: changes.map(<[u8]>::to_vec).collect(),
+        }))
+    }
+
+    fn encode_kind(kind: pb::Kind) -> Vec<u8> {
+        let message = pb::Command { kind: Some(kind) };
         let mut bytes = Vec::with_capacity(1 + message.encoded_len());
         bytes.push(FORMAT);
         message.encode_raw(&mut bytes);
@@ -91,6 +102,7 @@ impl From<&Command> for pb::Kind {
                 node: node.0,
                 incarnation: start.incarnation.0,
                 address: start.address.clone(),
+                public_addresses: start.public.iter().map(ToString::to_string).collect(),
                 software: start.software.clone(),
                 max_version: start.max_version,
                 at: start.at.0,
@@ -122,6 +134,11 @@ impl From<&Command> for pb::Kind {
                 pb::Kind::Unfence(pb::Unfence { node: it.node.0, fence_generation: it.fence_generation })
             }
             Command::Sa(change) => pb::Kind::Sa(change.encode()),
+            Command::SaBatch(changes) => {
+                pb::Kind::SaBatch(pb::SaBatch { changes: changes.iter().map(Change::encode).collect() })
+            }
+            Command::Redirect(it) => pb::Kind::Redirect(it.into()),
+            Command::EndRedirects => pb::Kind::EndRedirects(true),
             Command::Terminate(it) => pb::Kind::Terminate(it.into()),
             Command::ChangeUser(it) => pb::Kind::ChangeUser(it.into()),
             Command::Reserve(it) => pb::Kind::Reserve(pb::Reserve {
@@ -149,6 +166,8 @@ impl From<&Command> for pb::Kind {
             }),
             Command::ConfigurePart(it) => pb::Kind::ConfigurePart(it.into()),
             Command::RecordCertificates(it) => pb::Kind::RecordCertificates(it.into()),
+            Command::LearnRoutes(it) => pb::Kind::LearnRoutes(it.into()),
+            Command::ForgetRoutes(it) => pb::Kind::ForgetRoutes(it.clone()),
             Command::RotateCookieSecret(it) => pb::Kind::RotateCookieSecret(pb::RotateCookieSecret {
                 expected_version: it.expected_version,
                 secret: it.secret.as_bytes().to_vec(),
@@ -191,6 +210,7 @@ impl TryFrom<pb::Kind> for Command {
                 node: NodeId(it.node),
                 expected: Incarnation(it.expected),
                 start: ProcessStart {
+                    public: ip_addresses(&it.public_addresses)?,
                     incarnation: Incarnation(it.incarnation),
                     address: it.address,
                     software: it.software,
@@ -224,6 +244,13 @@ impl TryFrom<pb::Kind> for Command {
                 Command::Unfence(Unfence { node: NodeId(it.node), fence_generation: it.fence_generation })
             }
             pb::Kind::Sa(change) => Command::Sa(Change::decode(&change)?),
+            pb::Kind::SaBatch(it) => {
+                let changes =
+                    it.changes.iter().map(|change| Change::decode(change).map_err(DecodeError::Record));
+                Command::SaBatch(changes.collect::<Result<_>>()?)
+            }
+            pb::Kind::Redirect(it) => Command::Redirect(it.try_into()?),
+            pb::Kind::EndRedirects(_) => Command::EndRedirects,
             pb::Kind::Terminate(it) => Command::Terminate(it.try_into()?),
             pb::Kind::ChangeUser(it) => Command::ChangeUser(it.try_into()?),
             pb::Kind::Reserve(it) => Command::Reserve(Reserve {
@@ -253,6 +280,8 @@ impl TryFrom<pb::Kind> for Command {
             }),
             pb::Kind::ConfigurePart(it) => Command::ConfigurePart(it.into()),
             pb::Kind::RecordCertificates(it) => Command::RecordCertificates(it.try_into()?),
+            pb::Kind::LearnRoutes(it) => Command::LearnRoutes(it.try_into()?),
+            pb::Kind::ForgetRoutes(it) => Command::ForgetRoutes(it),
             pb::Kind::RotateCookieSecret(it) => Command::RotateCookieSecret(RotateCookieSecret {
                 expected_version: it.expected_version,
                 secret: Secret::from(it.secret),
@@ -459,6 +488,13 @@ pub(super) fn draining(number: u32) -> Result<Draining> {
     const ALL: [Draining; 3] = [Draining::No, Draining::UntilStart, Draining::UntilUndrain];
     let found = ALL.into_iter().find(|&draining| draining as u32 == number);
     found.ok_or(DecodeError::Malformed("an unknown drain mode"))
+}
+
+pub(super) fn ip_addresses(texts: &[String]) -> Result<Vec<std::net::IpAddr>> {
+    texts
+        .iter()
+        .map(|text| text.parse().map_err(|_| DecodeError::Malformed("an invalid IP address")))
+        .collect()
 }
 
 impl From<record::DecodeError> for DecodeError {

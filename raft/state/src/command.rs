@@ -14,7 +14,9 @@ use super::ca::{Ca, KeyHash};
 use super::certificates::RecordCertificates;
 use super::config::Configure;
 use super::cookies::RotateCookieSecret;
+use super::learned::LearnRoutes;
 use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence};
+use super::redirects::Redirect;
 use super::segments::{Assign, SetStandby};
 use super::terminate::Terminate;
 use super::tokens::{CreateToken, TokenUse};
@@ -56,13 +58,20 @@ pub enum Command {
     Unfence(Unfence),
     /// A change to an IKE SA.
     Sa(Change),
+    /// Changes to IKE SAs of any segments, each of which is accepted or refused separately.
+    SaBatch(Vec<Change>),
     Terminate(Terminate),
+    Redirect(Redirect),
+    EndRedirects,
     ChangeUser(ChangeUser),
     Reserve(Reserve),
     Configure(Configure),
     /// A part of a large `Configure`; see [`Configure::commands`].
     ConfigurePart(Part),
     RecordCertificates(RecordCertificates),
+    LearnRoutes(LearnRoutes),
+    /// Removes the withdrawn prefixes of the named connection.
+    ForgetRoutes(String),
     RotateCookieSecret(RotateCookieSecret),
     SetClusterVersion(u32),
     CreateToken(CreateToken),
@@ -109,8 +118,12 @@ impl Command {
             #[cfg(feature = "next-version")]
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             Command::RecordCertificates(_) => 2,
+            Command::LearnRoutes(_) | Command::ForgetRoutes(_) => 3,
+            Command::Redirect(_) | Command::EndRedirects => 3,
             Command::Terminate(_) | Command::ChangeUser(_) => 2,
+            Command::SaBatch(_) => super::changes::SA_BATCH_VERSION,
             Command::AddMember(add) => super::addresses::min_version(&add.member.address),
+            Command::Incarnate { start, .. } if !start.public.is_empty() => 3,
             Command::Incarnate { start, .. } => super::addresses::min_version(&start.address),
             Command::AddWitness(_) | Command::ConfigurePart(_) => 2,
             _ => 1,
@@ -131,12 +144,17 @@ impl Command {
             Command::SetDraining { .. } => "set-draining",
             Command::Unfence(_) => "pardon",
             Command::Sa(_) => "sa",
+            Command::SaBatch(_) => "sa-batch",
             Command::Terminate(_) => "terminate",
+            Command::Redirect(_) => "redirect",
+            Command::EndRedirects => "end-redirects",
             Command::ChangeUser(_) => "change-user",
             Command::Reserve(_) => "reserve",
             Command::Configure(_) => "configure",
             Command::ConfigurePart(_) => "configure-part",
             Command::RecordCertificates(_) => "record-certificates",
+            Command::LearnRoutes(_) => "learn-routes",
+            Command::ForgetRoutes(_) => "forget-routes",
             Command::RotateCookieSecret(_) => "rotate-cookie-secret",
             Command::SetClusterVersion(_) => "set-cluster-version",
             Command::CreateToken(_) => "create-token",

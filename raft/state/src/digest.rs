@@ -59,6 +59,9 @@ impl RunningDigest {
         toggle(sum, &old.certificates.table, &state.certificates.table, |_, certificate| {
             sha256(&[&encode_record(pb::Kind::Certificate((&**certificate).into()))])
         });
+        toggle(sum, &old.learned.table, &state.learned.table, |name, prefixes| {
+            sha256(&[&encode_record(pb::Kind::Routes(super::learned::encode(name, prefixes)))])
+        });
         toggle(sum, &old.tombstones.table, &state.tombstones.table, |&(index, _), tombstone| {
             sha256(&[&encode_record(pb::Kind::Tombstone((index, tombstone).into()))])
         });

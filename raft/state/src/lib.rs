@@ -7,12 +7,14 @@
 //!   certificates  issued and revoked client and gateway certificates
 //!   tokens      join tokens                          ca        CA that signs node certificates
 //!   users       managed users                        terminate closing of SAs without their owner
+//!   learned     routes from a routing daemon         redirects rules of `pontoon redirect`
 //!   cookies     IKE_SA_INIT cookie secret            version   cluster name and version
 //!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
 //!
 //! `index`, `stored` and `usage` hold derived data of `sas` and `pools`, which is not part of a snapshot. `backup` and
-//! `successor` found a new cluster on a part of the state. `digest` lets nodes compare their states.
+//! `successor` found a new cluster on a part of the state. `digest` lets nodes compare their states. `changes` applies
+//! the changes to IKE SAs.
 //!
 //! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
 //! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
@@ -25,6 +27,7 @@ mod backup;
 mod blocks;
 mod ca;
 mod certificates;
+mod changes;
 mod codec;
 mod command;
 mod config;
@@ -34,11 +37,14 @@ mod digest;
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
 mod index;
+mod learned;
 pub mod limits;
 mod members;
 mod outcome;
+mod peer_text;
 mod pools;
 mod proto;
+mod redirects;
 mod sas;
 mod segments;
 mod snapshot;
@@ -73,9 +79,12 @@ use ipsec::mutants::Mutant;
 use ipsec::policy::{Identity, Network};
 use ipsec::record::{ChildRecord, Guard, IkeRecord, Tombstone};
 use ipsec::types::{ChildSpi, Segment, Spi};
+pub use learned::{ChildName, LearnRoutes, LearnedRoutes, Prefixes};
 pub use members::{Draining, Member, Members, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
+pub use peer_text::PeerText;
 pub use pools::{Lease, LeaseStatus, Leases};
+pub use redirects::{Redirect, RedirectScope, Redirects};
 pub use sas::{ChildSet, SaCount, Sas};
 pub use segments::{Assign, Cause, Grant, Owner, SegmentState, Segments, SetStandby, Takeover};
 pub use snapshot::{SnapshotDecoder, SnapshotError};
@@ -103,6 +112,8 @@ pub struct State {
     users: Users,
     configurations: Configurations,
     certificates: Certificates,
+    learned: LearnedRoutes,
+    redirects: Redirects,
     cookies: Cookies,
     tombstones: Tombstones,
     tokens: Tokens,
@@ -219,22 +230,17 @@ impl State {
                 Ok((Effect::Done, vec![Touched::Members]))
             }
             Command::Sa(change) => {
-                self.segments.check_guard(&change.guard, &self.members)?;
-                // Otherwise, replaying the initial exchanges could re-establish a deleted SA.
-                //= CL-20
-                if change.created_spis().any(|spi| self.tombstones.get(spi).is_some()) {
-                    return Err(ipsec::record::Refusal::SpiTaken.into());
-                }
-                change.steps.iter().try_for_each(|step| self.users.check_new_sa(step))?;
-                let before = self.sas.clone();
-                let written = self.sas.apply(&mut self.leases, self.applied, change)?;
-                self.stale.update(change, &written, &before, &self.sas);
-                for &ended in written.iter().filter(|&&spi| self.sas.get(spi).is_none()) {
-                    self.tombstones.add(self.applied, change.tombstone(ended));
-                }
-                Ok((Effect::Done, written.into_iter().map(Touched::Ike).collect()))
+                Ok((Effect::Done, self.change_sa(change)?.into_iter().map(Touched::Ike).collect()))
             }
+            Command::SaBatch(changes) => self.change_sas(changes),
             Command::Terminate(terminate) => self.terminate(terminate),
+            Command::Redirect(rule) => {
+                self.redirects.set(rule.clone()).map(|()| (Effect::Done, vec![Touched::Redirects]))
+            }
+            Command::EndRedirects => {
+                self.redirects = Redirects::default();
+                Ok((Effect::Done, vec![Touched::Redirects]))
+            }
             Command::ChangeUser(change) => self.change_user(change),
             Command::Reserve(reserve) => {
                 self.segments.check_guard(&reserve.guard, &self.members)?;
@@ -252,6 +258,11 @@ impl State {
                 Ok((revision.map_or(Effect::Done, Effect::Configured), vec![Touched::Configuration]))
             }
             Command::RecordCertificates(record) => self.certificates.record(record),
+            Command::LearnRoutes(learn) => self.learn_routes(learn),
+            Command::ForgetRoutes(connection) => {
+                self.learned.forget(connection);
+                Ok((Effect::Done, vec![Touched::Routes]))
+            }
             Command::RotateCookieSecret(rotate) => {
                 let version = self.cookies.rotate(rotate)?;
                 Ok((Effect::CookieSecret(version), vec![Touched::Cookies]))

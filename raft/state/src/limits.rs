@@ -39,6 +39,9 @@ pub const HISTORY_MAX: usize = 32;
 /// Size in bytes to which a large configuration trims the retained revisions. Every snapshot contains them.
 pub const HISTORY_LEN_MAX: usize = 2 * LARGE_LEN_MAX;
 
+/// Changes in one `SaBatch`.
+pub const SA_BATCH_MAX: usize = 256;
+
 /// Child SAs in one `Reserve`.
 pub const RESERVE_MAX: usize = 4096;
 
@@ -46,6 +49,16 @@ pub const RESERVE_MAX: usize = 4096;
 pub const LEASES_PER_SA_MAX: usize = 8;
 /// Released addresses whose last holder is remembered. The oldest is evicted first.
 pub const RELEASED_MAX: usize = 65_536;
+
+/// The highest `learn.max_routes`.
+pub const LEARNED_ROUTES_MAX: usize = 10_000;
+/// Learned prefixes, announced or withdrawn, of one child and of all children.
+pub const GUARDED_PER_CHILD_MAX: usize = 2 * LEARNED_ROUTES_MAX;
+pub const GUARDED_TOTAL_MAX: usize = 100_000;
+
+/// Rules of `pontoon redirect`, and the bytes of a rule's peer or connection.
+pub const REDIRECT_RULES_MAX: usize = 64;
+pub const REDIRECT_SCOPE_LEN_MAX: usize = 1_024;
 
 /// Managed users.
 pub const USERS_MAX: usize = 250_000;

@@ -11,6 +11,7 @@
 //! changes the membership to match.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -50,6 +51,8 @@ pub struct Member {
     pub name: String,
     /// Where other nodes reach the member, in the form of `addresses`.
     pub address: String,
+    /// With `steering = "own"`, the addresses at which peers reach the member. No other member has one of them.
+    pub public: Vec<IpAddr>,
     /// The software version, for display.
     pub software: String,
     /// The highest cluster version that the member's binary supports.
@@ -122,6 +125,16 @@ impl Members {
 
     pub fn by_name(&self, name: &str) -> Option<&Member> {
         self.iter().find(|member| member.name == name)
+    }
+
+    /// Returns the member that peers reach at `ip`, with `steering = "own"`.
+    pub fn by_public(&self, ip: IpAddr) -> Option<&Member> {
+        self.iter().find(|member| member.public.contains(&ip))
+    }
+
+    /// Returns whether `node` has started with `steering = "own"`.
+    pub fn has_own_addresses(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|member| !member.public.is_empty())
     }
 
     /// Returns the members in id order.
@@ -201,6 +214,7 @@ impl Members {
             id,
             name: new.name.clone(),
             address: new.address.clone(),
+            public: Vec::new(),
             software: new.software.clone(),
             max_version: new.max_version,
             key,
@@ -240,6 +254,9 @@ impl Members {
         if start.max_version < cluster_version {
             return Err(Refusal::SoftwareTooOld { needs: cluster_version });
         }
+        if start.public.iter().filter_map(|ip| self.by_public(*ip)).any(|member| member.id != node) {
+            return Err(Refusal::BadAddress);
+        }
         let taken = self.iter().any(|member| member.id != node && member.incarnation == start.incarnation);
         if taken || start.incarnation == Incarnation(0) {
             return Err(Refusal::BadIncarnation);
@@ -254,6 +271,7 @@ impl Members {
         let member = Arc::make_mut(member);
         member.incarnation = start.incarnation;
         member.address.clone_from(&start.address);
+        member.public.clone_from(&start.public);
         member.software.clone_from(&start.software);
         member.max_version = start.max_version;
         member.started_at = start.at;
@@ -417,6 +435,8 @@ pub struct ProcessStart {
     /// Newly generated at random; never zero.
     pub incarnation: Incarnation,
     pub address: String,
+    /// See `Member::public`.
+    pub public: Vec<IpAddr>,
     pub software: String,
     pub max_version: u32,
     /// UTC.

@@ -26,11 +26,16 @@ pub enum Touched {
     Members,
     /// The segment's grant. A new epoch also changes all its records, because each Child SA gets a new block.
     Segment(Segment),
-    /// An IKE SA record that was created, changed or deleted.
+    /// An IKE SA record that was created, changed or deleted, or whose learned routes have changed.
     Ike(Spi),
+    /// An IKE SA record in which a batch changed only the outstanding request. That concerns only its owner.
+    Request(Spi),
     Users,
     Configuration,
     Certificates,
+    /// The learned routes.
+    Routes,
+    Redirects,
     Cookies,
     Tokens,
 }
@@ -46,6 +51,8 @@ pub enum Effect {
     /// The new epoch of each segment.
     Assigned(Vec<(Segment, Epoch)>),
     Reserved(Reserved),
+    /// The result of each change of a batch.
+    Batch(Vec<Result<(), Refusal>>),
     /// The number of IKE SAs that were closed.
     Closed(u64),
     /// The new revision of the configuration.

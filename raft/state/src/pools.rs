@@ -113,15 +113,22 @@ impl Leases {
             + walk(tail_start, range.last)
     }
 
+    /// Returns the addresses whose lease differs from that in the version `before`.
+    pub fn changed_since<'a>(&'a self, before: &'a Leases) -> impl Iterator<Item = IpAddr> + 'a {
+        before.table.diff(&self.table).map(|change| {
+            let (DiffItem::Add(&address, _)
+            | DiffItem::Update { new: (&address, _), .. }
+            | DiffItem::Remove(&address, _)) = change;
+            address
+        })
+    }
+
     /// Returns the addresses that were taken (true) or released (false) since the version `before`.
     pub(super) fn changes_since<'a>(
         &'a self,
         before: &'a Leases,
     ) -> impl Iterator<Item = (IpAddr, bool)> + 'a {
-        before.table.diff(&self.table).filter_map(move |change| {
-            let (DiffItem::Add(&address, _)
-            | DiffItem::Update { new: (&address, _), .. }
-            | DiffItem::Remove(&address, _)) = change;
+        self.changed_since(before).filter_map(move |address| {
             let held = self.holder(address).is_some();
             (held != before.holder(address).is_some()).then_some((address, held))
         })

@@ -187,7 +187,7 @@ impl Sas {
     }
 
     /// Applies a change whose guard was checked, at log index `index`. Returns the SPIs of the written records. A
-    /// refusal may leave `self` and `leases` partly changed, so the caller must pass copies.
+    /// refusal changes nothing, on which the other changes of a batch rely.
     pub(super) fn apply(
         &mut self,
         leases: &mut Leases,
@@ -197,6 +197,7 @@ impl Sas {
         change.steps.iter().try_for_each(|step| self.check_step(change, step))?;
         let writes = change.apply(&|spi| self.get(spi).cloned())?;
         check_child_spis(&writes)?;
+        debug_assert!(writes.keys().all(|spi| change.spis().contains(spi)), "a change names what it writes");
         self.move_leases(leases, index, &writes)?;
         let written = writes.keys().copied().collect();
         self.write(writes);
@@ -246,7 +247,8 @@ impl Sas {
         let mut wanted: BTreeMap<IpAddr, &IkeRecord> = BTreeMap::new();
         for record in writes.values().flatten() {
             for &address in &record.inner_addresses {
-                if wanted.insert(address, record).is_some() {
+                let is_taken = !held.contains_key(&address) && leases.holder(address).is_some();
+                if is_taken || wanted.insert(address, record).is_some() {
                     return Err(Refusal::AddressTaken);
                 }
             }
@@ -262,7 +264,12 @@ impl Sas {
         for (&address, &spi) in &held {
             leases.release(address, spi, index);
         }
-        wanted.iter().try_for_each(|(&address, record)| leases.take(address, record.spi, &record.peer_id))
+        for (&address, record) in &wanted {
+            leases
+                .take(address, record.spi, &record.peer_id)
+                .expect("the address was free or has been released");
+        }
+        Ok(())
     }
 
     fn write(&mut self, writes: Writes) {

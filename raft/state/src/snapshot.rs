@@ -1,8 +1,8 @@
 //! Serializes the state as a stream of records.
 //!
 //! ```text
-//!   header  cluster  member*  segment*  ike*  lease*  user*  configuration*  upload*  certificate*  cookies  tombstone*  token*  end
-//!           '----------------- the digest is over these -----------------------------------------------------------------------'
+//!   header  cluster  member*  segment*  redirect*  ike*  lease*  user*  configuration*  upload*  certificate*  routes*  cookies  tombstone*  token*  end
+//!           '----------------- the digest is over these -------------------------------------------------------------------------------------------'
 //! ```
 //!
 //! Each record is a format version byte followed by a protobuf (tags are never reused). Tables appear in the order
@@ -135,7 +135,8 @@ impl State {
         let cluster = self.cluster.iter().map(|it| pb::Kind::Cluster(it.into()));
         let members = self.members.iter().map(|it| pb::Kind::Member(it.into()));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
-        cluster.chain(members).chain(segments).map(encode_record)
+        let redirects = self.redirects.records().map(pb::Kind::Redirect);
+        cluster.chain(members).chain(segments).chain(redirects).map(encode_record)
     }
 
     pub(super) fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -144,7 +145,8 @@ impl State {
         let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
         let tombstones = tombstones.map(|it| pb::Kind::Tombstone(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
-        certificates.chain(cookies).chain(tombstones).chain(tokens).map(encode_record)
+        let routes = self.learned.records().map(pb::Kind::Routes);
+        certificates.chain(routes).chain(cookies).chain(tombstones).chain(tokens).map(encode_record)
     }
 }
 
@@ -255,6 +257,8 @@ impl SnapshotDecoder {
                 Ok(Some(_)) | Err(_) => Err("parts that are not those of an unfinished upload"),
             },
             pb::Kind::Certificate(it) => state.certificates.restore(it),
+            pb::Kind::Redirect(it) => state.redirects.restore(it),
+            pb::Kind::Routes(it) => state.learned.restore(it),
             pb::Kind::Cookies(it) => {
                 state.cookies = it.into();
                 Ok(())
@@ -335,6 +339,7 @@ impl From<&Member> for pb::Member {
             id: it.id.0,
             name: it.name.clone(),
             address: it.address.clone(),
+            public_addresses: it.public.iter().map(ToString::to_string).collect(),
             software: it.software.clone(),
             max_version: it.max_version,
             incarnation: it.incarnation.0,
@@ -359,6 +364,7 @@ impl TryFrom<pb::Member> for Member {
             id: NodeId(it.id),
             name: it.name,
             address: it.address,
+            public: codec::ip_addresses(&it.public_addresses)?,
             software: it.software,
             max_version: it.max_version,
             incarnation: Incarnation(it.incarnation),

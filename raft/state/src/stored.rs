@@ -162,13 +162,19 @@ impl<T: Renew> Deferred<T> {
         Deferred { value: OnceLock::new(), pending: Mutex::new(Some(pending)) }
     }
 
+    /// Concurrent readers each compute the value, so that a packet worker does not wait for a thread of low priority.
     fn get(&self) -> &T {
-        self.value.get_or_init(|| {
-            let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let Pending { mut base, epochs, len } =
-                *pending.expect("a deferred value has a previous version");
+        if let Some(value) = self.value.get() {
+            return value;
+        }
+        let lock = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let pending = lock().as_deref().cloned();
+        if let Some(Pending { mut base, epochs, len }) = pending {
             epochs[..len].iter().for_each(|&epoch| base.renew(epoch));
-            base
-        })
+            self.value.get_or_init(|| base);
+            // Freed after the lock is released.
+            let _previous = lock().take();
+        }
+        self.value.get().expect("the value is set before the previous version is removed")
     }
 }

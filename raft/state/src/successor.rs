@@ -19,6 +19,8 @@ impl State {
             users: self.users.clone(),
             configurations: self.configurations.clone(),
             certificates: self.certificates.clone(),
+            learned: self.learned.clone(),
+            redirects: self.redirects.clone(),
             tombstones: self.tombstones.clone(),
             stale: self.stale.clone(),
             ..State::founded(create, index)?

@@ -67,12 +67,9 @@ impl State {
     }
 
     /// Returns the transitions of `change`, which has just turned `before` into this state's SAs.
-    pub fn transitions(&self, before: &Sas, change: &Change, touched: &[Touched]) -> Vec<Transition> {
-        let of_record = |touched: &Touched| match touched {
-            Touched::Ike(spi) => self.transition(before, change, *spi),
-            _ => None,
-        };
-        touched.iter().filter_map(of_record).collect()
+    pub fn transitions(&self, before: &Sas, change: &Change) -> Vec<Transition> {
+        let spis = if change.is_liveness() { Vec::new() } else { change.spis() };
+        spis.into_iter().filter_map(|spi| self.transition(before, change, spi)).collect()
     }
 
     /// Returns the ends of the sessions that a command has just closed without their owner (`terminate`).

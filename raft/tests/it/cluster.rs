@@ -1,9 +1,10 @@
 //! Tests of a single-member cluster: creation, restart, snapshot and purge.
 
 use std::fs;
+use std::time::Duration;
 
-use ipsec::record::{self, Change, Guard, Sealed};
-use ipsec::types::{Epoch, Incarnation, Millis, Revision, Segment, Spi};
+use ipsec::record::{self, Change, Guard, Sealed, Step};
+use ipsec::types::{Epoch, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 use raft::state::{Effect, Refusal};
 use raft::store::Engine;
 use raft::{Applied, ProposeError, Role};
@@ -60,6 +61,42 @@ fn refused_change_does_not_open_reply() {
         let change = Change { guard, spi: Spi(1), revision: Revision(0), at: Millis(1), steps: Vec::new() };
         let refused = cluster.commit(change, Sealed::new("the reply")).await.unwrap_err();
         assert_eq!(refused, ProposeError::Refused(Refusal::Record(record::Refusal::Deposed)));
+    });
+}
+
+#[test]
+fn concurrent_changes_share_entries_whose_size_causes_a_purge() {
+    const CHANGES: u64 = 1_000;
+    let _alone = serial();
+    let dir = tempfile::tempdir().unwrap();
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
+        let guard = Guard { segment: Segment(0), epoch: Epoch(1), incarnation: Incarnation(1) };
+        let commit = |spi| {
+            let steps = vec![Step::Responded { message_id: MessageId(0), octets: vec![0; 8_000] }];
+            cluster.commit(
+                Change { guard, spi: Spi(spi), revision: Revision(0), at: Millis(1), steps },
+                Sealed::new(()),
+            )
+        };
+        for is_second in [false, true] {
+            let deposed = Err(ProposeError::Refused(Refusal::Record(record::Refusal::Deposed)));
+            for _ in 0..CHANGES / 100 {
+                assert!(
+                    futures_util::future::join_all((1..=100).map(commit))
+                        .await
+                        .iter()
+                        .all(|it| *it == deposed)
+                );
+            }
+            let compacted = async {
+                while cluster.status().snapshot.is_none() || (is_second && cluster.status().purged.is_none())
+                {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), compacted).await.unwrap();
+        }
+        assert!(cluster.state().applied() < 2 * CHANGES);
     });
 }
 

@@ -14,7 +14,7 @@ use super::samples::Samples;
 use super::table::{Cell, Table};
 
 /// About a third of these carry traffic.
-const TUNNELS: u8 = 96;
+const TUNNELS: u16 = 96;
 /// A node exports its counters every 500 ms, so its share of one step can be off by a tenth.
 const STEP_SECONDS: u32 = 5;
 

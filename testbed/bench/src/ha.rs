@@ -22,33 +22,24 @@ use super::table::{Table, short};
 /// The case to which the others are compared.
 const BASE: &str = "one-node";
 const REPLICATION: &str = "replication";
-/// The payload of a small UDP datagram, in bytes.
-const SMALL_LEN: u32 = 64;
 /// A run during which the tunnel or the service address moves is repeated, up to this many runs.
 const ATTEMPTS: u32 = 3;
 
 const THREE: PeeredSpec = PeeredSpec { nodes: 3, ..PeeredSpec::LONE };
-const GATEWAYS: [(&str, (PeeredSpec, Owner)); 6] = [
+const GATEWAYS: [(&str, (PeeredSpec, Owner)); 5] = [
     (BASE, (PeeredSpec::LONE, Owner::Any)),
-    ("protocol-50", (PeeredSpec { encapsulated: false, ..PeeredSpec::LONE }, Owner::Any)),
     ("holder", (THREE, Owner::Holder)),
     ("other-owner", (THREE, Owner::NotHolder)),
     ("shared-mac", (PeeredSpec { steering: "shared-mac", ..THREE }, Owner::Any)),
     ("relay", (PeeredSpec { steering: "external", ..THREE }, Owner::NotHolder)),
 ];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Load {
-    Offloads,
-    Wire,
-    Small,
-}
-
-/// Offloads come first, because they are not turned on again.
-const LOADS: [(&str, Load); 3] = [("offloads", Load::Offloads), ("wire", Load::Wire), ("small", Load::Small)];
+/// Each link mode, and whether its offloads are off. Offloads come first, because they are not turned on again.
+pub const LOADS: [(&str, bool); 2] = [("offloads", false), ("wire", true)];
 /// Each direction, and whether the server sends.
 pub const DIRECTIONS: [(&str, bool); 2] = [("up", false), ("down", true)];
 const RELAYED: &str = "relayed %";
+const FIGURES: [&str; 4] = ["Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB", RELAYED];
 
 pub fn cases() -> Vec<&'static str> {
     [names_of(&GATEWAYS), names_of(&LOADS), names_of(&DIRECTIONS), vec![REPLICATION]].concat()
@@ -74,16 +65,16 @@ fn traffic(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         for &(case, (spec, owner)) in &gateways {
             let peered =
                 Peered::connect(env, PeeredSpec { workers: options.workers, ..spec }).context(case)?;
-            for (load_name, load) in options.select(&LOADS) {
-                if load != Load::Offloads {
+            for (load_name, wire_sized) in options.select(&LOADS) {
+                if wire_sized {
                     peered.turn_offloads_off()?;
                 }
                 for (direction, download) in options.select(&DIRECTIONS) {
                     let what = format!("round {round} of {rounds}, {case}, {load_name}, {direction}");
-                    let iperf = Iperf { seconds, download, ..load.iperf() };
-                    let values = measure_in_place(env, &peered, owner, load, iperf).context(&what)?;
+                    let iperf = Iperf { seconds, download, ..Iperf::default() };
+                    let values = measure_in_place(env, &peered, owner, iperf).context(&what)?;
                     let mut shown = Vec::new();
-                    for (figure, value) in load.figures().into_iter().zip(values) {
+                    for (figure, value) in FIGURES.into_iter().zip(values) {
                         samples.add(&[case, load_name, direction, figure], value);
                         shown.push(format!("{} {figure}", short(value)));
                     }
@@ -98,18 +89,12 @@ fn traffic(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     Ok(options.select(&LOADS).into_iter().map(|load| table(options, &samples, load, &runs)).collect())
 }
 
-/// Returns the values of `Load::figures` for a run during which the tunnel had the wanted owner.
-fn measure_in_place(
-    env: &TestEnv,
-    peered: &Peered,
-    owner: Owner,
-    load: Load,
-    iperf: Iperf,
-) -> Result<[f64; 4]> {
+/// Returns the values of `FIGURES` for a run during which the tunnel had the wanted owner.
+fn measure_in_place(env: &TestEnv, peered: &Peered, owner: Owner, iperf: Iperf) -> Result<[f64; 4]> {
     for _ in 0..ATTEMPTS {
         peered.route_to_holder()?;
         let position = nodes::place(&peered.gateway, owner, || peered.reconnect())?;
-        let values = measure(env, peered, load, iperf)?;
+        let values = measure(env, peered, iperf)?;
         if Position::of(&peered.gateway)? == position {
             return Ok(values);
         }
@@ -118,7 +103,7 @@ fn measure_in_place(
     Err(format!("a segment moved during each of {ATTEMPTS} runs").into())
 }
 
-fn measure(env: &TestEnv, peered: &Peered, load: Load, iperf: Iperf) -> Result<[f64; 4]> {
+fn measure(env: &TestEnv, peered: &Peered, iperf: Iperf) -> Result<[f64; 4]> {
     let gateway = &peered.gateway;
     let counters = || -> Result<(f64, f64)> {
         let relayed = nodes::total(gateway, "pontoon_esp_relayed_packets_total")?;
@@ -133,18 +118,14 @@ fn measure(env: &TestEnv, peered: &Peered, load: Load, iperf: Iperf) -> Result<[
     let after = counters()?;
     ensure!(usage.bytes > 0, "no traffic arrived");
     let relayed = 100.0 * (after.0 - before.0) / (after.1 - before.1);
-    // Microseconds per packet are seconds per million packets.
-    let (units, rate_per_unit) = match load {
-        Load::Small => (usage.bytes as f64 / f64::from(SMALL_LEN) / 1e6, 1e3),
-        Load::Offloads | Load::Wire => (usage.bytes as f64 / 1e9, 8.0),
-    };
-    Ok([units * rate_per_unit / seconds, usage.process_cpu_s / units, usage.machine_cpu_s / units, relayed])
+    Ok([usage.bytes as f64 * 8e-9 / seconds, usage.cpu_s_per_gb(), usage.machine_cpu_s_per_gb(), relayed])
 }
 
-fn table(options: &Options, samples: &Samples, (load_name, load): (&str, Load), runs: &str) -> Table {
-    let [rate, gateway, machine, _] = load.figures();
+fn table(options: &Options, samples: &Samples, (load_name, wire_sized): (&str, bool), runs: &str) -> Table {
+    let links = if wire_sized { "every packet at its size on the wire" } else { "link offloads on" };
+    let [rate, gateway, machine, _] = FIGURES;
     let mut table = Table::new(
-        format!("{}, {runs}", load.title()),
+        format!("one TCP stream, {links}, {runs}"),
         &["case", "direction", rate, "rate ratio", gateway, "gateway ratio", machine, "machine ratio", RELAYED],
     )
     .note("ratio: to one-node in the same round; gateway: all node processes; machine: also the kernel, peer and iperf3")
@@ -162,29 +143,4 @@ fn table(options: &Options, samples: &Samples, (load_name, load): (&str, Load), 
         }
     }
     table
-}
-
-impl Load {
-    fn iperf(self) -> Iperf {
-        match self {
-            // A rate of zero is unlimited.
-            Load::Small => Iperf { datagram: Some(SMALL_LEN), rate: Some(0), ..Iperf::default() },
-            Load::Offloads | Load::Wire => Iperf::default(),
-        }
-    }
-
-    fn figures(self) -> [&'static str; 4] {
-        match self {
-            Load::Small => ["kpackets/s", "gateway µs/packet", "machine µs/packet", RELAYED],
-            Load::Offloads | Load::Wire => ["Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB", RELAYED],
-        }
-    }
-
-    fn title(self) -> String {
-        match self {
-            Load::Offloads => "one TCP stream, link offloads on".into(),
-            Load::Wire => "one TCP stream, every packet at its size on the wire".into(),
-            Load::Small => format!("unthrottled UDP datagrams of {SMALL_LEN} bytes, counted at the receiver"),
-        }
-    }
 }

@@ -14,6 +14,7 @@ use testbed_net::world::fault::Fault;
 use testbed_net::world::probe::EchoProbe;
 use testbed_support::outcome::{Context, Result};
 
+use super::baseline::{self, MEASURED};
 use super::nodes::PLACEMENT_ATTEMPTS;
 use super::options::{Options, names_of};
 use super::plot::{self, Panel, Series};
@@ -27,6 +28,9 @@ const ALIVE_REPLIES: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than every cluster timeout, as in the paper's test.
 const SUSPEND_TIME: Duration = Duration::from_secs(5);
+
+/// Runs of each fault after which the programs alternate.
+const RUNS_PER_CLUSTER: u32 = 5;
 
 /// The Raft role of the tunnel's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +59,7 @@ pub fn cases() -> Vec<&'static str> {
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let runs = options.rounds(2, 20);
-    let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+    let samples = measure(env, options, runs)?;
     let title = format!("three nodes, one datagram per millisecond, {runs} runs each");
     let mut table = Table::new(
         &title,
@@ -73,29 +77,47 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     )
     .note(format!("ms: the longest outage at the client; {PAPER_RESULT}"))
     .note("phases: as reported by the new owner; the rest is packet transit and steering of the address");
-    let (mut samples, mut series) = (Samples::new(&["fault", "figure"]), Vec::new());
-    for (_, (name, owner, fault)) in options.select(&KINDS) {
-        for number in 1..=runs {
-            let what = format!("{name}, run {number} of {runs}");
-            let sample = measure_handover(&mut cluster, owner, fault).context(&what)?;
-            env.note(format_args!("{what}: {:.1} ms", sample.gap_ms));
-            let phases = PHASES.into_iter().zip(sample.phases);
-            for (figure, value) in [(GAP, sample.gap_ms), (LOST, sample.lost)].into_iter().chain(phases) {
-                samples.add(&[name, figure], value);
-            }
-        }
-        let at = |figure, q| Cell::from(quantile(&sorted(&samples.values(&[name, figure])), q));
+    let mut compared = Table::new(GAP, &[&["what happens"][..], &baseline::COLUMNS[..]].concat());
+    let mut series = Vec::new();
+    for (_, (name, ..)) in options.select(&KINDS) {
+        compared.row([Cell::from(name)].into_iter().chain(baseline::cells(&samples, &[name, GAP])).collect());
+        let at = |figure, q| Cell::from(quantile(&sorted(&samples.values(&[MEASURED, name, figure])), q));
         let mut row =
             vec![name.into(), at(GAP, 0.5), at(GAP, 0.95), at(GAP, 1.0), Cell::Text(runs.to_string())];
         row.extend(PHASES.into_iter().chain([LOST]).map(|figure| at(figure, 0.5)));
         table.row(row);
-        series.push(Series { label: name.to_owned(), colour: 0, values: samples.values(&[name, GAP]) });
+        series.push(Series {
+            label: name.to_owned(),
+            colour: 0,
+            values: samples.values(&[MEASURED, name, GAP]),
+        });
     }
     let subtitle = format!("{title}; {PAPER_RESULT}");
     let svg = plot::boxes("Takeover time by fault", &subtitle, &[Panel { axis: GAP.to_owned(), series }])?;
     options.write("handover.csv", &samples.csv())?;
     options.write("handover.svg", &svg)?;
-    Ok(vec![table])
+    Ok(if options.baseline.is_some() { vec![table, compared] } else { vec![table] })
+}
+
+fn measure(env: &TestEnv, options: &Options, runs: u32) -> Result<Samples> {
+    let mut samples = Samples::new(&["program", "fault", "figure"]);
+    baseline::alternate(options, runs.div_ceil(RUNS_PER_CLUSTER), |program| {
+        let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+        for (_, (name, owner, fault)) in options.select(&KINDS) {
+            let done = samples.values(&[program, name, GAP]).len() as u32;
+            for number in done + 1..=runs.min(done + RUNS_PER_CLUSTER) {
+                let what = format!("{program}: {name}, run {number} of {runs}");
+                let sample = measure_handover(&mut cluster, owner, fault).context(&what)?;
+                env.note(format_args!("{what}: {:.1} ms", sample.gap_ms));
+                let phases = PHASES.into_iter().zip(sample.phases);
+                for (figure, value) in [(GAP, sample.gap_ms), (LOST, sample.lost)].into_iter().chain(phases) {
+                    samples.add(&[program, name, figure], value);
+                }
+            }
+        }
+        Ok(())
+    })?;
+    Ok(samples)
 }
 
 struct Sample {

@@ -22,15 +22,11 @@ pub struct Iperf {
     pub streams: u32,
     /// From server to client.
     pub download: bool,
-    /// Use UDP with datagrams of this many bytes, instead of TCP.
-    pub datagram: Option<u32>,
-    /// The total offered load of all streams, in bit/s. Without it, iperf3 sends UDP at 1 Mbit/s.
-    pub rate: Option<u64>,
 }
 
 impl Default for Iperf {
     fn default() -> Self {
-        Iperf { seconds: 5, streams: 1, download: false, datagram: None, rate: None }
+        Iperf { seconds: 5, streams: 1, download: false }
     }
 }
 
@@ -40,7 +36,6 @@ pub struct Traffic {
     /// Payload bytes received.
     pub bytes: u64,
     pub seconds: f64,
-    /// TCP only.
     pub retransmits: u64,
 }
 
@@ -62,13 +57,6 @@ impl Iperf {
         if self.download {
             line.push_str(" -R");
         }
-        if let Some(len) = self.datagram {
-            line.push_str(&format!(" -u -l {len}"));
-        }
-        if let Some(rate) = self.rate {
-            // iperf3 applies the rate to each stream.
-            line.push_str(&format!(" -b {}", rate / u64::from(self.streams.max(1))));
-        }
         line.split(' ').map(str::to_owned).collect()
     }
 }
@@ -82,7 +70,6 @@ impl Traffic {
         }
         let (end, number) = (&report["end"], |value: &Value| value.as_u64().unwrap_or(0));
         let received = &end["sum_received"];
-        // For UDP, the byte count of `sum` includes datagrams that never arrived.
         Ok(Traffic {
             bytes: received["bytes"].as_u64().context("iperf3 reported no bytes")?,
             seconds: received["seconds"].as_f64().context("iperf3 reported no seconds")?,
@@ -100,16 +87,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_reads_tcp_and_udp_results() {
+    fn parse_reads_results() {
         let tcp = r#"{"end": {"sum_sent": {"seconds": 1.0, "bytes": 706347008, "retransmits": 6},
             "sum_received": {"seconds": 1.25, "bytes": 700000000}}}"#;
         let traffic = Traffic { bytes: 700_000_000, seconds: 1.25, retransmits: 6 };
         assert_eq!(Traffic::parse(tcp).unwrap(), traffic);
         assert_eq!(traffic.gbit_per_s(), 4.48);
-        let udp = r#"{"end": {"sum": {"seconds": 1.0, "bytes": 1000, "packets": 380, "lost_packets": 19},
-            "sum_sent": {"bytes": 1000, "seconds": 1.0}, "sum_received": {"seconds": 1.0, "bytes": 950}}}"#;
-        let traffic = Traffic::parse(udp).unwrap();
-        assert_eq!(traffic.bytes, 950);
     }
 
     #[test]
@@ -118,18 +101,5 @@ mod tests {
         assert_eq!(error.to_string(), "iperf3: unable to connect to server");
         assert!(Traffic::parse("").is_err());
         assert!(Traffic::parse(r#"{"end": {"sum_received": {"bytes": -1}}}"#).is_err());
-    }
-
-    #[test]
-    fn rate_is_divided_among_streams() {
-        let test = Iperf {
-            streams: 4,
-            download: true,
-            datagram: Some(1_400),
-            rate: Some(1_000),
-            ..Iperf::default()
-        };
-        let line = test.arguments("10.0.0.1".parse().unwrap()).join(" ");
-        assert_eq!(line, "-c 10.0.0.1 -p 5201 -t 5 -P 4 -J -R -u -l 1400 -b 250");
     }
 }

@@ -6,12 +6,16 @@
 //!   commit      durable commits and flushes of the log
 //!   throughput  ESP with strongSwan and with the built-in client, compared with a strongSwan gateway
 //!   gap         `kill -9` and restart under one packet per millisecond
-//!   memory      resident memory by the number of tunnels
+//!   memory      resident memory by the number of tunnels; `idle` adds the cost of an idle cluster
 //!   handover    three nodes: the outage at a client and its phases, for every kind of failure
 //!   silent      three nodes: the time until a live node that carries no traffic has lost its segments
+//!   bgp         three nodes: the outage of redundant tunnels with learned routes
+//!   snat        three nodes: the translated connections that survive a handover
+//!   own         three nodes with own addresses: the outage of strongSwan, with and without a filtering NAT
 //!   download    three nodes: 500 MB through strongSwan across every kind of failure
 //!   alarms      three nodes: handovers and elections without a failure
 //!   ha          each placement and steering mode against one node; `replication` adds set-ups, commits and the log
+//!   packets     CPU time per packet by kind of peer; a quiet tunnel beside a flood
 //!   workers     one packet worker against several
 //!   balance     three nodes: the load of each after it has become uneven
 //!   scale       three nodes: cost and outages by the number of tunnels
@@ -19,6 +23,7 @@
 //!   paper       the paper's three tests, with strongSwan as the client
 //!
 //!   options     the command line
+//!   baseline    alternation with the program of `--baseline`
 //!   samples     raw data, written as CSV; `table` prints it and `plot` draws it
 //!   site        a gateway to measure, pontoon or strongSwan, and set-ups against it
 //!   nodes       counters of a cluster, and the placement of its tunnel
@@ -35,16 +40,22 @@ mod affinity;
 mod alarms;
 mod authentication;
 mod balance;
+mod baseline;
+mod bgp;
 mod commit;
 mod download;
 mod gap;
 mod ha;
 mod handover;
+mod idle;
 mod iperf;
+mod liveness;
 mod measure;
 mod memory;
 mod nodes;
 mod options;
+mod own;
+mod packets;
 mod paper;
 mod plot;
 mod replication;
@@ -53,6 +64,7 @@ mod scale;
 mod setup;
 mod silent;
 mod site;
+mod snat;
 mod soak;
 #[path = "../../../raft/tests/it/common/standalone.rs"]
 mod standalone;
@@ -61,6 +73,7 @@ mod throughput;
 mod workers;
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -121,15 +134,15 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "memory",
-        what: "resident memory by number of tunnels",
-        flags: &["--tunnels"],
-        cases: Vec::new,
+        what: "resident memory by number of tunnels, and the cost of an idle cluster",
+        flags: &["--rounds", "--seconds", "--tunnels", "--baseline"],
+        cases: memory::cases,
         run: memory::run,
     },
     Benchmark {
         name: "handover",
         what: "the outage when a tunnel's owner fails, and its phases",
-        flags: &["--rounds"],
+        flags: &["--rounds", "--baseline"],
         cases: handover::cases,
         run: handover::run,
     },
@@ -139,6 +152,27 @@ pub const ALL: &[Benchmark] = &[
         flags: &["--rounds"],
         cases: silent::cases,
         run: silent::run,
+    },
+    Benchmark {
+        name: "bgp",
+        what: "the outage of two tunnels with BGP when a node or a tunnel fails",
+        flags: &["--rounds"],
+        cases: bgp::cases,
+        run: bgp::run,
+    },
+    Benchmark {
+        name: "snat",
+        what: "the survivors of 50,000 translated connections after a kill and a drain",
+        flags: &[],
+        cases: snat::cases,
+        run: snat::run,
+    },
+    Benchmark {
+        name: "own",
+        what: "the outage of a client when each node has its own address",
+        flags: &["--rounds"],
+        cases: own::cases,
+        run: own::run,
     },
     Benchmark {
         name: "download",
@@ -162,6 +196,13 @@ pub const ALL: &[Benchmark] = &[
         run: ha::run,
     },
     Benchmark {
+        name: "packets",
+        what: "CPU time per packet, and latency beside a flood",
+        flags: &["--rounds", "--seconds", "--workers", "--baseline"],
+        cases: packets::cases,
+        run: packets::run,
+    },
+    Benchmark {
         name: "workers",
         what: "one packet worker compared with several",
         flags: &["--rounds", "--seconds", "--workers"],
@@ -178,7 +219,7 @@ pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "scale",
         what: "cost and outages by number of tunnels",
-        flags: &["--rounds", "--seconds", "--tunnels", "--workers"],
+        flags: &["--rounds", "--seconds", "--tunnels", "--workers", "--baseline"],
         cases: scale::cases,
         run: scale::run,
     },
@@ -234,6 +275,10 @@ pub fn chosen(names: &[String], options: &Options) -> Result<Vec<Benchmark>> {
 pub fn run(chosen: &[Benchmark], options: &Options) -> Result<bool> {
     let program = select_program(options)?;
     println!("measuring {program}");
+    let baseline = options.baseline.as_deref().map(describe).transpose()?;
+    if let Some(baseline) = &baseline {
+        println!("against {baseline}");
+    }
     if cfg!(debug_assertions) {
         println!("the testbed is a debug build, which slows its built-in clients and the benchmark `commit`");
     }
@@ -265,7 +310,8 @@ pub fn run(chosen: &[Benchmark], options: &Options) -> Result<bool> {
         results.insert(benchmark.name.to_owned(), result);
     }
     if let Some(path) = &options.json {
-        let document = json!({ "machine": machine(), "program": program, "benchmarks": results });
+        let document =
+            json!({ "machine": machine(), "program": program, "baseline": baseline, "benchmarks": results });
         let text = serde_json::to_string_pretty(&document).context("figures")?;
         fs::write(path, text).context(path.display())?;
     }
@@ -276,10 +322,15 @@ pub fn run(chosen: &[Benchmark], options: &Options) -> Result<bool> {
 fn select_program(options: &Options) -> Result<String> {
     let path = options.pontoon.clone().map_or_else(pontoon::program, Ok)?;
     let path = path.canonicalize().context(path.display())?;
-    let version = exec::run(Command::new(&path).arg("version"))?;
-    let description = format!("{}: {}", path.display(), version.trim().replace('\n', "; "));
-    pontoon::measure(path)?;
+    let description = describe(&path)?;
+    pontoon::measure(path);
     Ok(description)
+}
+
+fn describe(program: &Path) -> Result<String> {
+    let path = program.canonicalize().context(program.display())?;
+    let version = exec::run(Command::new(&path).arg("version"))?;
+    Ok(format!("{}: {}", path.display(), version.trim().replace('\n', "; ")))
 }
 
 /// The load averages over 1, 5 and 15 minutes.

@@ -1,4 +1,4 @@
-//! The node's resident memory by the number of tunnels.
+//! The node's resident memory by the number of tunnels, and the cost of an idle cluster (`idle`).
 
 use testbed_net::client::ClientPool;
 use testbed_net::world::pontoon::Pontoon;
@@ -6,14 +6,26 @@ use testbed_net::world::{TestEnv, World};
 use testbed_support::exec::resident_kib;
 use testbed_support::outcome::{Context, Result};
 
-use super::options::Options;
+use super::options::{Options, names_of};
 use super::site::gateway;
 use super::table::{Cell, Table};
 
 /// Number of clients that connect concurrently.
 const CONCURRENCY: usize = 32;
 
+type Case = fn(&TestEnv, &Options) -> Result<Table>;
+
+const CASES: [(&str, Case); 2] = [("by-tunnels", by_tunnels), ("idle", super::idle::run)];
+
+pub fn cases() -> Vec<&'static str> {
+    names_of(&CASES)
+}
+
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    options.select(&CASES).into_iter().map(|(_, case)| case(env, options)).collect()
+}
+
+fn by_tunnels(env: &TestEnv, options: &Options) -> Result<Table> {
     let tunnels = options.tunnels(&[1, 200], &[1, 200, 2_000]);
     let world = World::new(env)?;
     let node = Pontoon::start(&world, &gateway().toml())?;
@@ -37,5 +49,5 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         ]);
         before = (count, kib);
     }
-    Ok(vec![table])
+    Ok(table)
 }

@@ -22,7 +22,7 @@ pub struct Options {
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     pub seconds: Option<u32>,
     /// Numbers of tunnels
-    #[arg(long, value_delimiter = ',', value_name = "COUNT", value_parser = value_parser!(u32).range(1..=250_000))]
+    #[arg(long, value_delimiter = ',', value_name = "COUNT", value_parser = value_parser!(u32).range(1..=2_000_000))]
     pub tunnels: Vec<u32>,
     /// Packet workers of each gateway node; by default the node chooses
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
@@ -33,6 +33,9 @@ pub struct Options {
     /// Measure this `pontoon` program instead of building one
     #[arg(long, value_name = "PATH")]
     pub pontoon: Option<PathBuf>,
+    /// Alternate with this `pontoon` program, and print the ratios to it
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
     /// Directory for raw data and plots [default: target/figures]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
@@ -82,6 +85,7 @@ impl Options {
             ("--seconds", self.seconds.is_some()),
             ("--tunnels", !self.tunnels.is_empty()),
             ("--workers", self.workers.is_some()),
+            ("--baseline", self.baseline.is_some()),
             ("--percent", self.percent.is_some()),
         ];
         flags.into_iter().filter(|(_, given)| *given).map(|(flag, _)| flag).collect()

@@ -1,10 +1,11 @@
 //! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster, with DPD off.
 //!
 //! ```text
-//!   connect ─> census ─> history ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
+//!   connect ─> history ─> census ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
 //! ```
 //!
-//! With `--cases no-history`, each number is measured a second time with the session history turned off.
+//! That is the case `history`, which alone runs by default. `no-history` is the same without the session history, and
+//! `dpd` measures liveness checks instead (`liveness`).
 
 use std::time::{Duration, Instant};
 
@@ -16,16 +17,17 @@ use testbed_net::world::{TestEnv, eventually};
 use testbed_support::ensure;
 use testbed_support::outcome::{Context, Result};
 
+use super::baseline::{self, BASELINE, MEASURED};
 use super::measure::measure_all;
-use super::nodes;
 use super::options::Options;
 use super::plot::{self, Panel, Series};
 use super::samples::Samples;
 use super::site::gateway;
 use super::table::{Table, quantile, short, sorted};
+use super::{liveness, nodes};
 
 /// Has more addresses than `--tunnels` allows.
-const POOL: &str = "10.96.0.0/14";
+const POOL: &str = "10.96.0.0/11";
 /// Set-ups between two progress lines.
 const PROGRESS_STEP: usize = 20_000;
 /// Echoes per second while the cost of a packet is measured.
@@ -34,22 +36,29 @@ const LOAD_RATE: u32 = 20_000;
 pub const PATIENCE: Duration = Duration::from_secs(15);
 /// The pause after each phase, so that its work is not charged to the next.
 const PAUSE: Duration = Duration::from_secs(1);
-const REBALANCE_TIMEOUT: Duration = Duration::from_secs(120);
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(600);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(600);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// The tunnels are watched after the set-ups until the history is complete, and for at least 1 ms each, up to this time.
+const AFTER_SETUPS: Duration = Duration::from_secs(60);
 
+const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
+const DPD: &str = "dpd";
 
 const SETUPS: &str = "set-ups per second";
 const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
+const SETUP_BATCH: &str = "set-ups per log entry";
 const HISTORY_LAG: &str = "history complete after the set-ups, s";
 const HISTORY_DROPS: &str = "updates dropped by the history";
-const IDLE: &str = "idle CPU per node, % of a core";
-const MEMORY: &str = "resident memory per node, MiB";
+pub const IDLE: &str = "idle CPU per node, % of a core";
+pub const MEMORY: &str = "resident memory per node, MiB";
+const TUNNEL_MEMORY: &str = "memory per tunnel and node, KB";
+const SETUP_SILENCE: &str = "silence after the set-ups, ms";
 const PACKET: &str = "CPU per packet, all nodes, µs";
 const MACHINE_PACKET: &str = "CPU per packet, machine, µs";
 const LOAD_LOSS: &str = "echoes lost under that load, %";
 const SAS: &str = "pontoon sas, s";
-const FALSE_TAKEOVERS: &str = "takeovers before any fault";
+pub const FALSE_TAKEOVERS: &str = "takeovers before any fault";
 const SILENCES: [&str; 4] = [
     "silence at a kill, ms",
     "silence at a return, ms",
@@ -58,34 +67,39 @@ const SILENCES: [&str; 4] = [
 ];
 const LOST_BEFORE: &str = "tunnels lost before any fault";
 const RETRIED: &str = "tunnels that needed a retry afterwards";
-const LOST: &str = "tunnels lost afterwards";
+pub const LOST: &str = "tunnels lost afterwards";
 
 pub fn cases() -> Vec<&'static str> {
-    vec![NO_HISTORY]
+    vec![HISTORY, NO_HISTORY, DPD]
 }
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let counts = options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000]);
-    let cases = if options.names(NO_HISTORY) { &[true, false][..] } else { &[true] };
-    let mut samples: Vec<Samples> = cases.iter().map(|_| Samples::new(&["tunnels", "figure"])).collect();
+    let named: Vec<&str> = cases().into_iter().filter(|case| options.names(case)).collect();
+    let cases = if named.is_empty() { vec![HISTORY] } else { named };
+    let mut samples = Samples::new(&["program", "case", "tunnels", "figure"]);
     for &count in &counts {
-        for (&has_history, samples) in cases.iter().zip(&mut samples) {
-            let name = format!("{count} tunnels, {}", history_label(has_history));
-            let mut record = |figure: &str, value: f64| {
-                env.note(format_args!("{name}, {figure}: {}", short(value)));
-                samples.add(&[&count.to_string(), figure], value);
-            };
-            let cluster = start_cluster(env, options, "0s", has_history)?;
-            measure(env, options, cluster, count, &mut record).context(&name)?;
+        for &case in &cases {
+            baseline::alternate(options, 1, |program| {
+                let name = format!("{program}, {count} tunnels, {case}");
+                let mut record = |figure: &str, value: f64| {
+                    env.note(format_args!("{name}, {figure}: {}", short(value)));
+                    samples.add(&[program, case, &count.to_string(), figure], value);
+                };
+                let dpd = if case == DPD { liveness::interval(options).0 } else { "0s" };
+                let cluster = start_cluster(env, options, dpd, case != NO_HISTORY)?;
+                match case {
+                    DPD => liveness::measure(env, options, &cluster, count, &mut record).context(&name),
+                    _ => measure(env, options, cluster, count, &mut record).context(&name),
+                }
+            })?;
         }
     }
-    options.write("scale.csv", &samples[0].csv())?;
-    options.write("scale.svg", &draw(&samples[0], &counts)?)?;
-    Ok(cases.iter().zip(&samples).map(|(&has_history, it)| table(it, &counts, has_history)).collect())
-}
-
-fn history_label(has_history: bool) -> &'static str {
-    if has_history { "history on" } else { "history off" }
+    options.write("scale.csv", &samples.csv())?;
+    if cases.contains(&HISTORY) {
+        options.write("scale.svg", &draw(&samples, &counts)?)?;
+    }
+    Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).collect())
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.
@@ -125,6 +139,12 @@ pub fn cpu_percent(cluster: &Cluster, seconds: u32) -> Result<f64> {
     Ok(100.0 * usage.process_cpu_s / usage.wall_s / pids.len() as f64)
 }
 
+/// Returns the resident memory of the mean node.
+pub fn resident_kib(cluster: &Cluster) -> Result<f64> {
+    let sum: Result<f64> = cluster.edges().map(|edge| Ok(cluster.node(edge).resident_kib()? as f64)).sum();
+    Ok(sum? / cluster.edges().count() as f64)
+}
+
 fn measure(
     env: &TestEnv,
     options: &Options,
@@ -132,22 +152,30 @@ fn measure(
     count: usize,
     record: &mut dyn FnMut(&str, f64),
 ) -> Result {
-    let seconds = options.seconds(1, 5);
+    let (seconds, empty_kib) = (options.seconds(1, 5), resident_kib(&cluster)?);
     let (pids, population) = (nodes::pids(&cluster)?, Population::start(&cluster.client)?);
+    let entries = || nodes::total(&cluster, "pontoon_raft_commit_seconds_count");
+    let entries_before = entries()?;
     let usage = measure_all(&pids, || connect(env, &population, count).map(|()| 0))?;
     let connected = Instant::now();
     record(SETUPS, count as f64 / usage.wall_s);
     record(SETUP_CPU, usage.process_cpu_s * 1e3 / count as f64);
-    record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
+    watch(&population)?;
+    record(SETUP_BATCH, count as f64 / (entries()? - entries_before));
     wait_for_history(&cluster)?;
     record(HISTORY_LAG, connected.elapsed().as_secs_f64());
     record(HISTORY_DROPS, nodes::total(&cluster, "pontoon_history_dropped_total")?);
+    std::thread::sleep(
+        Duration::from_millis(count as u64).min(AFTER_SETUPS).saturating_sub(connected.elapsed()),
+    );
+    record(SETUP_SILENCE, population.run(Clients::longest_silence)?.as_secs_f64() * 1e3);
+    record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
 
     std::thread::sleep(PAUSE);
     record(IDLE, cpu_percent(&cluster, seconds)?);
-    for edge in cluster.edges() {
-        record(MEMORY, cluster.node(edge).resident_kib()? as f64 / 1_024.0);
-    }
+    let kib = resident_kib(&cluster)?;
+    record(MEMORY, kib / 1_024.0);
+    record(TUNNEL_MEMORY, (kib - empty_kib) * 1.024 / count as f64);
 
     let mut replies = 0.0;
     let usage = measure_all(&pids, || {
@@ -192,6 +220,13 @@ fn time_sas(cluster: &Cluster, count: usize) -> Result<Duration> {
     Ok(time)
 }
 
+fn watch(population: &Population) -> Result {
+    population.run(|clients| {
+        clients.watch();
+        Ok(())
+    })
+}
+
 fn measure_silences(
     cluster: &mut Cluster,
     population: &Population,
@@ -206,10 +241,7 @@ fn measure_silences(
         record(figure, population.run(Clients::longest_silence)?.as_secs_f64() * 1e3);
         Ok(())
     };
-    population.run(|clients| {
-        clients.watch();
-        Ok(())
-    })?;
+    watch(population)?;
     record_silence(baseline)?;
     cluster.kill(follower)?;
     record_silence(kill)?;
@@ -236,12 +268,42 @@ fn wait_rebalanced(cluster: &Cluster, edge: Edge) -> Result {
     })
 }
 
-fn table(samples: &Samples, counts: &[usize], has_history: bool) -> Table {
-    let names: Vec<String> = counts.iter().map(usize::to_string).collect();
+fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> Table {
+    let programs = if options.baseline.is_some() { &[MEASURED, BASELINE][..] } else { &[MEASURED] };
+    let runs: Vec<(&str, String)> = counts
+        .iter()
+        .flat_map(|count| programs.iter().map(move |&program| (program, count.to_string())))
+        .collect();
+    let name = |(program, count): &(&str, String)| {
+        if *program == MEASURED { count.clone() } else { format!("{count}, {program}") }
+    };
+    let names: Vec<String> = runs.iter().map(name).collect();
     let mut columns = vec!["tunnels"];
     columns.extend(names.iter().map(String::as_str));
     columns.push("last / first");
-    let mut table = Table::new(format!("three nodes, DPD off, {}, {CONCURRENCY} set-ups at once", history_label(has_history)), &columns)
+    let (mut table, figures) = match case {
+        DPD => {
+            let title = format!("three nodes, idle tunnels, dpd = {}", liveness::interval(options).0);
+            (Table::new(title, &columns), liveness::FIGURES.to_vec())
+        }
+        _ => layout(case, &columns),
+    };
+    for figure in figures {
+        let mut row = vec![figure.into()];
+        row.extend(
+            runs.iter().map(|(program, count)| samples.cell(&[*program, case, count.as_str(), figure])),
+        );
+        let medians = medians(samples, counts, case, figure);
+        let growth = medians.last().zip(medians.first()).map(|(last, first)| last / first);
+        row.push(growth.filter(|growth| growth.is_finite()).into());
+        table.row(row);
+    }
+    table
+}
+
+/// Returns the empty table of a case without DPD, and the figures of its rows.
+fn layout(case: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
+    let table = Table::new(format!("three nodes, DPD off, {case}, {CONCURRENCY} set-ups at once"), columns)
         .note(format!(
             "per packet: {LOAD_RATE} echoes per second through all tunnels in turn, two packets each; includes idle CPU"
         ))
@@ -250,24 +312,16 @@ fn table(samples: &Samples, counts: &[usize], has_history: bool) -> Table {
             WATCH_INTERVAL.as_millis()
         ))
         .note(format!("lost: no reply to repeated echoes for {} s", PATIENCE.as_secs()));
-    let costs =
-        [SETUPS, SETUP_CPU, HISTORY_LAG, HISTORY_DROPS, IDLE, MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
-    for figure in [&costs[..], &SILENCES, &[FALSE_TAKEOVERS, LOST_BEFORE, RETRIED, LOST]].concat() {
-        let mut row = vec![figure.into()];
-        row.extend(names.iter().map(|count| samples.cell(&[count, figure])));
-        let medians = medians(samples, counts, figure);
-        let growth = medians.last().zip(medians.first()).map(|(last, first)| last / first);
-        row.push(growth.filter(|growth| growth.is_finite()).into());
-        table.row(row);
-    }
-    table
+    let setups = [SETUPS, SETUP_CPU, SETUP_BATCH, HISTORY_LAG, HISTORY_DROPS, SETUP_SILENCE];
+    let costs = [IDLE, MEMORY, TUNNEL_MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
+    (table, [&setups[..], &costs, &SILENCES, &[FALSE_TAKEOVERS, LOST_BEFORE, RETRIED, LOST]].concat())
 }
 
 fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {
     let series = |label: &str, colour, figure| Series {
         label: label.to_owned(),
         colour,
-        values: medians(samples, counts, figure),
+        values: medians(samples, counts, HISTORY, figure),
     };
     let single = |figure| Panel { axis: String::from(figure), series: vec![series(figure, 0, figure)] };
     let mut panels = Vec::from([SETUPS, IDLE, MEMORY, PACKET, SAS].map(single));
@@ -281,7 +335,9 @@ fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {
 }
 
 /// Returns the median of a figure for each number of tunnels, or NaN where it was not measured.
-fn medians(samples: &Samples, counts: &[usize], figure: &str) -> Vec<f64> {
-    let median = |count: &usize| quantile(&sorted(&samples.values(&[&count.to_string(), figure])), 0.5);
+fn medians(samples: &Samples, counts: &[usize], case: &str, figure: &str) -> Vec<f64> {
+    let median = |count: &usize| {
+        quantile(&sorted(&samples.values(&[MEASURED, case, &count.to_string(), figure])), 0.5)
+    };
     counts.iter().map(|count| median(count).unwrap_or(f64::NAN)).collect()
 }

@@ -1,7 +1,7 @@
 //! Many idle tunnels on three nodes with the default DPD and rekey times, and their recovery from a cold start.
 //!
 //! In the cold start all nodes are killed and lose their high-water marks, as in a power cut, so that the gateway must
-//! rekey every SA before it carries traffic.
+//! rekey every SA before it carries traffic. `--cases cold-start --tunnels N` runs it alone.
 
 use std::time::{Duration, Instant};
 
@@ -71,6 +71,8 @@ fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32)
         env.note(format_args!("{} of {seconds} s: {} % CPU per node", start + step, short(percent)));
         percents.push(percent);
     }
+    let census = population.run(|clients| clients.census(PATIENCE))?;
+    explain_losses(env, cluster, &census.lost_examples)?;
     let memory = |edge| Ok(cluster.node(edge).resident_kib()? as f64 / 1_024.0);
     Ok(vec![
         ("idle time, s", Cell::Number(seconds.into())),
@@ -82,10 +84,7 @@ fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32)
             "resident memory per node, MiB",
             Cell::spread(&cluster.edges().map(memory).collect::<Result<Vec<_>>>()?),
         ),
-        (
-            "tunnels lost while idle",
-            Cell::Number(population.run(|clients| clients.census(PATIENCE))?.lost as f64),
-        ),
+        ("tunnels lost while idle", Cell::Number(census.lost as f64)),
     ])
 }
 
@@ -95,7 +94,7 @@ fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> 
     let restarted = Instant::now();
     cluster.edges().try_for_each(|edge| cluster.restart(edge))?;
     let census = population.run(|clients| clients.census(COLD_START_PATIENCE))?;
-    census.lost_examples.iter().for_each(|client| env.note(format_args!("lost: {client}")));
+    explain_losses(env, cluster, &census.lost_examples)?;
     let delays: Vec<f64> = census.answered_at.iter().map(|&at| (at - restarted).as_secs_f64()).collect();
     let delays = sorted(&delays);
     Ok(vec![
@@ -105,4 +104,24 @@ fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> 
         ("takeovers during the recovery", Cell::Number(nodes::takeovers(cluster)?)),
         ("tunnels lost in the cold start", Cell::Number(census.lost as f64)),
     ])
+}
+
+/// Prints the state of each lost client, its SAs in the cluster, and the nodes' log lines about it, which name the reason.
+fn explain_losses(env: &TestEnv, cluster: &Cluster, lost: &[(String, String)]) -> Result {
+    for (name, state) in lost {
+        let is_about = |text: &str| {
+            text.contains(name.as_str())
+                && text.split(|it: char| !it.is_alphanumeric()).any(|word| word == name)
+        };
+        env.note(format_args!("lost {name}: {state}"));
+        for (edge, log) in cluster.logs() {
+            log.lines()
+                .filter(|line| is_about(line))
+                .for_each(|line| env.note(format_args!("  {edge}: {line}")));
+        }
+        let listed = cluster.any()?.json(&["sas", "--peer", name])?;
+        let sas = listed["sas"].as_array().into_iter().flatten().map(ToString::to_string);
+        sas.filter(|sa| is_about(sa)).for_each(|sa| env.note(format_args!("  in the cluster: {sa}")));
+    }
+    Ok(())
 }

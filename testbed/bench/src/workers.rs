@@ -7,7 +7,7 @@ use testbed_net::streams::Streams;
 use testbed_net::world::TestEnv;
 use testbed_support::outcome::{Context, Result};
 
-use super::ha::DIRECTIONS;
+use super::ha::{DIRECTIONS, LOADS};
 use super::measure::measure_all;
 use super::nodes;
 use super::options::{Options, names_of};
@@ -15,11 +15,9 @@ use super::samples::Samples;
 use super::table::{Cell, Table, short};
 
 /// Tunnels fall on workers at random. With this many, the standard deviation of a share is under five points.
-const TUNNELS: u8 = 128;
+const TUNNELS: u16 = 128;
 /// Time for the streams to leave slow start.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// Each link mode, and whether its offloads are off. Offloads come first, because they are not turned on again.
-const LOADS: [(&str, bool); 2] = [("offloads", false), ("wire", true)];
 const FIGURES: [&str; 3] = ["Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB"];
 
 pub fn cases() -> Vec<&'static str> {
@@ -64,7 +62,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 /// Returns `FIGURES` and the share of each worker.
 fn measure(
     peered: &Peered,
-    tunnels: u8,
+    tunnels: u16,
     workers: u32,
     download: bool,
     seconds: u32,

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
@@ -27,6 +28,9 @@ pub struct Streams {
 impl Streams {
     /// Starts one stream for each of `sources`, which are addresses of `client`. With `download`, the server sends.
     pub fn start(client: &Netns, server: &Netns, sources: &[Ipv4Addr], download: bool) -> Result<Streams> {
+        let limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
+            .context("limit of open files")?;
         let listener = server.within(|| TcpListener::bind((SERVER, 0)))?.context("listen")?;
         let address = listener.local_addr()?;
         let mut pairs = Vec::new();

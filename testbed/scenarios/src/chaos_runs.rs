@@ -19,6 +19,8 @@ scenarios! {
     "chaos::restored" => restored,
     /// three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over
     "chaos::paths" => paths,
+    /// three nodes with own addresses: MOBIKE clients follow their owners through partitions, a crash and a pause
+    "chaos::own" => |env| chaos::own::run(env, 8, &[OwnerAlone, Killed, Bridge, Stopped, LeaderAlone]),
     /// two gateways and a witness: partitions and a crash
     "chaos::witness" => witness,
 }

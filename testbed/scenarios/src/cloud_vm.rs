@@ -5,6 +5,8 @@
 //!                                 10.10.0.1 └── 10.10.0.9 server
 //! ```
 
+use std::os::unix::fs::PermissionsExt;
+
 use testbed_net::world::pontoon;
 use testbed_support::{netns, root};
 
@@ -16,6 +18,8 @@ scenarios! {
     "cloud::vm" => single_vm,
     /// every node has the service address on `lo`: takeover and stop
     "cloud::cluster" => cluster,
+    /// the shipped hook moves the address at a stand-in provider with a source filter: takeover, failure, retry
+    "cloud::hook" => hook,
 }
 
 const VM: &str = "10.0.0.5";
@@ -119,6 +123,54 @@ fn cluster(env: &TestEnv) -> Result {
     fixture.cluster.stop(owner)?;
     check_has_address(fixture.cluster.machine(owner), "lo", &SERVICE.to_string())?;
     fixture.ping()
+}
+
+/// A stand-in for `aws`, for which the ID of an interface is its MAC address. It makes the client's machine exchange the packets
+/// of an address with that interface only.
+const AWS: &str = r#"#!/bin/sh
+set -eu
+[ ! -e "$0.down" ] || { echo RequestLimitExceeded >&2; exit 254; }
+case $2 in
+describe-network-interfaces) echo "${4##*=}" ;;
+assign-private-ip-addresses)
+    ip -n "$PROVIDER" neighbour replace "$7" lladdr "$5" dev eth0 nud permanent
+    ip netns exec "$PROVIDER" nft "table netdev provider; flush table netdev provider; table netdev provider { chain sources {
+        type filter hook ingress device eth0 priority 0; ip saddr $7 ether saddr != $5 drop; }; }" ;;
+*) exit 252 ;;
+esac
+"#;
+
+fn hook(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec::wan())?;
+    let bin = cluster.path("bin");
+    write_files(&bin, &[("aws", AWS)])?;
+    std::fs::set_permissions(bin.join("aws"), PermissionsExt::from_mode(0o755))?;
+    let path = format!("{}:{}", bin.display(), std::env::var("PATH").context("PATH")?);
+    let with_hook = format!("[outside]\nhook = \"{}\"", root().join("node/dist/holder-aws").display());
+    cluster.isolate_nodes()?;
+    for edge in cluster.edges() {
+        cluster.supervise(edge, vec![("PATH", path.clone()), ("PROVIDER", cluster.client.name().to_owned())]);
+        cluster.restart_with_node_toml(edge, |text| text.replace("[outside]", &with_hook))?;
+    }
+    cluster.form(3, &Gateway::default().toml())?;
+    cluster.wait_rebalanced()?;
+    ensure!(cluster.holder()? == Edge::named("edge-1")?, "a join has moved the address");
+    let client = cluster.start_client(&Settings::default())?;
+    client.connect(&Connection::ipv4_client(ALICE))?;
+    let segment = cluster.segment_of(&client.only_sa(ALICE)?)?;
+    cluster.move_segment(segment, cluster.other_than(&[cluster.holder()?])?)?;
+    transfer_both_ways(&cluster.client, server(false), MIB / 4).context("through the holder")?;
+    client.rekey_ike(ALICE).context("through the holder")?;
+
+    write_files(&bin, &[("aws.down", "")])?;
+    cluster.kill(cluster.holder()?)?;
+    eventually(TIMEOUT, || {
+        expect_text(&cluster.node(cluster.holder()?).health_text("hook-failed")?, &["RequestLimitExceeded"])
+    })?;
+    ensure!(cluster.ping(server(false), 1).is_err(), "the address moved without the hook");
+    std::fs::remove_file(bin.join("aws.down"))?;
+    cluster.node(cluster.holder()?).wait_health("hook-failed", None, TIMEOUT)?;
+    transfer_both_ways(&cluster.client, server(false), MIB / 4).map(drop).context("after the takeover")
 }
 
 fn check_has_address(machine: &Netns, device: &str, ip: &str) -> Result {

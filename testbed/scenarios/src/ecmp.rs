@@ -8,6 +8,7 @@
 //! The nodes share no link: they reach each other through the inside router.
 
 use rustix::process::Signal;
+use testbed_net::fixtures::cloud::bird;
 use testbed_net::world::pontoon;
 use testbed_support::{netns, root};
 
@@ -211,11 +212,4 @@ fn announce(cluster: &Cluster, edge: Edge) -> Result<[Daemon; 2]> {
     script.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", folder.display()));
     script.env("PONTOON_SOCKET", dir.join("control.sock")).env("BIRD_SOCKET", dir.join("bird/bird.ctl"));
     Ok([daemon, Daemon::start(&mut script, &dir.join("bird/output"))?])
-}
-
-fn bird(machine: &Netns, dir: &Path, config: &str) -> Result<Daemon> {
-    write_files(dir, &[("bird.conf", config)])?;
-    let mut command = machine.command("bird");
-    command.args(["-f", "-c"]).arg(dir.join("bird.conf")).arg("-s").arg(dir.join("bird.ctl"));
-    Daemon::start(&mut command, &dir.join("log"))
 }

@@ -14,6 +14,7 @@ macro_rules! scenarios {
 mod address_change;
 mod alerts;
 mod baseline;
+mod bgp;
 mod blocked_log;
 mod capture;
 mod catch_up;
@@ -73,6 +74,7 @@ mod nat_keepalive;
 mod nat_rebinding;
 mod network_checks;
 mod ocsp;
+mod own_addresses;
 mod peer_address;
 mod peer_rules;
 mod pki;
@@ -85,6 +87,7 @@ mod radius;
 mod radius_defaults;
 mod radius_restrictions;
 mod reauth;
+mod redirect;
 mod redundant_paths;
 mod rekey;
 mod rekey_groups;
@@ -99,6 +102,7 @@ mod session_history;
 mod settings;
 mod site_repair;
 mod site_to_site;
+mod snat;
 mod spare_voters;
 #[path = "../../../raft/tests/it/common/standalone.rs"]
 mod standalone;
@@ -140,6 +144,7 @@ pub fn all() -> Vec<Scenario> {
         wire_checks::LIST,
         capture::LIST,
         events_and_log::LIST,
+        bgp::LIST,
         blocked_log::LIST,
         workers::LIST,
         init_flood::LIST,
@@ -159,6 +164,8 @@ pub fn all() -> Vec<Scenario> {
         pki::LIST,
         systemd_service::LIST,
         mobike::LIST,
+        redirect::LIST,
+        own_addresses::LIST,
         initiator::LIST,
         start_child::LIST,
         site_repair::LIST,
@@ -191,6 +198,7 @@ pub fn all() -> Vec<Scenario> {
         cloud_vm::LIST,
         ecmp::LIST,
         full_tunnel::LIST,
+        snat::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

@@ -42,6 +42,8 @@ pub struct SimClient {
     pub index: u64,
     pub address: SocketAddr,
     pub has_psk: bool,
+    /// What it dials instead of the service address; see `own`.
+    pub node_addresses: Vec<IpAddr>,
     client: Option<Client>,
     /// The gateway's SPI of the IKE SA that the gateway has confirmed.
     established_spi: Option<Spi>,
@@ -84,8 +86,8 @@ pub fn client_index(address: IpAddr) -> Option<u8> {
     }
 }
 
-/// A datagram to the service address.
-pub type ToGateway = (u16, Vec<u8>);
+/// A datagram to the gateway.
+pub type ToGateway = (SocketAddr, Vec<u8>);
 
 impl SimClient {
     pub fn new(index: u64, has_psk: bool, mut rng: SimRng) -> SimClient {
@@ -95,6 +97,7 @@ impl SimClient {
             index,
             address,
             has_psk,
+            node_addresses: Vec::new(),
             client: None,
             established_spi: None,
             damaged_at: None,
@@ -111,6 +114,14 @@ impl SimClient {
             forfeited: 0,
             rng,
         }
+    }
+
+    pub fn is_filtered(&self) -> bool {
+        !self.node_addresses.is_empty() && super::own::is_filtered(self.index)
+    }
+
+    pub fn gateway(&self) -> Option<IpAddr> {
+        Some(self.client.as_ref()?.path().1.ip())
     }
 
     pub fn is_up(&self) -> bool {
@@ -140,7 +151,9 @@ impl SimClient {
         if self.is_damaged(checker) {
             self.damaged_at.get_or_insert(now);
         }
-        if self.damaged_at.is_some_and(|at| now >= at.max(self.answered_at) + scaled(DEAD_PEER_MS)) {
+        let watched_since =
+            self.damaged_at.or((self.is_filtered() && self.is_up()).then_some(self.started_at));
+        if watched_since.is_some_and(|at| now >= at.max(self.answered_at) + scaled(DEAD_PEER_MS)) {
             self.forget_connection();
             self.next_action = now;
         }
@@ -164,7 +177,14 @@ impl SimClient {
         let (min, max) = ACTION_INTERVAL_MS;
         self.next_action = if settled { now + 100 } else { now + scaled(self.rng.between(min, max)) };
         let Some(client) = &mut self.client else {
-            let config = config(self.index, self.address, self.has_psk);
+            let gateway = match self.node_addresses.len() {
+                0 => SERVICE.into(),
+                count => self.node_addresses[self.rng.index(count)],
+            };
+            let config = Config {
+                follows_redirects: self.is_filtered(),
+                ..config(self.index, self.address, gateway, self.has_psk)
+            };
             let (mut client, output) = Client::new(config, Millis(now), &mut OsRng);
             if is_mobile(self.index) {
                 client.announce_mobike();
@@ -210,21 +230,24 @@ impl SimClient {
         let probe = Probe { from, to: SERVER, client: self.index, number: self.probes_sent };
         let mut packet = Vec::new();
         if client.seal(&probe.packet(), &mut packet) {
-            out.push((NAT_T, packet));
+            out.push((client.path().1, packet));
         }
     }
 
-    /// Handles a datagram from the service address.
+    /// Handles a datagram from the gateway.
     pub fn receive(
         &mut self,
         now: u64,
-        port: u16,
+        from: SocketAddr,
         mut payload: Vec<u8>,
         checker: &SharedChecker,
         out: &mut Vec<ToGateway>,
     ) {
+        if self.is_filtered() && self.gateway() != Some(from.ip()) {
+            return;
+        }
         let Some(client) = &mut self.client else { return };
-        match udp::decode((self.address.ip(), port).into(), (SERVICE, port).into(), &payload) {
+        match udp::decode((self.address.ip(), from.port()).into(), from, &payload) {
             Some(Incoming::Ike(message)) => {
                 if let Ok(output) = client.handle(&message, Millis(now), &mut OsRng) {
                     self.handle_output(now, output, checker, out);
@@ -249,7 +272,7 @@ impl SimClient {
     }
 
     fn handle_output(&mut self, now: u64, output: Output, checker: &SharedChecker, out: &mut Vec<ToGateway>) {
-        out.extend(output.datagrams.iter().map(|datagram| (datagram.peer.port(), udp::encode(datagram))));
+        out.extend(output.datagrams.iter().map(|datagram| (datagram.peer, udp::encode(datagram))));
         for event in output.events {
             let is_stale = self.established_spi.is_some_and(|spi| checker.lock().is_stale(spi));
             match event {
@@ -268,12 +291,18 @@ impl SimClient {
                     let newest = self.client.as_ref().and_then(|client| client.ike_keys().last());
                     self.established_spi = newest.map(|(_, gateway, _, _)| gateway);
                 }
+                Event::Redirected(_) => {
+                    (self.established_spi, self.damaged_at, self.started_at) = (None, None, now);
+                    (self.leaving, self.rekeying) = (false, false);
+                }
                 Event::Down(end) => {
                     if is_stale && self.rekeying && end == EndReason::GatewayDeleted {
                         self.damaged_at = Some(now);
                     }
-                    let expected =
-                        self.leaving || end == EndReason::WeDeleted || self.established_spi.is_none();
+                    let expected = self.leaving
+                        || end == EndReason::WeDeleted
+                        || self.is_filtered() && end == EndReason::TooManyRounds
+                        || self.established_spi.is_none();
                     if !expected && self.damaged_at.is_none() {
                         checker.lock().report(
                             Invariant::I4,
@@ -294,11 +323,11 @@ impl SimClient {
     }
 }
 
-fn config(index: u64, address: SocketAddr, has_psk: bool) -> Config {
+fn config(index: u64, address: SocketAddr, gateway: IpAddr, has_psk: bool) -> Config {
     let id = format!("guest-{index}@example.org");
     let psk = if has_psk { SECRET } else { b"a guess that is not right" };
     let remote = Network { address: Ipv4Addr::new(10, 10, 0, 0).into(), prefix: 24 };
-    let config = Config::new(address.ip(), SERVICE.into(), &id, psk, Cipher::AesGcm128, remote);
+    let config = Config::new(address.ip(), gateway, &id, psk, Cipher::AesGcm128, remote);
     Config { retransmit: RETRANSMIT, ..config }
 }
 

@@ -9,7 +9,7 @@
 //! The process runs the daemon's `Node`, without the parts that need a kernel (netlink, the control socket). It has its
 //! own single-threaded tokio runtime; dropping the runtime kills the process.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub struct Host {
     pub index: network::Host,
     pub disk: Disk,
     pub witness: bool,
+    /// Replaces the service address; see `own`.
+    pub own_address: Option<IpAddr>,
     /// Offset of its UTC from the true time.
     pub utc_skew_ms: i64,
     /// The machine's uptime at the start of the run.
@@ -129,6 +131,7 @@ impl Host {
             index,
             disk,
             witness,
+            own_address: None,
             utc_skew_ms: 0,
             age_ms,
             address,
@@ -147,6 +150,10 @@ impl Host {
 
     pub fn name(&self) -> String {
         format!("edge-{}", self.index + 1)
+    }
+
+    pub fn outside_address(&self) -> IpAddr {
+        self.own_address.unwrap_or(SERVICE.into())
     }
 
     pub fn is_running(&self) -> bool {
@@ -168,7 +175,14 @@ impl Host {
         let text = if self.witness { WITNESS_TOML } else { NODE_TOML };
         let rest: Vec<&str> = text.lines().filter(|line| !line.starts_with("advertise")).collect();
         let advertised = self.network.lock().advertised(self.index).replace(',', "', '");
-        let text = format!("advertise = ['{advertised}']\n{}", rest.join("\n"));
+        let mut text = format!("advertise = ['{advertised}']\n{}", rest.join("\n"));
+        if let Some(ip) = self.own_address {
+            text = text.replace("192.0.2.1/", &format!("{ip}/")).replacen(
+                "\nsteering = \"announce\"",
+                "\nsteering = 'own'",
+                1,
+            );
+        }
         NodeConfig {
             name: self.name(),
             data_dir: self.dir.clone(),
@@ -289,7 +303,7 @@ impl Host {
         let (mut outside, mut ports) = (Vec::new(), Vec::new());
         for (port, carries) in [(IKE, PortKind::Ike), (NAT_T, PortKind::NatT)] {
             let (socket, control) = FakeOutside::new();
-            ports.push(Port::new((SERVICE, port).into(), carries, Box::new(socket)));
+            ports.push(Port::new((self.outside_address(), port).into(), carries, Box::new(socket)));
             outside.push((port, control));
         }
         let (device, inside) = FakeInside::new(Offload::default());
@@ -310,8 +324,8 @@ impl Host {
 
         let (config, shared_links) = (self.config(), Arc::new(links.clone()));
         let open = Cluster::open_on(raft_options(&config, shared_links.clone()), Arc::new(self.disk.clone()));
-        // The default does not inspect the real host.
-        let (gateway, filter) = (CurrentGateway::default(), FilterHandle::new().0);
+        let (gateway, filter) =
+            (CurrentGateway::without_host(config.public_addresses().to_vec()), FilterHandle::new().0);
         let node = Node::new(config, gateway, Observe::new(), handle, filter, shared_links, rpc);
         node.accept_configurations();
         if !self.witness {

@@ -10,7 +10,7 @@
 //!   world      one run                          faults     fault injection
 //!   series     many runs, and their totals      checker    the invariants, checked at every step
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
-//!   recover    the loss of the majority
+//!   recover    the loss of the majority         own        nodes with their own addresses
 //!   witness_timing   takeover times with a distant witness
 //! ```
 //!
@@ -26,6 +26,7 @@ mod joins;
 mod libc;
 mod links;
 mod network;
+mod own;
 mod paths;
 mod ports;
 mod process;

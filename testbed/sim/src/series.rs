@@ -25,6 +25,9 @@ const TINY_EVERY: u64 = 4;
 /// One seed in this many ends with the loss of the majority and a recovery.
 const RECOVERY_EVERY: u64 = 3;
 
+/// One of this many seeds has `steering = "own"`.
+const OWN_EVERY: u64 = 5;
+
 /// The results of one run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Run {
@@ -76,6 +79,9 @@ impl Run {
         listen_for_panics();
         libc::enter_simulation(seed);
         let mut world = World::new(seed, dir.path(), verbose);
+        if (seed + 1).is_multiple_of(OWN_EVERY) && inject.is_none() && only_faults.is_empty() {
+            world.use_own_addresses();
+        }
         world.only_faults = only_faults;
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);

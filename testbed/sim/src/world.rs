@@ -19,7 +19,7 @@ use raft::state::{Command, Configure, Draining, NodeId};
 
 use super::checker;
 use super::checker::Invariant;
-use super::client::{GATEWAY_TOML, SimClient};
+use super::client::{GATEWAY_TOML, SimClient, ToGateway};
 use super::disk::Disk;
 use super::faults::Fault;
 use super::host::{Host, IKE, NAT_T, Sent};
@@ -77,7 +77,7 @@ pub struct World {
 
 struct ClientDatagram {
     client: usize,
-    port: u16,
+    from: SocketAddr,
     octets: Vec<u8>,
 }
 
@@ -253,9 +253,11 @@ impl World {
         let client = self.clients.iter().find(|client| {
             client.has_psk && (!client.is_up() || self.now > client.answered_at + scaled(300))
         });
-        client.map(|client| {
-            format!("client {} has had no replies since {} ms", client.index, client.answered_at)
-        })
+        client
+            .map(|client| {
+                format!("client {} has had no replies since {} ms", client.index, client.answered_at)
+            })
+            .or_else(|| self.find_relayed_client(state))
     }
 
     fn undrain(&self) {
@@ -313,7 +315,7 @@ impl World {
                 match node {
                     Some(node) => {
                         let before = self.checker.lock().violations.len();
-                        self.deliver(node, sent);
+                        self.deliver(host, node, sent);
                         self.checker.lock().excuse_replaced(cluster, before);
                     }
                     None => {
@@ -334,7 +336,7 @@ impl World {
     }
 
     /// Checks and delivers a packet that a node sent to a client or to the protected network.
-    fn deliver(&mut self, node: NodeId, sent: Sent) {
+    fn deliver(&mut self, host: usize, node: NodeId, sent: Sent) {
         match sent {
             Sent::Outer { port, to, octets } => {
                 self.checker.lock().check_outer(node, port, to, &octets);
@@ -343,8 +345,9 @@ impl World {
                     if !self.rng.chance(path.loss_per_mille) {
                         let due = self.now + self.rng.between(path.delay_ms.0, path.delay_ms.1);
                         self.sent_to_clients += 1;
+                        let from = SocketAddr::new(self.hosts[host].outside_address(), port);
                         self.to_clients
-                            .insert((due, self.sent_to_clients), ClientDatagram { client, port, octets });
+                            .insert((due, self.sent_to_clients), ClientDatagram { client, from, octets });
                     }
                 }
             }
@@ -368,10 +371,10 @@ impl World {
     fn step_clients(&mut self) {
         let (mut out, now) = (Vec::new(), self.now);
         let due = |first: &OccupiedEntry<'_, (u64, u64), ClientDatagram>| first.key().0 <= now;
-        while let Some(ClientDatagram { client, port, octets }) =
+        while let Some(ClientDatagram { client, from, octets }) =
             self.to_clients.first_entry().filter(due).map(OccupiedEntry::remove)
         {
-            self.clients[client].receive(self.now, port, octets, &self.checker, &mut out);
+            self.clients[client].receive(self.now, from, octets, &self.checker, &mut out);
             self.send_from_client(client, &mut out);
         }
         for client in 0..self.clients.len() {
@@ -380,14 +383,16 @@ impl World {
         }
     }
 
-    fn send_from_client(&mut self, client: usize, out: &mut Vec<(u16, Vec<u8>)>) {
-        for (port, octets) in out.drain(..) {
+    fn send_from_client(&mut self, client: usize, out: &mut Vec<ToGateway>) {
+        for (gateway, octets) in out.drain(..) {
+            let port = gateway.port();
             let from = SocketAddr::new(self.clients[client].address.ip(), port);
             if self.recorded.len() == RECORDED {
                 self.recorded.pop_front();
             }
             self.recorded.push_back((from, octets.clone()));
-            let to = self.first_hop(client);
+            let dialled = self.hosts.iter().position(|host| host.own_address == Some(gateway.ip()));
+            let to = dialled.unwrap_or_else(|| self.first_hop(client));
             let path = self.client_path;
             self.network.lock().datagram(path, to, || Delivery::Outer { port, from, octets: octets.clone() });
         }

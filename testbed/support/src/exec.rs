@@ -166,9 +166,17 @@ impl Drop for Daemon {
 
 /// Returns the resident memory of a process in KiB.
 pub fn resident_kib(pid: u32) -> Result<u64> {
+    status_kib(pid, "VmRSS")
+}
+
+/// Returns a size from proc_pid_status(5).
+pub fn status_kib(pid: u32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    line.trim().trim_end_matches(" kB").parse().context("VmRSS")
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
+        .context(format!("no {field}"))?;
+    line.trim().trim_end_matches(" kB").parse().context(field)
 }
 
 pub fn signal(pid: u32, signal: Signal) -> Result {

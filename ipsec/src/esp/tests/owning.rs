@@ -24,6 +24,15 @@ fn sequence_numbers_come_only_from_blocks() {
     assert_eq!(number(&us.seal(&down()).unwrap()), 10_003);
 }
 
+#[test]
+fn new_child_with_the_spi_of_a_removed_one_sends() {
+    let mut us = Endpoint::new(path());
+    us.install(child(gcm(), 5), path());
+    us.table.remove(OURS).unwrap();
+    us.install(child(gcm(), 6), path());
+    assert_eq!(number(&us.seal(&down()).unwrap()), 1);
+}
+
 /// Returns the IV and sequence number of a sealed packet. Neither may repeat under one key.
 fn fingerprint(packet: &[u8]) -> ([u8; 8], u32) {
     (packet[8..16].try_into().unwrap(), number(packet))

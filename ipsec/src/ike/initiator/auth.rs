@@ -111,8 +111,10 @@ impl Endpoint {
         }
         let mut payloads = Payloads::default().with(Payload::IdI(id_i));
         certificates.iter().for_each(|certificate| payloads.push(certificate.clone()));
+        let redirect_target = self.starts.redirected_from(&connection.name).is_some();
+        let configured = connection.remote_address.targets().pop().filter(|_| redirect_target);
         //= IK-45
-        let ca_hashes = negotiate::trusted_ca_hashes(ctx.gateway, path.peer.ip());
+        let ca_hashes = negotiate::trusted_ca_hashes(ctx.gateway, configured.unwrap_or(path.peer.ip()));
         if !ca_hashes.is_empty() {
             payloads.push(CertReq { encoding: CertEncoding::X509_SIGNATURE, ca_hashes });
         }
@@ -158,13 +160,17 @@ impl Endpoint {
             revision: Revision::default(),
             phase: Phase::Connecting,
             next_request,
-            outstanding: Some(Outstanding { message_id, octets, purpose }),
+            outstanding: Some(Box::new(Outstanding { message_id, octets, purpose })),
             expected: MessageId(0),
             last_reply: None,
             synchronised: None,
             children: Vec::new(),
             inner_addresses: Vec::new(),
-            peer_supports: PeerSupports { fragmentation: announced.fragmentation, ..PeerSupports::default() },
+            peer_supports: PeerSupports {
+                fragmentation: announced.fragmentation,
+                redirect_target,
+                ..PeerSupports::default()
+            },
             mobility: None,
             session: None,
             auth_lifetime: None,
@@ -214,6 +220,12 @@ impl Endpoint {
                     return Conclusion { events, ..abort_auth(CloseReason::NotAuthentic) };
                 }
             };
+        if let Some((steps, event)) = self.follow_redirect(record, payloads, ctx) {
+            let refusal = (Cause::PeerRefused.because("invalid REDIRECT, or too many redirects"), None);
+            let events = vec![if steps.is_empty() { self.start_failed(name, refusal, ctx) } else { event }];
+            let steps = vec![Step::SetPhase(Phase::Closing { why: CloseReason::Redirected })];
+            return Conclusion { steps, events, ..Conclusion::default() };
+        }
         let mut steps = Vec::new();
         let mut record = record.clone();
         if connection.peer_identity().is_none() {
@@ -229,7 +241,7 @@ impl Endpoint {
             steps.push(Step::SetKeys(Box::new(record.keys.clone()), secrets));
         }
         let record = &record;
-        steps.push(Step::Authenticated(peer_capabilities(payloads, record.peer_supports.fragmentation)));
+        steps.push(Step::Authenticated(peer_capabilities(payloads, record.peer_supports)));
         steps.extend(reauth::schedule(record, connection.reauth_ms, payloads, ctx));
         steps.extend(certified.map(|path| Step::Certified(Box::new(path))));
         let mut events = vec![Event::Up {

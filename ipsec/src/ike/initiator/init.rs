@@ -16,11 +16,12 @@ use crate::wire::{Auth, ExchangeType, Header, Ke, Message, Nonce, Notify, Notify
 
 use super::Attempt;
 use super::auth::Negotiated;
+use super::redirect::{self, Redirect};
 use super::target::sources;
 use crate::ike::diagnosis::{Cause, Reason, peer_error};
 use crate::ike::keys::{IntAuth, Nonces};
 use crate::ike::responder::half_open::Announced;
-use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, keys, nat, negotiate};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, keys, nat, negotiate};
 
 /// An outstanding IKE_SA_INIT request.
 pub(in crate::ike) struct Init {
@@ -70,7 +71,9 @@ impl Endpoint {
         payloads.push(Ke::new(init.private.group(), init.private.public()));
         payloads.push(init.nonce.clone());
         //= IK-27
-        nat::notifies(init.spi, Spi(0), local, peer).into_iter().for_each(|it| payloads.push(it));
+        nat::notifies(init.spi, Spi(0), nat::source(local, ctx), peer)
+            .into_iter()
+            .for_each(|it| payloads.push(it));
         //= IK-29
         payloads.push(Notify::bare(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED));
         payloads.push(Notify::signature_hashes(&Auth::HASHES));
@@ -81,6 +84,9 @@ impl Endpoint {
         //= PP-1
         if connection.ppk.initiator_id().is_some_and(|id| ctx.gateway.ppk(id).is_some()) {
             payloads.push(Notify::bare(NotifyType::USE_PPK));
+        }
+        if redirect::is_enabled(ctx) {
+            payloads.push(Notify::redirect_support(self.starts.redirected_from(&connection.name)));
         }
         init.request.octets = Message { header, payloads, encrypted: None }.emit();
         let datagrams = vec![init.request.clone()];
@@ -102,11 +108,15 @@ impl Endpoint {
         let connection = ctx.gateway.connection(name).ok_or(DropReason::NoConnection)?;
         let message = Message::parse(&datagram.octets).map_err(|_| DropReason::Malformed)?;
         let payloads = &message.payloads;
+        if let Some(notify) = payloads.notify(NotifyType::REDIRECT).filter(|_| redirect::is_enabled(ctx)) {
+            let to = notify.redirect_target(&init.nonce.0).ok_or(DropReason::Malformed)?;
+            return Ok(self.init_redirected(connection, Redirect::new(&to, datagram.peer.ip()), ctx));
+        }
         if payloads.sa().is_none() {
             return self.init_refused(connection, payloads, ctx);
         }
         let init = self.starts.take_init(&connection.name).ok_or(DropReason::Internal)?;
-        let negotiated = accept_response(connection, init, (header, datagram), payloads);
+        let negotiated = accept_response(connection, init, (header, datagram), payloads, ctx);
         let sent = negotiated.and_then(|negotiated| self.send_next_request(connection, negotiated, ctx));
         Ok(sent.unwrap_or_else(|reason| {
             self.init_failed(connection, (reason, None), ExchangeResult::Refused, ctx)
@@ -152,6 +162,21 @@ impl Endpoint {
         Ok(self.send_init(connection, Init { private, rounds: init.rounds + 1, ..init }, ctx))
     }
 
+    fn init_redirected(
+        &mut self,
+        connection: &Connection,
+        redirect: Redirect,
+        ctx: &mut Context<'_>,
+    ) -> Action {
+        self.starts.take_init(&connection.name);
+        if let Err(reason) = self.starts.follow(&connection.name, redirect, ctx.now) {
+            return self.init_failed(connection, (reason, None), ExchangeResult::PeerRefused, ctx);
+        }
+        let event =
+            Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Redirected };
+        Action::Send { datagrams: Vec::new(), events: vec![event] }
+    }
+
     fn init_failed(
         &mut self,
         connection: &Connection,
@@ -171,6 +196,7 @@ fn accept_response(
     init: Init,
     (header, datagram): (&Header, &Datagram),
     payloads: &Payloads,
+    ctx: &Context<'_>,
 ) -> Result<Negotiated, Reason> {
     let group = init.private.group();
     let (ke, nonce) =
@@ -200,7 +226,7 @@ fn accept_response(
     let nonces = Nonces { initiator: &init.nonce.0, responder: &nonce.0 };
     let keys = keys::initial(suite, &shared, nonces, init.spi, header.spi_r);
     let (local, peer) = (datagram.local, datagram.peer);
-    let (peer_behind_nat, we_behind_nat) = nat::detect(header, payloads, local, peer);
+    let (peer_behind_nat, we_behind_nat) = nat::on_path(header, payloads, datagram, ctx);
     let port = if peer_behind_nat || we_behind_nat { PORT_NAT_T } else { PORT_IKE };
     let [local, peer] = [local, peer].map(|end| SocketAddr::new(end.ip(), port));
     Ok(Negotiated {

@@ -24,6 +24,7 @@ pub(super) mod init;
 pub(super) mod intermediate;
 pub(super) mod notice;
 mod reconcile;
+mod redirect;
 mod target;
 mod unresponsive;
 
@@ -47,6 +48,7 @@ use super::{Action, Context, Endpoint, Event, ExchangeResult, reauth};
 use gap::Gap;
 use notice::{Notice, NoticeKind};
 use reconcile::Retry;
+use redirect::Redirect;
 use unresponsive::Unresponsive;
 
 /// The reason for initiating a connection.
@@ -82,6 +84,9 @@ struct Start {
     attempt: Option<Attempt>,
     /// The address of the last attempt.
     target: Option<IpAddr>,
+    redirect: Option<Box<Redirect>>,
+    /// The times of the redirects that count towards the loop limit.
+    redirected_at: Vec<Millis>,
     /// The time since which the next attempt waits for DNS.
     resolving: Option<Millis>,
     /// Its last IKE SA was stale, so the peer may have SAs that we do not know.
@@ -205,7 +210,8 @@ impl Endpoint {
             return self.delete_duplicate(new, old, CloseReason::PeerSilent, ctx);
         }
         // An IKE SA with an outstanding request may turn out to be unresponsive.
-        if let Some((winner, loser)) = find_duplicates(connection, sas, ctx)
+        if let Some((winner, loser)) =
+            find_duplicates(connection, sas, ctx).or_else(|| reauth::needless_pair(sas, ctx))
             && winner.outstanding.is_none()
         {
             return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
@@ -288,6 +294,7 @@ impl Endpoint {
         };
         let wait_ms = start.map(|start| {
             start.wanted.clear();
+            start.redirect = None;
             start.back_off(max_ms, ctx)
         });
         failure_event(connection, (failure, notify), target, wait_ms.filter(|_| again), ctx)
@@ -429,6 +436,7 @@ impl Starts {
     pub fn await_commit(&mut self, connection: &str, spi: Spi, keys: (SealKey, OpenKey)) {
         if let Some(start) = self.connections.get_mut(connection) {
             start.attempt = Some(Attempt::Commit(spi, Box::new(keys)));
+            start.redirect = None;
         }
     }
 
@@ -461,6 +469,13 @@ impl Starts {
         }
     }
 
+    /// Schedules an immediate check of all connections without an attempt in progress.
+    pub fn check_all(&mut self, now: Millis) {
+        for start in self.connections.values_mut().filter(|start| start.attempt.is_none()) {
+            start.at = start.at.min(now);
+        }
+    }
+
     /// Schedules an immediate check of all established connections after an IKE SA of this segment was removed.
     pub fn ended(&mut self, now: Millis) {
         for start in self.connections.values_mut().filter(|start| start.up.is_some()) {
@@ -481,6 +496,8 @@ impl Default for Start {
             up: None,
             attempt: None,
             target: None,
+            redirect: None,
+            redirected_at: Vec::new(),
             resolving: None,
             lost_state: false,
             tries: 0,
@@ -501,6 +518,11 @@ impl Start {
 
     /// Returns true if the connection, which has no IKE SA, should be initiated now.
     fn should_initiate(&mut self, connection: &Connection, ctx: &mut Context<'_>) -> bool {
+        if let Some(redirect) = &mut self.redirect {
+            self.wanted.extend(redirect.children.drain(..));
+            self.up = None;
+            return true;
+        }
         if let Some(since) = self.up.take() {
             if ctx.now.since(since) < limits::START_STABLE_MS {
                 self.back_off(limits::START_WAIT_MS_MAX, ctx);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use crate::limits;
-use crate::policy::{Connection, Gateway, PeerName, RemoteAddress};
+use crate::policy::{Connection, Gateway, GatewayId, PeerName, RemoteAddress};
 use crate::wire::{ExchangeType, NotifyType};
 
 use crate::ike::diagnosis::{Failure, words};
@@ -20,17 +20,23 @@ impl Endpoint {
     ) -> Option<Action> {
         let start = self.starts.connections.get_mut(&connection.name)?;
         let now = ctx.now;
+        let redirected = start.redirect.as_ref().map(|redirect| &redirect.to);
+        let remote = redirected.unwrap_or(remote);
+        // The node's resolver follows only the names in the configuration.
+        let unknown = redirected.and_then(|to| to.names().next()).filter(|_| start.resolving.is_none());
         let since = *start.resolving.get_or_insert_with(|| {
             remote.names().for_each(PeerName::request_lookup);
             now
         });
         if remote.names().any(PeerName::is_pending) && now.since(since) < limits::LOOKUP_WAIT_MS {
             start.at = now.after(limits::LOOKUP_POLL_MS);
-            return None;
+            return unknown.cloned().map(Action::Resolve);
         }
         start.resolving = None;
         let mut targets = remote.targets();
+        targets.retain(|ip| redirected.is_none() || GatewayId::unicast(*ip).is_some());
         let reason = match targets.is_empty() {
+            true if redirected.is_some() => "the target of the redirect cannot be resolved",
             true => "remote.address cannot be resolved",
             false if !connection.criteria.local_addresses.is_empty() => {
                 "local.address has no service address of that family"

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::limits::recovery::{
-    CLOSING_TIMEOUT_MS, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, REQUEST_TIMEOUT_MS,
-    RETRY_MS, TIMEOUT_MS,
+    CLOSING_TIMEOUT_MS, CROWDED_FROM, EXTENSION_MS, GAP_MIN, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS,
+    PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
 };
 use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Step};
 use crate::types::{MessageId, Millis};
@@ -90,7 +90,7 @@ impl StaleIke {
                 self.search.requested(id, now);
                 self.not_before = now;
                 if before.is_none() {
-                    self.deadline = now.after(REQUEST_TIMEOUT_MS.min(self.timeout_ms));
+                    self.deadline = now.after(self.timeout_ms);
                 }
             }
             (Some(_), None) if record.phase != Phase::Established => {
@@ -125,8 +125,8 @@ impl StaleIke {
         self.search.is_quiet()
     }
 
-    pub fn retransmits_next(&self) -> bool {
-        self.search.retransmits_next()
+    pub fn retransmit_at(&self) -> Option<Millis> {
+        self.search.retransmit_at()
     }
 
     /// Returns true if the peer has answered a probe, and the next request is due.
@@ -141,8 +141,8 @@ impl StaleIke {
 
     /// Keeps a search from timing out while other SAs take its turns.
     pub fn extend_search(&mut self, now: Millis) {
-        if self.is_searching() {
-            self.deadline = self.deadline.max(now.after(REQUEST_TIMEOUT_MS.min(self.timeout_ms)));
+        if !self.ending && !self.search.found {
+            self.deadline = self.deadline.max(now.after(EXTENSION_MS.min(self.timeout_ms)));
         }
     }
 
@@ -153,6 +153,7 @@ impl StaleIke {
     /// Returns when `advance_stale` next has something to commit.
     pub fn commit_at(&self, timers: &Timers) -> Millis {
         let at = match self.search.found || !self.ending && timers.close.is_some() {
+            true if !self.ending && timers.close.is_none() => self.search.request_at(),
             true => Millis(0),
             false => timers.end.map_or(self.deadline, |(end, _)| end.min(self.deadline)),
         };
@@ -160,7 +161,7 @@ impl StaleIke {
     }
 
     fn fresh_request<'a>(&self, record: &'a IkeRecord) -> Option<&'a Outstanding> {
-        record.outstanding.as_ref().filter(|request| request.message_id >= self.first_fresh)
+        record.outstanding.as_deref().filter(|request| request.message_id >= self.first_fresh)
     }
 }
 
@@ -198,6 +199,11 @@ impl Endpoint {
                 // A response that does not fit our request may be a recorded one. It counts as a refusal.
                 let misbehaved = Step::SetPhase(Phase::Closing { why: CloseReason::Misbehaved });
                 decision.change.steps.retain(|step| *step != misbehaved);
+                // If the commit is rejected, the peer must keep this response and is not silent.
+                if let Some(stale) = self.recovery.ike.get_mut(&record.spi).filter(|stale| !stale.ending) {
+                    stale.search.requested(header.message_id, ctx.now);
+                    stale.deadline = ctx.now.after(stale.timeout_ms);
+                }
             }
             return Ok(action);
         }
@@ -205,6 +211,7 @@ impl Endpoint {
             return Err(DropReason::Stale);
         }
         self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
+        self.recovery.has_gap |= header.message_id.0 - stale.search.floor.0 >= GAP_MIN;
         stale.search.answered(header.message_id);
         Ok(Action::Wait)
     }
@@ -212,7 +219,10 @@ impl Endpoint {
     /// Sends the next batch of probes. A fresh outstanding request goes first, in place of the probe with its ID.
     pub(super) fn probe(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
         let stale = self.recovery.ike.get_mut(&record.spi)?;
-        let batch = stale.search.next_batch(ctx.now);
+        // A search with a short timeout must reach the wide rounds, unless its Delete follows a rekey.
+        let has_time = if stale.ending { stale.request.is_some() } else { stale.timeout_ms == TIMEOUT_MS };
+        let is_cautious = has_time && self.sas.len() >= CROWDED_FROM && !self.recovery.has_gap;
+        let batch = stale.search.next_batch(is_cautious, ctx.now);
         self.recovery.next_probe = ctx.now.after(PROBE_INTERVAL_MS * batch.len() as u64);
         let request = stale.fresh_request(record).filter(|request| batch.contains(&request.message_id));
         let payloads = if stale.ending { delete_ike } else { liveness_request };

@@ -8,9 +8,12 @@
 //!
 //! An unanswered request may therefore have too low an ID, but far more often it or its response was lost. The search then resumes
 //! slowly, because wide rounds would add to the congestion. It probes the ID after the request last: a peer keeps only its latest
-//! response, and would replace that to the request.
+//! response, and would replace that to the request. Retransmissions have their own timer, because a round can wait for minutes.
 
-use crate::limits::recovery::{PAUSE_MS, PROBE_BATCH, QUIET_ROUNDS, WIDTHS};
+use crate::limits::recovery::{
+    NARROW_ROUNDS, NARROW_WIDTH, PAUSE_MS, PROBE_BATCH, PROTECTED_TRIES, QUIET_TRIES, REORDER_MS,
+    RETRANSMIT_MAX_MS, WIDTHS,
+};
 use crate::limits::{RETRANSMIT_FIRST_MS, RETRANSMIT_PERCENT};
 use crate::types::{MessageId, Millis};
 
@@ -31,13 +34,21 @@ pub(super) struct Search {
     /// IDs from this one on have not been probed.
     probed_end: u32,
     round: u32,
+    /// The narrow rounds that have been inserted before this round.
+    narrow_rounds: u32,
     /// The number of IDs sent in this round.
     sent: u32,
-    /// A request with the ID `floor` was sent. Each round begins with its retransmission.
-    has_request: bool,
-    /// Remaining rounds that contain only that retransmission.
-    quiet_rounds: u32,
-    quiet_wait_ms: u64,
+    /// No probe is assumed to be in flight from this time on.
+    drained_at: Millis,
+    /// Set if a request with the ID `floor` was sent.
+    request: Option<Retransmission>,
+}
+
+#[derive(Clone, Copy)]
+struct Retransmission {
+    at: Millis,
+    wait_ms: u64,
+    tries: u32,
 }
 
 impl Search {
@@ -48,10 +59,10 @@ impl Search {
             at: now,
             probed_end: floor.0,
             round: 0,
+            narrow_rounds: 0,
             sent: 0,
-            has_request: false,
-            quiet_rounds: 0,
-            quiet_wait_ms: RETRANSMIT_FIRST_MS,
+            drained_at: now,
+            request: None,
         }
     }
 
@@ -59,30 +70,39 @@ impl Search {
     pub fn requested(&mut self, id: MessageId, now: Millis) {
         // Otherwise the peer has answered a probe with that ID meanwhile.
         if id >= self.floor {
-            let probed_end = self.probed_end.max(id.0.saturating_add(1));
-            let search = Search::new(id, now.after(RETRANSMIT_FIRST_MS));
-            *self = Search { has_request: true, quiet_rounds: QUIET_ROUNDS, round: 1, probed_end, ..search };
+            let (probed_end, at) =
+                (self.probed_end.max(id.0.saturating_add(1)), now.after(RETRANSMIT_FIRST_MS));
+            let request = Some(Retransmission { at, wait_ms: RETRANSMIT_FIRST_MS, tries: 0 });
+            *self = Search { request, at: at.after(PAUSE_MS), round: 1, probed_end, ..Search::new(id, now) };
         }
+    }
+
+    /// Returns when a request with the ID `floor` may be sent.
+    pub fn request_at(&self) -> Millis {
+        if self.probed_end > self.floor.0.saturating_add(1) { self.drained_at } else { Millis(0) }
     }
 
     /// Returns true between `requested` and the first retransmission.
     pub fn awaits_first_response(&self) -> bool {
-        !self.found && self.quiet_rounds == QUIET_ROUNDS
+        self.has_fewer_tries(1)
     }
 
     /// Returns true from `requested` until the response or the last retransmission before the search resumes.
     pub fn is_quiet(&self) -> bool {
-        !self.found && self.quiet_rounds > 0
+        self.has_fewer_tries(QUIET_TRIES)
     }
 
-    /// Returns true if the next batch retransmits the request.
-    pub fn retransmits_next(&self) -> bool {
-        self.has_request && self.sent == 0
+    fn has_fewer_tries(&self, tries: u32) -> bool {
+        !self.found && self.request.is_some_and(|request| request.tries < tries)
+    }
+
+    pub fn retransmit_at(&self) -> Option<Millis> {
+        self.request.filter(|_| !self.found).map(|request| request.at)
     }
 
     /// Starts again with the narrowest round, at once.
     pub fn restart(&mut self, now: Millis) {
-        if !self.has_request {
+        if self.request.is_none() {
             (self.round, self.sent, self.at) = (0, 0, self.at.min(now));
         }
     }
@@ -97,24 +117,30 @@ impl Search {
         (self.floor, self.found) = (self.floor.max(MessageId(id.0.saturating_add(1))), true);
     }
 
-    /// Returns the IDs of the next batch in descending order, and schedules the following batch.
-    pub fn next_batch(&mut self, now: Millis) -> Vec<MessageId> {
-        if self.quiet_rounds > 0 {
-            self.quiet_rounds -= 1;
-            self.quiet_wait_ms = self.quiet_wait_ms * RETRANSMIT_PERCENT / 100;
-            self.at = now.after(self.quiet_wait_ms);
+    /// Returns the IDs of the next batch in descending order, and schedules the following batch. A due
+    /// retransmission is a batch of its own. `is_cautious` inserts narrow rounds.
+    pub fn next_batch(&mut self, is_cautious: bool, now: Millis) -> Vec<MessageId> {
+        if let Some(request) = self.request.as_mut().filter(|request| request.at <= now) {
+            let wait_ms = (request.wait_ms * RETRANSMIT_PERCENT / 100).min(RETRANSMIT_MAX_MS);
+            *request = Retransmission { at: now.after(wait_ms), wait_ms, tries: request.tries + 1 };
             return vec![self.floor];
         }
         let id = |offset: u32| self.floor.0.saturating_add(offset);
-        let end = width(self.round).min(self.sent + PROBE_BATCH);
-        let skipped = (self.has_request && (self.round as usize) < WIDTHS.len()).then(|| id(1));
+        let is_narrow = is_cautious && self.round > 0 && self.sent == 0 && self.narrow_rounds < NARROW_ROUNDS;
+        let end = if is_narrow { NARROW_WIDTH } else { width(self.round).min(self.sent + PROBE_BATCH) };
+        let skipped = self.has_fewer_tries(PROTECTED_TRIES).then(|| id(1));
         let batch = (id(self.sent)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
         self.probed_end = self.probed_end.max(id(end));
-        (self.sent, self.at) = (end, now);
-        if end == width(self.round) {
-            let pause_ms = if self.has_request { PAUSE_MS } else { FIRST_PAUSE_MS << self.round.min(16) };
-            self.at = now.after(pause_ms.min(PAUSE_MS));
-            (self.round, self.sent) = (self.round + 1, 0);
+        (self.sent, self.at, self.drained_at) = (end, now, now.after(REORDER_MS));
+        if is_narrow || end == width(self.round) {
+            let pause_ms = match (self.request, is_cautious) {
+                (Some(_), _) => PAUSE_MS,
+                (None, true) => RETRANSMIT_FIRST_MS << (self.round + self.narrow_rounds).min(16),
+                (None, false) => FIRST_PAUSE_MS << self.round.min(16),
+            };
+            (self.at, self.sent) = (now.after(pause_ms.min(PAUSE_MS)), 0);
+            (self.round, self.narrow_rounds) =
+                if is_narrow { (self.round, self.narrow_rounds + 1) } else { (self.round + 1, 0) };
         }
         batch
     }

@@ -35,6 +35,7 @@ use crate::ike::exchange::resend_reply;
 use crate::ike::follow_up::keyed_child;
 use crate::ike::initiator::may_be_simultaneous;
 use crate::ike::keys::Nonces;
+use crate::ike::nodes::{NodeState, Nodes};
 use crate::ike::{
     Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, authentication, fragments,
     managed_users, message_id_sync, mobike, reauth,
@@ -197,7 +198,7 @@ impl Endpoint {
         if let Some(keys) = mixed {
             record.keys = (**keys).clone();
         }
-        record.session = admitted.as_ref().map(|it| it.session(spi, self.guard.epoch, ctx));
+        record.session = admitted.as_ref().map(|it| Box::new(it.session(spi, self.guard.epoch, ctx)));
         record.certified.clone_from(certified);
         record.secrets = secrets_for(gateway, connection, &record, ppk_id.as_deref());
         if let Some((best, used)) = record.secrets.first_mut().zip(peer.psk.as_ref()) {
@@ -275,8 +276,8 @@ impl Endpoint {
         if !by_policy && record.inner_addresses.is_empty() {
             older.clear();
         }
-        if record.mobility.is_some() {
-            let announced = mobike::announcements(datagram.local.ip(), connection.service_addresses(gateway));
+        if let Some(mobility) = &mut record.mobility {
+            let announced = mobike::announcements(mobility, connection, ctx);
             announced.into_iter().for_each(|notify| reply.push(notify));
         }
         message_id_sync::announcements(payloads).chain(lifetime_notify).for_each(|notify| reply.push(notify));
@@ -379,6 +380,12 @@ fn new_record(
     //= IK-12
     //= IK-28
     let path = Path { local: datagram.local, peer: datagram.peer, ..half_open.path };
+    let redirect = half_open.announced.redirect && ctx.gateway.dialect >= Dialect::V3;
+    let known = PeerSupports {
+        fragmentation: half_open.announced.fragmentation,
+        redirect,
+        ..PeerSupports::default()
+    };
     IkeRecord {
         spi: half_open.spi,
         peer_spi: half_open.peer_spi,
@@ -399,11 +406,13 @@ fn new_record(
         synchronised: None,
         children: Vec::new(),
         inner_addresses: Vec::new(),
-        peer_supports: peer_capabilities(payloads, half_open.announced.fragmentation),
+        peer_supports: peer_capabilities(payloads, known),
         //= IK-101
-        mobility: payloads
-            .has_notify(NotifyType::MOBIKE_SUPPORTED)
-            .then_some(Mobility { path, unverified: None }),
+        mobility: payloads.has_notify(NotifyType::MOBIKE_SUPPORTED).then_some(Mobility {
+            path,
+            unverified: None,
+            announced: 0,
+        }),
         session: None,
         auth_lifetime: None,
         follow_up: None,
@@ -412,14 +421,14 @@ fn new_record(
     }
 }
 
-/// Returns the peer's capabilities from its IKE_AUTH message. `fragmentation` comes from IKE_SA_INIT.
+/// Returns the peer's capabilities from its IKE_AUTH message. `known` comes from IKE_SA_INIT.
 //= IK-91
-pub(in crate::ike) fn peer_capabilities(payloads: &Payloads, fragmentation: bool) -> PeerSupports {
+pub(in crate::ike) fn peer_capabilities(payloads: &Payloads, known: PeerSupports) -> PeerSupports {
     PeerSupports {
         tfc_padding: !payloads.has_notify(NotifyType::ESP_TFC_PADDING_NOT_SUPPORTED),
         non_first_fragments: payloads.has_notify(NotifyType::NON_FIRST_FRAGMENTS_ALSO),
-        fragmentation,
         message_id_sync: payloads.has_notify(NotifyType::IKEV2_MESSAGE_ID_SYNC_SUPPORTED),
+        ..known
     }
 }
 
@@ -461,9 +470,13 @@ fn reauthenticated(
     if requested.is_empty() || connection.is_unverified(peer) {
         return None;
     }
+    let nodes = Nodes::of(ctx);
     ctx.view.of_peer(&connection.name, peer).into_iter().find(|old| {
+        // A NAT may choose another port towards another node.
+        let left_node = old.path.peer.ip() == datagram.peer.ip()
+            && nodes.state(old.path.local.ip()) != NodeState::Serving;
         old.phase == Phase::Established
-            && [old.path.peer, old.ike_path().peer].contains(&datagram.peer)
+            && (left_node || [old.path.peer, old.ike_path().peer].contains(&datagram.peer))
             && old.inner_addresses.iter().any(|ip| requested.contains(ip))
     })
 }

@@ -143,6 +143,8 @@ pub(in crate::ike) struct Announced {
     pub intermediate: bool,
     /// Post-quantum pre-shared keys (RFC 8784).
     pub ppk: bool,
+    /// Redirects (RFC 5685).
+    pub redirect: bool,
     /// Hash algorithms for digital signatures (RFC 7427). If empty, only the older methods are supported.
     pub hashes: Vec<HashId>,
 }
@@ -154,6 +156,7 @@ impl Announced {
             fragmentation: payloads.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
             intermediate: payloads.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED),
             ppk: payloads.has_notify(NotifyType::USE_PPK),
+            redirect: super::redirect::is_supported(payloads),
             hashes: hashes.map(|notify| notify.hashes().collect()).unwrap_or_default(),
         }
     }

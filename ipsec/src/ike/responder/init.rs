@@ -62,6 +62,10 @@ impl Endpoint {
             };
             return self.refuse_malformed(header, &missing, datagram, ctx);
         };
+        if let Some(to) = self.init_redirect(header.spi_i, datagram.local.ip(), payloads, ctx) {
+            let notify = Notify::redirect(&to, &nonce.0);
+            return Ok(refusal(header, datagram, notify, ExchangeResult::Redirected, None));
+        }
 
         //= IK-20
         //= IK-22
@@ -132,8 +136,7 @@ impl Endpoint {
         let (seal, open) =
             sa::keys(&sk, suite.protection, Side::Peer, self.guard.epoch, ctx).ok_or(DropReason::Internal)?;
 
-        let (peer_behind_nat, we_behind_nat) =
-            nat::detect(header, &message.payloads, datagram.local, datagram.peer);
+        let (peer_behind_nat, we_behind_nat) = nat::on_path(header, &message.payloads, datagram, ctx);
         let mut reply = Message::new(Header { spi_r: spi, ..header.reply() })
             .with(Sa::response(answer))
             .with(Ke::new(suite.group, public))
@@ -143,7 +146,7 @@ impl Endpoint {
             reply = reply.with(payload);
         }
         if message.payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
-            for notify in nat::notifies(header.spi_i, spi, datagram.local, datagram.peer) {
+            for notify in nat::notifies(header.spi_i, spi, nat::source(datagram.local, ctx), datagram.peer) {
                 reply = reply.with(notify);
             }
         }

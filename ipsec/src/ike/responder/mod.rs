@@ -6,3 +6,4 @@ pub mod cookie;
 pub(super) mod half_open;
 pub(super) mod init;
 pub(super) mod intermediate;
+mod redirect;

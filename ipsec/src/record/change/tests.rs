@@ -70,7 +70,7 @@ fn refused_step_discards_earlier_steps() {
 
 #[test]
 fn rekeyed_ike_sa_inherits_children_addresses_and_session() {
-    let record = IkeRecord { session: Some(samples::session()), ..samples::record(1) };
+    let record = IkeRecord { session: Some(Box::new(samples::session())), ..samples::record(1) };
     let mut successor = samples::record(1);
     successor.spi = Spi(record.spi.0 + 1);
     successor.children.clear();
@@ -94,9 +94,9 @@ fn session_limit_requires_radius_session() {
     let steps = vec![Step::LimitSession(Millis(5))];
     let refused = apply(&store(&[&record]), &change(&record, steps.clone()));
     assert_eq!(refused, Err(Refusal::NotInThisPhase));
-    let record = IkeRecord { session: Some(samples::session()), ..record };
+    let record = IkeRecord { session: Some(Box::new(samples::session())), ..record };
     let writes = apply(&store(&[&record]), &change(&record, steps)).unwrap();
-    let session = writes[&record.spi].as_ref().and_then(|record| record.session.clone());
+    let session = writes[&record.spi].as_ref().and_then(|record| record.session.as_deref().cloned());
     assert_eq!(session, Some(Session { until: Some(Millis(5)), ..samples::session() }));
 }
 
@@ -167,7 +167,7 @@ fn changes_and_records_round_trip() {
     assert_eq!(Change::decode(&change.encode()).unwrap(), change);
     assert!(Change::decode(&change.encode()[1..]).is_err());
     let mobile = IkeRecord { mobility: Some(samples::mobility()), ..record.clone() };
-    let by_radius = IkeRecord { session: Some(samples::session()), ..record.clone() };
+    let by_radius = IkeRecord { session: Some(Box::new(samples::session())), ..record.clone() };
     let waiting = IkeRecord { follow_up: Some(Box::new(samples::awaited())), ..record.clone() };
     let certified = IkeRecord { certified: Some(samples::certified()), ..record.clone() };
     for record in [record, mobile, by_radius, waiting, certified] {
@@ -182,7 +182,7 @@ fn set_mobility_requires_mobike() {
     let steps = vec![Step::SetMobility(mobility)];
     let refused = apply(&store(&[&fixed]), &change(&fixed, steps.clone()));
     assert_eq!(refused, Err(Refusal::NotInThisPhase));
-    let before = Mobility { path: fixed.path, unverified: None };
+    let before = Mobility { path: fixed.path, unverified: None, announced: 0 };
     let mobile = IkeRecord { mobility: Some(before), ..fixed };
     let writes = apply(&store(&[&mobile]), &change(&mobile, steps)).unwrap();
     let written = writes[&mobile.spi].as_ref().unwrap();

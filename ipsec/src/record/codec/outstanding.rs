@@ -12,6 +12,8 @@ impl From<&Outstanding> for pb::Outstanding {
         match &outstanding.purpose {
             Purpose::Liveness => it.purpose = 1,
             Purpose::DeleteIke => it.purpose = 2,
+            Purpose::AddressUpdate => it.purpose = 140,
+            Purpose::Redirect => it.purpose = 141,
             Purpose::DeleteChildren { spis_in } => {
                 (it.purpose, it.children) = (3, spis_in.iter().map(|spi| spi.0).collect());
             }
@@ -55,6 +57,8 @@ impl TryFrom<pb::Outstanding> for Outstanding {
                 Purpose::Authenticate(Box::new(Authentication { init_response, nonce_r, int_auth, child }))
             }
             30 => Purpose::FollowUp(Box::new(need(outstanding.follow_up, "a follow-up")?.try_into()?)),
+            140 => Purpose::AddressUpdate,
+            141 => Purpose::Redirect,
             _ => return Err(DecodeError("an unknown purpose")),
         };
         Ok(Outstanding { message_id: MessageId(outstanding.message_id), octets: outstanding.octets, purpose })

@@ -132,15 +132,43 @@ impl TryFrom<pb::Kind> for Step {
 
 impl From<PeerSupports> for pb::PeerSupports {
     fn from(it: PeerSupports) -> Self {
-        let PeerSupports { tfc_padding, non_first_fragments, fragmentation, message_id_sync } = it;
-        pb::PeerSupports { tfc_padding, non_first_fragments, fragmentation, message_id_sync }
+        let PeerSupports {
+            tfc_padding,
+            non_first_fragments,
+            fragmentation,
+            message_id_sync,
+            redirect,
+            redirect_target,
+        } = it;
+        pb::PeerSupports {
+            tfc_padding,
+            non_first_fragments,
+            fragmentation,
+            message_id_sync,
+            redirect,
+            redirect_target,
+        }
     }
 }
 
 impl From<pb::PeerSupports> for PeerSupports {
     fn from(it: pb::PeerSupports) -> Self {
-        let pb::PeerSupports { tfc_padding, non_first_fragments, fragmentation, message_id_sync } = it;
-        PeerSupports { tfc_padding, non_first_fragments, fragmentation, message_id_sync }
+        let pb::PeerSupports {
+            tfc_padding,
+            non_first_fragments,
+            fragmentation,
+            message_id_sync,
+            redirect,
+            redirect_target,
+        } = it;
+        PeerSupports {
+            tfc_padding,
+            non_first_fragments,
+            fragmentation,
+            message_id_sync,
+            redirect,
+            redirect_target,
+        }
     }
 }
 
@@ -206,7 +234,7 @@ mod tests {
         let connecting = IkeRecord {
             initiator: Side::Us,
             phase: Phase::Connecting,
-            outstanding: Some(samples::authentication()),
+            outstanding: Some(Box::new(samples::authentication())),
             ..samples::record(1)
         };
         let steps = vec![

@@ -57,6 +57,7 @@ pub fn policy() -> Gateway {
                 remote_ts: vec![],
                 dynamic: Default::default(),
                 routing: Default::default(),
+                link: None,
                 esp: vec![esp(None)],
                 rekey_after_ms: 0,
                 rekey_bytes: 0,

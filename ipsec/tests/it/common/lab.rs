@@ -4,7 +4,7 @@
 //! are kept for the checks at the end of each test: no IV repeats under one key (I1), and each request has one response
 //! (I3).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crypto::rng::SeededRng;
 use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{
-    Action, Context, CookieSecrets, CrlWait, Decision, DropReason, Endpoint, Event, ExchangeResult,
-    RadiusQuery, RadiusQueryError, SaCommand, Ticket, View,
+    Action, Context, CrlWait, Decision, DropReason, Endpoint, Event, ExchangeResult, LogLoad, RadiusQuery,
+    RadiusQueryError, SaCommand, Ticket,
 };
 use ipsec::policy::*;
 use ipsec::radius::AccessResponse;
@@ -23,6 +23,7 @@ use ipsec::types::*;
 use ipsec::wire::{ExchangeType, Header, NotifyType};
 
 pub use super::defaults::*;
+use super::view::{Cluster, LabView, Stale};
 
 pub const GATEWAY: &str = "192.0.2.1";
 pub const CLIENT: &str = "198.51.100.7";
@@ -52,88 +53,16 @@ pub struct Lab {
     pub hold: bool,
     /// Everything that the gateway has sent.
     pub sent: Vec<Datagram>,
+    pub log_load: LogLoad,
     pub last_inbound: HashMap<ChildSpi, Millis>,
     /// The address to which a NAT translates the client's address.
     pub outside: Option<IpAddr>,
     /// The SAs that existed at a discontinuity.
     pub stale: Stale,
     pub users: Vec<ManagedUser>,
-}
-
-#[derive(Default)]
-pub struct Stale {
-    pub ike: BTreeSet<Spi>,
-    pub children: BTreeSet<ChildSpi>,
-    /// The IKE SAs with a request since the discontinuity.
-    pub requested: BTreeSet<Spi>,
-}
-
-struct LabView<'a> {
-    records: &'a BTreeMap<Spi, Arc<IkeRecord>>,
-    tombstones: &'a BTreeMap<Spi, Arc<Tombstone>>,
-    last_inbound: &'a HashMap<ChildSpi, Millis>,
-    stale: &'a Stale,
-    users: &'a [ManagedUser],
-}
-
-impl View for LabView<'_> {
-    fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
-        self.records.get(&spi).cloned()
-    }
-    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
-        self.tombstones.get(&spi).cloned()
-    }
-    fn records(&self) -> Vec<Arc<IkeRecord>> {
-        self.records.values().cloned().collect()
-    }
-    fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
-        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id == *peer;
-        self.records.values().filter(same).cloned().collect()
-    }
-    fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {
-        self.records.values().filter(|record| record.connection == connection).cloned().collect()
-    }
-    fn ike_spi_taken(&self, spi: Spi) -> bool {
-        self.records.contains_key(&spi) || self.tombstones.contains_key(&spi)
-    }
-    fn ike_of(&self, child: ChildSpi) -> Option<Spi> {
-        self.records.values().find(|record| record.child(child).is_some()).map(|record| record.spi)
-    }
-    fn child_spi_taken(&self, spi: ChildSpi) -> bool {
-        self.ike_of(spi).is_some()
-    }
-    fn is_stale_ike(&self, spi: Spi) -> bool {
-        self.stale.ike.contains(&spi)
-    }
-    fn is_stale_child(&self, spi: ChildSpi) -> bool {
-        self.stale.children.contains(&spi)
-    }
-    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool {
-        self.stale.requested.contains(&spi)
-    }
-    fn free_address(&self, pool: &Pool, _: &Identity, requested: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
-        let accepted: BTreeSet<IpAddr> =
-            self.records.values().flat_map(|record| record.inner_addresses.clone()).collect();
-        let network = pool.addresses.iter().find(|network| network.address.is_ipv4() == v4)?;
-        // The default pools are limited to six addresses, so that a test can fill them.
-        let all = (1..=if network.prefix < 24 { 250 } else { 6u8 }).map(|host| match network.address {
-            IpAddr::V4(ip) => IpAddr::from((u32::from(ip) + u32::from(host)).to_be_bytes()),
-            IpAddr::V6(ip) => IpAddr::from((u128::from(ip) + u128::from(host)).to_be_bytes()),
-        });
-        requested.into_iter().chain(all).find(|ip| network.contains(*ip) && !accepted.contains(ip))
-    }
-    fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>> {
-        self.records.values().find(|record| record.inner_addresses.contains(&address)).cloned()
-    }
-    fn user(&self, name: &UserName) -> Option<&ManagedUser> {
-        self.users.iter().find(|user| user.name == *name)
-    }
-    fn cookie_secrets(&self) -> CookieSecrets {
-        CookieSecrets { current: Some((1, Secret::from(vec![7; 32]))), previous: None }
-    }
-    fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
-        self.last_inbound.get(&child).copied()
-    }
+    pub cluster: Cluster,
+    /// The names that the engine wants resolved.
+    pub lookups: Vec<PeerName>,
 }
 
 /// Returns a gateway with the default policy, and a client that is connected to it.
@@ -171,10 +100,13 @@ impl Lab {
             crl_waits: Vec::new(),
             hold: false,
             sent: Vec::new(),
+            log_load: LogLoad::default(),
             last_inbound: HashMap::new(),
             outside: None,
             stale: Stale::default(),
             users: Vec::new(),
+            cluster: Cluster::default(),
+            lookups: Vec::new(),
         };
         lab.take_over();
         lab
@@ -206,9 +138,11 @@ impl Lab {
         let view = LabView {
             records: &self.records,
             tombstones: &self.tombstones,
+            log_load: self.log_load,
             last_inbound: &self.last_inbound,
             stale: &self.stale,
             users: &self.users,
+            cluster: &self.cluster,
         };
         run(&mut Context {
             now: Millis(self.now),
@@ -257,6 +191,10 @@ impl Lab {
             Action::Wait => Vec::new(),
             Action::Notice(notice) => {
                 self.notices.push(*notice);
+                Vec::new()
+            }
+            Action::Resolve(name) => {
+                self.lookups.push(name);
                 Vec::new()
             }
             Action::Keepalive(paths) => {

@@ -7,6 +7,7 @@ mod defaults;
 pub mod gateway;
 pub mod lab;
 pub mod pcap;
+pub mod view;
 pub mod world;
 
 use std::path::{Path, PathBuf};

@@ -23,6 +23,9 @@ pub struct SessionsArgs {
     /// Show only sessions with this inner or outer address
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
+    /// Show the sessions that snat translated to this port of --address
+    #[arg(long, requires = "address")]
+    pub port: Option<u16>,
     /// Show only sessions that were open on this day, in this minute or in this second, such as "2026-12-24 14:00";
     /// local time unless it has an offset
     #[arg(long, value_name = "TIME", value_parser = time::period)]
@@ -43,8 +46,8 @@ pub fn execute(args: SessionsArgs, context: &Context) -> Result<Exit, UserError>
 
 /// Reads pages until the limit is reached.
 fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
-    let SessionsArgs { peer, address, at, limit } = args;
-    let mut query = SessionQuery { peer, address, during_ms: at, limit, before: None };
+    let SessionsArgs { peer, address, port, at, limit } = args;
+    let mut query = SessionQuery { peer, address, port, during_ms: at, limit, before: None };
     let (mut all, mut seen) = (Sessions::default(), HashSet::new());
     loop {
         let SessionsPage { found, next } = context.call(call::Sessions { query: query.clone() })?;

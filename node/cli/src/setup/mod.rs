@@ -41,8 +41,8 @@ use super::pki::{default_ca_name, now_s};
 
 /// The directory from which the systemd unit reads `node.toml`.
 pub const DEFAULT_DIR: &str = "/etc/pontoon";
-const GATEWAY_FLAGS: [&str; 5] = ["address", "inside_address", "outside", "inside", "steering"];
-const FIRST_NODE_FLAGS: [&str; 4] = ["public_name", "pool", "network", "dns"];
+const GATEWAY_FLAGS: [&str; 6] = ["address", "public", "inside_address", "outside", "inside", "steering"];
+const FIRST_NODE_FLAGS: [&str; 5] = ["full_tunnel", "public_name", "pool", "network", "dns"];
 
 #[derive(Debug, Args)]
 pub struct SetupArgs {
@@ -73,6 +73,9 @@ pub struct SetupArgs {
     /// How packets reach the nodes [default: announce for an unused address on the link, or else external]
     #[arg(long, value_enum, value_name = "MODE")]
     pub steering: Option<Mode>,
+    /// With --steering own behind a 1:1 NAT: the address at which clients reach this node
+    #[arg(long, value_name = "IP")]
+    pub public: Option<IpAddr>,
     /// The timing profile, the same on all nodes: wan for distant sites, ci for overloaded machines [default: lan]
     #[arg(long, value_name = "PROFILE", value_parser = ["lan", "wan", "ci"], hide_possible_values = true)]
     pub timing: Option<String>,
@@ -85,6 +88,9 @@ pub struct SetupArgs {
     /// A network that clients may reach; repeat for more [default: the subnets of the inside device]
     #[arg(long, value_parser = plan::network)]
     pub network: Vec<Network>,
+    /// Send all traffic of the clients through the gateway, with source NAT
+    #[arg(long, conflicts_with = "network")]
+    pub full_tunnel: bool,
     /// A name server for the clients; repeat for more [default: those of this host that are in a --network]
     #[arg(long, value_name = "IP")]
     pub dns: Vec<IpAddr>,
@@ -108,6 +114,7 @@ pub enum Mode {
     Announce,
     SharedMac,
     External,
+    Own,
 }
 
 pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {

@@ -23,6 +23,8 @@ pub struct Plan {
     pub name: String,
     pub advertise: SocketAddr,
     pub timing: Option<String>,
+    /// The value of `outside.public`.
+    pub public: Option<IpAddr>,
     /// The outside and the inside. `None` on a witness.
     pub sides: Option<[Side; 2]>,
     /// Only on the first node.
@@ -43,6 +45,8 @@ pub struct Access {
     pub pool: Network,
     pub networks: Vec<Network>,
     pub dns: Vec<IpAddr>,
+    /// The pool's `snat`, for a full tunnel.
+    pub snat: Option<String>,
 }
 
 pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Plan, UserError> {
@@ -56,6 +60,9 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
     };
     if let Some(given) = args.advertise.filter(|given| !host.has_address(given.ip())) {
         return Err(UserError::usage(format!("--advertise: {} is not an address of this host", given.ip())));
+    }
+    if args.public.is_some() && args.steering != Some(Mode::Own) {
+        return Err(UserError::usage("--public needs --steering own").hint("--public-name NAME"));
     }
     if args.witness {
         let advertise = match (args.advertise, &host.candidates()[..]) {
@@ -72,7 +79,14 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
             }
         };
         let (name, advertise) = name.zip(advertise).ok_or_else(|| ask.unanswered())?;
-        return Ok(Plan { name, advertise, timing: args.timing.clone(), sides: None, access: None });
+        return Ok(Plan {
+            name,
+            advertise,
+            timing: args.timing.clone(),
+            public: args.public,
+            sides: None,
+            access: None,
+        });
     }
     let is_first = !args.join
         && (args.address.is_some()
@@ -85,6 +99,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
         name,
         advertise: args.advertise.unwrap_or(own_address(inside)),
         timing: args.timing.clone(),
+        public: args.public,
         sides: Some(sides),
         access,
     })
@@ -142,8 +157,8 @@ fn sides(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Optio
     };
     let Some(inside) = inside.filter(|_| address.is_some()) else { return Ok(None) };
     let outside = side(outside, address, args.steering, host)?;
-    let mut inside = side(inside, inside_address, args.steering, host)?;
-    if inside.address.is_none() && inside.device == outside.device {
+    let mut inside = side(inside, inside_address, args.steering.filter(|mode| *mode != Mode::Own), host)?;
+    if inside.address.is_none() && inside.device == outside.device && outside.mode != Mode::Own {
         inside.mode = outside.mode;
     }
     Ok(Some([outside, inside]))
@@ -167,7 +182,11 @@ fn side(
     }
     let is_unused_on_link = device.prefix_of(ip).is_some() && !host.has_address(ip);
     let mode = wanted.unwrap_or(if is_unused_on_link { Mode::Announce } else { Mode::External });
-    if mode != Mode::External && !is_unused_on_link {
+    if mode == Mode::Own && !host.has_address(ip) {
+        return Err(UserError::usage(format!("--steering own needs an address of this host, not {ip}"))
+            .hint(format!("behind a NAT:  --address PRIVATE --public {ip}")));
+    }
+    if !matches!(mode, Mode::External | Mode::Own) && !is_unused_on_link {
         return Err(UserError::usage(format!(
             "that steering mode needs an unused address in a subnet of {name}, not {ip}"
         ))
@@ -186,7 +205,7 @@ fn access(
     ask: &mut Questions<'_>,
 ) -> Result<Option<Access>, UserError> {
     let service: Vec<IpAddr> = sides.iter().filter_map(|side| side.address).map(|(ip, _)| ip).collect();
-    let address = service.first().map(IpAddr::to_string).unwrap_or_default();
+    let address = args.public.as_ref().or(service.first()).map(IpAddr::to_string).unwrap_or_default();
     let public_name = match &args.public_name {
         Some(given) => given.clone(),
         None => {
@@ -202,6 +221,19 @@ fn access(
         (None, None) => inside.subnets().any(|it| it.address.is_ipv4()),
     };
     let mut networks = args.network.clone();
+    let is_full = args.full_tunnel || (networks.is_empty() && wants_full_tunnel(ask)?);
+    if is_full {
+        let address = if is_ipv4 { IpAddr::from([0; 4]) } else { IpAddr::from([0_u8; 16]) };
+        networks.push(Network { address, prefix: 0 });
+    }
+    // Port blocks need an address that the nodes share, on the side of the default route.
+    let uplink = sides.iter().find(|side| host.default_device.as_ref().is_none_or(|it| *it == side.device));
+    let shared = uplink
+        .and_then(|side| side.address)
+        .map(|(ip, _)| ip)
+        .filter(|ip| is_full && is_ipv4 && ip.is_ipv4() && !host.has_address(*ip));
+    let snat = is_full.then(|| shared.map_or("node".to_owned(), |ip| ip.to_string()));
+    let sized = |pool: Network| if shared.is_some() { Network { prefix: 24, ..pool } } else { pool };
     if networks.is_empty() {
         networks
             .extend(inside.subnets().filter(|it| it.address.is_ipv4() == is_ipv4 && it.first() != it.last()));
@@ -217,7 +249,7 @@ fn access(
         !used().any(|ip| pool.contains(ip))
             && !routed.any(|it| it.contains(pool.address) || pool.contains(it.address))
     };
-    let pool = match args.pool.or_else(|| pools().filter(|_| is_ipv4).find(is_free)) {
+    let pool = match args.pool.or_else(|| pools().filter(|_| is_ipv4).find(is_free).map(sized)) {
         Some(pool) => Some(pool),
         None => ask.require("--pool", "An unused network for the clients' addresses", network)?,
     };
@@ -233,7 +265,18 @@ fn access(
         true => host.name_servers.iter().copied().filter(is_protected).collect(),
         false => args.dns.clone(),
     };
-    Ok(Some(Access { public_name, pool, networks, dns }))
+    Ok(Some(Access { public_name, pool, networks, dns, snat }))
+}
+
+fn wants_full_tunnel(ask: &mut Questions<'_>) -> Result<bool, UserError> {
+    let question =
+        "What clients reach through the tunnel: inside, or all for the Internet too (--full-tunnel) [inside]";
+    let answer = ask.offer(question, |answer| match answer {
+        "" | "inside" => Ok(false),
+        "all" => Ok(true),
+        _ => Err("answer inside or all".to_owned()),
+    })?;
+    Ok(answer == Some(true))
 }
 
 /// Returns the pools to try, none of which home routers commonly use.

@@ -136,8 +136,12 @@ impl Report {
         };
         (self.outside, self.inside) = (Some(link(outside)), Some(link(inside)));
         let Some((address, _)) = outside.address else { return };
-        let is_single = host.has_address(address);
-        if is_single {
+        let is_own = outside.mode == Mode::Own;
+        let is_single = !is_own && host.has_address(address);
+        if is_own {
+            self.notes
+                .push(format!("add {} to the DNS name that clients use", plan.public.unwrap_or(address)));
+        } else if is_single {
             self.notes
                 .push(format!("{address} is this host's own address, so no other node can take it over"));
         } else if outside.mode == Mode::External {
@@ -148,14 +152,24 @@ impl Report {
         }
         let Some(access) = &plan.access else { return };
         let inside_address = inside.address.map(|(ip, _)| ip);
-        let shared = (inside.device == outside.device && outside.mode != Mode::External).then_some(address);
+        let shared =
+            (inside.device == outside.device && outside.mode != Mode::External && !is_own).then_some(address);
         let next_hop = inside_address
             .or(shared)
             .map_or(format!("each node's address on {}", inside.device), |ip| ip.to_string());
-        self.notes.push(format!(
-            "the protected hosts, or their router, need a route to {} via {next_hop}",
-            access.pool
-        ));
+        if access
+            .snat
+            .as_ref()
+            .is_none_or(|snat| *snat == address.to_string() && inside.device != outside.device)
+        {
+            self.notes.push(format!(
+                "the protected hosts, or their router, need a route to {} via {next_hop}",
+                access.pool
+            ));
+        }
+        if access.snat.is_some() && access.dns.is_empty() {
+            self.notes.push("clients of a full tunnel need a name server: add --dns".to_owned());
+        }
         if let Some(route) =
             host.routes.iter().find(|it| it.contains(access.pool.address) || access.pool.contains(it.address))
         {
@@ -164,10 +178,14 @@ impl Report {
         let inside_address = inside_address.map_or("none".to_owned(), |ip| ip.to_string());
         // The flag applies to both sides, so modes that differ were detected.
         let mut flags = String::new();
-        if outside.mode != Mode::Announce && (inside.address.is_none() || inside.mode == outside.mode) {
+        if outside.mode != Mode::Announce
+            && (is_own || inside.address.is_none() || inside.mode == outside.mode)
+        {
             flags += &format!(" --steering {}", variant_name(&outside.mode));
         }
         flags.extend(plan.timing.iter().map(|profile| format!(" --timing {profile}")));
+        flags.extend(plan.public.map(|_| " --public ITS_PUBLIC_ADDRESS"));
+        let address = if is_own { "ITS_ADDRESS".to_owned() } else { address.to_string() };
         self.other_nodes = (!is_single).then(|| {
             format!(
                 "pontoon setup --join --address {address} --inside-address {inside_address}{flags} --start"

@@ -2,6 +2,7 @@
 
 use node_api::variant_name;
 
+use super::Mode;
 use super::plan::{Access, Plan, Side};
 
 pub fn node_toml(plan: &Plan) -> String {
@@ -21,14 +22,19 @@ pub fn node_toml(plan: &Plan) -> String {
     ] {
         text += &format!("\n{header}\ndevice   = {}\n", quoted(device));
         if let Some((ip, prefix)) = address {
-            text += &format!("address  = [\"{ip}/{prefix}\"]    # the same on every node\n");
+            let note = if *mode == Mode::Own { "this host's own" } else { "the same on every node" };
+            text += &format!("address  = [\"{ip}/{prefix}\"]    # {note}\n");
+        }
+        if let Some(public) = plan.public.filter(|_| *mode == Mode::Own) {
+            text += &format!("public   = [\"{public}\"]    # what clients dial\n");
         }
         text += &format!("steering = \"{}\"\n", variant_name(mode));
     }
     text + &timing
 }
 
-pub fn gateway_toml(Access { public_name, pool, networks, dns }: &Access) -> String {
+pub fn gateway_toml(Access { public_name, pool, networks, dns, snat }: &Access) -> String {
+    let snat = snat.as_ref().map(|it| format!("\nsnat      = {}", quoted(it))).unwrap_or_default();
     let networks = list(networks);
     let dns = match dns.is_empty() {
         true => "# dns     = [\"10.0.0.53\"]".to_owned(),
@@ -42,7 +48,7 @@ pub fn gateway_toml(Access { public_name, pool, networks, dns }: &Access) -> Str
 version = 1
 
 [pools.clients]
-addresses = "{pool}"
+addresses = "{pool}"{snat}
 {dns}
 
 # With the key, `pontoon pki` issues and revokes certificates on any node.

@@ -57,6 +57,11 @@ fn devices_and_steering_follow_the_addresses() {
         ),
         (ONE, "--address 10.0.0.5", "10.0.0.5:7400, eth0 10.0.0.5/24 External, eth0 - External"),
         (ONE, "--address 10.0.0.9 --join", "10.0.0.5:7400, eth0 10.0.0.9/24 Announce, eth0 - Announce"),
+        (
+            ONE,
+            "--address 10.0.0.5 --steering own --public 192.0.2.1",
+            "10.0.0.5:7400, eth0 10.0.0.5/24 Own, eth0 - External",
+        ),
         (ONE, "--witness", "10.0.0.5:7400"),
     ] {
         assert_eq!(summary(&planned(&host(devices), flags, None).unwrap()), expected, "{flags}");
@@ -81,11 +86,28 @@ fn missing_flags_are_named_together() {
 
 #[test]
 fn answers_give_the_same_plan_as_flags() {
-    let answers = "yes\nnonsense\n192.0.2.1\n10.10.0.1\nvpn.example.org\n";
+    let answers = "yes\nnonsense\n192.0.2.1\n10.10.0.1\nvpn.example.org\n\n";
     let by_flags = planned(&host(TWO), &format!("{CLUSTER} --public-name vpn.example.org"), None);
     assert_eq!(planned(&host(TWO), "", Some(answers)).unwrap(), by_flags.unwrap());
     assert_eq!(planned(&host(TWO), "", Some("n\n192.0.2.1\nnone\n")).unwrap().access, None);
     assert_eq!(planned(&host(TWO), "", Some("y\n")).unwrap_err().exit, Exit::Interrupted);
+}
+
+#[test]
+fn full_tunnel_has_nat_and_passes_check() {
+    for (flags, answers, snat, ports) in [
+        (CLUSTER, Some("\nall\n"), "192.0.2.1", Some(218)),
+        ("--address 192.0.2.11 --full-tunnel", None, "node", None),
+        ("--address 192.0.2.11 --steering own --full-tunnel", None, "node", None),
+    ] {
+        let (plan, dir) = (planned(&host(TWO), flags, answers).unwrap(), tempfile::tempdir().unwrap());
+        write(&plan, dir.path(), false).unwrap();
+        let (_, report, sizes) = check::examine(&dir.path().join("gateway.toml"), None).unwrap();
+        assert!(report.diagnostics.is_empty(), "{}", report.render(false));
+        let access = plan.access.unwrap();
+        assert_eq!((access.snat.as_deref(), sizes.get("clients").copied()), (Some(snat), ports));
+        assert_eq!(access.networks, [network("0.0.0.0/0").unwrap()]);
+    }
 }
 
 #[test]
@@ -128,7 +150,7 @@ fn files_pass_check_and_are_replaced_only_by_force() {
     let (active, commented) = gateway.split_at(gateway.find("# [connections.certificates]").unwrap());
     fs::write(path("both.toml"), active.to_owned() + &commented.replace("# ", "")).unwrap();
     for name in ["node.toml", "gateway.toml", "both.toml"] {
-        let (_, report) = check::examine(&path(name), None).unwrap();
+        let (_, report, _) = check::examine(&path(name), None).unwrap();
         assert!(report.diagnostics.is_empty(), "{}", report.render(false));
     }
     assert_eq!(run(CLUSTER, false), Ok(vec![Action::Kept; 4]));

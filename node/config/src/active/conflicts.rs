@@ -54,8 +54,15 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
             text: format!("{}: {} {problem}", routed.key, routed.network),
         }));
     }
+    found.extend(snat_conflicts(gateway, host).into_iter().map(|text| Conflict { fatal: false, text }));
     for connection in &gateway.connections {
         let own = &connection.criteria.local_addresses;
+        if host.is_own && !own.is_empty() {
+            let name = &connection.name;
+            let text = format!("connections.{name}.local.address: does not apply with steering = \"own\"");
+            found.push(Conflict { fatal: false, text });
+            continue;
+        }
         let is_foreign =
             |own: &&IpAddr| !host.outside.is_empty() && host.outside.iter().all(|(ip, _)| ip != *own);
         for ip in own.iter().filter(is_foreign) {
@@ -80,6 +87,27 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
             let ours = if own.is_empty() { "outside address" } else { "local.address" };
             let text = format!("connections.{name}.remote.address: no {ours} has the family of {peer}");
             found.push(Conflict { fatal: false, text });
+        }
+    }
+    found
+}
+
+fn snat_conflicts(gateway: &Gateway, host: &Host) -> Vec<String> {
+    let has = |side: &[(IpAddr, u8)], ip| side.iter().any(|(own, _)| *own == IpAddr::V4(ip));
+    let mut found = Vec::new();
+    for pool in gateway.pools.iter().filter(|_| !host.outside.is_empty()) {
+        let runs = gateway.snat.runs.iter().filter(|run| pool.contains(run.first_client.into()));
+        let all_on = |side| runs.clone().all(|run| has(side, run.first_block.address));
+        if !all_on(&host.inside) && (host.is_own || !all_on(&host.outside)) {
+            found.push(format!(
+                "pools.{}.snat: needs service addresses that all nodes share on one side, or \"node\"",
+                pool.name
+            ));
+        } else if host.has_hook && !all_on(&host.inside) {
+            found.push(format!(
+                "pools.{}.snat: with outside.hook only the holder can send from this address; use \"node\"",
+                pool.name
+            ));
         }
     }
     found
@@ -163,6 +191,10 @@ fn routed(gateway: &Gateway) -> Vec<Routed<'_>> {
             all.extend(connection.destinations(child, gateway.dialect).iter().flat_map(prefixes).map(routed));
         }
     }
+    for (connection, child, link) in gateway.links() {
+        let key = format!("connections.{}.children.{}.link", connection.name, child.name);
+        all.push(Routed { network: link.network, key, local_ts: &[] });
+    }
     all
 }
 
@@ -192,6 +224,8 @@ mod tests {
             inside: on_link(&["10.10.0.1/24"]),
             connected: on_link(&["192.0.2.11/24", "10.10.0.11/24", "172.16.0.11/24"]),
             no_ipv4: None,
+            is_own: false,
+            has_hook: false,
             no_ipv6: Some("net.ipv6.conf.all.forwarding = 0".into()),
         };
         let members =
@@ -215,6 +249,22 @@ mod tests {
                 ([found], Some((fatal, text))) if found.fatal == fatal && found.text.contains(text) => {}
                 (found, _) => panic!("{remote_ts}: {found:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn snat_needs_an_address_from_which_every_node_can_send() {
+        let [outside, inside] =
+            ["192.0.2.1/24", "10.10.0.1/24"].map(|text| vec![link_address(text).unwrap()]);
+        let plain = Host { outside, inside, ..Host::default() };
+        let hosts = [plain.clone(), Host { is_own: true, ..plain.clone() }, Host { has_hook: true, ..plain }];
+        for (snat, counts) in
+            [("192.0.2.1", [0, 1, 1]), ("192.0.2.2", [1; 3]), ("10.10.0.1", [0; 3]), ("node", [0; 3])]
+        {
+            let toml = format!("version = 1\n[pools.p]\naddresses = '10.99.0.0/24'\nsnat = '{snat}'\n");
+            let source = GatewaySource { toml, ..GatewaySource::default() }.with_dialect(Dialect::V3);
+            let gateway = compile_committed(&source, 1).unwrap().0;
+            assert_eq!(hosts.each_ref().map(|host| snat_conflicts(&gateway, host).len()), counts, "{snat}");
         }
     }
 

@@ -16,9 +16,15 @@ pub type OnLink = (IpAddr, u8);
 pub struct Host {
     /// The service addresses that peers connect to.
     pub outside: Vec<OnLink>,
+    /// The outside has `steering = "own"`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_own: bool,
+    /// The outside has a hook, so only the holder can send from its addresses.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_hook: bool,
     /// The service addresses in the protected network.
     pub inside: Vec<OnLink>,
-    /// The addresses of all devices, except host addresses (/32, /128).
+    /// The addresses of all devices, except host addresses (/32, /128) and the link addresses of children.
     pub connected: Vec<OnLink>,
     /// Why IPv4 packets are not forwarded, if they are not.
     pub no_ipv4: Option<String>,
@@ -30,7 +36,11 @@ impl Host {
     pub async fn read(config: &NodeConfig) -> Result<Host, NetlinkError> {
         let Some(config) = &config.interfaces else { return Ok(Host::default()) };
         let service = |link: &Link| link.addresses.iter().map(|it| (it.ip, it.prefix)).collect();
-        let addresses = Netlink::open()?.addresses().await?.into_iter().map(|own| (own.ip, own.prefix));
+        let addresses = Netlink::open()?
+            .addresses_without_links(&config.tun)
+            .await?
+            .into_iter()
+            .map(|own| (own.ip, own.prefix));
         let mut connected: Vec<OnLink> = addresses.filter(|own| !is_host_address(own)).collect();
         connected.sort_unstable();
         let forwarding = |device: &String| setting_is(["ipv4", device, "forwarding"], "0");
@@ -41,6 +51,8 @@ impl Host {
         };
         Ok(Host {
             outside: service(&config.outside),
+            is_own: config.outside.steering == crate::Steering::Own,
+            has_hook: config.outside.hook.is_some(),
             inside: service(&config.inside),
             connected,
             no_ipv4: forwarding(&config.inside.device).or_else(|| forwarding(&config.tun)),

@@ -15,6 +15,7 @@ pub mod conflicts;
 pub mod host;
 mod offer;
 
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
@@ -41,6 +42,8 @@ pub struct CurrentGateway(Arc<GatewayState>);
 struct GatewayState {
     /// `None` where there is no machine to inspect, as in the simulation.
     node: Option<NodeConfig>,
+    /// The addresses that peers dial.
+    addresses: Vec<IpAddr>,
     /// The result of the last inspection.
     host: ArcSwap<Host>,
     /// CRLs that are downloaded rather than included in the configuration.
@@ -85,7 +88,18 @@ impl Selection {
 impl CurrentGateway {
     /// Creates the gateway state for the node with this configuration.
     pub fn new(node: NodeConfig, crl_cache: CrlCache) -> CurrentGateway {
-        CurrentGateway(Arc::new(GatewayState { node: Some(node), crl_cache, ..GatewayState::default() }))
+        let addresses = node.dialled_addresses();
+        CurrentGateway(Arc::new(GatewayState {
+            node: Some(node),
+            addresses,
+            crl_cache,
+            ..GatewayState::default()
+        }))
+    }
+
+    /// Creates the state of a simulated node with these addresses.
+    pub fn without_host(addresses: Vec<IpAddr>) -> CurrentGateway {
+        CurrentGateway(Arc::new(GatewayState { addresses, ..GatewayState::default() }))
     }
 
     /// Reads the host's addresses and settings for the next `follow`. If that fails, the previous result stays.
@@ -201,7 +215,7 @@ impl CurrentGateway {
         if !fatal.is_empty() {
             return (None, fatal);
         }
-        let addresses = self.0.node.iter().flat_map(NodeConfig::outside_addresses).map(|it| it.ip).collect();
+        let addresses = self.0.addresses.clone();
         (Some(Gateway { addresses, ..gateway }), exceeded)
     }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipsec::limits::DNS_SERVERS_MAX;
+use ipsec::policy::snat::Snat;
 use ipsec::policy::{Dialect, LeaseRange, Network, Pool, Selector};
 
 use super::Compiler;
@@ -25,8 +26,8 @@ enum Entry {
 
 impl<'a> Compiler<'a> {
     /// Includes invalid pools, so that references to them do not cause further errors.
-    pub(super) fn pools(&self, file: &mut Reader<'a>) -> Vec<Pool> {
-        let mut pools = Vec::new();
+    pub(super) fn pools(&self, file: &mut Reader<'a>) -> (Vec<Pool>, Snat) {
+        let (mut pools, mut settings) = (Vec::new(), Vec::new());
         // Disjoint entries by their first address, each with its last address and its pool.
         let mut taken: BTreeMap<IpAddr, (IpAddr, String)> = BTreeMap::new();
         for (name, mut table) in file.named_tables("pools") {
@@ -38,6 +39,7 @@ impl<'a> Compiler<'a> {
             let dns = table.list("dns", networks::address).unwrap_or_default();
             self.at_most(&dns, DNS_SERVERS_MAX, "dns", "list fewer name servers");
             let domains = self.domains(&mut table, !dns.is_empty());
+            settings.push(self.snat_setting(&mut table));
             table.finish();
             let (mut addresses, mut ranges) = (Vec::new(), Vec::new());
             for Located { value, span } in entries {
@@ -64,7 +66,8 @@ impl<'a> Compiler<'a> {
             let dns = values(dns);
             pools.push(Pool { name, addresses, ranges, dns, domains, from_radius });
         }
-        pools
+        let snat = self.snat(&pools, settings);
+        (pools, snat)
     }
 
     /// Reads a connection's `pool`, and returns the names that are among `defined`.

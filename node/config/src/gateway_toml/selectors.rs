@@ -79,7 +79,8 @@ impl<'a> Compiler<'a> {
         let priority = table.integer("priority", 0..=u32::MAX as usize);
         let priority = priority.map_or(Routing::DEFAULT_PRIORITY, |priority| priority as u32);
         let Some(routes) = table.list("routes", networks::network) else {
-            return Routing { routes: self.implied_routes(remote_ts), priority };
+            let routes = if table.has("learn") { Some(Vec::new()) } else { self.implied_routes(remote_ts) };
+            return Routing { routes, priority };
         };
         for route in &routes {
             let selector = Selector::network(route.value);
@@ -125,7 +126,7 @@ fn entry(text: &str) -> Result<Entry, InvalidValue> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::net::IpAddr;
 
     use ipsec::policy::{Dialect, Gateway};
@@ -135,7 +136,7 @@ mod tests {
     use crate::gateway_toml::examine;
 
     /// Compiles one connection to 192.0.2.7. Returns the texts of the diagnostics too.
-    fn site(child: &str, dialect: Dialect) -> (Option<Gateway>, String) {
+    pub(crate) fn site(child: &str, dialect: Dialect) -> (Option<Gateway>, String) {
         let toml = format!(
             "version = 1\n[connections.c]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\n\
              remote = {{ id = \"peer\", address = \"192.0.2.7\", auth = \"psk\" }}\n\

@@ -22,6 +22,7 @@ pub fn status() -> api::Status {
             witness: false,
         }],
         service_addresses: vec!["192.0.2.1".parse().unwrap()],
+        redirects: Vec::new(),
         outside_addresses: vec!["192.0.2.1".parse().unwrap()],
         config_revision: 37,
         last_handover: Some(api::Handover {

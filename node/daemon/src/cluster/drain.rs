@@ -76,6 +76,7 @@ pub async fn drain(
         done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,
         fault = until_no_target(cluster, rpc, node) => return Err(fault),
     }
+    super::stranded::clear(cluster, rpc, node, started + timeout).await?;
     Ok(Drained { segments, took: started.elapsed() })
 }
 

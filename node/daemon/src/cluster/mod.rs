@@ -8,4 +8,5 @@ pub mod replication;
 pub mod rpc;
 pub mod settings;
 pub mod stats;
+pub mod stranded;
 pub mod time;

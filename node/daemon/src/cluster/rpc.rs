@@ -27,6 +27,10 @@ pub enum Method {
     Migrate = 2,
     /// Sends half-open IKE SAs to the standby.
     HalfOpenSync = 3,
+    /// Copies translated connections to the standby or the target of a move (`snat`).
+    Snat = 35,
+    /// Deletes the IKE SAs that still use the address of a drained node (`cluster::stranded`).
+    CloseStranded = 33,
     /// Requests a node's applied index, state digest and counters.
     Stats = 4,
     /// Requests a node's recent connection attempts (`pontoon diagnose`).
@@ -76,7 +80,7 @@ pub enum Method {
 }
 
 /// One more than the highest method number that can be registered.
-const METHOD_SLOTS: usize = 32;
+const METHOD_SLOTS: usize = 48;
 
 /// The encoded response to a request, once it arrives.
 pub type PendingResponse<'a> = BoxFuture<'a, Result<Vec<u8>, LinkError>>;

@@ -87,7 +87,7 @@ pub async fn start(
     let me = cluster.node();
     let fences = Arc::new(FenceTable::new(me, incarnation, SystemClock.now()));
     let lease = worker.lease().clone();
-    let to_wake = worker.clone();
+    let (to_wake, forwarding) = (worker.clone(), node.forwarding.clone());
     let parts = HeartbeatParts {
         me,
         incarnation,
@@ -97,6 +97,7 @@ pub async fn start(
         monitor: peer_monitor.clone(),
         hangs: HangDetector::new(timing, worker.clone(), ctx.hangs.clone(), ctx.observe.clone()),
         on_lease_regained: Box::new(move || to_wake.wake_all()),
+        on_leased_round: Box::new(move || forwarding.refresh()),
     };
     let keys = Arc::new(ClusterKeys {
         cluster: cluster.downgrade(),
@@ -189,7 +190,7 @@ async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor
 
 /// Exports the mesh's drop counters and the false suspicions as metrics. Its timer also proves that the runtime works.
 async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor, hangs: HangState) {
-    let mut ticker = tokio::time::interval(METRICS_INTERVAL);
+    let mut ticker = crate::runtime::aligned_ticker(METRICS_INTERVAL);
     let (mut dropped, mut suspected) = (BTreeMap::new(), 0);
     loop {
         ticker.tick().await;

@@ -7,6 +7,7 @@
 //! Every start commits a new incarnation before serving anything, so that a grant to the previous process has no effect
 //! when it is replayed from the log.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crypto::Secret;
@@ -30,7 +31,7 @@ use crate::failover::placement::{LeaderView, Plan};
 use crate::runtime::actor::Mailbox;
 use crate::segment::migration::{CountLock, Migrator, MoveScheduler};
 use crate::segment::supervisor::Supervisor;
-use crate::segment::{NodeContext, accounting, half_open_sync, notices, supervisor};
+use crate::segment::{NodeContext, accounting, half_open_sync, notices, own_addresses, supervisor};
 
 /// Delay before a proposal is retried when there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,9 +68,16 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     ctx.gateway.inspect_host().await;
     ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
     if !is_witness {
+        if node.config.has_own_addresses() {
+            // A stopped worker has already reported its failure.
+            let _ = ctx.worker.broadcast(|| node_datapath::WorkerCommand::KeepInitialRequests).await;
+        }
         // The incarnation attracts segments, whose inner packets the workers would drop without the directory.
         let (filled, is_filled) = tokio::sync::oneshot::channel();
-        let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone(), filled);
+        let hooked = node.config.interfaces.iter().filter(|it| it.outside.hook.is_some());
+        let held = hooked.flat_map(|it| &it.outside.addresses).map(|address| address.ip).collect();
+        let owner_sync =
+            owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone(), held, filled);
         node.spawn("owner-sync", owner_sync);
         // If the actor has failed, the process is stopping.
         let _ = is_filled.await;
@@ -79,7 +87,10 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     node.settings.exchange(&cluster.state(), &ctx.rpc, |_| true).await;
     let applied = cluster.applied();
     // This timestamp is only informational. Clocks are synchronized afterwards, once all members are known.
-    let incarnation = commit_incarnation(&cluster, &me, clock.utc()).await.map_err(incarnation_error)?;
+    let public = node.config.public_addresses();
+    let incarnation = commit_incarnation(&cluster, &me, public, clock.utc())
+        .await
+        .map_err(|error| incarnation_error(error, public))?;
     // The incarnation has cleared the flag, and the first heartbeats would attract segments.
     if *node.evacuated.borrow() {
         carrier::replicate_cut_off(&cluster, true).await;
@@ -103,6 +114,10 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     notices::register_handler(&ctx, mailboxes.clone());
+    if node.config.has_own_addresses() {
+        own_addresses::register_handler(&ctx, mailboxes.clone());
+        node.spawn("own-addresses", own_addresses::follow(ctx.clone(), mailboxes.clone()));
+    }
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
     node.spawn("supervisor", supervisor.run(applied, request_rx));
     node.spawn("placement", run_placement(cluster.clone(), moves, counts, peer_monitor, clock));
@@ -121,12 +136,14 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
 async fn commit_incarnation(
     cluster: &Cluster,
     me: &NewMember,
+    public: &[IpAddr],
     at: Millis,
 ) -> Result<Incarnation, ProposeError> {
     let incarnation = Incarnation(OsRng.u64() | 1);
     let start = ProcessStart {
         incarnation,
         address: me.address.clone(),
+        public: public.to_vec(),
         software: me.software.clone(),
         max_version: me.max_version,
         at,
@@ -156,8 +173,17 @@ async fn commit_incarnation(
     .await
 }
 
-fn incarnation_error(error: ProposeError) -> UserError {
+fn incarnation_error(error: ProposeError, public: &[IpAddr]) -> UserError {
     match error {
+        ProposeError::Refused(Refusal::BadAddress) if !public.is_empty() => {
+            UserError::failed(format!("another member already has one of the addresses {public:?}"))
+                .hint("correct outside.address or outside.public in node.toml")
+                .hint("pontoon members remove NAME   (if this node succeeds that member)")
+        }
+        ProposeError::Refused(refusal @ Refusal::VersionTooLow { .. }) if !public.is_empty() => {
+            UserError::failed(format!("steering = \"own\" {refusal}"))
+                .hint("keep the previous steering mode until `pontoon upgrade` has run")
+        }
         ProposeError::Refused(refusal @ Refusal::VersionTooLow { .. }) => {
             UserError::failed("this node's configuration needs a newer cluster version")
                 .why(format!("a list in `advertise` {refusal}"))
@@ -191,7 +217,7 @@ async fn run_placement(
 ) {
     let mut scheduler = MoveScheduler::new(moves);
     let (mut applied, mut changes) = (cluster.applied(), peer_monitor.subscribe());
-    let mut ticker = tokio::time::interval(PLACEMENT_INTERVAL);
+    let mut ticker = crate::runtime::aligned_ticker(PLACEMENT_INTERVAL);
     // The inputs of the last plan, if it was empty.
     let mut settled = None;
     loop {
@@ -201,7 +227,7 @@ async fn run_placement(
             _ = changes.changed() => {}
             received = applied.recv() => match received {
                 Ok(Applied::Command { touched, .. })
-                    if touched.iter().all(|touched| matches!(touched, Touched::Ike(_) | Touched::Users)) => continue,
+                    if touched.iter().all(|touched| matches!(touched, Touched::Ike(_) | Touched::Request(_) | Touched::Users)) => continue,
                 Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return,
             }

@@ -56,6 +56,7 @@ use crate::daemon::tasks::steering::SteeringContext;
 use crate::radius::dynamic;
 use crate::revocation;
 use crate::runtime::{self, RaftRuntime};
+use crate::snat::SnatContext;
 
 /// Time that a shutdown waits for other nodes to take over the segments.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -85,11 +86,17 @@ impl std::ops::Deref for Daemon {
 /// Runs the daemon until a signal stops it. An error determines the exit status.
 pub fn run(config: NodeConfig, observe: Observe) -> Result<(), UserError> {
     fault_injection::warn();
+    let exit_helper = node_io::exit_helper::ExitHelper::start().inspect_err(|error| {
+        tracing::warn!(%error, "cannot start the exit helper; other nodes will detect a crash later");
+    });
     let raft = runtime::build("raft", Some(runtime::RAFT_THREADS))?;
     let control = runtime::build(runtime::CONTROL, None)?;
     match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
         ExitReason::Stopped => Ok(()),
-        ExitReason::LeftCluster | ExitReason::Restarting => Err(reexec()),
+        ExitReason::LeftCluster | ExitReason::Restarting => {
+            drop(exit_helper);
+            Err(reexec())
+        }
         ExitReason::LogStopped(why) => Err(fatal_error(&config, why)),
         ExitReason::Replaced(why) => Err(open_error(&config, why.into())),
         ExitReason::StartFailed(error) => Err(error),
@@ -189,6 +196,7 @@ async fn run_daemon(
             worker: daemon.worker.clone(),
             observe,
             ports: steering.forwarding_ports(),
+            keepalive: daemon.forwarding.clone(),
         };
         daemon.spawn("forwarding", forwarding::run(forwarder, context, daemon.stop.subscribe()));
         daemon.spawn_gateway_services(steering, routes, filter_requests, reports)?;
@@ -299,7 +307,14 @@ impl Daemon {
             self.spawn("check-network", follow);
             self.watch_network(Box::new(network), host.impaired());
         }
+        if let Some(config) = steering_config(&self.config) {
+            let (rpc, monitor) = (self.rpc.clone(), self.peer_monitor.clone());
+            let context =
+                SnatContext { config, member: member(), rpc, worker: worker(), monitor, observe: observe() };
+            self.spawn("snat", self.snat.start(context));
+        }
         let context = SteeringContext {
+            snat: self.snat.clone(),
             rpc: self.rpc.clone(),
             member: member(),
             worker: worker(),
@@ -309,9 +324,10 @@ impl Daemon {
             settings: self.settings.clone(),
             is_up: self.steering_up.clone(),
         };
+        let hooks = tasks::hook::Hook::all(&self.config);
         self.spawn(
             "steering",
-            tasks::steering::run(steering, route_manager, host, context, self.stop.subscribe()),
+            tasks::steering::run(steering, route_manager, host, hooks, context, self.stop.subscribe()),
         );
         self.serve_attempts();
         self.serve_forwarded();
@@ -319,8 +335,9 @@ impl Daemon {
         self.serve_session_timeouts();
         self.serve_captures();
         self.spawn("radius", dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()));
-        for address in self.config.outside_addresses() {
-            self.spawn("pmtu", pmtu::watch(member(), worker(), address.ip));
+        for (address, dialled) in self.config.outside_addresses().iter().zip(self.config.dialled_addresses())
+        {
+            self.spawn("pmtu", pmtu::watch(member(), worker(), address.ip, dialled));
         }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));
@@ -352,8 +369,13 @@ impl Daemon {
         let raft = self.raft.clone();
         self.spawn("resign", async move { raft.run(resign).await });
         if let Some(timeout) = watchdog::configured_timeout() {
-            let watchdog =
-                watchdog::run(timeout, self.worker.clone(), self.raft.clone(), self.peer_monitor.clone());
+            let watchdog = watchdog::run(
+                timeout,
+                self.worker.clone(),
+                self.raft.clone(),
+                self.peer_monitor.clone(),
+                self.hangs.clone(),
+            );
             self.spawn("watchdog", watchdog);
         }
 

@@ -60,6 +60,7 @@ pub struct Node {
     pub stop: watch::Sender<bool>,
     pub(super) peer_links: Arc<dyn PeerLinks>,
     pub(super) history: History,
+    pub(super) snat: crate::snat::SourceNat,
     pub(super) radius: RadiusClient,
     pub(super) hangs: HangState,
     pub(super) filter: FilterHandle,
@@ -68,6 +69,7 @@ pub struct Node {
     pub(super) network: Mutex<Option<Box<dyn checks::Network>>>,
     /// Set while the checks keep this node out of service.
     pub(super) evacuated: watch::Sender<bool>,
+    pub(super) forwarding: node_steering::forward::Keepalive,
     /// Set when this node has left its cluster.
     left_cluster: watch::Sender<bool>,
     /// Why the member's actors could not start.
@@ -114,11 +116,13 @@ impl Node {
             clock: ClusterClock::default(),
             mailboxes: Mailboxes::default(),
             history: History::default(),
+            snat: Default::default(),
             hangs: HangState::default(),
             member: MemberWatch::default(),
             stop: watch::Sender::new(false),
             network: Mutex::default(),
             evacuated: watch::Sender::new(false),
+            forwarding: Default::default(),
             left_cluster: watch::Sender::new(false),
             start_failure: watch::Sender::new(None),
         })
@@ -135,7 +139,15 @@ impl Node {
 
     /// Passes the reports of a gateway's packet workers to the segment actors.
     pub fn dispatch(&self, reports: Reports) {
-        self.spawn("dispatch", dispatch::run(reports, self.mailboxes.clone(), self.observe.clone()));
+        self.spawn(
+            "dispatch",
+            dispatch::run(
+                reports,
+                self.mailboxes.clone(),
+                self.observe.clone(),
+                self.config.has_own_addresses(),
+            ),
+        );
     }
 
     /// Makes a gateway give up its segments while its host is `impaired`, or its checks of `network` fail.
@@ -220,6 +232,7 @@ impl Node {
             cluster_clock: self.clock.clone(),
             radius: self.radius.clone(),
             history: self.history.clone(),
+            snat: self.snat.clone(),
         }
     }
 

@@ -52,14 +52,14 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
         .into_iter()
         .map(|queue| Worker { ports: Vec::new(), inside: Box::new(queue), shared_mac })
         .collect();
-    for address in &outside.addresses {
+    for (address, dialled) in outside.addresses.iter().zip(config.dialled_addresses()) {
         for (port, carries) in [(PORT_IKE, PortKind::Ike), (PORT_NAT_T, PortKind::NatT)] {
             let local = SocketAddr::new(address.ip, port);
             let steering = Steering::by_segment(local.is_ipv6(), carries == PortKind::NatT, config.workers);
             let sockets = UdpSocket::open_group(local, config.workers, &steering)
                 .map_err(|OpenError { source, .. }| StartError::bind(local, "udp", source))?;
             for (worker, socket) in workers.iter_mut().zip(sockets) {
-                worker.ports.push(Port::new(local, carries, Box::new(socket)));
+                worker.ports.push(Port::new((dialled, port).into(), carries, Box::new(socket)));
             }
         }
         let local = SocketAddr::new(address.ip, 0);
@@ -71,7 +71,7 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
                 },
                 _ => StartError::bind(local, "esp", source),
             })?;
-            worker.ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
+            worker.ports.push(Port::new((dialled, 0).into(), PortKind::Esp, Box::new(socket)));
         }
     }
     start_workers(workers)

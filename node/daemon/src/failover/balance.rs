@@ -84,7 +84,7 @@ pub fn candidates(
     if placement::plan(state, view, utc).changes_owners() {
         return None;
     }
-    let targets = placement::targets(state, view);
+    let (targets, exempt) = (placement::targets(state, view), placement::pinned(state, view));
     let candidate = |segment: Segment| {
         let grant = state.segment(segment);
         let owner = grant.owner.map(|owner| owner.node).filter(|node| targets.contains(node))?;
@@ -97,7 +97,7 @@ pub fn candidates(
             load: load.load(segment),
             ike_sas: state.sas().count([segment]).ike,
             // A node that serves none of its segments, for lack of a configuration, thus receives none.
-            movable: report.serves(segment) && !is_pinned,
+            movable: report.serves(segment) && !is_pinned && !exempt.contains(&segment),
         })
     };
     Segment::all().map(candidate).collect()

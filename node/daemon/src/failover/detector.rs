@@ -23,6 +23,10 @@ use raft::state::NodeId;
 
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 
+/// The last datagrams of a process may be read this long after its listener has refused a connection, because another
+/// thread reads them.
+const IN_FLIGHT_MS: u64 = 5;
+
 #[derive(Debug, Default)]
 pub struct Detector {
     suspect_ms: u64,
@@ -41,6 +45,8 @@ struct PeerRecord {
     alive_at: Millis,
     /// Time of the last valid datagram.
     received_at: Millis,
+    /// In state `Gone`, the time of the first refused connection.
+    refused_at: Millis,
     state: PeerState,
     incarnation: Incarnation,
     applied: u64,
@@ -76,6 +82,7 @@ impl Detector {
             self.nodes.entry(node).or_insert(PeerRecord {
                 alive_at: now,
                 received_at: now,
+                refused_at: Millis(0),
                 state: PeerState::Alive,
                 incarnation: Incarnation(0),
                 applied: 0,
@@ -92,7 +99,7 @@ impl Detector {
     pub fn on_datagram(&mut self, node: NodeId, now: Millis) -> bool {
         let Some(peer) = self.nodes.get_mut(&node) else { return false };
         peer.received_at = now;
-        if peer.isolated {
+        if peer.isolated || peer.state == PeerState::Gone && now.since(peer.refused_at) <= IN_FLIGHT_MS {
             return false;
         }
         peer.alive_at = now;
@@ -104,7 +111,7 @@ impl Detector {
         let PeerReport { incarnation, applied, fenced, isolated } = report;
         let Some(peer) = self.nodes.get_mut(&node) else { return false };
         peer.isolated = isolated;
-        if peer.suspected.take() == Some(incarnation) {
+        if peer.state != PeerState::Gone && peer.suspected.take() == Some(incarnation) {
             self.false_suspicions += 1;
         }
         (peer.incarnation, peer.applied) = (incarnation, applied);
@@ -135,10 +142,10 @@ impl Detector {
     /// changed.
     pub fn on_refused(&mut self, node: NodeId, since: Millis) -> bool {
         let Some(peer) = self.nodes.get_mut(&node) else { return false };
-        if peer.state == PeerState::Gone || peer.received_at > since {
+        if peer.state == PeerState::Gone || peer.received_at > since.after(IN_FLIGHT_MS) {
             return false;
         }
-        peer.state = PeerState::Gone;
+        (peer.state, peer.refused_at) = (PeerState::Gone, since);
         peer.suspected = Some(peer.incarnation);
         true
     }
@@ -274,10 +281,11 @@ mod tests {
     fn refused_connection_overrides_silence_but_not_later_datagram() {
         let mut detector = detector();
         detector.on_datagram(A, Millis(120));
-        assert!(!detector.on_refused(A, Millis(119)), "a datagram arrived after the refusal");
+        assert!(!detector.on_refused(A, Millis(114)), "a datagram arrived after the refusal");
         assert!(detector.on_refused(A, Millis(121)) && !detector.on_refused(A, Millis(121)));
         assert_eq!(detector.liveness().state(A), Some(PeerState::Gone));
-        assert!(detector.on_datagram(A, Millis(125)));
+        assert!(!detector.on_datagram(A, Millis(126)), "sent before the exit");
+        assert!(detector.on_datagram(A, Millis(127)));
         assert_eq!(detector.liveness().state(A), Some(PeerState::Alive));
         advance(&mut detector, 130, 200, &[]);
         assert_eq!(detector.liveness().state(B), Some(PeerState::Silent));
@@ -325,7 +333,7 @@ mod tests {
         assert_eq!(advance(&mut detector, 150, 200, &[A, B]), [B]);
         detector.on_heartbeat(B, PeerReport { isolated: true, ..report_of(RUN) });
         assert_eq!(advance(&mut detector, 210, 220, &[A, B]), [B]);
-        assert!(!detector.on_refused(B, Millis(219)), "its datagrams show that a process is running");
+        assert!(!detector.on_refused(B, Millis(214)), "its datagrams show that a process is running");
         detector.on_heartbeat(B, report_of(RUN));
         assert!(detector.on_datagram(B, Millis(230)));
         assert_eq!(advance(&mut detector, 230, 260, &[A, B]), []);

@@ -41,7 +41,9 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
             else {
                 break;
             };
-            tokio::time::sleep(RANK_DELAY * rank).await;
+            if rank > 0 {
+                tokio::time::sleep(RANK_DELAY * rank).await;
+            }
             let is_certain = peer_state == PeerState::Gone
                 || rank == 0 && witness::confirm_silence(&cluster, &rpc, &liveness, leader).await;
             if dead_leader(&cluster, &monitor) != Some((leader, peer_state)) {

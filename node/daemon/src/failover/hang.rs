@@ -1,20 +1,25 @@
-//! Detects a packet worker or a control runtime that makes no progress on pending work.
+//! Detects a packet worker, a control runtime or a segment actor that makes no progress on pending work.
 //!
 //! | part | pending work | progress |
 //! |---|---|---|
 //! | worker | a readable socket or TUN queue, a command, or an unfinished loop iteration | an iteration, command or batch |
-//! | control runtime | a periodic timer | that timer fires, or the IKE engine is called |
+//! | control runtime | a periodic timer | that timer fires, the IKE engine is called, or a new task runs |
+//! | segment actor | it occupies a thread; otherwise it waits for input or for a worker | it yields, or calls the IKE engine |
 //!
 //! The detector runs on the mesh thread. It counts heartbeat rounds and reads no clock, so a pause of the whole process
-//! or machine is no hang.
+//! or machine is no hang. In the second half of the limit, a runnable control thread is charged only its CPU time: an endless
+//! loop uses that up, and a thread that waits for a CPU does not.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use ipsec::types::Segment;
 use node_config::Timing;
 use node_datapath::{Activity, DatapathHandle};
 use node_observe::{HealthCode, Observe};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::cluster::drain;
@@ -28,9 +33,8 @@ pub const STEP_INTERVAL_MS: u64 = 250;
 /// The shortest interval between samples.
 const SAMPLE_INTERVAL_MS: u64 = 100;
 
-/// The factor that stretches the second half of the limit while the control runtime computes or waits for a CPU. Long
-/// work there delays no ESP packet, but an endless loop must still be detected.
-const COMPUTATION_FACTOR: u64 = 10;
+/// A thread that gets no CPU is still charged one part in this many of the time.
+const STARVATION_FACTOR: u64 = 10;
 
 /// The interval at which a withdrawn node checks whether it leads.
 const RESIGN_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,13 +53,67 @@ pub enum Condition {
 #[derive(Clone, Debug, Default)]
 pub struct HangState {
     steps: Arc<AtomicU64>,
+    actors: Arc<Actors>,
+    has_hung_actor: watch::Sender<bool>,
     withdrawn: watch::Sender<bool>,
+}
+
+#[derive(Debug)]
+struct Actors([ActorProgress; Segment::COUNT]);
+
+impl Default for Actors {
+    fn default() -> Self {
+        Actors(std::array::from_fn(|_| ActorProgress::default()))
+    }
+}
+
+#[derive(Debug, Default)]
+struct ActorProgress {
+    steps: AtomicU64,
+    /// The ID of the thread that is polling the actor, or zero.
+    thread: AtomicI32,
+}
+
+/// Marks the end of a poll, even if the actor panics.
+struct Polling<'a>(&'a ActorProgress);
+
+impl Drop for Polling<'_> {
+    fn drop(&mut self) {
+        self.0.thread.store(0, Ordering::Relaxed);
+        self.0.steps.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+thread_local! {
+    static THREAD_ID: i32 = rustix::thread::gettid().as_raw_nonzero().get();
 }
 
 impl HangState {
     /// Records progress of the control runtime.
     pub fn step(&self) {
         self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records progress of a segment's actor, and thereby of the control runtime.
+    pub fn step_actor(&self, segment: Segment) {
+        self.actors.0[usize::from(segment.0)].steps.fetch_add(1, Ordering::Relaxed);
+        self.step();
+    }
+
+    /// Wraps a segment's actor, so that the detector sees when it occupies a thread.
+    pub fn watch_actor(self, segment: Segment, actor: impl Future<Output = ()>) -> impl Future<Output = ()> {
+        let mut actor = Box::pin(actor);
+        std::future::poll_fn(move |context| {
+            let polling = Polling(&self.actors.0[usize::from(segment.0)]);
+            polling.0.thread.store(THREAD_ID.with(|id| *id), Ordering::Relaxed);
+            actor.as_mut().poll(context)
+        })
+    }
+
+    /// Waits while a segment actor hangs.
+    pub async fn actors_work(&self) {
+        // Cannot fail, because `self` holds a sender.
+        let _ = self.has_hung_actor.subscribe().wait_for(|hangs| !hangs).await;
     }
 
     /// Transfers leadership whenever this node leads while it is withdrawn. Spawn it on the Raft runtime: the control
@@ -76,7 +134,12 @@ pub struct HangDetector {
     datapath: DatapathHandle,
     shared: HangState,
     observe: Observe,
-    is_computing: fn() -> bool,
+    runtime: Option<Handle>,
+    read_threads: Box<dyn FnMut() -> BTreeMap<i32, u64> + Send + Sync>,
+    /// The result of `read_threads` in the last sample, if a part was late.
+    threads: BTreeMap<i32, u64>,
+    /// The actors that occupied a thread in the last sample.
+    actors: BTreeMap<Segment, Wait>,
     workers: Vec<Wait>,
     control: Wait,
     unsampled_ms: u64,
@@ -85,6 +148,7 @@ pub struct HangDetector {
 }
 
 impl HangDetector {
+    /// Must be called on the control runtime.
     pub fn new(
         timing: Timing,
         datapath: DatapathHandle,
@@ -97,7 +161,10 @@ impl HangDetector {
             datapath,
             shared,
             observe,
-            is_computing: || runtime::has_runnable_thread(runtime::CONTROL),
+            runtime: Handle::try_current().ok(),
+            read_threads: Box::new(|| runtime::runnable_threads(runtime::CONTROL)),
+            threads: BTreeMap::new(),
+            actors: BTreeMap::new(),
             control: Wait::default(),
             unsampled_ms: 0,
             condition: Condition::Working,
@@ -131,14 +198,14 @@ impl HangDetector {
 
     fn sample(&mut self, elapsed_ms: u64) {
         let limit_ms = self.limit_ms();
-        let is_late = (limit_ms / 2..limit_ms).contains(&self.control_ms());
-        let factor = if is_late && (self.is_computing)() { COMPUTATION_FACTOR } else { 1 };
-        let steps = self.shared.steps.load(Ordering::Relaxed);
-        self.control.update(Activity { steps, has_work: true }, elapsed_ms / factor);
+        self.sample_control(elapsed_ms);
         for (wait, activity) in self.workers.iter_mut().zip(self.datapath.activity()) {
             wait.update(activity, elapsed_ms);
         }
-        self.condition = match self.workers.iter().map(|wait| wait.ms).fold(self.control_ms(), u64::max) {
+        let actor = self.actors.iter().find(|(_, wait)| wait.ms >= limit_ms).map(|(segment, _)| *segment);
+        self.shared.has_hung_actor.send_if_modified(|flag| std::mem::replace(flag, actor.is_some()) != *flag);
+        let waits = self.workers.iter().chain(self.actors.values());
+        self.condition = match waits.map(|wait| wait.ms).fold(self.control_ms(), u64::max) {
             ms if ms >= limit_ms => Condition::Hung,
             ms if ms >= limit_ms / 2 => Condition::Slow,
             _ => Condition::Working,
@@ -147,10 +214,44 @@ impl HangDetector {
         if std::mem::replace(&mut self.is_raised, is_failing) != is_failing {
             self.observe.check(HealthCode::Hung, is_failing, || {
                 let worker = self.workers.iter().position(|wait| wait.ms >= limit_ms);
-                let part =
-                    worker.map_or("the IKE runtime".to_owned(), |index| format!("packet worker {index}"));
+                let part = match (worker, actor) {
+                    (Some(index), _) => format!("packet worker {index}"),
+                    (None, Some(segment)) => format!("segment {segment} of the IKE runtime"),
+                    (None, None) => "the IKE runtime".to_owned(),
+                };
                 format!("{part} made no progress for {limit_ms} ms")
             });
+        }
+    }
+
+    fn sample_control(&mut self, elapsed_ms: u64) {
+        let late = self.limit_ms() / 2..self.limit_ms();
+        let is_runtime_late = late.contains(&self.control_ms());
+        let is_any_late = is_runtime_late || self.actors.values().any(|wait| late.contains(&wait.ms));
+        let now = if is_any_late { (self.read_threads)() } else { BTreeMap::new() };
+        let before = std::mem::replace(&mut self.threads, now);
+        let charge = |thread: &i32| {
+            let cpu_ms = self.threads.get(thread)?;
+            let used_ms = cpu_ms.saturating_sub(*before.get(thread).unwrap_or(cpu_ms));
+            Some(used_ms.clamp(elapsed_ms / STARVATION_FACTOR, elapsed_ms))
+        };
+        let earlier = std::mem::take(&mut self.actors);
+        for (segment, actor) in Segment::all().zip(&self.shared.actors.0) {
+            let thread = actor.thread.load(Ordering::Relaxed);
+            if thread != 0 {
+                let mut wait = earlier.get(&segment).copied().unwrap_or_default();
+                let activity = Activity { steps: actor.steps.load(Ordering::Relaxed), has_work: true };
+                wait.update(activity, charge(&thread).unwrap_or(elapsed_ms));
+                self.actors.insert(segment, wait);
+            }
+        }
+        let charged_ms = self.threads.keys().filter_map(charge).max().filter(|_| is_runtime_late);
+        let steps = self.shared.steps.load(Ordering::Relaxed);
+        self.control.update(Activity { steps, has_work: true }, charged_ms.unwrap_or(elapsed_ms));
+        // While one thread computes, tokio's idle threads may poll neither timers nor sockets. A new task wakes one.
+        if let Some(runtime) = self.runtime.as_ref().filter(|_| (1..late.end).contains(&self.control_ms())) {
+            let shared = self.shared.clone();
+            runtime.spawn(async move { shared.step() });
         }
     }
 
@@ -188,7 +289,7 @@ pub(super) mod tests {
         let worker = Worker { ports: Vec::new(), inside: Box::new(inside), shared_mac: Default::default() };
         let (datapath, _, mut workers) = node_datapath::prepare(vec![worker]).unwrap();
         let detector = HangDetector::new(Timing::LAN, datapath, HangState::default(), Observe::new());
-        (HangDetector { is_computing: || false, ..detector }, workers.remove(0))
+        (HangDetector { runtime: None, read_threads: Box::new(BTreeMap::new), ..detector }, workers.remove(0))
     }
 
     /// Runs the rounds of `ms` with a working control runtime.
@@ -216,14 +317,43 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn computing_runtime_gets_more_time_than_a_blocked_one() {
-        for (is_computing, expected_ms) in [(false, 1_250..1_500), (true, 5_000..6_000)] {
-            let (mut detector, _worker) = detector();
-            if is_computing {
-                detector.is_computing = || true;
-            }
+    fn spinning_runtime_hangs_like_a_blocked_one_and_a_starved_one_gets_time() {
+        for (cpu_per_sample, expected_ms) in
+            [(None, 1_250..1_600), (Some(100), 1_250..1_700), (Some(0), 4_000..6_000)]
+        {
+            let ((mut detector, _worker), mut cpu_ms) = (detector(), 0);
+            detector.read_threads = Box::new(move || {
+                cpu_ms += cpu_per_sample.unwrap_or(0);
+                cpu_per_sample.map(|_| (1, cpu_ms)).into_iter().collect()
+            });
             let rounds = (1..1_000_u64).find(|_| detector.on_round() == Condition::Hung).unwrap();
             assert!(expected_ms.contains(&(rounds * Timing::LAN.probe_ms)), "{rounds} rounds");
         }
+    }
+
+    #[test]
+    fn spinning_actor_hangs_although_the_runtime_works() {
+        let ((mut detector, _worker), segment) = (detector(), Segment(7));
+        let runtime = runtime::build("spinning", None).unwrap();
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let actor = runtime.spawn(detector.shared.clone().watch_actor(segment, async move {
+            while held.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {}
+            panic!("a panic ends the poll too");
+        }));
+        let shared = detector.shared.clone();
+        let cpu_ms = || {
+            runtime::runnable_threads("spinning").remove(&shared.actors.0[7].thread.load(Ordering::Relaxed))
+        };
+        runtime.block_on(crate::test_support::until(|| cpu_ms() > Some(0)));
+        for _ in 0..10 {
+            shared.step_actor(segment);
+            assert_eq!(pass(&mut detector, 900), Condition::Slow, "a long computation");
+        }
+        assert_eq!(pass(&mut detector, 450), Condition::Hung);
+        assert!(detector.observe.unready().unwrap().contains(&format!("segment {segment} ")));
+        drop(release);
+        runtime.block_on(actor).unwrap_err();
+        assert_eq!(pass(&mut detector, 210), Condition::Working);
+        runtime.block_on(shared.actors_work());
     }
 }

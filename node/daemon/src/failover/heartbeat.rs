@@ -123,6 +123,8 @@ pub struct HeartbeatParts {
     pub hangs: HangDetector,
     /// Called on the mesh thread when a lease is acquired or regained.
     pub on_lease_regained: Box<dyn Fn() + Send>,
+    /// Called on the mesh thread in each round that starts with a valid lease.
+    pub on_leased_round: Box<dyn Fn() + Send>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -246,6 +248,9 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         // With a single voter, the local acknowledgement is a majority.
         self.renew(now);
         self.log_lapse(now);
+        if self.parts.lease.holds(now) {
+            (self.parts.on_leased_round)();
+        }
     }
 
     fn probe(&mut self, _: NodeId, now: Millis) -> Vec<u8> {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ipsec::types::Incarnation;
+use ipsec::types::{Incarnation, Segment};
 use raft::state::{NodeId, State};
 
 /// The state of each member. This node is always listed as alive.
@@ -14,6 +14,8 @@ pub struct Liveness {
     pub nodes: BTreeMap<NodeId, MemberStatus>,
     /// The gateways that lack a service address or steering mode of the cluster (`cluster::settings`).
     pub unfit: BTreeSet<NodeId>,
+    /// The segments with clients of `snat = "node"`, whose connections a move would end.
+    pub pinned: BTreeSet<Segment>,
 }
 
 /// The observed status of one member.

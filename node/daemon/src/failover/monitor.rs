@@ -5,10 +5,11 @@
 //!   links ── refused ────────────────────────────┴──> PeerMonitor ───┴──> placement, status
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use ipsec::types::{Incarnation, Millis};
+use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
 use raft::Cluster;
 use raft::state::NodeId;
@@ -36,6 +37,7 @@ struct Inner {
     changes: watch::Sender<()>,
     reachability: Reachability,
     settings: OnceLock<ClusterSettings>,
+    pinned: watch::Sender<BTreeSet<Segment>>,
 }
 
 impl PeerMonitor {
@@ -48,6 +50,11 @@ impl PeerMonitor {
     /// Makes `liveness` name the gateways whose settings are unfit.
     pub fn follow_settings(&self, settings: ClusterSettings) {
         self.0.settings.get_or_init(|| settings);
+    }
+
+    /// Sets `Liveness::pinned`.
+    pub fn set_pinned(&self, segments: BTreeSet<Segment>) {
+        self.0.pinned.send_replace(segments);
     }
 
     /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting.
@@ -63,6 +70,11 @@ impl PeerMonitor {
         let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
         liveness.nodes.insert(me, here);
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
+        liveness.pinned = self.0.pinned.borrow().clone();
+        // Traffic stops while a provider moves the service addresses.
+        if self.0.settings.get().is_some_and(ClusterSettings::has_hook) {
+            liveness.pinned.insert(Segment(0));
+        }
         liveness
     }
 

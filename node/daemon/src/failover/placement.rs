@@ -13,12 +13,16 @@
 //! not flap. Each owner's standbys are also spread evenly, so that its failure adds equal load to the other nodes.
 //! Traffic is not an input: `balance` evens it out without changing the counts.
 
+pub mod own;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipsec::types::{Epoch, Millis, Segment};
 use raft::state::{Assign, Cause, Draining, Grant, Member, NodeId, SetStandby, State};
 
 use crate::failover::liveness::Liveness;
+
+mod redundant;
 
 /// Log entries that a node may lag behind the leader and still be assigned segments; covers those in flight under load.
 /// A node acts on an assignment only after applying all earlier entries, so this limit affects latency, not safety.
@@ -71,8 +75,13 @@ pub fn plan(state: &State, view: LeaderView<'_>, at: Millis) -> Plan {
     let mut planner = Planner::new(state, &nodes);
     planner.place_orphans(state, &nodes);
     planner.take_over(&nodes);
+    planner.separate(state, &nodes, view.liveness.pinned.contains(&Segment(0)));
     planner.drain(&nodes);
-    planner.rebalance(&nodes);
+    if nodes.eligible.iter().any(|node| state.members().has_own_addresses(*node)) {
+        planner.share_empty_segments(state, &nodes, &pinned(state, view));
+    } else {
+        planner.rebalance(&nodes, &pinned(state, view));
+    }
     Plan {
         orphans: planner.assigns(state, at),
         takeovers: planner.segment_moves(state, MoveReason::Silent),
@@ -87,6 +96,13 @@ pub fn targets(state: &State, view: LeaderView<'_>) -> BTreeSet<NodeId> {
     let mut ready = Nodes::of(state, view).ready;
     ready.retain(|node| state.members().get(*node).is_some_and(wants_segments));
     ready
+}
+
+/// Returns the segments that are exempt from balancing, by count and by load: a move would restart a BGP session or
+/// masqueraded connections.
+pub fn pinned(state: &State, view: LeaderView<'_>) -> BTreeSet<Segment> {
+    let routed = state.learned().iter().filter_map(|(name, _)| Some(state.tunnel_of(name)?.segment()));
+    routed.chain(view.liveness.pinned.iter().copied()).collect()
 }
 
 /// Returns the owner of a served segment, unless the process that it was assigned to has been replaced.
@@ -231,12 +247,13 @@ impl Planner {
 
     /// Moves segments one at a time from nodes above their quota to nodes below it. The most loaded nodes keep the
     /// remainder.
-    fn rebalance(&mut self, nodes: &Nodes) {
+    fn rebalance(&mut self, nodes: &Nodes, pinned: &BTreeSet<Segment>) {
         let quota = self.quotas();
         // Segments placed by an administrator move last. The others move in the order of their assignment, which
         // keeps those that `balance` has just placed. Segments with a planned target are skipped.
         let mut order: Vec<usize> =
             (0..self.entries.len()).filter(|&at| self.entries[at].to.is_none()).collect();
+        order.retain(|&at| !pinned.contains(&self.entries[at].segment));
         order.sort_by_key(|&at| {
             let SegmentPlan { segment, grant, .. } = self.entries[at];
             (grant.cause == Cause::Moved, grant.since, segment)

@@ -109,11 +109,14 @@ impl Takeovers {
         let mut tasks: JoinSet<NodeId> = JoinSet::new();
         let (mut resign_at, mut stalled) = (None, StalledMoves::default());
         let mut voters_since = VotersSince { voters_at: VotersAt::default(), since: SystemClock.now() };
+        let mut leads = false;
         loop {
-            let interval = if self.monitor.is_healthy() { IDLE_INTERVAL } else { POLL_INTERVAL };
+            let is_healthy = self.monitor.is_healthy();
+            let interval = if is_healthy { IDLE_INTERVAL } else { POLL_INTERVAL };
             tokio::select! {
-                () = tokio::time::sleep(interval) => {}
+                () = raft::timing::next_tick(interval) => {}
                 _ = changes.changed() => {}
+                () = self.cluster.until_leader(), if !is_healthy && !leads => {}
                 Some(ended) = tasks.join_next() => match ended {
                     Ok(node) => {
                         in_progress.remove(&node);
@@ -127,7 +130,8 @@ impl Takeovers {
                 }
             }
             voters_since.update(voters(&self.cluster).at, SystemClock.now());
-            if self.cluster.status().role != Role::Leader {
+            leads = self.cluster.status().role == Role::Leader;
+            if !leads {
                 stalled = StalledMoves::default();
                 continue;
             }

@@ -139,8 +139,12 @@ impl Exchange {
                 return Some(());
             }
             their_gaps.get_or_insert(page.gaps);
-            let sessions = page.sessions;
-            self.history.write(move |store| sessions.into_iter().try_for_each(|it| store.import(it))).await?;
+            let (sessions, layouts) = (page.sessions, page.port_layouts);
+            let imported = self.history.write(move |store| {
+                super::port_blocks::merge(&mut store.state.port_layouts, layouts);
+                sessions.into_iter().try_for_each(|it| store.import(it))
+            });
+            imported.await?;
             cursor = page.cursor;
             if cursor.is_empty() {
                 break;

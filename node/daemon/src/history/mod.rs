@@ -13,6 +13,7 @@ mod exchange;
 mod files;
 pub mod gaps;
 mod keys;
+pub mod port_blocks;
 mod recorder;
 mod retention_clock;
 mod search;
@@ -45,9 +46,6 @@ use crate::proto::{SessionBytes, SessionRecord, SessionsRequest, SessionsRespons
 const COUNTS_MAX: usize = 65_536;
 const OUTBOX_MAX: usize = 16_384;
 const JOBS_MAX: usize = 16;
-
-/// The nice value that the thread adds to that of the process.
-const NICENESS: i32 = 10;
 
 /// A batch that takes longer than this raises `history-stopped`.
 const STALL_MS: u64 = 120_000;
@@ -160,7 +158,7 @@ impl History {
         let own = observe.clone();
         let spawned = std::thread::Builder::new().name("history".into()).spawn(move || {
             // Linux applies this to the calling thread only.
-            if let Err(error) = rustix::process::nice(NICENESS) {
+            if let Err(error) = rustix::process::nice(raft::blocking::BACKGROUND_NICENESS) {
                 tracing::debug!(%error, "cannot lower the priority of the history's thread");
             }
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {

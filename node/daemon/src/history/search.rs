@@ -108,7 +108,12 @@ struct Page<'a> {
 impl Page<'_> {
     fn new(store: &Store) -> Page<'_> {
         let copying = store.state.copy_from.is_some();
-        let response = SessionsResponse { gaps: store.gaps(), copying, ..SessionsResponse::default() };
+        let response = SessionsResponse {
+            gaps: store.gaps(),
+            copying,
+            port_layouts: store.state.port_layouts.clone(),
+            ..SessionsResponse::default()
+        };
         Page { store, response, len: 0, visits: 0 }
     }
 

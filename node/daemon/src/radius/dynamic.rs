@@ -384,7 +384,7 @@ mod tests {
             interim_ms: None,
             port: None,
         };
-        let record = Arc::new(IkeRecord { session: Some(session), ..established() });
+        let record = Arc::new(IkeRecord { session: Some(Box::new(session)), ..established() });
         let radius = |name: &str, secret: &str, requests| {
             Arc::new(Radius {
                 name: name.into(),

@@ -254,7 +254,7 @@ impl CrlUpdater {
     async fn run(mut self) {
         let mut enforced = self.gateway.enforced();
         enforced.mark_changed();
-        let mut ticker = tokio::time::interval(TICK);
+        let mut ticker = crate::runtime::aligned_ticker(TICK);
         let cache = self.cache().clone();
         loop {
             tokio::select! {

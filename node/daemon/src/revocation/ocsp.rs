@@ -89,7 +89,7 @@ impl OcspClient {
         });
         let (client, permits) = (Arc::new(self), Arc::new(Semaphore::new(AUTHENTICATIONS_MAX)));
         let (mut authentications, mut refresh) = (JoinSet::new(), JoinSet::new());
-        let (mut enforced, mut ticker) = (client.gateway.enforced(), tokio::time::interval(TICK));
+        let (mut enforced, mut ticker) = (client.gateway.enforced(), crate::runtime::aligned_ticker(TICK));
         let mut saved = Vec::new();
         loop {
             tokio::select! {

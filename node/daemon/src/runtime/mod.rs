@@ -11,6 +11,7 @@
 pub mod actor;
 pub mod notifications;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use node_api::error::{StartError, UserError};
@@ -23,25 +24,32 @@ pub const RAFT_THREADS: usize = 2;
 /// The name of the control runtime and of its threads.
 pub const CONTROL: &str = "control";
 
-/// Builds a runtime with `threads` worker threads, or one per CPU by default.
+/// Builds a runtime with `threads` worker threads, or one per CPU by default. The default is at least two, so that
+/// one long computation does not stop all other tasks.
 pub fn build(name: &str, threads: Option<usize>) -> Result<Runtime, UserError> {
     let mut builder = Builder::new_multi_thread();
-    if let Some(threads) = threads {
-        builder.worker_threads(threads);
-    }
+    builder.worker_threads(
+        threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from).max(2)),
+    );
     let built = builder.enable_all().thread_name(name).build();
     built.map_err(|source| {
         StartError::Io { operation: format!("cannot start the runtime {name}"), source }.user_error()
     })
 }
 
-/// Returns whether a thread of this name runs or waits for a CPU (proc_pid_stat(5)).
-pub fn has_runnable_thread(name: &str) -> bool {
-    let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return false };
+/// Returns the CPU time in milliseconds, by thread ID, of the threads of this name that run or wait for a CPU.
+pub fn runnable_threads(name: &str) -> BTreeMap<i32, u64> {
+    /// The fields between the state and `utime` and `stime`, and the unit of those (proc_pid_stat(5)).
+    const SKIPPED: usize = 10;
+    const TICK_MS: u64 = 10;
     let runnable = format!(" ({name}) R ");
-    threads.flatten().any(|thread| {
-        std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(&runnable))
-    })
+    let read = |thread: std::fs::DirEntry| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        let (id, fields) = stat.split_once(&runnable)?;
+        let ticks: u64 = fields.split(' ').skip(SKIPPED).take(2).flat_map(str::parse::<u64>).sum();
+        Some((id.parse::<i32>().ok()?, ticks * TICK_MS))
+    };
+    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(read).collect()
 }
 
 /// A handle to the runtime of Raft and its transport.
@@ -61,6 +69,15 @@ impl RaftRuntime {
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
     }
+}
+
+/// Returns an interval that ticks at once and then together with `raft::timing::next_tick`. Two ticks may be less than
+/// `period` apart.
+pub fn aligned_ticker(period: Duration) -> Interval {
+    let next = raft::timing::next_tick(period).deadline();
+    let mut ticker = tokio::time::interval_at(next.checked_sub(period).unwrap_or(next), period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticker
 }
 
 /// Returns an interval that does not make up for missed ticks.

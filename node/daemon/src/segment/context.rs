@@ -17,6 +17,7 @@ use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::ReplayCheckpoints;
 use crate::history::History;
 use crate::radius::RadiusClient;
+use crate::snat::SourceNat;
 
 /// The handles that all segment actors of a node share.
 #[derive(Clone)]
@@ -34,6 +35,7 @@ pub struct NodeContext {
     pub cluster_clock: ClusterClock,
     pub radius: RadiusClient,
     pub history: History,
+    pub snat: SourceNat,
 }
 
 impl NodeContext {

@@ -46,7 +46,7 @@ impl SegmentActor {
         if let Some(record) = record {
             let (gateway, stats) =
                 (self.context.gateway.load(), self.context.worker.segment_stats(spi.segment()));
-            let now = Installed::new(record, &gateway, self.context.cluster_clock.utc());
+            let now = Installed::new(record, state, &gateway, self.context.cluster_clock.utc());
             let tallies = self.context.tallies(spi.segment());
             let installs = now.installs(before.as_ref(), state, &gateway, &stats, &tallies);
             commands.extend(installs.into_iter().map(|install| WorkerCommand::Install(Box::new(install))));

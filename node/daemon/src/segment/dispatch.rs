@@ -14,12 +14,13 @@ use node_datapath::{Reports, WorkerReport};
 use node_observe::{Observe, Queue};
 use raft::state::BlockRequest;
 
+use crate::failover::placement::own::INTAKE_SEGMENTS;
 use crate::segment::Message;
 use crate::segment::supervisor::Mailboxes;
 
 /// Runs until the workers stop, which ends the process.
-pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe) {
-    let mut dispatcher = Dispatcher { mailboxes, observe };
+pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe, has_own_addresses: bool) {
+    let mut dispatcher = Dispatcher { mailboxes, has_own_addresses, observe };
     while let Some(report) = reports.recv().await {
         match report {
             WorkerReport::Ike(datagrams) => dispatcher.datagrams(datagrams),
@@ -36,14 +37,21 @@ pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe) {
 struct Dispatcher {
     mailboxes: Mailboxes,
     observe: Observe,
+    has_own_addresses: bool,
 }
 
 impl Dispatcher {
     fn datagrams(&mut self, datagrams: Vec<Datagram>) {
         let mut by_segment: BTreeMap<Segment, Vec<Datagram>> = BTreeMap::new();
         let mut malformed = 0;
+        let mut intake = None;
         for datagram in datagrams {
             match ike::segment_of(datagram.peer, &datagram.octets) {
+                Some(hash) if self.has_own_addresses && ipsec::ike::is_initial_request(&datagram.octets) => {
+                    let intake = intake.get_or_insert_with(|| self.intake());
+                    let segment = usize::from(hash.0).checked_rem(intake.len()).map_or(hash, |at| intake[at]);
+                    by_segment.entry(segment).or_default().push(datagram);
+                }
                 Some(segment) => by_segment.entry(segment).or_default().push(datagram),
                 None => malformed += 1,
             }
@@ -61,6 +69,14 @@ impl Dispatcher {
                 None => metrics.esp_dropped("not_owned", count),
             }
         }
+    }
+
+    /// Returns the segments for the new tunnels of peers that dial this node's own address.
+    fn intake(&self) -> Vec<Segment> {
+        Segment::all()
+            .filter(|segment| self.mailboxes.get(*segment).is_some())
+            .take(INTAKE_SEGMENTS)
+            .collect()
     }
 
     /// Requests the initiation of connections for which packets are waiting. If a mailbox is full, the next packet

@@ -71,7 +71,7 @@ impl Inherited {
 
     /// Returns one of `records` as the worker installs it.
     pub fn installed(&self, record: &Arc<IkeRecord>) -> Installed {
-        Installed::new(record, &self.gateway, self.utc)
+        Installed::new(record, &self.state, &self.gateway, self.utc)
     }
 
     fn resume_counters(&self) {

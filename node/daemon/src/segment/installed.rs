@@ -26,7 +26,7 @@ pub(super) struct Installed {
 
 impl Installed {
     /// Restricts `record` to what `gateway` admits at the time `utc`.
-    pub fn new(record: &Arc<IkeRecord>, gateway: &Gateway, utc: Millis) -> Installed {
+    pub fn new(record: &Arc<IkeRecord>, state: &State, gateway: &Gateway, utc: Millis) -> Installed {
         let connection = (!record.children.is_empty()).then(|| admission::admit(gateway, record, utc));
         let restrict = |child: &ChildRecord| {
             let ((local_ts, remote_ts), denial) = match connection? {
@@ -38,6 +38,7 @@ impl Installed {
         let route = |child: &ChildRecord| {
             let policy = connection?.ok()?.children.iter().find(|policy| policy.name == child.name)?;
             let routing = admission::routing(Some(&policy.routing), record);
+            let routing = state.learned().added_to(routing, &record.connection, &child.name);
             (routing != Routing::default()).then_some((child.spi_in, routing))
         };
         Installed {

@@ -39,6 +39,10 @@ pub enum Message {
         answer: oneshot::Sender<Part>,
     },
     Reconfigured,
+    /// The rules of `pontoon redirect` have changed.
+    RedirectsChanged,
+    /// The own addresses of the nodes, or their states, have changed.
+    AddressesChanged,
     /// Requests the keys of a half-open SA, for `capture --keys`.
     HandshakeKeys(Spi, oneshot::Sender<Option<ipsec::ike::HandshakeKeys>>),
     /// Rechecks the peers' certificates. The response is `true` if more remain to be handled.

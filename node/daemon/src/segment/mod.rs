@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Replies follow their installs through the same queue, so a Child SA can receive before its peer learns of it (RFC
-//! 7296, 2.8). Commits for different IKE SAs run concurrently and share a flush; each IKE SA has at most one in flight.
+//! 7296, 2.8). Commits for different IKE SAs run concurrently and share an entry; each IKE SA has at most one in flight.
 //! A commit with an unknown outcome keeps its IKE SA busy until a barrier resolves it.
 
 use std::collections::HashMap;
@@ -51,10 +51,12 @@ pub(crate) mod dispatch;
 pub(crate) mod half_open_sync;
 mod inherited;
 mod installed;
+pub(crate) mod lookup;
 mod message;
 mod message_log;
 pub(crate) mod migration;
 pub(crate) mod notices;
+pub(crate) mod own_addresses;
 pub(crate) mod peer_routes;
 mod pending_report;
 pub(crate) mod supervisor;
@@ -323,6 +325,8 @@ impl SegmentActor {
             Message::ReadBytes(spis, answer) => drop(answer.send(self.meters.read(&self.context, spis))),
             // Handled in `run`.
             Message::Close { .. } => {}
+            Message::AddressesChanged => self.engine(|endpoint, ctx| endpoint.addresses_changed(ctx)),
+            Message::RedirectsChanged => self.engine(|endpoint, ctx| endpoint.redirects_changed(ctx)),
             Message::Reconfigured => self.reconfigured().await,
             Message::HandshakeKeys(spi, answer) => drop(answer.send(self.endpoint.handshake_keys(spi))),
             Message::CheckCertificates(answer) => {
@@ -352,6 +356,7 @@ impl SegmentActor {
             Action::Commit(decision) => self.commit(decision),
             Action::Keepalive(paths) => self.send_to_worker(vec![WorkerCommand::Keepalive(paths)]).await,
             Action::Notice(notice) => notices::post(&self.context, *notice),
+            Action::Resolve(name) => lookup::start(name),
             Action::AwaitCrls(wait) => self.await_crls(wait),
             Action::QueryRadius(query) => self.query_radius(*query),
         }
@@ -434,7 +439,7 @@ impl SegmentActor {
             CommitOutcome::Applied { index, datagrams } => {
                 self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
                 let mut commands = self.sync_record(&self.context.cluster.state(), spi);
-                commands.push(WorkerCommand::Send(datagrams));
+                commands.extend((!datagrams.is_empty()).then_some(WorkerCommand::Send(datagrams)));
                 self.send_to_worker(commands).await;
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
                 ike_events::report_all(&self.context.observe, events.take(), index);
@@ -522,14 +527,17 @@ fn engine<T>(
     requested: &HashMap<Spi, ChildSpi>,
     run: impl FnOnce(&mut Context<'_>) -> T,
 ) -> T {
-    context.hangs.step();
+    context.hangs.step_actor(segment);
     let gateway = context.gateway.load();
+    let state = context.cluster.state();
     let view = SegmentView {
-        state: context.cluster.state(),
+        own: state.members().has_own_addresses(context.cluster.node()).then_some(context),
+        state,
         segment,
         reservations: &context.reservations,
         requested,
         worker: &context.worker,
+        is_congested: context.cluster.is_congested(),
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })

@@ -169,28 +169,31 @@ impl Supervisor {
         self.reconcile_all().await;
         loop {
             tokio::select! {
-                Ok(()) = enforced.changed() => {
-                    self.reconcile_all().await;
-                    self.broadcast(|| Message::Reconfigured).await;
-                }
-                notification = next_applied(&mut applied) => match notification {
-                    Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
-                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
-                        self.reconcile_all().await;
-                        self.follow_configuration().await;
-                        self.broadcast(|| Message::TouchedAll).await;
-                    }
-                    Err(RecvError::Closed) => return,
-                },
-                Some(request) = requests.recv() => self.handle_request(request).await,
-                Some(ended) = self.actors.join_next_with_id() => {
-                    let (id, how) = match ended {
-                        Ok((id, ())) => (id, None),
-                        Err(error) => (error.id(), Some(error.to_string())),
-                    };
-                    self.on_actor_exit(id, how).await;
-                }
+                            Ok(()) = enforced.changed() => {
+                                self.reconcile_all().await;
+                                self.broadcast(|| Message::Reconfigured).await;
+                            }
+                            notification = next_applied(&mut applied) => match notification {
+                                Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
+                                Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
+                                    self.reconcile_all().await;
+                                    self.follow_configuration().await;
+                                    self.broadcast(|| Message::TouchedAll).await;
+            if !self.context.cluster.state().redirects().rules().is_empty() {
+            self.broadcast(|| Message::RedirectsChanged).await;
             }
+                                }
+                                Err(RecvError::Closed) => return,
+                            },
+                            Some(request) = requests.recv() => self.handle_request(request).await,
+                            Some(ended) = self.actors.join_next_with_id() => {
+                                let (id, how) = match ended {
+                                    Ok((id, ())) => (id, None),
+                                    Err(error) => (error.id(), Some(error.to_string())),
+                                };
+                                self.on_actor_exit(id, how).await;
+                            }
+                        }
         }
     }
 
@@ -199,14 +202,15 @@ impl Supervisor {
         for touched in touched {
             match *touched {
                 Touched::Segment(segment) => grants.push(segment),
-                Touched::Ike(spi) => {
+                Touched::Ike(spi) | Touched::Request(spi) => {
                     if let Some(mailbox) = self.mailboxes.get(spi.segment()) {
                         mailbox.send(Message::Touched(spi)).await;
                     }
                 }
+                Touched::Redirects => self.broadcast(|| Message::RedirectsChanged).await,
                 Touched::Users => {}
                 Touched::Configuration => self.follow_configuration().await,
-                Touched::Certificates => {}
+                Touched::Certificates | Touched::Routes => {}
                 Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
             }
         }
@@ -303,12 +307,12 @@ impl Supervisor {
         let inherited = Inherited::serve(&self.context, guard).await;
         let sas = u32::try_from(inherited.state.sas().count([segment]).ike).unwrap_or(u32::MAX);
         self.last_start = self.last_start.max(tokio::time::Instant::now()) + START_DELAY_PER_SA * sas;
-        let task = self.actors.spawn(SegmentActor::start(
-            self.context.clone(),
-            inherited,
-            self.last_start,
-            receiver,
-        ));
+        if inherited.state.members().has_own_addresses(self.me) {
+            // No packet arrives until the actor has moved the peers to this node's address.
+            self.last_start = tokio::time::Instant::now();
+        }
+        let actor = SegmentActor::start(self.context.clone(), inherited, self.last_start, receiver);
+        let task = self.actors.spawn(self.context.hangs.clone().watch_actor(segment, actor));
         self.segments.insert(task.id(), (segment, epoch));
         self.running.insert(segment, epoch);
         self.mailboxes.set(segment, Some(mailbox));

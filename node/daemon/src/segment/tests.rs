@@ -152,7 +152,7 @@ async fn worker_expects_requested_child_sa() {
         additional: AdditionalKe::NONE,
     };
     let purpose = Purpose::NewChild(Box::new(child));
-    let outstanding = Some(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose });
+    let outstanding = Some(Box::new(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose }));
     let record = IkeRecord { next_request: MessageId(1), outstanding, ..established() };
     let guard = establish(&cluster, record).await;
     let mut actor = second_actor(&member, guard).await;

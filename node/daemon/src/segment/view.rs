@@ -5,13 +5,15 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ipsec::ike::{CookieSecrets, View};
-use ipsec::policy::{Identity, ManagedUser, Pool, UserName};
+use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
+use ipsec::policy::{GatewayId, Identity, ManagedUser, Pool, UserName};
 use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
 use raft::state::State;
 use tokio::sync::Notify;
+
+use super::{NodeContext, own_addresses};
 
 /// Inner addresses in this node's pending proposals. Without this reservation, two segments deciding concurrently could
 /// choose the same address, and one client would have to retry.
@@ -84,6 +86,9 @@ pub struct SegmentView<'a> {
     /// The inbound SPIs that outstanding requests offer, by IKE SA. The state indexes them only after the response.
     pub requested: &'a HashMap<Spi, ChildSpi>,
     pub worker: &'a DatapathHandle,
+    pub is_congested: bool,
+    /// Only with `steering = "own"`.
+    pub own: Option<&'a NodeContext>,
 }
 
 impl std::fmt::Debug for SegmentView<'_> {
@@ -157,6 +162,23 @@ impl View for SegmentView<'_> {
         self.state.users().get(name)
     }
 
+    fn redirect_of(&self, record: Option<&IkeRecord>) -> Option<GatewayId> {
+        self.state.redirects().rule_for(record).map(|rule| rule.to.clone())
+    }
+
+    fn was_active(&self, child: ChildSpi) -> bool {
+        self.own.is_some_and(|node| node.checkpoints.is_active(child))
+    }
+
+    fn node_addresses(&self) -> Vec<NodeAddress> {
+        self.own.map(|node| own_addresses::list(&self.state, &node.monitor)).unwrap_or_default()
+    }
+
+    /// A tunnel can move to a node behind a NAT, even to one that joins later.
+    fn forces_encapsulation(&self) -> bool {
+        self.own.is_some()
+    }
+
     fn cookie_secrets(&self) -> CookieSecrets {
         let cookies = self.state.cookies();
         let numbered = |version: u32, secret: &Option<crypto::Secret>| {
@@ -171,6 +193,14 @@ impl View for SegmentView<'_> {
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
         let last_ms = self.worker.known_stats(child)?.last_inbound_ms.load(Ordering::Relaxed);
         (last_ms != 0).then_some(Millis(last_ms))
+    }
+
+    fn log_load(&self) -> LogLoad {
+        match (self.state.supports_batches(), self.is_congested) {
+            (false, _) => LogLoad::Unbatched,
+            (true, false) => LogLoad::Batched,
+            (true, true) => LogLoad::Congested,
+        }
     }
 
     fn is_newest(&self, revision: u64) -> bool {

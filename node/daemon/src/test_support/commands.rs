@@ -33,7 +33,7 @@ pub fn applicant(n: u64) -> AddMember {
 /// Replaces the incarnation `expected` of `node`.
 pub fn incarnate(node: NodeId, expected: Incarnation, incarnation: Incarnation) -> Command {
     let NewMember { address, software, max_version, .. } = applicant(node.0).member;
-    let start = ProcessStart { incarnation, address, software, max_version, at: AT };
+    let start = ProcessStart { public: Vec::new(), incarnation, address, software, max_version, at: AT };
     Command::Incarnate { node, expected, start }
 }
 

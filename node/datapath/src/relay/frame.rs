@@ -40,6 +40,8 @@ const NAT_T: u8 = 2;
 const ESP: u8 = 3;
 const INNER: u8 = 4;
 const PATH_MTU: u8 = 5;
+/// A flag on the kinds of outer packets. Nodes of 0.1.0 drop frames that have it.
+const OUTGOING: u8 = 0x20;
 const IPV6: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub enum RelayPayload {
     /// An outer packet from the client at `peer` to the service address `local`.
     //= CL-19
     Outer { carries: PortKind, peer: SocketAddr, local: IpAddr },
+    /// A sealed outer packet that the receiver sends to `peer` from `local`. Its segment and epoch are zero.
+    Outgoing { carries: PortKind, peer: SocketAddr, local: IpAddr },
     /// An inner packet from the protected network.
     Inner,
     /// A path MTU update: the SPI of an IKE SA and the path MTU to its peer.
@@ -69,8 +73,10 @@ impl Header {
     pub fn emitted_len(&self) -> usize {
         match self.payload {
             RelayPayload::Inner | RelayPayload::PathMtu => INNER_LEN,
-            RelayPayload::Outer { local: IpAddr::V4(_), .. } => OUTER_LEN_V4,
-            RelayPayload::Outer { local: IpAddr::V6(_), .. } => OUTER_LEN_V6,
+            RelayPayload::Outer { local, .. } | RelayPayload::Outgoing { local, .. } => match local {
+                IpAddr::V4(_) => OUTER_LEN_V4,
+                IpAddr::V6(_) => OUTER_LEN_V6,
+            },
         }
     }
 
@@ -79,12 +85,15 @@ impl Header {
         let (kind, endpoints) = match self.payload {
             RelayPayload::Inner => (INNER, None),
             RelayPayload::PathMtu => (PATH_MTU, None),
-            RelayPayload::Outer { carries, peer, local } => {
+            RelayPayload::Outer { carries, peer, local }
+            | RelayPayload::Outgoing { carries, peer, local } => {
                 let kind = match carries {
                     PortKind::Ike => IKE,
                     PortKind::NatT => NAT_T,
                     PortKind::Esp => ESP,
                 };
+                let kind =
+                    if matches!(self.payload, RelayPayload::Outer { .. }) { kind } else { kind | OUTGOING };
                 (if local.is_ipv6() { kind | IPV6 } else { kind }, Some((peer, local)))
             }
         };
@@ -125,7 +134,7 @@ impl Header {
     pub fn parse(frame: &[u8]) -> Option<Header> {
         let (front, rest) = frame.split_first_chunk::<INNER_LEN>()?;
         let [kind, hops, tos, segment, a, b, c, d] = *front;
-        let payload = match kind & !IPV6 {
+        let payload = match kind & !(IPV6 | OUTGOING) {
             INNER if kind == INNER => RelayPayload::Inner,
             PATH_MTU if kind == PATH_MTU => RelayPayload::PathMtu,
             outer @ (IKE | NAT_T | ESP) => {
@@ -139,7 +148,11 @@ impl Header {
                     0 => (ip4(addresses, 0)?, ip4(addresses, 4)?),
                     _ => (ip6(addresses, 0)?, ip6(addresses, 16)?),
                 };
-                RelayPayload::Outer { carries, peer: SocketAddr::new(peer, u16::from_be_bytes(*port)), local }
+                let peer = SocketAddr::new(peer, u16::from_be_bytes(*port));
+                match kind & OUTGOING {
+                    0 => RelayPayload::Outer { carries, peer, local },
+                    _ => RelayPayload::Outgoing { carries, peer, local },
+                }
             }
             _ => return None,
         };
@@ -191,10 +204,12 @@ mod tests {
 
     #[test]
     fn header_round_trips() {
+        let (peer, local) = ("[2001:db8::9]:0".parse().unwrap(), "2001:db8::1".parse().unwrap());
         for (payload, len) in [
             (outer(PortKind::Ike, "198.51.100.9:500", "192.0.2.1"), OUTER_LEN_V4),
             (outer(PortKind::NatT, "198.51.100.9:61000", "192.0.2.1"), OUTER_LEN_V4),
             (outer(PortKind::Esp, "[2001:db8::9]:0", "2001:db8::1"), OUTER_LEN_V6),
+            (RelayPayload::Outgoing { carries: PortKind::Esp, peer, local }, OUTER_LEN_V6),
             (RelayPayload::Inner, INNER_LEN),
             (RelayPayload::PathMtu, INNER_LEN),
         ] {
@@ -208,7 +223,7 @@ mod tests {
                 assert_eq!(Header::parse(&frame[..cut]), None, "{cut} octets");
             }
         }
-        for kind in [0, 6, INNER | IPV6, PATH_MTU | IPV6, 0x41] {
+        for kind in [0, 6, INNER | IPV6, INNER | OUTGOING, PATH_MTU | IPV6, 0x41] {
             assert_eq!(Header::parse(&[kind; 60]), None, "kind {kind:#x}");
         }
     }

@@ -16,7 +16,9 @@
 pub mod frame;
 pub(super) mod inlet;
 pub(super) mod receive;
+pub(super) mod senders;
 
+use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::{fmt, io};
 
@@ -90,6 +92,10 @@ ipsec::labelled! {
 /// A worker's relay state: segment owners, the link to other nodes and the queues to other workers.
 pub(super) struct Relay {
     owners: [Option<Owner>; Segment::COUNT],
+    /// The source addresses from which another node sends; see `senders`.
+    pub senders: Vec<(IpAddr, NodeId)>,
+    /// Initial requests go to any segment of this node, instead of the segment of their hash.
+    pub keeps_initial: bool,
     pub link: Option<Box<dyn RelayLink>>,
     /// The link's descriptor is not in the poller yet.
     pub link_changed: bool,
@@ -100,7 +106,15 @@ pub(super) struct Relay {
 
 impl Relay {
     pub fn new(index: usize, workers: Inlet) -> Relay {
-        Relay { owners: [None; Segment::COUNT], link: None, link_changed: false, index, workers }
+        Relay {
+            owners: [None; Segment::COUNT],
+            senders: Vec::new(),
+            keeps_initial: false,
+            link: None,
+            link_changed: false,
+            index,
+            workers,
+        }
     }
 
     pub fn set_link(&mut self, link: Box<dyn RelayLink>) {
@@ -120,6 +134,13 @@ impl Relay {
         if !is_old {
             *known = owner;
         }
+    }
+
+    /// Returns whether this node handles the IKE `message` in a segment of its own choice.
+    pub fn keeps(&self, message: &[u8]) -> bool {
+        self.keeps_initial
+            && ipsec::ike::is_initial_request(message)
+            && self.owners.iter().flatten().any(|owner| owner.node.is_none())
     }
 
     fn owner(&self, segment: Segment) -> Option<Owner> {

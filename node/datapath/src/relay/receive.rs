@@ -7,6 +7,7 @@ use ipsec::esp::{Arrival, DropReason, Origin};
 use ipsec::record::Side;
 use ipsec::types::Millis;
 use ipsec::wire::Class;
+use node_io::Route;
 use node_io::clock::Clock;
 
 use super::frame::{HANDED_OFF, Header, RelayPayload};
@@ -21,20 +22,28 @@ impl<C: Clock> EventLoop<C> {
     /// Processes one batch of frames from the link. Returns false if it was empty.
     pub fn process_link(&mut self, now: Millis) -> io::Result<bool> {
         let Some(link) = &mut self.core.relay.link else { return Ok(false) };
-        let mut frames = std::mem::take(&mut self.from_link);
+        let mut frames = std::mem::take(&mut self.frames);
         let received = link.receive(&mut self.received, &mut frames)?;
         self.process_frames(now, &mut frames);
         frames.clear();
-        self.from_link = frames;
+        self.frames = frames;
         Ok(received)
     }
 
-    /// Processes the frames that the mesh thread and other workers have queued.
-    pub fn process_inlet(&mut self, now: Millis) {
-        if let Some(mut frames) = self.outlet.take() {
-            self.process_frames(now, &mut frames);
-            self.outlet.recycle(frames);
-        }
+    /// Processes one batch of the frames that the mesh thread and other workers have queued. Without `takes_new`, it
+    /// comes only from those that were read ahead.
+    pub fn process_inlet(&mut self, now: Millis, takes_new: bool) -> io::Result<()> {
+        let mut frames = std::mem::take(&mut self.frames);
+        self.inlet_intake.receive(now, &mut frames, |frames| {
+            if takes_new && let Some(taken) = self.outlet.take() {
+                self.outlet.recycle(std::mem::replace(frames, taken));
+            }
+            Ok(frames.ranges.len())
+        })?;
+        self.process_frames(now, &mut frames);
+        frames.clear();
+        self.frames = frames;
+        Ok(())
     }
 
     /// Processes released held and early packets. Must run before newer packets are read, to preserve order.
@@ -73,6 +82,8 @@ impl<C: Clock> EventLoop<C> {
         let packet = &frames.octets[range.clone()];
         let handed_off = header.hops == HANDED_OFF;
         match core.table.served(header.segment) {
+            // Any worker can send it.
+            _ if matches!(header.payload, RelayPayload::Outgoing { .. }) => {}
             // The sending node has a different number of workers.
             None if core.relay.is_other_workers(header.segment) => {
                 core.relay.workers.push(&frames.octets[frames.ranges[index].clone()]);
@@ -103,6 +114,10 @@ impl<C: Clock> EventLoop<C> {
         }
         let (carries, peer, local) = match header.payload {
             RelayPayload::Outer { carries, peer, local } => (carries, peer, local),
+            RelayPayload::Outgoing { carries, peer, local } => {
+                core.send_for_owner(local, carries, Route { peer, tos: header.tos }, header.hops, packet);
+                return None;
+            }
             RelayPayload::Inner => {
                 core.send_single(now, packet, !handed_off);
                 return None;
@@ -115,7 +130,9 @@ impl<C: Clock> EventLoop<C> {
                 return None;
             }
         };
-        let Some(local) = ports::find(&core.ports, local, carries).map(|port| port.local) else {
+        let remote = || Some(core.relay.remote_port((local, carries.number()).into(), carries)?.local);
+        let Some(local) = ports::find(&core.ports, local, carries).map(|port| port.local).or_else(remote)
+        else {
             core.stats.drops.count(DropReason::NoSocket);
             return None;
         };

@@ -61,3 +61,64 @@ fn flood_of_invalid_packets_emits_one_event() {
     env.receive_outer(&[7; 100]);
     assert_eq!(env.events().len(), 1);
 }
+
+/// Returns a worker whose socket, TUN device and inlet each have 400 packets of other tunnels, and then one of the client.
+fn behind_a_backlog() -> TestWorker {
+    let mut env = TestWorker::serving(1_000);
+    let other = udp([10, 1, 2, 3], [10, 200, 0, 8], 100, true);
+    for _ in 0..400 {
+        env.nat_t.deliver(peer(), &[8; 100]);
+        env.inside.deliver(&other);
+        env.inlet.push(&Header { segment: Segment(8), ..INNER }.frame(&other));
+    }
+    let packet = env.client_seals(&upstream(5));
+    env.nat_t.deliver(peer(), &packet);
+    env.inside.deliver(&downstream(6));
+    env.inlet.push(&INNER.frame(&downstream(7)));
+    env.inlet.flush();
+    env
+}
+
+#[test]
+fn quiet_tunnel_overtakes_a_backlog_that_is_then_processed_without_new_input() {
+    let mut env = behind_a_backlog();
+    assert_eq!(env.run_once(), Next::Wait(Some(0)));
+    assert_eq!(env.inside.take(), [upstream(5)]);
+    assert_eq!(env.client_opens(), [downstream(7), downstream(6)]);
+    while env.event_loop.run_once(Sources::Some(&[])).unwrap() == Next::Wait(Some(0)) {}
+    assert_eq!([DropReason::UnknownSpi, DropReason::NoPolicy].map(|reason| env.dropped(reason)), [400, 800]);
+}
+
+#[test]
+fn packets_that_were_read_ahead_do_not_outlive_the_lease() {
+    let mut env = behind_a_backlog();
+    env.run_once();
+    env.event_loop.core.lease = LeaseSnapshot::new(Lease::default());
+    assert_eq!(env.run_once(), Next::Wait(None));
+    assert_eq!(env.dropped(DropReason::NoLease), 3 * (401 - 128));
+}
+
+#[test]
+fn reading_ahead_drops_no_initial_request() {
+    let mut env = TestWorker::serving(1_000);
+    (0..100).for_each(|_| env.ike.deliver(peer(), &ike_message(0, 1)));
+    while env.run_once() == Next::Wait(Some(0)) {}
+    assert_eq!((env.reported().len(), env.dropped(DropReason::IkeOverload)), (4, 0));
+}
+
+#[test]
+fn aggregates_are_queued_sooner_if_the_socket_carries_several_segments() {
+    for (is_shared, behind_ms, processed) in
+        [(true, 1, 256), (true, 2, 128), (false, 2, 256), (false, 25, 128)]
+    {
+        let mut env = TestWorker::serving(1_000);
+        if is_shared {
+            env.receive_upstream(5);
+        }
+        (0..64).for_each(|_| env.nat_t.deliver_aggregate(peer(), &[8; 800], 100));
+        env.run_once();
+        env.clock.advance(behind_ms);
+        env.run_once();
+        assert_eq!(env.dropped(DropReason::UnknownSpi), 256 + processed, "{is_shared}, {behind_ms} ms");
+    }
+}

@@ -353,5 +353,6 @@ fn burst_is_relayed_without_loss_at_batch_boundaries() {
         wrong.run_once();
     }
     while !matches!(deliver_frames(&socket, &mut owner).len(), 0) {}
+    while owner.run_once() == Next::Wait(Some(0)) {}
     assert_eq!(owner.inside.take().len(), 400);
 }

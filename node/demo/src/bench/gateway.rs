@@ -131,7 +131,7 @@ impl Gateway {
             let request = request.reversed();
             match self.env.with_context(|ctx| self.endpoint.handle(&request, ctx)) {
                 // More fragments of the message follow.
-                Action::Wait | Action::Keepalive(_) | Action::Notice(_) => {}
+                Action::Wait | Action::Keepalive(_) | Action::Notice(_) | Action::Resolve(_) => {}
                 Action::Send { datagrams, .. } => replies.extend(datagrams),
                 Action::Commit(decision) => {
                     let spi = decision.change.spi;
@@ -157,7 +157,15 @@ impl EngineEnv {
     fn with_context<T>(&self, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
         let EngineEnv { state, policy, promised: reservations, worker } = self;
         let requested = &HashMap::new();
-        let view = SegmentView { state: state.clone(), segment: SEGMENT, reservations, requested, worker };
+        let view = SegmentView {
+            state: state.clone(),
+            segment: SEGMENT,
+            reservations,
+            requested,
+            worker,
+            own: None,
+            is_congested: false,
+        };
         let (now, utc) = (SystemClock.now(), SystemClock.utc());
         run(&mut Context { now, utc, rng: &mut OsRng, gateway: policy, view: &view })
     }
@@ -193,7 +201,14 @@ fn bootstrap_commands(at: Millis) -> [Command; 4] {
         Command::Incarnate {
             node: FOUNDER,
             expected: Incarnation(0),
-            start: ProcessStart { incarnation: INCARNATION, address, software, max_version, at },
+            start: ProcessStart {
+                public: Vec::new(),
+                incarnation: INCARNATION,
+                address,
+                software,
+                max_version,
+                at,
+            },
         },
         Command::Assign(Assign {
             segments: vec![(SEGMENT, Epoch(0))],

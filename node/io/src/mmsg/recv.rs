@@ -77,6 +77,7 @@ impl Receiver {
             octets += self.arrays.messages[slot].msg_len as usize;
             self.accept(slot, batch, drops);
         }
+        batch.is_full = number == self.slots;
         let large = number > 0 && octets / number >= LARGE_AGGREGATE_LEN;
         self.slots = if large { SLOTS_LARGE } else { RECV_SLOTS };
         Ok(batch.len())

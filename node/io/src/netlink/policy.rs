@@ -8,8 +8,8 @@ use ipsec::policy::Network;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteNextHopFlags, RouteScope,
-    RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHopFlags,
+    RouteScope, RouteVia,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 
@@ -99,6 +99,27 @@ impl Netlink {
         let operation = || format!("add a route to {} to table {}", route.route.to, route.table);
         let request = self.handle.route().add(write_table_route(route)).replace();
         request.execute().await.map_err(|error| request_error(operation(), error))
+    }
+
+    /// Adds or removes a route that passes packets of any size to a device, whatever its MTU.
+    pub async fn set_unlimited_route(
+        &self,
+        to: Network,
+        link: u32,
+        is_wanted: bool,
+    ) -> Result<(), NetlinkError> {
+        let route = TableRoute {
+            table: TABLE_MAIN,
+            route: Route { to, via: Via::Link(link), metric: 0 },
+            router: None,
+        };
+        if !is_wanted {
+            return self.remove_table_route(route).await;
+        }
+        let mut message = write_table_route(route);
+        message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(u16::MAX.into())]));
+        let request = self.handle.route().add(message).replace();
+        request.execute().await.map_err(|error| request_error(format!("add a route to {to}"), error))
     }
 
     /// Removes a route. Succeeds if the route does not exist.

@@ -6,6 +6,7 @@ const KEY_BYTE_ORDER: u8 = 0;
 const VALUE_BYTE_ORDER: u8 = 1;
 const KEY_TYPEOF: u8 = 3;
 const VALUE_TYPEOF: u8 = 4;
+const VALUE_IS_INTERVAL: u8 = 6;
 const TYPEOF_KIND: u8 = 0;
 const TYPEOF_DATA: u8 = 1;
 const PAYLOAD_HEADER: u8 = 0;
@@ -27,6 +28,11 @@ pub(super) fn spi_to_mac() -> Vec<u8> {
         attribute(VALUE_TYPEOF, &payload(ETHER_DADDR)),
     ]
     .concat()
+}
+
+/// Encodes the `interval` before the type of a map's values.
+pub(super) fn interval_values() -> Vec<u8> {
+    [number(KEY_BYTE_ORDER, BIG_ENDIAN), number(VALUE_IS_INTERVAL, 1)].concat()
 }
 
 fn payload((header, field): (u32, u32)) -> Vec<u8> {

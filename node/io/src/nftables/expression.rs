@@ -48,6 +48,7 @@ pub enum Expression {
     IsNot(Vec<u8>),
     /// Compares numbers in network byte order.
     AtLeast(Vec<u8>),
+    AtMost(Vec<u8>),
     Load(Vec<u8>),
     In(&'static str),
     NotIn(&'static str),
@@ -63,6 +64,15 @@ pub enum Expression {
     Count(&'static str),
     /// Transmits the frame on the device whose index is in the register. Only in a `netdev` table.
     Transmit,
+    /// Stores the register as the IPv4 destination, and updates the checksums.
+    SetDestination,
+    /// Loads the packet's direction within its tracked connection: 1 for a reply.
+    Direction,
+    /// Exempts the packet from connection tracking.
+    Untrack,
+    /// Translates the connection's source to the `Key::PortRange` in the register.
+    SourceNat,
+    Masquerade,
     /// Continues in another chain and does not return.
     Goto(&'static str),
     Accept,
@@ -200,6 +210,27 @@ impl Expression {
                 body.number(OBJREF_TYPE, OBJECT_COUNTER);
                 body.text(OBJREF_NAME, name);
             }),
+            Expression::AtMost(octets) => put("cmp", &|body| compare(body, libc::NFT_CMP_LTE as u32, octets)),
+            Expression::SetDestination => put("payload", &|body| {
+                payload(body, PAYLOAD_SREG, libc::NFT_PAYLOAD_NETWORK_HEADER, 16, 4);
+                body.number(PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET as u32);
+                body.number(PAYLOAD_CSUM_OFFSET, 10);
+                body.number(PAYLOAD_CSUM_FLAGS, CSUM_PSEUDO_HEADER);
+            }),
+            Expression::Direction => put("ct", &|body| {
+                body.number(CT_DREG, REGISTER);
+                body.number(CT_KEY, libc::NFT_CT_DIRECTION as u32);
+            }),
+            Expression::Untrack => put("notrack", &|_| {}),
+            Expression::SourceNat => put("nat", &|body| {
+                body.number(NAT_TYPE, libc::NFT_NAT_SNAT as u32);
+                body.number(NAT_FAMILY, libc::NFPROTO_IPV4 as u32);
+                NAT_RANGE
+                    .into_iter()
+                    .zip(libc::NFT_REG32_00 as u32..)
+                    .for_each(|(kind, word)| body.number(kind, word));
+            }),
+            Expression::Masquerade => put("masq", &|_| {}),
             Expression::Transmit => put("fwd", &|body| body.number(FWD_SREG_DEV, REGISTER)),
             Expression::Goto(chain) => put("immediate", &|body| verdict(body, libc::NFT_GOTO, Some(chain))),
             Expression::Accept => put("immediate", &|body| verdict(body, libc::NF_ACCEPT, None)),
@@ -228,6 +259,16 @@ const PAYLOAD_BASE: u16 = 2;
 const PAYLOAD_OFFSET: u16 = 3;
 const PAYLOAD_LEN: u16 = 4;
 const PAYLOAD_SREG: u16 = 5;
+const PAYLOAD_CSUM_TYPE: u16 = 6;
+const PAYLOAD_CSUM_OFFSET: u16 = 7;
+const PAYLOAD_CSUM_FLAGS: u16 = 8;
+const CSUM_PSEUDO_HEADER: u32 = 1;
+const CT_DREG: u16 = 1;
+const CT_KEY: u16 = 2;
+pub(super) const NAT_TYPE: u16 = 1;
+const NAT_FAMILY: u16 = 2;
+/// The registers of the first address and port, and of the last.
+const NAT_RANGE: [u16; 4] = [3, 5, 4, 6];
 const CMP_SREG: u16 = 1;
 const CMP_OP: u16 = 2;
 const CMP_DATA: u16 = 3;

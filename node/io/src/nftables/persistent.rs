@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::expression::{EXPR_DATA, EXPR_NAME};
+use super::expression::{EXPR_DATA, EXPR_NAME, NAT_TYPE};
 use super::{
     CHAIN_NAME, CHAIN_TABLE, Change, DATA_VALUE, ELEM_FLAGS, ELEM_INTERVAL_END, ELEM_KEY, Element,
     HEADER_LEN, LIST_ELEM, LIST_ELEMENTS, LIST_SET, LIST_TABLE, OBJ_DATA, OBJ_NAME, OBJ_TABLE, OBJ_TYPE,
@@ -23,7 +23,6 @@ const DATAGRAM_LEN_MAX: usize = 64 * 1_024;
 
 const COUNTER_BYTES: u16 = 1;
 const COUNTER_PACKETS: u16 = 2;
-const NAT_TYPE: u16 = 1;
 const TARGET_NAME: u16 = 1;
 
 /// The value of a named counter. An aggregate of the receive offload counts as one packet.
@@ -122,22 +121,29 @@ impl Table {
     }
 
     /// Sends a request with `DUMP` or `ACK` and returns the attributes of each reply.
-    pub(super) fn query(&mut self, mut request: Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
+    pub(super) fn query(&mut self, request: Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
+        let mut replies = Vec::new();
+        self.visit(request, |reply| replies.push(reply.to_vec()))?;
+        Ok(replies)
+    }
+
+    /// Like `query`, without keeping the replies.
+    pub(super) fn visit(&mut self, mut request: Vec<u8>, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         request[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
         self.socket.send(&request)?;
-        let (mut replies, mut datagram) = (Vec::new(), vec![0; DATAGRAM_LEN_MAX]);
+        let mut datagram = vec![0; DATAGRAM_LEN_MAX];
         loop {
             let len = self.socket.read(&mut datagram)?;
             for reply in messages(&datagram[..len]).filter(|reply| word(reply, 8) == Some(self.sequence)) {
                 let kind = libc::c_int::from(u16::from_ne_bytes([reply[4], reply[5]]));
                 if kind == libc::NLMSG_DONE || kind == libc::NLMSG_ERROR {
                     return match word(reply, NLMSG_HEADER_LEN).unwrap_or(0) as i32 {
-                        0 => Ok(replies),
+                        0 => Ok(()),
                         error => Err(io::Error::from_raw_os_error(-error)),
                     };
                 }
-                replies.push(reply.get(HEADER_LEN..).unwrap_or_default().to_vec());
+                each(reply.get(HEADER_LEN..).unwrap_or_default());
             }
         }
     }
@@ -168,7 +174,7 @@ fn read_element(element: &[u8]) -> Option<Element> {
 }
 
 /// Iterates over the netlink messages in a datagram, each with a complete header.
-fn messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let len = word(rest, 0)? as usize;
         let message = rest.get(..len).filter(|_| len >= NLMSG_HEADER_LEN)?;

@@ -18,7 +18,7 @@ const GENERATION_ID: u16 = 1;
 const TABLE_F_DORMANT: i32 = 1;
 
 /// An active table with at least one chain at the forward hook.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardTable {
     /// The family and the name, such as `ip filter`.
     pub name: String,

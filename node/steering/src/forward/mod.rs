@@ -19,7 +19,9 @@
 //! | `rules` | the nftables table |
 //! | `prefixes` | the segment of each inner prefix |
 //! | `peers` | the probes that prove a node's MAC address |
+//! | `keepalive` | the extension of forwarding from another thread |
 
+mod keepalive;
 mod peers;
 mod ports;
 mod prefixes;
@@ -31,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::types::{Segment, Spi};
+pub use keepalive::Keepalive;
 use node_datapath::destinations::Destination;
 use node_io::nftables::{Change, Count, Element, Table};
 use node_io::packet::{Frames, PacketSocket, TEST_ETHERTYPE};
@@ -128,9 +131,7 @@ impl Forwarder {
     /// Lets the kernel forward for another `expiry`. A rule restarts the timeout when it sees this frame. A netlink
     /// transaction would do the same, but each one writes an audit record and restarts every `nft list` on the host.
     pub fn refresh(&self) -> io::Result<()> {
-        let mut frame = [0; peers::FRAME_LEN_MIN];
-        frame[12..14].copy_from_slice(&TEST_ETHERTYPE.to_be_bytes());
-        self.socket.send_on(LOOPBACK, &frame)
+        send_refresh(&self.socket)
     }
 
     /// Replaces the members and owners in one transaction, whose size does not depend on the number of SAs.
@@ -206,4 +207,10 @@ impl Forwarder {
     pub fn replies(&self) -> Arc<PacketSocket> {
         self.socket.clone()
     }
+}
+
+fn send_refresh(socket: &PacketSocket) -> io::Result<()> {
+    let mut frame = [0; peers::FRAME_LEN_MIN];
+    frame[12..14].copy_from_slice(&TEST_ETHERTYPE.to_be_bytes());
+    socket.send_on(LOOPBACK, &frame)
 }

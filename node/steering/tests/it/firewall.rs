@@ -1,4 +1,4 @@
-//! The check of the host's forward chains, against rules that `nft` and `iptables-nft` have written into the kernel.
+//! The check of the host's forward chains, against rules that `nft` and both kinds of `iptables` have written into the kernel.
 
 use ipsec::policy::Network;
 use node_steering::FirewallCheck;
@@ -25,38 +25,27 @@ const UFW: &str = "-P FORWARD DROP; -N before; -N user; -A FORWARD -j before; \
 
 #[test]
 fn docker_is_reported_until_both_directions_are_accepted() {
-    check_steps(
-        "iptables-nft",
-        iptables,
-        &[
-            (
-                DOCKER,
-                &["chain FORWARD of table ip filter drops the tunnels' IPv4 traffic from pontoon0 to in0"],
-            ),
-            ("-I DOCKER-USER -i pontoon0 -j ACCEPT", &[REPLIES]),
-            ("-I DOCKER-USER -o pontoon0 -j ACCEPT", &[]),
-            ("-F DOCKER-USER", &[REQUESTS]),
-            ("-P FORWARD ACCEPT", &[]),
-            ("-A FORWARD -m comment --comment last -j REJECT", &[REQUESTS]),
-        ],
-    );
+    check_iptables(&[
+        (DOCKER, &[REQUESTS]),
+        ("-I DOCKER-USER -i pontoon0 -j ACCEPT", &[REPLIES]),
+        ("-I DOCKER-USER -o pontoon0 -j ACCEPT", &[]),
+        ("-F DOCKER-USER", &[REQUESTS]),
+        ("-P FORWARD ACCEPT", &[]),
+        ("-A FORWARD -m comment --comment last -j REJECT", &[REQUESTS]),
+    ]);
 }
 
 #[test]
 fn ufw_is_reported_until_some_connection_is_accepted() {
-    check_steps(
-        "iptables-nft",
-        iptables,
-        &[
-            (UFW, &[REQUESTS]),
-            ("-A user -i in0 -o out0 -j ACCEPT; -A user -i pontoon0 -s 10.8.0.0/20 -j ACCEPT", &[REQUESTS]),
-            ("-A user -i pontoon0 -j ACCEPT", &[]),
-            ("-F user; -A user -s 10.99.0.7 -p tcp --dport 443 -j ACCEPT", &[]),
-            ("-F user; -A user -i pont+ -m state --state NEW -j ACCEPT", &[]),
-            ("-F user; -A user -m conntrack --ctstate UNTRACKED -j ACCEPT", &[]),
-            ("-F user; -A user -m conntrack ! --ctstate NEW,UNTRACKED -j ACCEPT", &[REQUESTS]),
-        ],
-    );
+    check_iptables(&[
+        (UFW, &[REQUESTS]),
+        ("-A user -i in0 -o out0 -j ACCEPT; -A user -i pontoon0 -s 10.8.0.0/20 -j ACCEPT", &[REQUESTS]),
+        ("-A user -i pontoon0 -j ACCEPT", &[]),
+        ("-F user; -A user -s 10.99.0.7 -p tcp --dport 443 -j ACCEPT", &[]),
+        ("-F user; -A user -i pont+ -m state --state NEW -j ACCEPT", &[]),
+        ("-F user; -A user -m conntrack --ctstate UNTRACKED -j ACCEPT", &[]),
+        ("-F user; -A user -m conntrack ! --ctstate NEW,UNTRACKED -j ACCEPT", &[REQUESTS]),
+    ]);
 }
 
 #[test]
@@ -89,19 +78,39 @@ fn nftables_chain_is_reported_only_if_no_connection_can_pass() {
     );
 }
 
-fn iptables(rules: &str) -> String {
-    format!("iptables-nft {}", rules.replace(';', " && iptables-nft"))
+#[test]
+fn finding_names_the_table() {
+    for (program, table, traffic, peer) in [
+        ("iptables-nft", "ip filter", REQUESTS, "10.99.0.0/16"),
+        ("iptables-legacy", "filter of iptables-legacy", REQUESTS, "10.99.0.0/16"),
+        ("ip6tables-legacy", "filter of ip6tables-legacy", REQUESTS6, "fd00:99::/48"),
+    ] {
+        let finding = format!("chain FORWARD of table {table} drops the tunnels' {traffic}");
+        let rules = format!(
+            "-P FORWARD DROP; -N empty; -A FORWARD; -A FORWARD -s {peer} -g empty; -A FORWARD -j ACCEPT"
+        );
+        check_steps(program, iptables, &[(&rules, &[&finding]), ("-A empty -p udp ! -i in0 -j ACCEPT", &[])]);
+    }
 }
 
-fn nft(rules: &str) -> String {
+fn check_iptables(steps: &[(&str, &[&str])]) {
+    check_steps("iptables-nft", iptables, steps);
+    check_steps("iptables-legacy", iptables, steps);
+}
+
+fn iptables(program: &str, rules: &str) -> String {
+    format!("{program} -w {}", rules.replace(';', &format!(" && {program} -w")))
+}
+
+fn nft(program: &str, rules: &str) -> String {
     format!(
-        "nft 'flush ruleset; table inet host {{ chain empty {{ }}; chain deny {{ drop; }}; \
+        "{program} 'flush ruleset; table inet host {{ chain empty {{ }}; chain deny {{ drop; }}; \
          chain forward {{ type filter hook forward priority 0; {rules}; }}; }}'"
     )
 }
 
 /// Runs the shell `command` for the rules of each step, and compares the ends of the findings.
-fn check_steps(program: &str, command: fn(&str) -> String, steps: &[(&str, &[&str])]) {
+fn check_steps(program: &str, command: fn(&str, &str) -> String, steps: &[(&str, &[&str])]) {
     if exec::require(program).is_err() {
         eprintln!("skipped: {program} is not installed");
         return;
@@ -111,7 +120,7 @@ fn check_steps(program: &str, command: fn(&str) -> String, steps: &[(&str, &[&st
         .map(|(address, prefix)| Network { address: address.parse().unwrap(), prefix });
     let mut check = FirewallCheck::new("pontoon0", "in0", "out0");
     for &(rules, expected) in steps {
-        namespace.run("sh", &["-c", &command(rules)]).unwrap();
+        namespace.run("sh", &["-c", &command(program, rules)]).unwrap();
         check = namespace.within(move || check.update(&networks).map(|()| check)).unwrap().unwrap();
         let found = check.findings();
         let is_same = found.iter().zip(expected).all(|(found, expected)| found.ends_with(*expected));

@@ -270,6 +270,15 @@ fn forwarding_expires_without_a_refresh() {
         fixture.env.wait_until(TIMEOUT, || fixture.forwarders[0].refresh().is_ok() && arrival() == 1);
         fixture.env.wait_until(TIMEOUT, || arrival() == 0);
     }
+    let keepalive = node_steering::forward::Keepalive::default();
+    keepalive.on_update(&fixture.forwarders[0]);
+    for (is_idle, node) in [(true, 1), (false, 0), (true, 1)] {
+        keepalive.set_idle(is_idle);
+        fixture.env.wait_until(TIMEOUT, || {
+            keepalive.refresh();
+            arrival() == node
+        });
+    }
 }
 
 #[test]

@@ -213,6 +213,7 @@ impl Group {
         let cluster = uninitialized.join(admission.clone()).await.unwrap();
         let NewMember { address, software, max_version, .. } = me(name, &port);
         let start = ProcessStart {
+            public: Vec::new(),
             incarnation: Incarnation(admission.node.0),
             address,
             software,

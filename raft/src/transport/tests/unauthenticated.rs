@@ -185,7 +185,8 @@ async fn garbage_is_counted_and_harmless() {
         let _ = tcp.read(&mut [0; 64]).await;
         counted(to, LinkRefusal::Handshake, |now| now > before).await;
     }
-    let good = credentials(&three.ca, CLUSTER, 2);
+    // A running member would redial at once and displace the connection under test.
+    let good = credentials(&three.ca, CLUSTER, 77);
     let frames: [&[u8]; 4] = [
         // Announces a length of 4 GiB.
         &[0xff, 0xff, 0xff, 0xff, 1, 2, 3],
@@ -196,12 +197,11 @@ async fn garbage_is_counted_and_harmless() {
     ];
     for bytes in frames {
         let before = to.counters().refused(LinkRefusal::Frame);
-        let (mut stream, body) = connect_as(to, 1, &good, hello(2, 1)).await.unwrap();
+        let (mut stream, body) = connect_as(to, 1, &good, hello(77, 1)).await.unwrap();
         assert_eq!(body, Body::Welcome(Welcome { version: VERSION }));
         stream.write_all(bytes).await.unwrap();
         counted(to, LinkRefusal::Frame, |now| now == before + 1).await;
     }
-    // The connections that the test client displaced are re-established.
     three.connected(&three.ids()).await;
     three.node(2).propose(rotate(0)).await.unwrap();
     three.converged().await;

@@ -1,9 +1,12 @@
 //! Test fixture that applies each command to two replicas and checks all invariants.
 
 mod backup;
+mod batch;
 mod golden;
+mod learned;
 mod leases;
 mod random;
+mod redirects;
 mod rules;
 mod sas;
 mod stale;
@@ -201,7 +204,8 @@ fn start_after(expected: Incarnation, node: NodeId, incarnation: Incarnation) ->
 
 fn start_supporting(max_version: u32, expected: Incarnation, node: NodeId, run: Incarnation) -> Command {
     let NewMember { address, software, .. } = new_member("");
-    let start = ProcessStart { incarnation: run, address, software, max_version, at: Millis(3) };
+    let start =
+        ProcessStart { public: Vec::new(), incarnation: run, address, software, max_version, at: Millis(3) };
     Command::Incarnate { node, expected, start }
 }
 

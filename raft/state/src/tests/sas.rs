@@ -139,7 +139,7 @@ fn invalid_record_is_refused_without_panic() {
     let too_many: Vec<IpAddr> = (1..=9).map(|n| IpAddr::from([10, 99, 0, n])).collect();
     for (record, refusal) in [
         (IkeRecord { last_reply: reply, ..valid.clone() }, R::OutOfOrder),
-        (IkeRecord { outstanding: Some(outstanding), ..valid.clone() }, R::OutOfOrder),
+        (IkeRecord { outstanding: Some(Box::new(outstanding)), ..valid.clone() }, R::OutOfOrder),
         (IkeRecord { inner_addresses: too_many, ..valid.clone() }, R::LimitReached),
         (IkeRecord { inner_addresses: vec![ip("10.99.0.1"); 2], ..valid.clone() }, R::AddressTaken),
     ] {
@@ -270,7 +270,7 @@ fn session_indices_follow_a_rekey() {
         assert_eq!(sas.of_session(second).count() + sas.of_session_user(b"carol").count(), 0);
         sas.of_session(first).chain(sas.of_session_user(b"Carol")).map(spi_of).collect::<Vec<_>>()
     };
-    let established = IkeRecord { session: Some(session), ..record(first, "carol", &[]) };
+    let established = IkeRecord { session: Some(Box::new(session)), ..record(first, "carol", &[]) };
     world.apply_ok(world.sa(first, vec![establish(established)]));
     assert_eq!(found(&world), [first, first]);
     let rekey = vec![Step::AddIke(Box::new(record(second, "carol", &[]))), Step::Inherit { by: second }];

@@ -16,7 +16,7 @@ fn transitions(world: &mut World, spi: Spi, steps: Vec<Step>) -> Vec<String> {
         Transition::Ended(sa, why) => format!("{} ended with {:?}: {why:?}", number(sa.spi), sa.inner),
         Transition::Assigned { .. } => unreachable!(),
     };
-    world.state.transitions(&before, &change, &outcome.touched).into_iter().map(describe).collect()
+    world.state.transitions(&before, &change).into_iter().map(describe).collect()
 }
 
 fn establish(spi: Spi) -> Step {

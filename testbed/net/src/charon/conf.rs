@@ -25,6 +25,8 @@ pub struct Settings {
     pub log_keys: bool,
     /// As a gateway: demands cookies, and limits concurrent attempts from one address.
     pub dos_protection: bool,
+    /// Supports redirection (RFC 5685).
+    pub follows_redirects: bool,
     /// Maximum size of an IP packet carrying IKE, in octets. Longer messages are fragmented.
     pub fragment_size: u32,
     /// Loads the EAP plugins for password authentication, which not every host has.
@@ -62,6 +64,7 @@ impl Default for Settings {
             retransmit_tries: 5,
             log_keys: false,
             dos_protection: true,
+            follows_redirects: true,
             fragment_size: 1_280,
             passwords: false,
             crls: false,
@@ -86,6 +89,7 @@ impl Settings {
   retransmit_timeout = {timeout}
   retransmit_tries = {tries}
   dos_protection = {dos_protection}
+  follow_redirects = {follows_redirects}
   reuse_ikesa = {reuse_ikesa}
   make_before_break = {make_before_break}
   fragment_size = {fragment_size}
@@ -125,6 +129,7 @@ impl Settings {
             bypass = if self.tunnels_gateway { BYPASS } else { "" },
             timeout = self.retransmit_timeout,
             tries = self.retransmit_tries,
+            follows_redirects = self.follows_redirects,
             make_before_break = self.make_before_break,
             fragment_size = self.fragment_size,
             digital = self.signatures != Signatures::Classic,

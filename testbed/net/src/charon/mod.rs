@@ -45,6 +45,7 @@ pub struct IkeSa {
     pub spi_i: String,
     pub spi_r: String,
     pub initiator: bool,
+    pub remote_host: String,
     pub virtual_addresses: Vec<String>,
     pub children: Vec<ChildSa>,
 }
@@ -86,7 +87,10 @@ impl Charon {
         } else {
             Charon::require()?;
             let program = exec::find("charon").context("charon")?;
-            command.args(["--mount", "sh", "-c", "mount -t tmpfs none /run && exec \"$0\""]).arg(program);
+            // A file `hosts` in the directory supplies the names that this process resolves.
+            let enter =
+                r#"mount -t tmpfs none /run && ([ ! -f "$1" ] || mount -B "$1" /etc/hosts) && exec "$0""#;
+            command.args(["--mount", "sh", "-c", enter]).arg(program).arg(dir.join("hosts"));
             dir
         };
         std::fs::write(dir.join("strongswan.conf"), settings.strongswan_conf(seen_as))
@@ -292,6 +296,7 @@ impl IkeSa {
             spi_i: body.text("initiator-spi").to_owned(),
             spi_r: body.text("responder-spi").to_owned(),
             initiator: body.text("initiator") == "yes",
+            remote_host: body.text("remote-host").to_owned(),
             virtual_addresses: body.list("local-vips").to_vec(),
             children: children
                 .map(|children| children.sections().map(|(_, child)| ChildSa::read(child)).collect())

@@ -34,7 +34,7 @@ pub struct Census {
     /// Tunnels that answered no echo.
     pub lost: usize,
     /// The identity and state of the first few of them, to find them in the nodes' logs.
-    pub lost_examples: Vec<String>,
+    pub lost_examples: Vec<(String, String)>,
     /// When each of the other tunnels answered.
     pub answered_at: Vec<Instant>,
 }
@@ -76,14 +76,22 @@ impl Clients {
         Ok(Census { retried: retried.unwrap_or(0), lost: missing.len(), lost_examples, answered_at })
     }
 
-    fn describe(&self, at: usize) -> String {
+    fn describe(&self, at: usize) -> (String, String) {
         let client = &self.pool.driver.clients()[at];
         let spis: Vec<String> = client
             .children()
             .iter()
             .map(|child| format!("in {:?} out {:?}", child.spi_in, child.spi_out))
             .collect();
-        format!("client{at}: ended: {:?}; Child SAs: [{}]", client.ended(), spis.join(", "))
+        let ike: Vec<String> =
+            client.ike_keys().map(|(ours, theirs, ..)| format!("{ours} with {theirs}")).collect();
+        let state = format!(
+            "ended: {:?}; IKE SAs: [{}]; Child SAs: [{}]",
+            client.ended(),
+            ike.join(", "),
+            spis.join(", ")
+        );
+        (format!("client{at}"), state)
     }
 
     /// Starts continuous echoes through `WATCHED` tunnels, spread evenly from the first segment to the last. They run

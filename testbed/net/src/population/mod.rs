@@ -61,6 +61,11 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// Returns the number of IKE exchanges since the last call, and each client's longest time without one, in milliseconds.
+    pub fn take_ike_activity(&mut self) -> (u64, Vec<u64>) {
+        (std::mem::take(&mut self.pool.driver.ike_messages) / 2, self.pool.driver.take_ike_silences())
+    }
+
     /// Connects clients until there are `total`. Fails if the gateway refuses one or does not answer it.
     pub fn connect(&mut self, total: usize) -> Result {
         let count = total.saturating_sub(self.last_reply.len());

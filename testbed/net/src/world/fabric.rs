@@ -113,6 +113,20 @@ impl Fabric {
             .try_for_each(|end| end.switch.ip(&format!("link set {port} master {bridge}")).map(drop))
     }
 
+    /// Moves the processing of the nodes' frames from the sending thread to the CPUs in `mask` (receive packet steering).
+    pub fn receive_from_nodes_on(&self, mask: &str) -> Result {
+        let script = format!("echo {mask} | tee /sys/class/net/*-edge-*/queues/rx-*/rps_cpus");
+        self.switch.run("sh", &["-c", &script]).map(drop)
+    }
+
+    /// Keeps bridged frames out of the IP firewall hooks, which only cost CPU time here.
+    pub fn skip_ip_hooks(&self) -> Result {
+        match Path::new("/proc/sys/net/bridge").exists() {
+            true => self.switch.sysctl("net.bridge.bridge-nf-call-iptables", "0"),
+            false => Ok(()),
+        }
+    }
+
     /// Takes a port's link up or down.
     pub fn set_link(&self, port: &Port, plugged: bool) -> Result {
         if self.impaired.is_some() && IMPAIRED_NETS.contains(&port.net) {

@@ -50,3 +50,13 @@ pub fn map(nat: &Netns, port: u16) -> Result {
     );
     nat.run("nft", &[&rules]).map(drop)
 }
+
+/// Replaces the mapping by a stateful NAT, which admits packets only from addresses that the client has sent to.
+pub fn masquerade(nat: &Netns) -> Result {
+    nat.load_ruleset(
+        "table ip nat {
+           chain in { type filter hook input priority 0; ip protocol udp drop; }
+           chain out { type nat hook postrouting priority 100; oifname outer masquerade; }
+         }",
+    )
+}

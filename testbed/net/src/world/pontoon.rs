@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -18,6 +18,7 @@ use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::released::Release;
 
 use super::account::LOG_FILTER;
+use super::cluster::{Edge, providers};
 use super::site::Site;
 use super::{
     INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVICE, World, clock, eventually, http, unprivileged,
@@ -142,7 +143,7 @@ impl Pontoon {
             false => self.machine.namespace.command(&program),
         };
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
-        let filter = if MEASURED.get().is_some() { "info" } else { LOG_FILTER };
+        let filter = if measured().is_some() { "info" } else { LOG_FILTER };
         command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter);
         if let Some(variable) = self.build.variable() {
             if !ipsec::tiny::COMPILED_IN {
@@ -462,17 +463,21 @@ fn node_toml(machine: &Machine) -> String {
         None => format!(r#""{advertise}:7400""#),
         Some(second) => format!(r#"["{advertise}:7400", "{second}:7400"]"#),
     };
+    let (outside, inside_steering) = match Edge::named(name) {
+        Ok(edge) if *steering == "own" => (providers::address_keys(edge), "announce"),
+        _ => (format!(r#"address  = ["{service}/24"]"#), *steering),
+    };
     let gateway = format!(
         r#"{workers}
 [outside]
 device   = "{OUTER_DEVICE}"
-address  = ["{service}/24"]
+{outside}
 steering = "{steering}"
 
 [inside]
 device   = "{INNER_DEVICE}"
 address  = ["{inside}/24", "{inside6}/64"]
-steering = "{steering}"
+steering = "{inside_steering}"
 tun      = "pontoon0"
 "#
     );
@@ -492,16 +497,20 @@ profile  = "{profile}"
     )
 }
 
-static MEASURED: OnceLock<PathBuf> = OnceLock::new();
+static MEASURED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
-/// Makes all nodes of a benchmark run this program, without the log line for each block that the checkers need.
-pub fn measure(program: PathBuf) -> Result {
-    MEASURED.set(program).map_err(|_| "the program to measure is already set".into())
+/// Makes nodes that start from now on run this program, without the log line for each block that the checkers need.
+pub fn measure(program: PathBuf) {
+    *MEASURED.lock().unwrap_or_else(PoisonError::into_inner) = Some(program);
+}
+
+fn measured() -> Option<PathBuf> {
+    MEASURED.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 /// Returns the program given to `measure` or in `PONTOON_PROGRAM`, or else the `pontoon` built beside this program.
 pub fn program() -> Result<PathBuf> {
-    let named = MEASURED.get().cloned().or_else(|| std::env::var_os("PONTOON_PROGRAM").map(PathBuf::from));
+    let named = measured().or_else(|| std::env::var_os("PONTOON_PROGRAM").map(PathBuf::from));
     named.map_or_else(built_program, Ok)
 }
 

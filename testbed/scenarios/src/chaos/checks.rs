@@ -17,7 +17,7 @@ pub const GRACE_US: u64 = 1_000_000;
 
 /// Packets per SPI that a deposed owner may send late when processes are suspended: that SPI's share of one batch, at
 /// 100 packets per second per tunnel.
-const LATE_MAX: u64 = 4;
+pub(super) const LATE_MAX: u64 = 4;
 
 /// Duplicate deliveries allowed per fault. The network can deliver a packet to a failing owner, and a copy to the next
 /// owner before that has learned of the first.
@@ -78,7 +78,7 @@ impl RunRecord<'_> {
 }
 
 /// Checks I7 for the datagrams of all tunnels.
-fn check_at_most_once(
+pub(super) fn check_at_most_once(
     env: &TestEnv,
     fixture: &ClusterFixture,
     seen: &CapturedTraffic,

@@ -20,6 +20,7 @@ mod extra_checks;
 mod interrupted;
 mod load;
 pub mod nemesis;
+pub mod own;
 pub mod recover;
 mod rekey_collision;
 mod restored;

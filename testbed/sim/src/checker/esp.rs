@@ -27,6 +27,8 @@ pub struct EspState {
     /// The log positions that each node has applied, with the time of each.
     applied: HashMap<NodeId, Vec<(Position, u64)>>,
     last: Option<(Key, Vec<u8>)>,
+    /// The owner of each epoch, with own addresses.
+    owners: HashMap<(Segment, Epoch), NodeId>,
 }
 
 struct Child {
@@ -48,6 +50,9 @@ impl Checker {
                 Touched::Segment(segment) => {
                     changed.extend(state.records_of(segment).cloned());
                     let (old, new) = (before.segment(segment), state.segment(segment));
+                    if let Some(owner) = new.owner.filter(|_| self.own_addresses) {
+                        self.esp.owners.insert((segment, new.epoch), owner.node);
+                    }
                     let by_failure =
                         matches!(new.cause, Cause::NodeSilent | Cause::Restarted | Cause::ActorFailed);
                     if old.epoch < new.epoch && by_failure {
@@ -170,6 +175,10 @@ impl Checker {
                 Invariant::I2,
                 format!("node {node}, Child SA {spi:08x}: number {number} is in no block of epoch {epoch}"),
             );
+        }
+        // A relayed packet is in transit, and the time at which its owner sent it is unknown.
+        if self.esp.owners.get(&(segment, epoch)).is_some_and(|owner| *owner != node) {
+            return;
         }
         self.check_owner(node, segment, epoch);
         let ended = if self.is_injected(Invariant::I5) { ended.or(Some(Position::default())) } else { ended };

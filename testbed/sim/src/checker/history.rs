@@ -107,7 +107,9 @@ impl Point {
             _ => self.state.apply(entry.id.index, &command),
         };
         for touched in &outcome.touched {
-            if let (Command::Sa(_), Touched::Ike(spi)) = (&command, touched) {
+            if let (Command::Sa(_) | Command::SaBatch(_), Touched::Ike(spi) | Touched::Request(spi)) =
+                (&command, touched)
+            {
                 self.changed.push(*spi);
             }
         }

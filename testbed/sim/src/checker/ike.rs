@@ -40,7 +40,7 @@ impl Checker {
 
     pub(super) fn track_ike_messages(&mut self, outcome: &Outcome) {
         for touched in &outcome.touched {
-            let Touched::Ike(spi) = *touched else { continue };
+            let (Touched::Ike(spi) | Touched::Request(spi)) = *touched else { continue };
             if let Some(record) = self.current.state.record(spi) {
                 let reply = record
                     .last_reply
@@ -94,7 +94,10 @@ impl Checker {
         if was_stale && !header.response && header.exchange == ExchangeType::INFORMATIONAL {
             return;
         }
+        let is_relayed =
+            self.own_addresses && state.segment(local_spi.segment()).owner.is_none_or(|it| it.node != node);
         if header.response
+            && !is_relayed
             && state.record(local_spi).is_some()
             && retired.is_some_and(|it| self.has_acted_on(node, it))
         {
@@ -128,6 +131,8 @@ impl Checker {
         let is_nat_t = port == ipsec::spec::PORT_NAT_T;
         match datagram.strip_prefix(&NON_ESP_MARKER) {
             Some(message) if is_nat_t => self.check_ike(node, to, message),
+            // An IKE_SA_INIT that is replayed to another address makes the gateway detect a NAT.
+            None if is_nat_t && self.own_addresses && matches!(datagram, [0xff]) => {}
             None if is_nat_t && datagram.len() > IV_AT => self.check_esp(node, to.ip(), datagram),
             _ => self.check_ike(node, to, datagram),
         }

@@ -125,6 +125,8 @@ pub struct Violation {
 #[derive(Default)]
 pub struct Checker {
     pub now: u64,
+    /// Nodes have their own addresses, and so send packets that other nodes have sealed.
+    pub own_addresses: bool,
     /// The last time that all nodes were running and in sync with each other.
     healthy_at: u64,
     /// Since when all nodes have been running, with good paths between them.

@@ -13,11 +13,16 @@ use super::{Checker, Invariant};
 impl Checker {
     /// Checks that no command of a deposed owner is accepted.
     pub(super) fn check_epoch(&mut self, command: &Command, outcome: &Outcome) {
-        let (Command::Sa(Change { guard, .. }) | Command::Reserve(Reserve { guard, .. })) = command else {
-            return;
+        let reserved = match command {
+            Command::Reserve(Reserve { guard, .. }) => Some((*guard, outcome.result.is_ok())),
+            _ => None,
         };
-        let epoch = self.current.state.segment(guard.segment).epoch;
-        if outcome.result.is_ok() && guard.epoch != epoch {
+        let changed = command.changes(outcome).map(|(change, is_accepted)| (change.guard, is_accepted));
+        for (guard, is_accepted) in changed.chain(reserved) {
+            let epoch = self.current.state.segment(guard.segment).epoch;
+            if !is_accepted || guard.epoch == epoch {
+                continue;
+            }
             let what = format!(
                 "entry {} has epoch {}, but is accepted in epoch {epoch}",
                 outcome.index, guard.epoch
@@ -27,7 +32,12 @@ impl Checker {
     }
 
     pub(super) fn check_new_sa(&mut self, command: &Command, outcome: &Outcome) {
-        let Command::Sa(change) = command else { return };
+        for (change, is_accepted) in command.changes(outcome) {
+            self.check_change(change, is_accepted, outcome);
+        }
+    }
+
+    fn check_change(&mut self, change: &Change, is_accepted: bool, outcome: &Outcome) {
         let established = change.steps.iter().find_map(|step| match step {
             Step::Establish(record) => Some(record),
             _ => None,
@@ -45,7 +55,7 @@ impl Checker {
                 ),
             );
         }
-        if outcome.result.is_err() {
+        if !is_accepted {
             return;
         }
         let mut holders: BTreeMap<IpAddr, String> = BTreeMap::new();

@@ -22,6 +22,9 @@ use crate::proto::NodeSettings;
 /// Short, because a member that is down delays the start of a node by this time.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The steering mode of a side with a hook. A node without one could not become the holder.
+const HOOKED: &str = "announce with a hook";
+
 /// The name of a key, and a function that returns its value as a list.
 type Key = (&'static str, fn(&NodeSettings) -> &[String]);
 
@@ -92,6 +95,11 @@ impl ClusterSettings {
         }
         differences.extend(self.compare(state, state.members().iter(), &TIMING_KEYS));
         differences
+    }
+
+    /// Returns whether this node has a hook on either side.
+    pub fn has_hook(&self) -> bool {
+        self.own.outside_steering == HOOKED || self.own.inside_steering == HOOKED
     }
 
     /// Returns the longest lease of any member, for which a takeover must wait while timing profiles differ.
@@ -210,11 +218,18 @@ fn reference<'a>(
 }
 
 fn side(link: &Link) -> (Vec<String>, String) {
-    let addresses: BTreeSet<String> = link.addresses.iter().map(|address| address.ip.to_string()).collect();
+    // Own addresses differ, but a node needs each family to take over the peers of another.
+    let compared = |ip: std::net::IpAddr| match link.steering {
+        Steering::Own => format!("an own IPv{} address", if ip.is_ipv4() { 4 } else { 6 }),
+        _ => ip.to_string(),
+    };
+    let addresses: BTreeSet<String> = link.addresses.iter().map(|address| compared(address.ip)).collect();
     let steering = match link.steering {
+        Steering::Announce if link.hook.is_some() => HOOKED,
         Steering::Announce => "announce",
         Steering::SharedMac => "shared-mac",
         Steering::External => "external",
+        Steering::Own => "own",
     };
     (addresses.into_iter().collect(), steering.to_owned())
 }

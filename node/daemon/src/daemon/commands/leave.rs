@@ -73,7 +73,10 @@ impl LeaveContext {
         }
         let (overview, quorum) = self.quorum_without(cluster.node()).await;
         check_safe_to_leave(&node, &overview, &quorum, accept_risk)?;
-        drain::drain(cluster, &self.rpc, cluster.node(), Draining::UntilUndrain, timeout).await?;
+        // With own addresses, a peer that cannot move uses all of the time for the drain.
+        let limit =
+            if cluster.state().members().has_own_addresses(cluster.node()) { timeout / 2 } else { timeout };
+        drain::drain(cluster, &self.rpc, cluster.node(), Draining::UntilUndrain, limit).await?;
         // A removed node cannot relay. Limit the wait, so that a router that keeps sending here cannot use up the
         // timeout.
         let _ =

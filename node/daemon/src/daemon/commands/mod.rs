@@ -18,6 +18,8 @@ mod pki;
 mod profile;
 mod readiness;
 pub mod recover;
+mod redirect;
+mod routes;
 mod sa;
 mod sas;
 mod segments;
@@ -136,6 +138,7 @@ impl Daemon {
             service_addresses: self.service_addresses(),
             outside_addresses: self.config.outside_addresses().iter().map(|address| address.ip).collect(),
             config_revision: overview.and_then(|it| it.state.configuration()).map_or(0, |it| it.revision),
+            redirects: overview.map(|it| redirect::rules(&it.state)).unwrap_or_default(),
             last_handover: last_handover(self.observe.events()),
             health: self.observe.health(),
             witness: self.config.is_witness(),

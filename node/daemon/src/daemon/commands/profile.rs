@@ -91,6 +91,7 @@ fn derive(request: &Request, gateway: &Arc<Gateway>, state: &State) -> ControlRe
         files: &configuration.files,
         cluster_name: &cluster.name,
         cluster_id: &cluster.id.0,
+        has_own_addresses: state.members().iter().any(|member| !member.public.is_empty()),
         managed_password: managed.map(|user| &user.password),
     };
     Profile::new(request, sources)

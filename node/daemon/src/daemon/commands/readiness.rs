@@ -6,8 +6,8 @@ use node_control::Ready;
 use raft::state::Draining;
 
 use super::POLL_INTERVAL;
-use crate::cluster::drain;
 use crate::cluster::stats::StatsRequest;
+use crate::cluster::{drain, stranded};
 use crate::daemon::Daemon;
 
 impl Daemon {
@@ -32,6 +32,7 @@ impl Daemon {
                 api::Condition::Drained => match self.cluster() {
                     Some(cluster) => {
                         drain::until_drained(&cluster, &self.rpc, cluster.node()).await;
+                        stranded::until_none(&cluster, cluster.node()).await;
                         true
                     }
                     None => false,

@@ -1,7 +1,7 @@
 //! Answers `pontoon sessions` by merging the histories of all gateways that respond.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,7 +18,7 @@ use crate::cluster::rpc::Method;
 use crate::daemon::Daemon;
 use crate::daemon::tasks::metering;
 use crate::history::session::merge_all;
-use crate::history::{History, PAGE_MAX, gaps};
+use crate::history::{History, PAGE_MAX, gaps, port_blocks};
 use crate::proto::{SessionBytes, SessionPosition, SessionRecord, SessionsRequest, SessionsResponse};
 use crate::runtime::actor;
 use crate::segment::supervisor::Mailboxes;
@@ -31,9 +31,13 @@ impl Handle<call::Sessions> for Daemon {
     async fn handle(&self, call::Sessions { query }: call::Sessions) -> ControlResult<SessionsPage> {
         self.member()?;
         let (from, to) = query.during_ms.unwrap_or((0, u64::MAX));
+        let (address, from, to) = match query.port {
+            Some(port) => self.holder_of_port(query.address, port, from, to).await?,
+            None => (query.address, from, to),
+        };
         let request = SessionsRequest {
             peer: query.peer,
-            address: query.address.map(|address| address.to_canonical().to_string()),
+            address: address.map(|address| address.to_canonical().to_string()),
             from,
             to,
             limit: query.limit.clamp(1, PAGE_MAX),
@@ -85,6 +89,9 @@ impl Daemon {
     pub(in crate::daemon) fn start_history(&self, context: &NodeContext) {
         self.history.start(&self.config, &context.cluster, &self.rpc, &self.clock, &self.observe);
         if !self.config.is_witness() {
+            tokio::spawn(
+                self.history.clone().follow_port_blocks(self.gateway.clone(), context.cluster.downgrade()),
+            );
             let metering = metering::run(context.clone(), self.mailboxes.clone());
             actor::spawn_critical("metering", self.stop.subscribe(), metering);
         }
@@ -92,6 +99,33 @@ impl Daemon {
         self.rpc.register(Method::Sessions, move |_, request| {
             respond(history.clone(), mailboxes.clone(), request)
         });
+    }
+
+    /// Returns the pool address whose block had a port, and the part of the period in which it did.
+    async fn holder_of_port(
+        &self,
+        address: Option<IpAddr>,
+        port: u16,
+        from: u64,
+        to: u64,
+    ) -> ControlResult<(Option<IpAddr>, u64, u64)> {
+        let Some(IpAddr::V4(address)) = address else {
+            return Err(UserError::usage("--port needs an IPv4 service address as --address"));
+        };
+        let (public, mut layouts) = (SocketAddrV4::new(address, port), Vec::new());
+        for (_, answer) in self.ask(self.all_gateways(), &SessionsRequest::default()).await.0 {
+            port_blocks::merge(&mut layouts, answer.port_layouts);
+        }
+        match port_blocks::holders(&layouts, public, from, to)[..] {
+            [] => {
+                Err(UserError::failed(format!("the history has no port block with {public} in that period")))
+            }
+            [(client, from, to)] => Ok((Some(client), from, to)),
+            [.., (_, since, _)] => {
+                Err(UserError::usage(format!("the block with {public} changed at {}", timestamp(since)))
+                    .hint("select a time before or after that with --at"))
+            }
+        }
     }
 
     /// Returns the answers of those members that have a usable history, and why the others gave none.

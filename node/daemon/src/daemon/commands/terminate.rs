@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ipsec::policy::{IdPattern, Identity, Matching, UserName};
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
 use node_api::error::UserError;
@@ -11,7 +10,7 @@ use node_api::{SaSelection, Terminated};
 use node_control::{ControlResult, Handle, call};
 use raft::Cluster;
 use raft::blocking::run_blocking;
-use raft::state::{Command, Effect, Selection, State, Terminate};
+use raft::state::{Command, Effect, PeerText, Selection, State, Terminate};
 use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
@@ -74,7 +73,7 @@ fn entries(state: &State, selection: &SaSelection) -> Vec<(BTreeSet<Segment>, Se
             );
         }
         SaSelection::Peer(text) => {
-            let peer = Peer::new(text);
+            let peer = PeerText::new(text);
             for record in state.records().filter(|record| is_established(record) && peer.matches(record)) {
                 found.entry(Selection::Peer(record.peer_id.clone())).or_default().push(record.segment());
             }
@@ -101,31 +100,6 @@ fn batches(sas: &[Segment]) -> Vec<BTreeSet<Segment>> {
     batches
 }
 
-/// The readings of the argument of `--peer`.
-struct Peer {
-    /// In lower case: the text itself, and the identity that it spells, as `sas` shows it.
-    shown: Vec<String>,
-    user: UserName,
-}
-
-impl Peer {
-    fn new(text: &str) -> Peer {
-        let spelled = Matching::First.identity(&IdPattern(text.to_owned())).map(|id| shown(&id));
-        Peer {
-            shown: spelled.into_iter().chain([text.to_lowercase()]).collect(),
-            user: UserName::of_login(text.as_bytes()),
-        }
-    }
-
-    fn matches(&self, record: &IkeRecord) -> bool {
-        self.shown.contains(&shown(&record.peer_id)) || record.managed_user().as_ref() == Some(&self.user)
-    }
-}
-
-fn shown(id: &Identity) -> String {
-    id.to_string().to_lowercase()
-}
-
 /// Returns once the owner has committed a request for every closing IKE SA of the segments.
 async fn deletes_requested(cluster: &Cluster, segments: &BTreeSet<Segment>) {
     let is_due =
@@ -150,24 +124,6 @@ mod tests {
             let batches = batches(&sas);
             assert_eq!(batches.len(), expected, "{per_segment} per segment");
             assert!(per_segment == 0 || batches.into_iter().flatten().eq(Segment::all()));
-        }
-    }
-
-    #[test]
-    fn peer_is_the_whole_identity_in_any_case() {
-        for (typed, id, selected) in [
-            ("Anna@example.org", "anna@Example.org", true),
-            ("anna", "anna@example.org", false),
-            ("*", "anna", false),
-            ("JÜRGEN", "jürgen", true),
-            ("@gw.example.org", "gw.example.org", true),
-            ("2001:db8:0:0::1", "2001:db8::1", true),
-            ("192.0.2.0/24", "192.0.2.7", false),
-            ("O=Example,CN=dora", "O=Example, CN=Dora", true),
-            ("O=Example, CN=*", "O=Example, CN=Dora", false),
-        ] {
-            let id = Matching::Best.identity(&IdPattern(id.into())).unwrap();
-            assert_eq!(Peer::new(typed).shown.contains(&shown(&id)), selected, "{typed} {id}");
         }
     }
 }

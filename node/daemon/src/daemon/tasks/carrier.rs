@@ -44,7 +44,7 @@ pub async fn watch(
         tokio::select! {
             Ok(()) = impaired.changed() => {}
             Ok(()) = evacuated.changed() => {}
-            () = tokio::time::sleep(if in_sync { POLL_INTERVAL } else { RETRY_INTERVAL }) => {}
+            () = raft::timing::next_tick(if in_sync { POLL_INTERVAL } else { RETRY_INTERVAL }) => {}
         }
     }
 }

@@ -119,6 +119,8 @@ async fn read_links(netlink: &Netlink, interfaces: &Interfaces) -> Result<[Link;
         let own = addresses.iter().filter(|it| it.link == index && !is_link_local(it.ip)).map(|it| it.ip);
         link.own =
             own.min_by_key(|ip| (side.addresses.iter().any(|service| service.ip == *ip), ip.is_ipv6()));
+        // Behind a NAT, the address of the device may mean another host to the other nodes.
+        link.own = side.public.iter().copied().min_by_key(IpAddr::is_ipv6).or(link.own);
         let mut through =
             routes.iter().filter(|entry| [Via::Link(index), Via::Gateway(index)].contains(&entry.route.via));
         for entry in through.by_ref().take(ROUTES_MAX) {

@@ -29,7 +29,7 @@ pub async fn run(member: MemberWatch, gateway: CurrentGateway, observe: Observe)
         }
         tokio::select! {
             _ = selection.changed() => {}
-            () = tokio::time::sleep(INSPECT_INTERVAL) => {}
+            () = raft::timing::next_tick(INSPECT_INTERVAL) => {}
         }
     }
 }

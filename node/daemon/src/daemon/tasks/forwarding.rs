@@ -4,12 +4,12 @@
 //!   a segment or member changes, a probe returns or fails ─> members and owners
 //!   an IKE SA or its configured routes change ─────────────> its prefixes
 //!   a device changes, or an update fails ──────────────────> the table is built again
-//!   several times per lease, while it is valid ────────────> forwarding is extended
+//!   each probe round, while the lease is valid ────────────> the mesh thread extends forwarding
 //! ```
 //!
 //! Every member forwards what it receives, so the table is ready when a node becomes the holder, and still serves the
 //! neighbours that missed an announcement. The task has its own thread: its netlink calls block, and behind busy actors
-//! its refresh would be late.
+//! its updates would be late.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,7 +23,7 @@ use node_io::packet::FRAME_LEN_MAX;
 use node_observe::{HealthCode, Observe};
 use node_steering::Mode;
 use node_steering::forward::{
-    Forwarder, Ingress, Mac, Neighbours, PROBE_INTERVAL, Peers, PerSide, Port, PortWatch, Probe,
+    Forwarder, Ingress, Keepalive, Mac, Neighbours, PROBE_INTERVAL, Peers, PerSide, Port, PortWatch, Probe,
 };
 use raft::state::{Draining, NodeId, State, Touched};
 use raft::{Applied, Cluster};
@@ -39,8 +39,8 @@ use crate::proto::MacAddresses;
 use crate::runtime::notifications::next_applied;
 use crate::runtime::ticker;
 
-/// Interval at which forwarding is extended: a third of the shortest lease.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which a draining node reads the counters, to find the moment at which it may stop.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Delay before the table is built again after an error, unless the devices change.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -62,6 +62,7 @@ pub struct ForwardingContext {
     pub worker: DatapathHandle,
     pub observe: Observe,
     pub ports: PortWatch,
+    pub keepalive: Keepalive,
 }
 
 /// Another node's addresses, and the channel for this node's.
@@ -93,6 +94,7 @@ fn spawn(
         let _ = sender.try_send((from, theirs, reply));
         async move { ours.await.unwrap_or_default() }
     });
+    let (parked, unparked) = (context.keepalive.clone(), context.keepalive.clone());
     let mut task = Forwarding {
         forwarder,
         context,
@@ -106,7 +108,11 @@ fn spawn(
         failure: None,
     };
     let (running, ended) = oneshot::channel();
-    let runtime = runtime::Builder::new_current_thread().enable_time().build()?;
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_time()
+        .on_thread_park(move || parked.set_idle(true))
+        .on_thread_unpark(move || unparked.set_idle(false))
+        .build()?;
     std::thread::Builder::new().name("forwarding".into()).spawn(move || {
         let _running = running;
         runtime.block_on(async {
@@ -140,7 +146,7 @@ struct Forwarding {
 impl Forwarding {
     async fn run(&mut self, mut requests: mpsc::Receiver<Request>) {
         let (mut applied, replies) = (self.cluster.applied(), self.forwarder.replies());
-        let (mut refresh, mut probes) = (ticker(REFRESH_INTERVAL), ticker(PROBE_INTERVAL));
+        let (mut drain, mut probes) = (ticker(DRAIN_INTERVAL), ticker(PROBE_INTERVAL));
         let mut frame = [0; FRAME_LEN_MAX];
         let mut enforced = self.context.gateway.enforced();
         enforced.mark_changed();
@@ -150,7 +156,7 @@ impl Forwarding {
                     Err(RecvError::Closed) => return,
                     notification => self.on_applied(notification.ok(), &mut applied),
                 },
-                _ = refresh.tick(), if self.forwarder.is_installed() => self.refresh(),
+                _ = drain.tick(), if self.forwarder.is_installed() && self.is_draining() => self.count(),
                 Ok(()) = enforced.changed() => {
                     let is_changed = self.routes.update(&self.context.gateway.load());
                     if is_changed { self.sync_all_sas() } else { Ok(()) }
@@ -177,6 +183,7 @@ impl Forwarding {
                 self.failure = Some((error, Instant::now()));
                 self.report();
             }
+            self.context.keepalive.on_update(&self.forwarder);
         }
     }
 
@@ -232,17 +239,16 @@ impl Forwarding {
         if is_complete { self.sync_sas(&self.cluster.state(), spis) } else { self.sync_all_sas() }
     }
 
-    fn refresh(&mut self) -> io::Result<()> {
-        if self.context.worker.holds_lease() {
-            self.forwarder.refresh()?;
-        }
-        // A draining node watches the counters to find the moment at which it may stop.
+    fn is_draining(&self) -> bool {
         let state = self.cluster.state();
         let me = state.members().get(self.cluster.node());
-        if me.is_some_and(|me| me.draining != Draining::No) { self.count() } else { Ok(()) }
+        me.is_some_and(|me| me.draining != Draining::No)
     }
 
     fn on_tick(&mut self) -> io::Result<()> {
+        if self.forwarder.is_installed() && self.context.worker.holds_lease() {
+            self.forwarder.refresh()?;
+        }
         let proven = |peers: &Peers| Ingress::ALL.map(|side| peers.proven(side));
         let (before, probes) = (proven(&self.peers), self.peers.tick());
         if proven(&self.peers) != before || self.cluster.state().applied() != self.synced_at {

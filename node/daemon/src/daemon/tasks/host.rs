@@ -26,9 +26,6 @@ const PERIOD_PER_NETWORK: Duration = Duration::from_micros(500);
 /// Minimum time between passes, so that one pass handles a burst of notifications.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum items listed in a health text; the rest are only counted.
-const NAMED_MAX: usize = 5;
-
 #[derive(Debug)]
 pub struct HostMonitor {
     reconciler: Reconciler,
@@ -81,12 +78,8 @@ fn is_link_loss(fault: &SteeringError) -> bool {
 }
 
 fn publish(report: &ReconcileReport, observe: &Observe) {
-    let show = |code, mut items: Vec<String>| {
-        if items.len() > NAMED_MAX {
-            let more = items.split_off(NAMED_MAX).len();
-            items.push(format!("and {more} more"));
-        }
-        observe.check(code, !items.is_empty(), || items.join("; "));
+    let show = |code, items: Vec<String>| {
+        observe.check(code, !items.is_empty(), || node_api::text::findings(&items));
     };
     show(HealthCode::TunDown, report.tun.iter().map(describe).collect());
     show(HealthCode::CutOff, report.faults.iter().map(describe).collect());

@@ -2,6 +2,8 @@
 //! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
 //! packet without an SA initiates a connection.
 
+use std::net::IpAddr;
+
 use ipsec::types::{Segment, Spi};
 use node_config::active::CurrentGateway;
 use node_datapath::destinations::ChildRoutes;
@@ -19,15 +21,18 @@ use crate::runtime::notifications::next_applied;
 /// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
 
-/// Runs until the cluster shuts down or the workers stop. Signals `filled` once the directory has all SAs.
+/// Runs until the cluster shuts down or the workers stop. Signals `filled` once the directory has all SAs. Only the holder
+/// may send from the addresses in `held`.
 pub async fn run(
     cluster: Cluster,
     worker: DatapathHandle,
     gateway: CurrentGateway,
+    held: Vec<IpAddr>,
     filled: oneshot::Sender<()>,
 ) {
     let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
-    let mut sync = OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default() };
+    let mut sync =
+        OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default(), held, senders: Vec::new() };
     sync.routes.update(&gateway.load());
     let mut result = sync.sync_all(&cluster.state()).await;
     // The caller may have stopped waiting.
@@ -56,10 +61,14 @@ struct OwnerSync {
     me: NodeId,
     worker: DatapathHandle,
     routes: ChildRoutes,
+    held: Vec<IpAddr>,
+    /// The addresses from which only another member may send, as the workers have them.
+    senders: Vec<(IpAddr, NodeId)>,
 }
 
 impl OwnerSync {
-    async fn sync_all(&self, state: &State) -> Result<(), Stopped> {
+    async fn sync_all(&mut self, state: &State) -> Result<(), Stopped> {
+        self.sync_senders(state).await?;
         self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
         self.sync_all_sas(state).await;
         Ok(())
@@ -72,7 +81,10 @@ impl OwnerSync {
         self.sync_sas(state, &spis).await;
     }
 
-    async fn on_applied(&self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
+    async fn on_applied(&mut self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
+        if touched.iter().any(|it| matches!(it, Touched::Members | Touched::Segment(Segment(0)))) {
+            self.sync_senders(state).await?;
+        }
         let of_segment = |touched: &Touched| match touched {
             Touched::Segment(segment) => Some(*segment),
             _ => None,
@@ -84,6 +96,22 @@ impl OwnerSync {
         self.sync_owners(state, &touched.iter().filter_map(of_segment).collect::<Vec<_>>()).await?;
         self.sync_sas(state, &touched.iter().filter_map(of_sa).collect::<Vec<_>>()).await;
         Ok(())
+    }
+
+    async fn sync_senders(&mut self, state: &State) -> Result<(), Stopped> {
+        // A member in another steering mode must not divert the packets of a service address.
+        let is_own = state.members().has_own_addresses(self.me);
+        let others = state.members().iter().filter(|member| is_own && member.id != self.me);
+        let mut senders: Vec<_> =
+            others.flat_map(|member| member.public.iter().map(|ip| (*ip, member.id))).collect();
+        if let Some(holder) = running_owner(state, Segment(0)).filter(|holder| *holder != self.me) {
+            senders.extend(self.held.iter().map(|ip| (*ip, holder)));
+        }
+        if senders == self.senders {
+            return Ok(());
+        }
+        self.senders.clone_from(&senders);
+        self.worker.broadcast(|| WorkerCommand::Senders(senders.clone())).await
     }
 
     async fn sync_owners(&self, state: &State, segments: &[Segment]) -> Result<(), Stopped> {

@@ -22,8 +22,8 @@ use crate::cluster::member_watch::MemberWatch;
 /// Rate limit: each message costs a search of the IKE SAs with that peer address.
 const MESSAGES_PER_SECOND: usize = 500;
 
-/// Handles ICMP errors sent to the outer service address `local`. Never returns.
-pub async fn watch(member: MemberWatch, worker: DatapathHandle, local: IpAddr) {
+/// Handles ICMP errors sent to the outer service address `local`, which SAs record as `dialled`. Never returns.
+pub async fn watch(member: MemberWatch, worker: DatapathHandle, local: IpAddr, dialled: IpAddr) {
     let socket = match IcmpSocket::open(local) {
         Ok(socket) => socket,
         Err(error) => {
@@ -43,8 +43,8 @@ pub async fn watch(member: MemberWatch, worker: DatapathHandle, local: IpAddr) {
                 None
             }
         };
-        if let Some(too_big) = too_big.filter(|too_big| too_big.local == local) {
-            watch.on_too_big(too_big).await;
+        if let Some(too_big) = too_big.filter(|too_big| [local, dialled].contains(&too_big.local)) {
+            watch.on_too_big(TooBig { local: dialled, ..too_big }).await;
         }
     }
 }

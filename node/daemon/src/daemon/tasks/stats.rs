@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipsec::types::{ChildSpi, Segment};
 use node_datapath::DatapathHandle;
 use raft::Cluster;
-use raft::blocking::run_blocking;
+use raft::blocking::{run_blocking, run_in_background};
 use raft::state::{RunningDigest, State};
 use tokio::sync::Mutex;
 
@@ -18,6 +18,9 @@ use crate::segment::supervisor::Mailboxes;
 
 /// Interval between checks of the applied index.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
+
+/// The number of IKE SAs from which a digest may take long enough to delay packets.
+const BACKGROUND_DIGEST_FROM: usize = 2_000;
 
 /// Registers the RPC handler that reports this node's statistics.
 pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
@@ -73,12 +76,13 @@ impl LastDigest {
         if last.state.ptr_eq(&Arc::downgrade(&state)) {
             return Some((state.applied(), last.digest));
         }
+        let is_large = state.sas().len() >= BACKGROUND_DIGEST_FROM;
         // The task owns the lock, so its result is kept even if the requester has stopped waiting.
         let compute = move || {
             (last.state, last.digest) = (Arc::downgrade(&state), last.running.follow(&state));
             (state.applied(), last.digest)
         };
-        run_blocking(compute).await.ok()
+        if is_large { run_in_background(compute).await.ok() } else { run_blocking(compute).await.ok() }
     }
 }
 

@@ -22,17 +22,20 @@ use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
-use node_steering::{Entitled, Probe, RouteManager, RoutePlan, Steering, SteeringError};
+use node_steering::{Entitled, Probe, RouteManager, Steering, SteeringError};
 use tokio::sync::{Mutex, watch};
 
 use crate::cluster::drain;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
+use crate::daemon::tasks::dynamic_routes;
 use crate::daemon::tasks::health::firewall;
+use crate::daemon::tasks::hook::{self, Hook};
 use crate::daemon::tasks::host::HostMonitor;
 use crate::daemon::tasks::peer_routes;
 use crate::segment::supervisor::Mailboxes;
+use crate::snat::SourceNat;
 
 /// The shortest interval for checking the lease, which is due when it would expire. Changes of segment 0 are signalled immediately.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -56,6 +59,7 @@ pub struct SteeringContext {
     pub mailboxes: Mailboxes,
     pub observe: Observe,
     pub settings: ClusterSettings,
+    pub snat: SourceNat,
     /// Set while steering works and the host is not impaired; readiness depends on it.
     pub is_up: Arc<AtomicBool>,
 }
@@ -64,6 +68,7 @@ pub async fn run(
     steering: Steering,
     routes: RouteManager,
     mut host: HostMonitor,
+    hooks: Vec<Hook>,
     context: SteeringContext,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -76,13 +81,18 @@ pub async fn run(
         entitled,
         impaired: host.impaired(),
         host_checked_at: None,
+        has_hooks: !hooks.is_empty(),
+        is_holder: watch::Sender::new(false),
     };
+    let hooks = hook::run(hooks, task.is_holder.subscribe(), &context.observe);
     let routes = Mutex::new(routes);
     tokio::select! {
         never = route(&routes, &context) => match never {},
         never = peer_routes::run(&routes, &context) => match never {},
+        never = dynamic_routes::run(&routes, &context) => match never {},
         never = host.run(&routes, &context.observe) => match never {},
         never = firewall::watch(firewall_check, &routes, &context.observe) => match never {},
+        never = hooks => match never {},
         never = task.run() => match never {},
         _ = stop.changed() => {}
     }
@@ -103,11 +113,16 @@ async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infal
     loop {
         context.gateway.wait_for_pending().await;
         let Some(next) = context.gateway.pending() else { continue };
-        let members = context.member.get().map(|cluster| peer_routes::member_addresses(&cluster.state()));
-        let routed = routes.lock().await.apply(RoutePlan::of(&next), members.unwrap_or_default()).await;
+        // Held until `next` is in force: `dynamic_routes` would otherwise restore the routes of the previous revision.
+        let mut routes = routes.lock().await;
+        let routed = dynamic_routes::route(&mut routes, &next, context).await;
         match routed {
-            Ok(()) => context.gateway.enforce(next),
+            Ok(()) => {
+                context.snat.configure(&next.snat).await;
+                context.gateway.enforce(next);
+            }
             Err(error) => {
+                drop(routes);
                 context.observe.raise(HealthCode::Steering, error.to_string());
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -121,6 +136,9 @@ struct AddressTask<'a> {
     entitled: Entitled,
     impaired: watch::Receiver<bool>,
     host_checked_at: Option<Instant>,
+    /// A provider's network answers ARP for the addresses that it moves, which is no conflict.
+    has_hooks: bool,
+    is_holder: watch::Sender<bool>,
 }
 
 impl AddressTask<'_> {
@@ -128,7 +146,7 @@ impl AddressTask<'_> {
         loop {
             let wait = self.step().await;
             tokio::select! {
-                () = tokio::time::sleep(wait) => {}
+                () = if wait == IDLE_INTERVAL { raft::timing::next_tick(wait) } else { tokio::time::sleep(wait) } => {}
                 () = self.context.mailboxes.address_moved() => {}
                 () = self.steering.devices_changed() => {}
                 Ok(()) = self.impaired.changed() => {}
@@ -159,9 +177,11 @@ impl AddressTask<'_> {
             }
         };
         self.context.is_up.store(done.is_ok() && !*self.impaired.borrow(), Ordering::Relaxed);
-        self.context.mailboxes.set_holds_addresses(self.steering.announce_stats().is_some());
+        let holds = self.steering.announce_stats().is_some();
+        self.context.mailboxes.set_holds_addresses(holds);
+        self.is_holder.send_if_modified(|held| std::mem::replace(held, holds) != holds);
         self.check_host();
-        let conflicts = self.steering.address_conflicts();
+        let conflicts = if self.has_hooks { Vec::new() } else { self.steering.address_conflicts() };
         self.context
             .observe
             .check(HealthCode::AddressConflict, !conflicts.is_empty(), || conflicts.join("; "));
@@ -174,7 +194,7 @@ impl AddressTask<'_> {
         match (should_hold, self.steering.announce_stats().is_some()) {
             (true, false) => {
                 // In a cluster, a probe could find the previous holder and would delay the failover.
-                let probe = if self.is_alone() { Probe::Send } else { Probe::Skip };
+                let probe = if self.is_alone() && !self.has_hooks { Probe::Send } else { Probe::Skip };
                 let held = self.steering.hold(probe, self.entitled.clone()).await;
                 // A new member may have taken the segment during the probe; its response is then no conflict.
                 if self.serves_segment_0() {

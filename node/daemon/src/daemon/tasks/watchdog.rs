@@ -13,6 +13,7 @@ use std::time::Duration;
 use node_datapath::{DatapathHandle, Stopped, WorkerCommand};
 use node_observe::systemd;
 
+use crate::failover::hang::HangState;
 use crate::failover::monitor::PeerMonitor;
 use crate::runtime::RaftRuntime;
 
@@ -32,7 +33,13 @@ fn read(usec: Option<OsString>, pid: Option<OsString>, own: u32) -> Option<Durat
 }
 
 /// Runs until the workers stop, which ends the process.
-pub async fn run(timeout: Duration, worker: DatapathHandle, raft: RaftRuntime, monitor: PeerMonitor) {
+pub async fn run(
+    timeout: Duration,
+    worker: DatapathHandle,
+    raft: RaftRuntime,
+    monitor: PeerMonitor,
+    hangs: HangState,
+) {
     let mut ticker = crate::runtime::ticker(timeout / 2);
     let mut rounds = 0;
     loop {
@@ -45,6 +52,7 @@ pub async fn run(timeout: Duration, worker: DatapathHandle, raft: RaftRuntime, m
         if ping_all(&worker, &raft).await.is_err() {
             return;
         }
+        hangs.actors_work().await;
         systemd::notify("WATCHDOG=1");
     }
 }

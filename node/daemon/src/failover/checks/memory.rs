@@ -3,7 +3,7 @@
 //! Without it, a node that restarts behind a dead port would take its failures for a network that never passed probes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -40,11 +40,7 @@ impl Memory {
     }
 
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
-        let fresh = data_dir.join(FILE).with_extension("new");
-        let mut file = std::fs::File::create(&fresh)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_data()?;
-        std::fs::rename(fresh, data_dir.join(FILE))
+        node_io::file::replace(data_dir, FILE, &serde_json::to_vec(self)?)
     }
 
     /// Removes the file of a former membership, if there is one.

@@ -37,8 +37,6 @@ const ADDRESS_ROUNDS: u64 = 5;
 const ALARM_ROUNDS: u64 = 10;
 /// Rounds for which a node waits for one with a lower ID that is also worse than the others.
 const TURN_ROUNDS: u64 = 5;
-/// Failed checks that a health text names; the rest are counted.
-const NAMED_MAX: usize = 5;
 
 /// The handles that the checks use.
 #[derive(Debug)]
@@ -210,14 +208,10 @@ impl Checks {
             .collect()
     }
 
-    fn publish(&mut self, mut problems: Vec<String>) {
+    fn publish(&mut self, problems: Vec<String>) {
         let (observe, is_held) = (&self.ctx.observe, self.hold.is_held());
-        if problems.len() > NAMED_MAX {
-            let more = problems.split_off(NAMED_MAX).len();
-            problems.push(format!("and {more} more"));
-        }
         if !problems.is_empty() {
-            observe.raise(HealthCode::CheckFailed, problems.join("; "));
+            observe.raise(HealthCode::CheckFailed, node_api::text::findings(&problems));
             self.alarm_until = self.round + ALARM_ROUNDS;
         } else if self.round == self.alarm_until {
             observe.clear(HealthCode::CheckFailed);

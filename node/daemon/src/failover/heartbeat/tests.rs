@@ -58,6 +58,7 @@ fn lease_counts_from_send_time_of_acknowledged_probe() {
             monitor: PeerMonitor::new(100, 20),
             hangs: crate::failover::hang::tests::detector().0,
             on_lease_regained: Box::new(|| {}),
+            on_leased_round: Box::new(|| {}),
         },
     );
     let peers = [NodeId(2), NodeId(3)];

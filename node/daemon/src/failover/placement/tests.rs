@@ -11,6 +11,8 @@ use crate::failover::liveness::{MemberStatus, PeerState};
 use crate::test_support::commands::{applicant, assign, create_cluster, create_token, incarnate};
 
 mod balancing;
+mod own_addresses;
+mod redundant;
 
 /// A cluster state to which the test applies commands directly.
 #[derive(Default)]

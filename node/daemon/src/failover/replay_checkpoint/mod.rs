@@ -29,6 +29,9 @@ use self::table::{RECEIVED, Reader, Table};
 /// Interval between writes while there is traffic.
 pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The number of checkpoints from which rewriting the files would stall the runtime, and with it a handover.
+const BLOCKING_WRITE_FROM: usize = 2_000;
+
 /// Name of the file in the data directory.
 const FILE: &str = "replay.marks";
 
@@ -78,6 +81,11 @@ impl ReplayCheckpoints {
         self.lock().get(child)
     }
 
+    /// Returns whether any owner has received packets on a Child SA in the last seconds. Only a hint.
+    pub fn is_active(&self, child: ChildSpi) -> bool {
+        self.lock().is_active(child)
+    }
+
     /// Merges checkpoints from another node. A checkpoint never decreases.
     ///
     /// The mesh thread calls this, and its lease would expire while it waits for a preempted holder of the lock. The
@@ -111,12 +119,16 @@ impl ReplayCheckpoints {
 
     /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
     pub async fn run_writer(self, worker: DatapathHandle) {
-        let mut ticker = tokio::time::interval(WRITE_INTERVAL);
+        let mut ticker = crate::runtime::aligned_ticker(WRITE_INTERVAL);
         let (mut files, mut failing) = (self.writers(), false);
         loop {
             ticker.tick().await;
             self.collect(&worker);
-            let error = self.write(&mut files).err();
+            let (checkpoints, is_large) = (self.clone(), self.lock().len() >= BLOCKING_WRITE_FROM);
+            let write = move || (checkpoints.write(&mut files).err(), files);
+            let written = if is_large { raft::blocking::run_blocking(write).await } else { Ok(write()) };
+            let Ok((error, writers)) = written else { return };
+            files = writers;
             if !std::mem::replace(&mut failing, error.is_some())
                 && let Some((error, file)) = error
             {

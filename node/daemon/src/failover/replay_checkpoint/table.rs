@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::mpsc::Receiver;
 
 use ipsec::types::{ChildSpi, EspSeq, Segment};
+use node_io::clock::{Clock, SystemClock};
 use raft::state::ChildSet;
 
 /// A consumer of changed checkpoints.
@@ -19,6 +20,9 @@ pub(super) enum Reader {
 }
 
 const READERS: usize = 4;
+
+/// A Child SA is active for this many seconds after its checkpoint has advanced.
+const ACTIVE_S: u16 = 10;
 
 /// The readers of checkpoints that come from other nodes.
 pub(super) const RECEIVED: &[Reader] = &[Reader::Broadcast, Reader::File];
@@ -48,6 +52,8 @@ pub(super) struct Table {
 #[derive(Debug, Default)]
 struct Entry {
     edge: EspSeq,
+    /// When `edge` last advanced; see `wrapping_seconds`.
+    raised_s: u16,
     /// How many more times each reader gets the checkpoint.
     due: [u8; READERS],
 }
@@ -74,6 +80,11 @@ impl Table {
         self.segments[usize::from(child.segment().0)].get(&child).map(|entry| entry.edge)
     }
 
+    pub fn is_active(&self, child: ChildSpi) -> bool {
+        let entry = self.segments[usize::from(child.segment().0)].get(&child);
+        entry.is_some_and(|entry| wrapping_seconds().wrapping_sub(entry.raised_s) < ACTIVE_S)
+    }
+
     pub fn len(&self) -> usize {
         self.segments.iter().map(HashMap::len).sum()
     }
@@ -96,6 +107,7 @@ impl Table {
             return;
         }
         entry.edge = edge;
+        entry.raised_s = wrapping_seconds();
         for &reader in readers {
             if std::mem::replace(&mut entry.due[reader as usize], reader.repeats()) == 0 {
                 self.changed[reader as usize].push(child);
@@ -129,4 +141,9 @@ impl Table {
     pub fn begin_cleanup(&mut self, children: ChildSet) -> (ChildSet, Vec<ChildSpi>) {
         (std::mem::replace(&mut self.verified, children), std::mem::take(&mut self.unverified))
     }
+}
+
+/// Returns the monotonic time in a form that fits into the padding of an `Entry`.
+fn wrapping_seconds() -> u16 {
+    (SystemClock.now().0 / 1_000) as u16
 }

@@ -350,7 +350,7 @@ impl TrackedSession {
 
 /// Returns the record and its session, unless the IKE SA is closing.
 fn active_session(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
-    let session = record.session.as_ref()?;
+    let session = record.session.as_deref()?;
     (!matches!(record.phase, Phase::Closing { .. })).then_some((record, session))
 }
 

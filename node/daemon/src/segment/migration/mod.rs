@@ -53,6 +53,7 @@ use crate::cluster::rpc::{Method, Rpc};
 use crate::cluster::time::ClusterClock;
 use crate::runtime::actor::Mailbox;
 use crate::segment::supervisor::SupervisorRequest;
+use crate::snat::SourceNat;
 
 /// Segments per non-urgent move: few enough to keep each segment's pause short, enough to share the cost of a commit.
 pub const MOVE_BATCH_MAX: usize = 16;
@@ -95,6 +96,7 @@ pub struct Migrator {
     supervisor: Mailbox<SupervisorRequest>,
     migration_store: MigrationStore,
     filter: FilterHandle,
+    snat: SourceNat,
     cluster_clock: ClusterClock,
     /// Allows one outgoing batch at a time, which bounds the forwarded packets and the transferred state.
     transfer_lock: Arc<Mutex<()>>,
@@ -112,6 +114,7 @@ impl Migrator {
             supervisor,
             migration_store,
             filter,
+            snat: ctx.snat.clone(),
             cluster_clock,
             transfer_lock: Arc::default(),
         };

@@ -57,6 +57,7 @@ impl Migrator {
         if to == self.cluster.node() {
             return Err("the target already owns the segments".into());
         }
+        self.snat.begin_move(to, &segments).await?;
         self.record_forwarded(&segments).await?;
         let incarnation = match call(&self.rpc, to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
             // Use the incarnation that now holds the packets; its start may not be applied locally yet.
@@ -64,10 +65,13 @@ impl Migrator {
             Err(why) => {
                 // No state has been sent yet, so this epoch continues.
                 self.abandon(&segments).await;
+                self.snat.end_move().await;
                 return Err(why);
             }
         };
-        let parts = match self.close(&segments, to).await {
+        let closed = self.close(&segments, to).await;
+        self.snat.end_move().await;
+        let parts = match closed {
             Ok(parts) => parts,
             Err(why) => return Err(self.abort_transfer(to, &segments, why).await),
         };

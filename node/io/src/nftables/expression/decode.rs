@@ -4,22 +4,23 @@
 //! verdict that is not understood becomes `Verdict::Accept`.
 
 use super::{
-    BITWISE_DREG, BITWISE_MASK, BITWISE_SREG, BITWISE_XOR, CMP_DATA, CMP_OP, CMP_SREG, DATA_VERDICT,
-    EXPR_DATA, EXPR_NAME, IMMEDIATE_DATA, IMMEDIATE_DREG, LOOKUP_DREG, LOOKUP_FLAGS, LOOKUP_SET, LOOKUP_SREG,
-    META_DREG, META_KEY, PAYLOAD_BASE, PAYLOAD_DREG, PAYLOAD_OFFSET, VERDICT_CHAIN, VERDICT_CODE,
+    BITWISE_DREG, BITWISE_MASK, BITWISE_SREG, BITWISE_XOR, CMP_DATA, CMP_OP, CMP_SREG, CT_DREG, CT_KEY,
+    DATA_VERDICT, EXPR_DATA, EXPR_NAME, IMMEDIATE_DATA, IMMEDIATE_DREG, LOOKUP_DREG, LOOKUP_FLAGS,
+    LOOKUP_SET, LOOKUP_SREG, META_DREG, META_KEY, PAYLOAD_BASE, PAYLOAD_DREG, PAYLOAD_OFFSET, VERDICT_CHAIN,
+    VERDICT_CODE,
 };
 use crate::nftables::persistent::{attributes, text};
 use crate::nftables::{DATA_VALUE, ELEM_DATA, ELEM_FLAGS, ELEM_KEY, LIST_ELEM};
 
 /// A verdict that applies if all conditions hold.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     pub conditions: Vec<Condition>,
     pub verdict: Verdict,
 }
 
 /// Holds if the masked field starts with one of the values or, if negated, with none.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
     pub field: Field,
     /// Empty if all bits count.
@@ -29,7 +30,7 @@ pub struct Condition {
 }
 
 /// The property of a packet that a condition tests.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Field {
     /// `NFT_META_...`
     Meta(libc::c_int),
@@ -41,7 +42,7 @@ pub enum Field {
     Unknown,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Accept,
     /// Also a rejection.
@@ -52,8 +53,6 @@ pub enum Verdict {
     Goto(String),
 }
 
-const CT_DREG: u16 = 1;
-const CT_KEY: u16 = 2;
 /// Attributes of a match or target of iptables.
 const EXTENSION_NAME: u16 = 1;
 const EXTENSION_REVISION: u16 = 2;
@@ -123,22 +122,41 @@ pub(crate) fn rules(list: &[u8], mut read_set: impl FnMut(&str) -> Option<Vec<Ve
             }
             "reject" => return vec![Rule { conditions, verdict: Verdict::Drop }],
             "queue" | "synproxy" => return vec![Rule { conditions, verdict: Verdict::Accept }],
-            "target" => match text(data, EXTENSION_NAME).as_str() {
-                "REJECT" => return vec![Rule { conditions, verdict: Verdict::Drop }],
-                "NFQUEUE" | "SYNPROXY" => return vec![Rule { conditions, verdict: Verdict::Accept }],
-                _ => {}
-            },
-            "match" => match text(data, EXTENSION_NAME).as_str() {
-                "comment" => {}
-                "conntrack" if is(EXTENSION_REVISION, 3) => {
-                    conditions.push(conntrack_state(first(data, EXTENSION_INFO)).unwrap_or_default());
+            "target" => {
+                if let Some(verdict) = xt_target(&text(data, EXTENSION_NAME)) {
+                    return vec![Rule { conditions, verdict }];
                 }
-                _ => conditions.push(Condition::default()),
-            },
+            }
+            "match" => {
+                let revision = number(data, EXTENSION_REVISION).unwrap_or(0);
+                conditions.extend(xt_match(
+                    &text(data, EXTENSION_NAME),
+                    revision,
+                    first(data, EXTENSION_INFO),
+                ));
+            }
             _ => conditions.push(Condition::default()),
         }
     }
     Vec::new()
+}
+
+/// Returns the verdict of a target of iptables, if it has one.
+pub(crate) fn xt_target(name: &str) -> Option<Verdict> {
+    match name {
+        "REJECT" => Some(Verdict::Drop),
+        "NFQUEUE" | "SYNPROXY" => Some(Verdict::Accept),
+        _ => None,
+    }
+}
+
+/// Returns the condition of a match of iptables, if it has one.
+pub(crate) fn xt_match(name: &str, revision: i32, info: &[u8]) -> Option<Condition> {
+    match (name, revision) {
+        ("comment", _) => None,
+        ("conntrack", 3) => Some(conntrack_state(info).unwrap_or_default()),
+        _ => Some(Condition::default()),
+    }
 }
 
 fn verdict_map(conditions: &[Condition], loaded: &Condition, elements: &[Vec<u8>]) -> Vec<Rule> {

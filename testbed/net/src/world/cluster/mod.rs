@@ -16,6 +16,7 @@ mod faults;
 mod forwarding;
 pub mod hang;
 pub mod paths;
+pub(super) mod providers;
 pub mod restore;
 mod witness;
 
@@ -185,6 +186,7 @@ pub struct Cluster {
     pub nat: Option<Netns>,
     pub server: Netns,
     machines: Vec<Arc<Netns>>,
+    providers: Vec<Netns>,
     pub fabric: Fabric,
     second_path: bool,
     dir: PathBuf,
@@ -217,8 +219,19 @@ impl Cluster {
         let _services = super::start_server(&server, site)?;
         let second_path = spec.second_path;
         let (nodes, machines, absent) = (Vec::new(), Vec::new(), BTreeSet::new());
-        let mut cluster =
-            Cluster { _services, nodes, absent, client, nat, server, machines, fabric, second_path, dir };
+        let mut cluster = Cluster {
+            _services,
+            nodes,
+            absent,
+            client,
+            nat,
+            server,
+            machines,
+            providers: Vec::new(),
+            fabric,
+            second_path,
+            dir,
+        };
         for edge in (0..spec.nodes).map(Edge) {
             cluster.add(edge, spec)?;
         }
@@ -229,16 +242,20 @@ impl Cluster {
     fn add(&mut self, edge: Edge, spec: ClusterSpec) -> Result {
         let (name, site) = (edge.to_string(), spec.site);
         let machine = Arc::new(Netns::create(&name)?);
-        let devices = [(Net::Outside, OUTER_DEVICE), (Net::Inside, INNER_DEVICE), (Net::Link, LINK_DEVICE)];
-        for (net, device) in devices {
+        if spec.steering == "own" {
+            self.add_provider(edge, &machine)?;
+        } else {
+            self.fabric.connect(&edge.port(Net::Outside), &machine, OUTER_DEVICE)?;
+            machine.address(OUTER_DEVICE, &format!("{}/24", site.at(edge.outside())))?;
+            // The client stands in for the internet, so it is the default route.
+            machine.ip(&format!("route add default via {}", site.at(CLIENT)))?;
+        }
+        for (net, device) in [(Net::Inside, INNER_DEVICE), (Net::Link, LINK_DEVICE)] {
             self.fabric.connect(&Port::new(net, &name), &machine, device)?;
         }
-        machine.address(OUTER_DEVICE, &format!("{}/24", site.at(edge.outside())))?;
         machine.address(INNER_DEVICE, &format!("{}/24", site.at(edge.inside())))?;
         machine.address(INNER_DEVICE, &format!("{}/64", site.at6(edge.inside6())))?;
         machine.address(LINK_DEVICE, &format!("{}/24", edge.link()))?;
-        // The client stands in for the internet, so it is the default route.
-        machine.ip(&format!("route add default via {}", site.at(CLIENT)))?;
         machine.configure_as_gateway()?;
         let second_path = spec.second_path.then(|| self.add_second_path(edge, &machine)).transpose()?;
         self.nodes.push(Pontoon::spawn(Machine {

@@ -102,5 +102,7 @@ mod tests {
         assert_eq!(codes_after(QUEUE_DROPS_HOLD / 2), ["queue-drops", "actor-restarted"]);
         assert_eq!(codes_after(QUEUE_DROPS_HOLD), ["actor-restarted"]);
         assert!(codes_after(ACTOR_RESTART_HOLD).is_empty());
+        metrics.esp_dropped(node_io::Drop::FairQueue.as_str(), 1);
+        assert_eq!(codes_after(ACTOR_RESTART_HOLD), ["queue-drops"]);
     }
 }

@@ -74,7 +74,7 @@ pub async fn run(context: HealthContext, data_dir: PathBuf) {
 
 async fn watch(context: &HealthContext) {
     let mut load = load::Load::default();
-    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+    let mut ticker = crate::runtime::aligned_ticker(CHECK_INTERVAL);
     let mut workers: Vec<CounterSnapshot> = Vec::new();
     let mut checker = HealthChecker::default();
     let mut refused = [0; LinkRefusal::ALL.len()];

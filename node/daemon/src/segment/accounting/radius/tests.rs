@@ -95,7 +95,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
     };
     // Otherwise the SAs would have expired and be closed.
     let now = SystemClock.utc();
-    let mut first = IkeRecord { session: Some(session), established_at: now, ..established() };
+    let mut first = IkeRecord { session: Some(Box::new(session)), established_at: now, ..established() };
     first.children[0].established_at = now;
     change(first.spi, vec![Step::Establish(Box::new(first.clone()))]).await;
     let start = receive_request(&server, &mut last).await;

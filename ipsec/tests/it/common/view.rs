@@ -1,0 +1,110 @@
+//! The engine's view of a `Lab`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crypto::Secret;
+use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
+use ipsec::policy::GatewayId;
+use ipsec::policy::*;
+use ipsec::record::{IkeRecord, Tombstone};
+use ipsec::types::*;
+
+/// What the view reports about the nodes and about `pontoon redirect`.
+#[derive(Default)]
+pub struct Cluster {
+    pub nodes: Vec<NodeAddress>,
+    pub behind_nat: bool,
+    pub redirect: Option<GatewayId>,
+}
+
+#[derive(Default)]
+pub struct Stale {
+    pub ike: BTreeSet<Spi>,
+    pub children: BTreeSet<ChildSpi>,
+    /// The IKE SAs with a request since the discontinuity.
+    pub requested: BTreeSet<Spi>,
+}
+
+pub(super) struct LabView<'a> {
+    pub records: &'a BTreeMap<Spi, Arc<IkeRecord>>,
+    pub tombstones: &'a BTreeMap<Spi, Arc<Tombstone>>,
+    pub log_load: LogLoad,
+    pub last_inbound: &'a HashMap<ChildSpi, Millis>,
+    pub stale: &'a Stale,
+    pub users: &'a [ManagedUser],
+    pub cluster: &'a Cluster,
+}
+
+impl View for LabView<'_> {
+    fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
+        self.records.get(&spi).cloned()
+    }
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
+        self.tombstones.get(&spi).cloned()
+    }
+    fn records(&self) -> Vec<Arc<IkeRecord>> {
+        self.records.values().cloned().collect()
+    }
+    fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
+        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id == *peer;
+        self.records.values().filter(same).cloned().collect()
+    }
+    fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {
+        self.records.values().filter(|record| record.connection == connection).cloned().collect()
+    }
+    fn ike_spi_taken(&self, spi: Spi) -> bool {
+        self.records.contains_key(&spi) || self.tombstones.contains_key(&spi)
+    }
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi> {
+        self.records.values().find(|record| record.child(child).is_some()).map(|record| record.spi)
+    }
+    fn child_spi_taken(&self, spi: ChildSpi) -> bool {
+        self.ike_of(spi).is_some()
+    }
+    fn is_stale_ike(&self, spi: Spi) -> bool {
+        self.stale.ike.contains(&spi)
+    }
+    fn is_stale_child(&self, spi: ChildSpi) -> bool {
+        self.stale.children.contains(&spi)
+    }
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool {
+        self.stale.requested.contains(&spi)
+    }
+    fn free_address(&self, pool: &Pool, _: &Identity, requested: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
+        let accepted: BTreeSet<IpAddr> =
+            self.records.values().flat_map(|record| record.inner_addresses.clone()).collect();
+        let network = pool.addresses.iter().find(|network| network.address.is_ipv4() == v4)?;
+        // The default pools are limited to six addresses, so that a test can fill them.
+        let all = (1..=if network.prefix < 24 { 250 } else { 6u8 }).map(|host| match network.address {
+            IpAddr::V4(ip) => IpAddr::from((u32::from(ip) + u32::from(host)).to_be_bytes()),
+            IpAddr::V6(ip) => IpAddr::from((u128::from(ip) + u128::from(host)).to_be_bytes()),
+        });
+        requested.into_iter().chain(all).find(|ip| network.contains(*ip) && !accepted.contains(ip))
+    }
+    fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>> {
+        self.records.values().find(|record| record.inner_addresses.contains(&address)).cloned()
+    }
+    fn user(&self, name: &UserName) -> Option<&ManagedUser> {
+        self.users.iter().find(|user| user.name == *name)
+    }
+    fn node_addresses(&self) -> Vec<NodeAddress> {
+        self.cluster.nodes.clone()
+    }
+    fn forces_encapsulation(&self) -> bool {
+        self.cluster.behind_nat
+    }
+    fn redirect_of(&self, _: Option<&IkeRecord>) -> Option<GatewayId> {
+        self.cluster.redirect.clone()
+    }
+    fn cookie_secrets(&self) -> CookieSecrets {
+        CookieSecrets { current: Some((1, Secret::from(vec![7; 32]))), previous: None }
+    }
+    fn log_load(&self) -> LogLoad {
+        self.log_load
+    }
+    fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
+        self.last_inbound.get(&child).copied()
+    }
+}

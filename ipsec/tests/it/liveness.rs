@@ -1,0 +1,61 @@
+//! The pace of liveness checks when changes share log entries.
+
+use std::collections::BTreeMap;
+
+use ipsec::client::Client;
+use ipsec::ike::LogLoad;
+use ipsec::limits::{LIVENESS_BATCHED_SPACING_MS, LIVENESS_BURST, LIVENESS_TICK_MS};
+use ipsec::wire::Header;
+
+use crate::common::lab::{Lab, client_config};
+
+const CLIENTS: u64 = 80;
+const DPD_MS: u64 = 30_000;
+
+fn idle_clients() -> (Lab, Vec<Client>) {
+    let mut lab = Lab::new();
+    lab.gateway.pools[0].addresses[0].prefix = 16;
+    (lab.log_load, lab.now) = (LogLoad::Batched, 10 * DPD_MS);
+    let clients = (0..CLIENTS).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    (lab, clients)
+}
+
+/// Answers checks for `millis`. Returns the longest time without a check on any SA, and the most checks at once.
+fn answer(lab: &mut Lab, clients: &mut [Client], millis: u64) -> (u64, u64) {
+    let mut checked_at: BTreeMap<_, _> = lab.records.keys().map(|&spi| (spi, lab.now)).collect();
+    let (mut longest, mut most) = (0, 0);
+    for _ in 0..millis / LIVENESS_TICK_MS {
+        let checks = lab.sleep(LIVENESS_TICK_MS);
+        longest = longest.max(lab.now - checked_at.values().min().unwrap());
+        most = most.max(checks.len() as u64);
+        checked_at.extend(checks.iter().map(|it| (Header::peek(&it.octets).unwrap().sender_spi(), lab.now)));
+        let responses: Vec<_> = clients.iter_mut().flat_map(|it| lab.client_handle(it, &checks)).collect();
+        lab.deliver_all(&responses);
+    }
+    (longest, most)
+}
+
+#[test]
+fn checks_are_spread_and_on_time_after_a_takeover() {
+    let (mut lab, mut clients) = idle_clients();
+    lab.take_over();
+    assert_eq!(answer(&mut lab, &mut clients, 2 * DPD_MS), (DPD_MS, 1));
+}
+
+#[test]
+fn checks_that_are_due_together_wait_only_once() {
+    let (mut lab, mut clients) = idle_clients();
+    let first_round_ms = DPD_MS + CLIENTS * LIVENESS_BATCHED_SPACING_MS;
+    let (longest, most) = answer(&mut lab, &mut clients, first_round_ms);
+    assert!(longest < first_round_ms && most <= LIVENESS_BURST + 1, "{longest} ms, {most} at once");
+    assert_eq!(answer(&mut lab, &mut clients, 2 * DPD_MS).0, DPD_MS);
+}
+
+#[test]
+fn checks_wait_while_the_log_is_congested() {
+    let (mut lab, mut clients) = idle_clients();
+    lab.log_load = LogLoad::Congested;
+    assert_eq!(answer(&mut lab, &mut clients, DPD_MS).1, 0);
+    lab.log_load = LogLoad::Batched;
+    assert_eq!(answer(&mut lab, &mut clients, 2 * DPD_MS).0, DPD_MS);
+}

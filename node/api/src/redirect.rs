@@ -1,0 +1,33 @@
+//! The documents of `pontoon redirect`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::SaSelection;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redirect {
+    /// An address or a DNS name.
+    pub to: String,
+    /// `None` selects all peers.
+    pub selection: Option<SaSelection>,
+}
+
+/// The rules in force after the command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redirected {
+    pub redirects: Vec<Redirect>,
+    /// Established IKE SAs under these rules whose peers follow redirects.
+    pub supported: u64,
+    /// The others, which stay.
+    pub unsupported: u64,
+}
+
+impl std::fmt::Display for Redirect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.selection {
+            Some(SaSelection::Peer(id)) => write!(f, "peer {id:?} to {}", self.to),
+            Some(SaSelection::Connection(name)) => write!(f, "connection {name} to {}", self.to),
+            None => write!(f, "all peers to {}", self.to),
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! Connects the log with the routing daemon of this node (`node_steering::dynamic`).
+//!
+//! ```text
+//!   a tunnel's owner   has its link address, reads its table, and proposes the differences
+//!   every node         routes and guards the learned prefixes, and then publishes those of the tunnels that are up
+//! ```
+//!
+//! While a child has no SA, the owner of its connection's segment withdraws its routes. The task sleeps until a
+//! configuration needs it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipsec::policy::{Gateway, Link, Network, Selector};
+use ipsec::record::Guard;
+use ipsec::types::Segment;
+use node_io::LinkWatch;
+use node_observe::HealthCode;
+use node_steering::dynamic::{Exclusions, KernelTables, Learner, Published};
+use node_steering::{RouteManager, RoutePlan, SteeringError};
+use raft::state::{ChildName, Command, Draining, LearnRoutes, Prefixes, State, Touched};
+use raft::{Applied, Cluster};
+use tokio::sync::Mutex;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{sleep, timeout};
+
+use super::peer_routes::member_addresses;
+use super::steering::SteeringContext;
+use crate::runtime::notifications::next_applied;
+
+/// Interval for checking the lease and the served segments.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between passes when nothing has been signalled.
+const PERIOD: Duration = Duration::from_secs(5);
+/// Delay after a notification of the kernel, so that one pass reads a burst of routes.
+const PAUSE: Duration = Duration::from_millis(50);
+/// A shorter lapse of the lease restarts no BGP session.
+const LEASE_GRACE: Duration = Duration::from_secs(1);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infallible {
+    let (cluster, mut enforced) = (context.member.wait().await, context.gateway.enforced());
+    let tun = routes.lock().await.tun().to_owned();
+    let mut task = Task {
+        routes,
+        context,
+        cluster,
+        tun,
+        gateway: Arc::default(),
+        links: BTreeMap::new(),
+        held: BTreeSet::new(),
+        learners: BTreeMap::new(),
+        published: Published::default(),
+        routed: None,
+        leased_at: None,
+    };
+    loop {
+        task.reconfigure();
+        if !task.is_needed() {
+            // The sender lives as long as the context.
+            let _ = enforced.changed().await;
+            continue;
+        }
+        match LinkWatch::open() {
+            Ok(watch) => task.follow(watch).await,
+            Err(error) => {
+                context.observe.raise(HealthCode::DynamicRoutes, format!("cannot watch the routes: {error}"));
+                sleep(PERIOD).await;
+            }
+        }
+    }
+}
+
+/// Routes the networks of `gateway` together with the learned prefixes.
+pub async fn route(
+    routes: &mut RouteManager,
+    gateway: &Gateway,
+    context: &SteeringContext,
+) -> Result<(), SteeringError> {
+    let state = context.member.get().map(|cluster| cluster.state()).unwrap_or_default();
+    let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
+    routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(&state)).await
+}
+
+struct Task<'a> {
+    routes: &'a Mutex<RouteManager>,
+    context: &'a SteeringContext,
+    cluster: Cluster,
+    tun: String,
+    gateway: Arc<Gateway>,
+    /// The links of `gateway`, each with its child's `remote_ts`.
+    links: BTreeMap<ChildName, (Link, Vec<Selector>)>,
+    /// The link addresses on the TUN.
+    held: BTreeSet<(IpAddr, u8)>,
+    /// By link address.
+    learners: BTreeMap<IpAddr, Learner>,
+    published: Published,
+    /// The learned prefixes that the kernel routes, if they are known.
+    routed: Option<BTreeSet<Network>>,
+    /// When this node last held its lease.
+    leased_at: Option<Instant>,
+}
+
+/// What this node has to do.
+#[derive(Default, PartialEq)]
+struct Duties {
+    publishes: bool,
+    /// The children whose routes this node maintains, and whether each has an SA.
+    children: BTreeMap<ChildName, (Guard, bool)>,
+}
+
+impl Task<'_> {
+    fn reconfigure(&mut self) {
+        self.gateway = self.context.gateway.load().clone();
+        let links = self.gateway.links().map(|(connection, child, link)| {
+            (ChildName::new(&connection.name, &child.name), (*link, child.remote_ts.clone()))
+        });
+        self.links = links.collect();
+        self.routed = None;
+    }
+
+    fn is_needed(&self) -> bool {
+        let has_learned = self.gateway.revision > 0 && !self.cluster.state().learned().is_empty();
+        has_learned || !self.links.is_empty() || self.gateway.publish_table.is_some()
+    }
+
+    /// Runs a pass after each change. Returns once the task is no longer needed and has removed its kernel state.
+    async fn follow(&mut self, mut watch: LinkWatch) {
+        let mut applied = self.cluster.applied();
+        let (mut duties, mut due, mut is_outdated) = (Duties::default(), Instant::now(), true);
+        loop {
+            if std::mem::take(&mut is_outdated)
+                || self.gateway.revision != self.context.gateway.load().revision
+            {
+                self.reconfigure();
+                (self.published, due) = (Published::of(&self.cluster.state(), &self.gateway), Instant::now());
+            }
+            let state = self.cluster.state();
+            if std::mem::replace(&mut duties, self.duties(&state)) != duties || Instant::now() >= due {
+                due = Instant::now() + PERIOD;
+                let problems = match self.pass(&state, &duties).await {
+                    Ok((proposals, problems)) => {
+                        if !self.propose(proposals).await {
+                            due = Instant::now() + POLL_INTERVAL;
+                        }
+                        problems
+                    }
+                    Err(error) => vec![error.to_string()],
+                };
+                self.context
+                    .observe
+                    .check(HealthCode::DynamicRoutes, !problems.is_empty(), || problems.join("; "));
+                if problems.is_empty() && !self.is_needed() {
+                    return;
+                }
+            }
+            let first = tokio::select! {
+                notification = next_applied(&mut applied) => match notification {
+                    Err(RecvError::Closed) => std::future::pending().await,
+                    notification => notification.ok(),
+                },
+                () = watch.changed() => {
+                    due = due.min(Instant::now() + PAUSE);
+                    continue;
+                }
+                () = sleep(due.saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
+            };
+            let queued: Vec<Option<Applied>> = (0..applied.len()).map(|_| applied.try_recv().ok()).collect();
+            match self.on_applied([first].into_iter().chain(queued)) {
+                Some(true) => due = due.min(Instant::now()),
+                Some(false) => {}
+                None => is_outdated = true,
+            }
+        }
+    }
+
+    /// Returns whether a pass is needed, or `None` after a snapshot or lost notifications.
+    fn on_applied(&mut self, notifications: impl Iterator<Item = Option<Applied>>) -> Option<bool> {
+        let mut all: BTreeSet<Touched> = BTreeSet::new();
+        for notification in notifications {
+            let Applied::Command { touched, .. } = notification? else { return None };
+            all.extend(touched.iter().copied());
+        }
+        let (state, mut changed) = (self.cluster.state(), false);
+        for touched in all {
+            changed |= match touched {
+                Touched::Ike(spi) => self.published.update(&state, &self.gateway, spi),
+                other => other == Touched::Routes,
+            };
+        }
+        Some(changed)
+    }
+
+    fn duties(&mut self, state: &State) -> Duties {
+        if self.context.worker.holds_lease() {
+            self.leased_at = Some(Instant::now());
+        }
+        if self.leased_at.is_none_or(|at| at.elapsed() > LEASE_GRACE) {
+            return Duties::default();
+        }
+        let guard = |segment: Segment| {
+            let grant = state.segment(segment);
+            let owner = grant.owner.filter(|owner| owner.node == self.cluster.node())?;
+            // A replayed log may name an earlier process of this node.
+            self.context.mailboxes.get(segment)?;
+            Some(Guard { segment, epoch: grant.epoch, incarnation: owner.incarnation })
+        };
+        let duty = |name: &ChildName| {
+            let tunnel = state.tunnel_of(name).map(|record| record.segment());
+            let guard = guard(tunnel.unwrap_or_else(|| Segment::of_connection(&name.connection)))?;
+            Some((name.clone(), (guard, tunnel.is_some())))
+        };
+        let me = state.members().get(self.cluster.node());
+        Duties {
+            publishes: me.is_some_and(|me| me.draining == Draining::No && !me.cut_off)
+                || Segment::all().any(|segment| guard(segment).is_some()),
+            children: self
+                .links
+                .keys()
+                .chain(state.learned().iter().map(|(name, _)| name))
+                .filter_map(duty)
+                .collect(),
+        }
+    }
+
+    /// Reconciles the kernel's state. Returns the changes of the learned routes, and the texts for the health code.
+    async fn pass(
+        &mut self,
+        state: &State,
+        duties: &Duties,
+    ) -> Result<(Vec<LearnRoutes>, Vec<String>), SteeringError> {
+        // The tables are read first: if one is empty because its link address is gone, `hold` restarts the retention.
+        let mut tables = KernelTables::read(&self.tun).await?;
+        let up = duties.children.iter().filter(|(_, (_, is_up))| *is_up);
+        let links: Vec<Link> = up.filter_map(|(name, _)| Some(self.links.get(name)?.0)).collect();
+        self.learners.retain(|ip, _| links.iter().any(|link| link.local == *ip));
+        tables.hold(&links, &mut self.held, |ip| drop(self.learners.remove(&ip))).await?;
+
+        let learned =
+            Some(state.learned().iter().flat_map(|(_, prefixes)| prefixes.keys()).copied().collect());
+        if self.routed != learned {
+            let mut routes = self.routes.lock().await;
+            // Another revision may have been routed during the wait for the lock.
+            let gateway = self.context.gateway.load().clone();
+            route(&mut routes, &gateway, self.context).await?;
+            self.routed = learned;
+        }
+        tables.publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published).await?;
+
+        let host = self.context.gateway.inspect_host().await;
+        let exclusions = Exclusions::new(&self.gateway, &host, &member_addresses(state));
+        let (proposals, mut problems) = self.learn(state, duties, &mut tables, &exclusions);
+        problems.extend(inseparable(state));
+        Ok((proposals, problems))
+    }
+
+    fn learn(
+        &mut self,
+        state: &State,
+        duties: &Duties,
+        tables: &mut KernelTables,
+        exclusions: &Exclusions,
+    ) -> (Vec<LearnRoutes>, Vec<String>) {
+        let (mut proposals, mut problems, none, now) =
+            (Vec::new(), Vec::new(), Prefixes::new(), Instant::now());
+        let is_newest = state.configuration().is_some_and(|it| it.revision == self.gateway.revision);
+        for (name, &(guard, is_up)) in &duties.children {
+            let known = state.learned().get(name).unwrap_or(&none);
+            let changes = match self.links.get(name) {
+                Some((link @ Link { learn: Some(learn), .. }, remote_ts)) if is_up => {
+                    let learner = self.learners.entry(link.local).or_insert_with(|| Learner::new(known, now));
+                    let (changes, refused) = learner.compare(
+                        &tables.take_learned(learn.table, link.remote),
+                        known,
+                        (learn.max_routes, state.learned().room(name)),
+                        |prefix| exclusions.refusal(prefix, link, remote_ts),
+                        now,
+                    );
+                    if let Some((prefix, why)) = refused.first() {
+                        problems
+                            .push(format!("{name}: the route {prefix} {why} ({} refused)", refused.len()));
+                    }
+                    Some(changes)
+                }
+                Some((Link { learn: Some(_), .. }, _)) => Some(
+                    known.iter().filter(|(_, announced)| **announced).map(|(it, _)| (*it, false)).collect(),
+                ),
+                _ if is_newest && !known.is_empty() => None,
+                _ => continue,
+            };
+            if !changes.as_ref().is_some_and(Prefixes::is_empty) {
+                proposals.push(LearnRoutes { guard, name: name.clone(), changes });
+            }
+        }
+        (proposals, problems)
+    }
+
+    /// Returns false unless all were committed. A proposal that is applied late causes a pass, which corrects it.
+    async fn propose(&self, proposals: Vec<LearnRoutes>) -> bool {
+        for proposal in proposals {
+            let child = proposal.name.to_string();
+            let [announced, withdrawn] = [true, false]
+                .map(|kind| proposal.changes.iter().flatten().filter(|it| *it.1 == kind).count());
+            let result =
+                timeout(PROPOSAL_TIMEOUT, self.cluster.propose(Command::LearnRoutes(proposal))).await;
+            if !matches!(result, Ok(Ok(_))) {
+                tracing::debug!(child, "learned routes were not committed");
+                return false;
+            }
+            tracing::info!(child, announced, withdrawn, "learned routes changed");
+        }
+        true
+    }
+}
+
+/// Describes two redundant connections that placement cannot separate: they have the same segment or, with own
+/// addresses, the same node although there are enough.
+fn inseparable(state: &State) -> Option<String> {
+    let with_own_addresses = state.members().iter().filter(|member| !member.public.is_empty()).count();
+    state.learned().redundant().iter().find_map(|group| {
+        let mut seen = BTreeMap::new();
+        group.iter().find_map(|name| {
+            let segment = state.tunnel_of(name)?.segment();
+            let place = if group.len() <= with_own_addresses {
+                format!("node {}", state.members().get(state.segment(segment).owner?.node)?.name)
+            } else {
+                format!("segment {segment}")
+            };
+            let other =
+                seen.insert(place.clone(), name).filter(|other| other.connection != name.connection)?;
+            Some(format!("the redundant tunnels {other} and {name} share {place}"))
+        })
+    })
+}

@@ -1,0 +1,159 @@
+//! Decides which routes of a kernel table a child learns, and which it keeps after a handover. No I/O.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use ipsec::policy::{Gateway, Link, Network, Selector};
+use node_config::active::host::Host;
+use node_config::networks::{masked, network};
+use raft_state::Prefixes;
+
+use crate::ranges::{Ranges, host};
+
+/// How long a node that has taken a link keeps the routes that its own routing daemon has not learned yet.
+const RETENTION: Duration = Duration::from_secs(60);
+
+/// Unspecified, loopback, link-local, multicast and reserved addresses. A default route and its halves overlap them.
+const RESERVED: [&str; 7] =
+    ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/127", "fe80::/10", "ff00::/8"];
+
+/// The addresses that no learned route may contain, each set with the reason.
+#[derive(Debug)]
+pub struct Exclusions([(Ranges, &'static str); 4]);
+
+impl Exclusions {
+    /// `members` are the `advertise` addresses.
+    pub fn new(gateway: &Gateway, machine: &Host, members: &[IpAddr]) -> Exclusions {
+        let pools = gateway.pools.iter().flat_map(|pool| &pool.addresses).copied();
+        let connected = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
+        Exclusions([
+            (
+                Ranges::of(RESERVED.map(|text| network(text).expect("a valid constant"))),
+                "is a default route or has reserved addresses",
+            ),
+            (Ranges::of(members.iter().copied().map(host)), "contains a member's address"),
+            (Ranges::of(connected.map(|&(ip, prefix)| masked(ip, prefix))), "overlaps a connected network"),
+            (
+                Ranges::of(pools.chain(gateway.links().map(|(.., link)| link.network))),
+                "overlaps a pool or a link",
+            ),
+        ])
+    }
+
+    /// Returns the reason why a child with this link and `remote_ts` cannot learn `prefix`, if there is one.
+    pub fn refusal(&self, prefix: Network, link: &Link, remote_ts: &[Selector]) -> Option<&'static str> {
+        let (first, last) = (prefix.first(), prefix.last());
+        // Only the link's family is known to be forwarded on every node.
+        if first.is_ipv4() != link.local.is_ipv4() {
+            return Some("is not of the link's address family");
+        }
+        if !remote_ts.iter().any(|it| it.start <= first && last <= it.end) {
+            return Some("is outside remote_ts");
+        }
+        self.0.iter().find(|(ranges, _)| ranges.overlaps(first, last)).map(|(_, why)| *why)
+    }
+}
+
+/// The learning of one child, from the moment at which this node got its link address.
+#[derive(Debug)]
+pub struct Learner {
+    since: Instant,
+    /// The routes of that moment that have not been in this node's table since.
+    retained: BTreeSet<Network>,
+}
+
+impl Learner {
+    pub fn new(known: &Prefixes, now: Instant) -> Learner {
+        Learner { since: now, retained: announced(known).collect() }
+    }
+
+    /// Compares the kernel's `table` with the `known` prefixes. Returns the changes, and the refused routes with their
+    /// reasons. At most `max_routes` are announced, those in use first, and at most `room` prefixes are new.
+    pub fn compare(
+        &mut self,
+        table: &BTreeSet<Network>,
+        known: &Prefixes,
+        (max_routes, mut room): (usize, usize),
+        refusal: impl Fn(Network) -> Option<&'static str>,
+        now: Instant,
+    ) -> (Prefixes, Vec<(Network, &'static str)>) {
+        let retains = now < self.since + RETENTION;
+        self.retained.retain(|prefix| retains && !table.contains(prefix));
+        let (used, new): (Vec<Network>, Vec<Network>) =
+            table.union(&self.retained).partition(|prefix| known.get(*prefix) == Some(&true));
+        let (mut wanted, mut refused) = (BTreeSet::new(), Vec::new());
+        for prefix in used.into_iter().chain(new) {
+            let needed = usize::from(!known.contains_key(&prefix));
+            let why = refusal(prefix)
+                .or((wanted.len() >= max_routes).then_some("exceeds learn.max_routes"))
+                .or((needed > room).then_some("exceeds the limit of guarded prefixes"));
+            if let Some(why) = why {
+                refused.push((prefix, why));
+            } else {
+                wanted.insert(prefix);
+                room -= needed;
+            }
+        }
+        let before: BTreeSet<Network> = announced(known).collect();
+        (
+            wanted.symmetric_difference(&before).map(|prefix| (*prefix, wanted.contains(prefix))).collect(),
+            refused,
+        )
+    }
+}
+
+fn announced(known: &Prefixes) -> impl Iterator<Item = Network> {
+    known.iter().filter(|(_, announced)| **announced).map(|(prefix, _)| *prefix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prefixes(digits: &str) -> BTreeSet<Network> {
+        digits.chars().map(|n| network(&format!("10.20.{n}.0/24")).unwrap()).collect()
+    }
+
+    #[test]
+    fn routes_are_retained_and_limited() {
+        let mut known: Prefixes = prefixes("456").into_iter().map(|prefix| (prefix, true)).collect();
+        let start = Instant::now();
+        let mut learner = Learner::new(&known, start);
+        for (second, table, expected, refusals, why) in [
+            (0, "", "456", 0, "an empty table withdraws nothing"),
+            (1, "47", "4567", 0, "a partial table only adds"),
+            (2, "7", "567", 0, "the new session withdraws what it has announced"),
+            (59, "127", "1567", 1, "routes in use are not displaced"),
+            (60, "127", "127", 0, "the retention has ended"),
+            (61, "34", "4", 1, "without room only a known prefix returns"),
+        ] {
+            let (limits, now) = ((4, 6 - known.len()), start + Duration::from_secs(second));
+            let (changes, refused) = learner.compare(&prefixes(table), &known, limits, |_| None, now);
+            known.extend(changes);
+            assert_eq!(announced(&known).collect::<BTreeSet<_>>(), prefixes(expected), "{why}");
+            assert_eq!(refused.len(), refusals, "{why}");
+        }
+    }
+
+    #[test]
+    fn routes_are_confined() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let machine = Host { inside: vec![(ip("10.10.0.1"), 24)], ..Host::default() };
+        let exclusions = Exclusions::new(&Gateway::default(), &machine, &[ip("10.30.0.7")]);
+        let local = ip("169.254.10.2");
+        let link = Link { network: masked(local, 30), local, remote: ip("169.254.10.1"), learn: None };
+        for (prefix, remote_ts, expected) in [
+            ("10.20.0.0/16", "10.20.0.0/16", "learned"),
+            ("10.20.0.0/15", "10.20.0.0/16", "remote_ts"),
+            ("128.0.0.0/1", "0.0.0.0/0", "default"),
+            ("10.30.0.0/16", "0.0.0.0/0", "member"),
+            ("10.10.0.128/25", "0.0.0.0/0", "connected"),
+            ("fd00::/64", "::/0", "family"),
+        ] {
+            let remote_ts = [Selector::network(network(remote_ts).unwrap())];
+            let found = exclusions.refusal(network(prefix).unwrap(), &link, &remote_ts).unwrap_or("learned");
+            assert!(found.contains(expected), "{prefix} {found}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The interface to a routing daemon (docs/clients/bgp.md): link addresses on the TUN, and two kinds of kernel tables.
+//!
+//! ```text
+//!   routing daemon ─> learn.table ─> `Exclusions`, `Learner` ─> the log
+//!   the log ─> `Published` ─> routing.publish_table ─> routing daemon
+//! ```
+//!
+//! Link addresses and published routes are attached to the TUN, so they vanish with the process.
+
+mod learner;
+mod published;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipsec::policy::{Link, Network};
+pub use learner::{Exclusions, Learner};
+use node_io::netlink::policy::{TABLE_MAIN, TableRoute};
+use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
+pub use published::Published;
+
+use super::{SteeringError, check};
+
+/// Tells published routes from pontoon's others, also in a table that is no longer configured.
+const METRIC_PUBLISHED: u32 = 60;
+
+/// One reading of the kernel's routes through the TUN.
+#[derive(Debug)]
+pub struct KernelTables {
+    netlink: Netlink,
+    tun: u32,
+    /// By table and next hop.
+    learned: BTreeMap<(u8, IpAddr), BTreeSet<Network>>,
+    published: BTreeSet<TableRoute>,
+}
+
+impl KernelTables {
+    pub async fn read(tun: &str) -> Result<KernelTables, SteeringError> {
+        let netlink = Netlink::open()?;
+        let tun = check::device(&netlink, tun, "inside.tun").await?.index;
+        let is_relevant = |it: &TableRoute, protocol: u8| match protocol {
+            ROUTE_PROTOCOL => (it.route.via, it.route.metric) == (Via::Link(tun), METRIC_PUBLISHED),
+            _ => it.table != TABLE_MAIN && it.router.is_some() && it.route.via == Via::Gateway(tun),
+        };
+        let routes = netlink.table_routes(is_relevant).await?;
+        let mut tables = KernelTables { netlink, tun, learned: BTreeMap::new(), published: BTreeSet::new() };
+        for it in routes {
+            match it.router {
+                Some((router, _)) => {
+                    tables.learned.entry((it.table, router)).or_default().insert(it.route.to)
+                }
+                None => tables.published.insert(it),
+            };
+        }
+        Ok(tables)
+    }
+
+    /// Takes the destinations that `table` routes through `router`.
+    pub fn take_learned(&mut self, table: u8, router: IpAddr) -> BTreeSet<Network> {
+        self.learned.remove(&(table, router)).unwrap_or_default()
+    }
+
+    /// Gives the TUN the local addresses of `links`, and removes the others of `held`, which lists the addresses with
+    /// their prefix lengths from one call to the next. Calls `on_missing` for each address that it has to add.
+    pub async fn hold(
+        &self,
+        links: &[Link],
+        held: &mut BTreeSet<(IpAddr, u8)>,
+        mut on_missing: impl FnMut(IpAddr),
+    ) -> Result<(), NetlinkError> {
+        let wanted: BTreeSet<(IpAddr, u8)> = links.iter().map(|it| (it.local, it.network.prefix)).collect();
+        for &(ip, prefix) in held.difference(&wanted) {
+            self.netlink.remove_address(self.tun, ip, prefix).await?;
+            tracing::info!(%ip, "link address removed");
+        }
+        *held = wanted;
+        let found = self.netlink.addresses().await?;
+        for &(ip, prefix) in held.iter() {
+            if !found.iter().any(|it| (it.link, it.ip, it.prefix) == (self.tun, ip, prefix)) {
+                on_missing(ip);
+                self.netlink.add_address(self.tun, ip, prefix).await?;
+                tracing::info!(%ip, "link address added");
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the published routes equal to the networks of `published` in `table`, or removes all if there is no table.
+    pub async fn publish(&self, table: Option<u8>, published: &Published) -> Result<(), NetlinkError> {
+        let route = |to| {
+            let route = Route { to, via: Via::Link(self.tun), metric: METRIC_PUBLISHED };
+            Some(TableRoute { table: table?, route, router: None })
+        };
+        let wanted: BTreeSet<TableRoute> = published.networks().filter_map(route).collect();
+        for route in self.published.difference(&wanted) {
+            self.netlink.remove_table_route(*route).await?;
+        }
+        for route in wanted.difference(&self.published) {
+            self.netlink.put_table_route(*route).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! Source NAT of pools in the kernel (docs/clients/nat.md).
+//!
+//! Only the owner of a client may track its connections, but a reply to a service address can arrive at any node:
+//!
+//! ```text
+//!   reply ─ reassembled ─ destination := alias of its port ─┬─ block is served here ──────────┐
+//!                                                           └─ untracked ─> TUN ─> relay ─>   │
+//!   TUN <─ translated <─ tracked <─ destination := service address <─┬─ TUN of the owner      │
+//!                                                                    └────────────────────────┘
+//! ```
+//!
+//! The alias makes the kernel route a packet that is addressed to the host, and puts the port into every fragment. The
+//! set of served blocks may lag behind the log, because a worker returns the packets of its own segments to the kernel.
+
+mod rules;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+use ipsec::policy::snat::{ALIASES, Snat};
+use node_io::netlink::{Netlink, NetlinkError};
+use node_io::nftables::{Change, Element, Table};
+pub(crate) use rules::TABLE;
+
+use crate::{Config, sysctl};
+
+/// Linux's default of `nf_conntrack_tcp_timeout_established`.
+const ESTABLISHED_TIMEOUT_S: u32 = 5 * 24 * 3_600;
+
+/// The nftables tables of one configuration. Translation ends when this value is dropped or the process ends.
+#[derive(Debug)]
+pub struct Translator {
+    table: Table,
+    /// Outlives the process: a kernel that still has the service address would otherwise reset the connections.
+    guard: Table,
+    guard_content: Vec<Change>,
+    guard_description: Vec<Vec<u8>>,
+    /// The drops that `take_drops` has returned.
+    counted: [u64; 2],
+}
+
+impl Translator {
+    /// Opens the sockets, and changes nothing yet.
+    pub fn open() -> io::Result<Translator> {
+        Ok(Translator {
+            table: Table::owned(TABLE)?,
+            guard: Table::persistent(rules::GUARD)?,
+            guard_content: Vec::new(),
+            guard_description: Vec::new(),
+            counted: [0; 2],
+        })
+    }
+
+    /// Replaces the rules. No block is served afterwards.
+    pub fn install(&mut self, config: &Config, snat: &Snat) -> io::Result<()> {
+        (self.guard_content, self.guard_description) = (rules::guard(config, snat), Vec::new());
+        self.repair()?;
+        self.table.replace(&rules::table(config, snat))?;
+        self.counted = [0; 2];
+        Ok(())
+    }
+
+    /// Restores the table that other programs can change.
+    pub fn repair(&mut self) -> io::Result<()> {
+        if self.guard.describe(&[]).ok().as_ref() != Some(&self.guard_description) {
+            self.guard.replace(&self.guard_content)?;
+            self.guard_description = self.guard.describe(&[])?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the pool addresses whose replies this node tracks without passing them through a worker.
+    pub fn set_served(&mut self, snat: &Snat, clients: &BTreeSet<IpAddr>) -> io::Result<()> {
+        let mut elements = Vec::new();
+        for block in clients.iter().filter_map(|client| snat.block(*client)) {
+            let first = snat.alias(block.address, block.first).to_bits();
+            let end = Element { is_end: true, ..Element::key((first + u32::from(block.len)).to_be_bytes()) };
+            elements.extend([Element::key(first.to_be_bytes()), end]);
+        }
+        self.table
+            .commit(&[Change::Clear { set: rules::SERVED }, Change::Put { set: rules::SERVED, elements }])
+    }
+
+    /// Returns the packets that the rules have dropped since the last call, by reason.
+    pub fn take_drops(&mut self) -> io::Result<Vec<(&'static str, u64)>> {
+        let drops = rules::DROPS.into_iter().zip(&mut self.counted).map(|(reason, counted)| {
+            let now = self.table.count(reason)?.packets;
+            Ok((reason, now.saturating_sub(std::mem::replace(counted, now))))
+        });
+        drops.collect()
+    }
+}
+
+/// Removes the table that outlives the process, if it exists.
+pub fn purge() -> io::Result<()> {
+    crate::guard::remove_table(rules::GUARD)
+}
+
+/// Adds or removes the route of the aliases. It has no MTU, because an ICMP error must not quote an alias.
+pub async fn route_aliases(config: &Config, is_wanted: bool) -> Result<(), NetlinkError> {
+    let netlink = Netlink::open()?;
+    let Some(tun) = netlink.link(&config.tun).await? else { return Ok(()) };
+    netlink.set_unlimited_route(ALIASES, tun.index, is_wanted).await
+}
+
+/// Returns the first kernel setting that keeps `snat` from working, with its correction.
+pub fn unsuitable_setting(config: &Config, snat: &Snat) -> Option<String> {
+    let of = |device: &str, name: &str| {
+        sysctl::read(&format!("net.ipv4.conf.{}.{name}", device.replace('.', "/")))
+    };
+    let has_blocks = !snat.runs.is_empty();
+    let has_ipv4 = has_blocks || snat.masqueraded.iter().any(|range| range.first.is_ipv4());
+    let fix = if has_ipv4 && of(&config.outside.device, "forwarding") == Some(0) {
+        format!("net.ipv4.conf.{}.forwarding=1", config.outside.device.replace('.', "/"))
+    } else if has_blocks && of(&config.tun, "rp_filter").max(of("all", "rp_filter")) == Some(1) {
+        "net.ipv4.conf.all.rp_filter=2".into()
+    } else if has_blocks && sysctl::read("net.netfilter.nf_conntrack_events") == Some(0) {
+        "net.netfilter.nf_conntrack_events=1".into()
+    } else {
+        return None;
+    };
+    Some(format!("a kernel setting is unsuitable (sysctl -w {fix})"))
+}
+
+/// Returns the seconds for which this kernel tracks an idle TCP connection.
+pub fn established_timeout() -> u32 {
+    sysctl::read("net.netfilter.nf_conntrack_tcp_timeout_established").unwrap_or(ESTABLISHED_TIMEOUT_S)
+}

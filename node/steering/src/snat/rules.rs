@@ -1,0 +1,253 @@
+//! The nftables tables of source NAT.
+//!
+//! ```text
+//!   replies     to a port of a block ─> alias ─> steer      an alias from the TUN ─> restore; from elsewhere ─> drop
+//!   steer       in `served` ─> restore                      else untracked, and routed into the TUN
+//!   restore     alias ─> service address
+//!   translate   pool address ─> its block, or masqueraded   the host's own connections ─> a port below the blocks
+//!   leaks       still has a pool address or an alias ─> drop
+//!   strays      to a port of a block, and not translated ─> drop, before the host can reset it
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipsec::esp::flow::protocol::{ICMP, TCP, UDP};
+use ipsec::policy::LeaseRange;
+use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Snat};
+use node_io::nftables::Expression::{
+    Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade, Meta,
+    Network, SetDestination, SetPacketType, SourceNat, Transport, Untrack,
+};
+use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind};
+
+use crate::Config;
+use crate::ranges::octets;
+
+pub(crate) const TABLE: &str = "pontoon_nat";
+pub(super) const GUARD: &str = "pontoon_nat_guard";
+pub(super) const SERVED: &str = "served";
+const BLOCKS: &str = "blocks";
+
+const REPLIES: &str = "replies";
+const BY_PORT: &str = "by_port";
+const STEER: &str = "steer";
+const RESTORE: &str = "restore";
+const TRANSLATE: &str = "translate";
+const TO_BLOCK: &str = "to_block";
+const LEAKS: &str = "leaks";
+const STRAYS: &str = "strays";
+
+/// The counters, whose names are also metric labels.
+pub(super) const DROPS: [&str; 2] = [UNMATCHED, UNTRANSLATED];
+const UNMATCHED: &str = "snat_unmatched";
+const UNTRANSLATED: &str = "snat_untranslated";
+
+/// The host's own connections from a service address get the ports from this one up to the blocks.
+const OWN_FIRST_PORT: u16 = 5_000;
+
+/// TCP to these addresses is not translated: a cloud's metadata service gives its credentials to the node's address.
+const LINK_LOCAL: [[u8; 4]; 2] = [[169, 254, 0, 0], [169, 254, 255, 255]];
+
+const SOURCE: Expression = Network { at: 12, len: 4 };
+const DESTINATION: Expression = Network { at: 16, len: 4 };
+
+const ECHO_REPLY: u8 = 0;
+const ECHO_REQUEST: u8 = 8;
+/// Destination unreachable, time exceeded and parameter problem.
+const ICMP_ERRORS: [u8; 3] = [3, 11, 12];
+/// The offsets in an ICMP error of the quoted IP header, and of what follows it if it has no options.
+const QUOTED_IP: u32 = 8;
+const QUOTED_TRANSPORT: u32 = QUOTED_IP + 20;
+
+/// Returns the content of the table that ends with the process.
+pub(super) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
+    let (from_tun, to_tun) = (arrives(&config.tun), leaves(&config.tun));
+    let to_link_local = between(DESTINATION, LINK_LOCAL[0].into(), LINK_LOCAL[1].into());
+    let mut content = vec![
+        Change::Counter { name: UNMATCHED },
+        Change::Counter { name: UNTRANSLATED },
+        Change::Set { name: SERVED, key: Key::Ipv4, value: None, kind: SetKind::Intervals },
+        Change::Chain { name: TRANSLATE, hook: Hook::SourceNat },
+        Change::Chain { name: LEAKS, hook: Hook::Postrouting },
+        rule(TRANSLATE, &[&to_tun, &[Accept]]),
+        rule(TRANSLATE, &[&from_tun, &to_link_local, &carries(TCP), &[Accept]]),
+        rule(LEAKS, &[&to_tun, &[Accept]]),
+    ];
+    if !snat.runs.is_empty() {
+        content.extend([blocks(config, snat), replies(config, snat)].concat());
+        content.extend(strays(config, snat, -2, &[Count(UNMATCHED), Drop]));
+    }
+    let masqueraded = snat.masqueraded.iter().map(|range| (from(*range), Masquerade));
+    let mapped = snat.runs.iter().map(|run| {
+        ([&leaves(device(config, run.first_block.address))[..], &from(run.range())].concat(), Goto(TO_BLOCK))
+    });
+    for (matches, action) in masqueraded.chain(mapped) {
+        content.push(rule(TRANSLATE, &[&from_tun, &matches, &[action]]));
+        content.push(rule(LEAKS, &[&from_tun, &matches, &[Count(UNTRANSLATED), Drop]]));
+    }
+    content
+}
+
+/// Returns the content of the table that outlives the process.
+pub(super) fn guard(config: &Config, snat: &Snat) -> Vec<Change> {
+    // Without any NAT chain the kernel stops translating. Tracked replies would then pass for the host's own.
+    let keep_translating = Change::Chain { name: TRANSLATE, hook: Hook::SourceNat };
+    [vec![keep_translating], strays(config, snat, -1, &[Drop])].concat()
+}
+
+/// Returns the map from source address to ports, and the rules that apply it.
+fn blocks(config: &Config, snat: &Snat) -> Vec<Change> {
+    let own = snat.addresses.iter().map(|&address| {
+        (address, Block { address, first: OWN_FIRST_PORT, len: FIRST_PORT - OWN_FIRST_PORT })
+    });
+    let clients = snat.runs.iter().flat_map(|run| (0..run.clients).map(|offset| run.nth(offset)));
+    let elements = clients.chain(own).map(|(source, block)| {
+        let end = |port: u16| [&block.address.octets()[..], &port.to_be_bytes(), &[0; 2]].concat();
+        Element::entry(source.octets(), [end(block.first), end(block.last())].concat())
+    });
+    let map = [SOURCE, Map(BLOCKS), SourceNat];
+    // A connection that was picked up without its entry would get another port, and the server would reset it.
+    let is_syn = [Transport { at: 13, len: 1 }, Bits { keep: vec![0x12], flip: vec![0] }, Is(vec![0x02])];
+    let mut content = vec![
+        Change::Set { name: BLOCKS, key: Key::Ipv4, value: Some(Key::PortRange), kind: SetKind::Plain },
+        Change::Put { set: BLOCKS, elements: elements.collect() },
+        Change::Target { name: TO_BLOCK },
+        rule(TO_BLOCK, &[&carries(TCP), &is_syn, &ipv4(), &map]),
+        rule(TO_BLOCK, &[&carries(UDP), &ipv4(), &map]),
+        rule(TO_BLOCK, &[&ipv4(), &carries(ICMP), &byte_is(0, ECHO_REQUEST), &map]),
+    ];
+    for &address in &snat.addresses {
+        let own = [&leaves(device(config, address))[..], &address_is(SOURCE, address)].concat();
+        for (protocol, at) in [(TCP, 0), (UDP, 0), (ICMP, 4)] {
+            content.push(rule(TRANSLATE, &[&own, &carries(protocol), &in_blocks(at), &[Goto(TO_BLOCK)]]));
+        }
+    }
+    content
+}
+
+/// Returns the chains that run before connection tracking.
+fn replies(config: &Config, snat: &Snat) -> Vec<Change> {
+    let to_alias = between(DESTINATION, ALIASES.first(), ALIASES.last());
+    // In mode `shared-mac`, the kernel forwards only the owner's copy, which gets this type.
+    let as_unicast = SetPacketType(libc::PACKET_HOST.into());
+    let mut content = vec![
+        Change::Chain { name: REPLIES, hook: Hook::Prerouting },
+        Change::Target { name: BY_PORT },
+        Change::Target { name: STEER },
+        Change::Target { name: RESTORE },
+        rule(REPLIES, &[&to_alias, &arrives(&config.tun), &[Goto(RESTORE)]]),
+        rule(REPLIES, &[&to_alias, &[Count(UNMATCHED), Drop]]),
+        // ESP and IKE leave at once.
+        rule(
+            BY_PORT,
+            &[
+                &carries(UDP),
+                &[Transport { at: 2, len: 2 }, AtMost((FIRST_PORT - 1).to_be_bytes().into()), Accept],
+            ],
+        ),
+        rule(STEER, &[&ipv4(), &[DESTINATION, In(SERVED), as_unicast, Goto(RESTORE)]]),
+        rule(STEER, &[&[Untrack]]),
+        rule(LEAKS, &[&to_alias, &[Count(UNTRANSLATED), Drop]]),
+    ];
+    for &address in &snat.addresses {
+        let (first, last) = (snat.alias(address, 0), snat.alias(address, u16::MAX));
+        let restore = [Load(address.octets().into()), SetDestination, Accept];
+        content.push(rule(RESTORE, &[&between(DESTINATION, first.into(), last.into()), &restore]));
+        content.push(rule(
+            REPLIES,
+            &[&address_is(DESTINATION, address), &arrives(device(config, address)), &[Goto(BY_PORT)]],
+        ));
+    }
+    content.push(rule(RESTORE, &[&[Count(UNMATCHED), Drop]]));
+    for (kind, at) in reply_kinds() {
+        for &address in &snat.addresses {
+            // The two bytes before the port are loaded too: `nft` would refuse to store a value of the type of a port.
+            let alias = Bits { keep: vec![0, 0, 0xff, 0xff], flip: snat.alias(address, 0).octets().into() };
+            let rewrite = [Transport { at: at - 2, len: 4 }, alias, SetDestination, Goto(STEER)];
+            content
+                .push(rule(BY_PORT, &[&address_is(DESTINATION, address), &kind, &in_blocks(at), &rewrite]));
+        }
+    }
+    content
+}
+
+/// Returns the conditions for each kind of reply, and the offset of the translated port from its transport header.
+fn reply_kinds() -> Vec<(Vec<Expression>, u32)> {
+    let icmp = |kind| [carries(ICMP), byte_is(0, kind)].concat();
+    let mut kinds = vec![(carries(TCP).into(), 2), (carries(UDP).into(), 2), (icmp(ECHO_REPLY), 4)];
+    for error in ICMP_ERRORS {
+        for (protocol, at) in [(TCP, 0), (UDP, 0), (ICMP, 4)] {
+            let quotes = [byte_is(QUOTED_IP, 0x45), byte_is(QUOTED_IP + 9, protocol)].concat();
+            kinds.push(([icmp(error), quotes].concat(), QUOTED_TRANSPORT + at));
+        }
+    }
+    kinds
+}
+
+fn strays(config: &Config, snat: &Snat, priority: i32, action: &[Expression]) -> Vec<Change> {
+    let mut content = vec![
+        Change::Chain { name: STRAYS, hook: Hook::Input(priority) },
+        // Replies to the host's own connections have their original port again.
+        rule(STRAYS, &[&[Direction, Is(vec![1]), Accept]]),
+    ];
+    for &address in &snat.addresses {
+        for device in [device(config, address), &config.tun] {
+            let addressed = [&address_is(DESTINATION, address)[..], &arrives(device)].concat();
+            content.extend(
+                [TCP, UDP].map(|it| rule(STRAYS, &[&addressed, &carries(it), &in_blocks(2), action])),
+            );
+        }
+    }
+    content
+}
+
+/// Returns the device of the side that has this service address.
+fn device(config: &Config, address: Ipv4Addr) -> &str {
+    let is_inside = config.inside.addresses.iter().any(|it| it.ip == address);
+    if is_inside { &config.inside.device } else { &config.outside.device }
+}
+
+fn arrives(device: &str) -> [Expression; 2] {
+    Expression::device(libc::NFT_META_IIFNAME, device)
+}
+
+fn leaves(device: &str) -> [Expression; 2] {
+    Expression::device(libc::NFT_META_OIFNAME, device)
+}
+
+fn family(number: libc::c_int) -> [Expression; 2] {
+    [Meta(libc::NFT_META_NFPROTO as u32), Is(vec![number as u8])]
+}
+
+fn ipv4() -> [Expression; 2] {
+    family(libc::NFPROTO_IPV4)
+}
+
+fn address_is(field: Expression, address: Ipv4Addr) -> Vec<Expression> {
+    [ipv4(), [field, Is(address.octets().into())]].concat()
+}
+
+fn from(LeaseRange { first, last }: LeaseRange) -> Vec<Expression> {
+    between(if first.is_ipv4() { SOURCE } else { Network { at: 8, len: 16 } }, first, last)
+}
+
+fn between(field: Expression, first: IpAddr, last: IpAddr) -> Vec<Expression> {
+    let family = if first.is_ipv4() { ipv4() } else { family(libc::NFPROTO_IPV6) };
+    [&family[..], &[field, AtLeast(octets(first)), AtMost(octets(last))]].concat()
+}
+
+fn carries(protocol: u8) -> [Expression; 2] {
+    [Meta(libc::NFT_META_L4PROTO as u32), Is(vec![protocol])]
+}
+
+fn byte_is(at: u32, value: u8) -> [Expression; 2] {
+    [Transport { at, len: 1 }, Is(vec![value])]
+}
+
+fn in_blocks(at: u32) -> [Expression; 2] {
+    [Transport { at, len: 2 }, AtLeast(FIRST_PORT.to_be_bytes().into())]
+}
+
+fn rule(chain: &'static str, parts: &[&[Expression]]) -> Change {
+    Change::Rule { chain, expressions: parts.concat() }
+}

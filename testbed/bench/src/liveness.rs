@@ -1,0 +1,55 @@
+//! The cost and the punctuality of liveness checks on idle tunnels: the case `dpd` of `scale`.
+//!
+//! The clients send nothing themselves, so the time between two IKE messages from the gateway should be the interval.
+
+use std::time::{Duration, Instant};
+
+use testbed_net::population::Population;
+use testbed_net::world::TestEnv;
+use testbed_net::world::cluster::Cluster;
+use testbed_support::outcome::Result;
+
+use super::nodes;
+use super::options::Options;
+use super::scale::{self, FALSE_TAKEOVERS, IDLE, LOST, MEMORY, PATIENCE};
+
+/// A check that follows its time by more than this is late.
+const TOLERANCE_MS: u64 = 1_000;
+
+const CHECKS: &str = "liveness checks per second";
+const LATE: &str = "tunnels with a check over 1 s late";
+const DELAY: &str = "longest delay of a check, s";
+
+pub const FIGURES: [&str; 7] = [IDLE, MEMORY, CHECKS, LATE, DELAY, FALSE_TAKEOVERS, LOST];
+
+/// Returns the value of `dpd`, as text and in seconds.
+pub fn interval(options: &Options) -> (&'static str, u32) {
+    options.choose(("2s", 2), ("30s", 30))
+}
+
+pub fn measure(
+    env: &TestEnv,
+    options: &Options,
+    cluster: &Cluster,
+    count: usize,
+    record: &mut dyn FnMut(&str, f64),
+) -> Result {
+    let (population, (_, interval_s)) = (Population::start(&cluster.client)?, interval(options));
+    scale::connect(env, &population, count)?;
+    scale::wait_for_history(cluster)?;
+    // The first check of the last tunnel must have been due.
+    std::thread::sleep(Duration::from_secs(interval_s.into()));
+    let take = || population.run(|clients| Ok(clients.take_ike_activity()));
+    take()?;
+    let started = Instant::now();
+    record(IDLE, scale::cpu_percent(cluster, 3 * interval_s)?);
+    let (exchanges, silences_ms) = take()?;
+    record(CHECKS, exchanges as f64 / started.elapsed().as_secs_f64());
+    let delays_ms = silences_ms.iter().map(|silence| silence.saturating_sub(u64::from(interval_s) * 1_000));
+    record(LATE, delays_ms.clone().filter(|&delay| delay > TOLERANCE_MS).count() as f64);
+    record(DELAY, delays_ms.max().unwrap_or(0) as f64 / 1e3);
+    record(MEMORY, scale::resident_kib(cluster)? / 1_024.0);
+    record(FALSE_TAKEOVERS, nodes::takeovers(cluster)?);
+    record(LOST, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
+    Ok(())
+}
