@@ -74,10 +74,20 @@ pub async fn drain(
     };
     tokio::select! {
         done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,
-        fault = until_no_target(cluster, rpc, node) => return Err(fault),
+        fault = until_impossible(cluster, rpc, node) => return Err(fault),
     }
     super::stranded::clear(cluster, rpc, node, started + timeout).await?;
+    check_not_cancelled(cluster, node)?;
     Ok(Drained { segments, took: started.elapsed() })
+}
+
+/// Fails if an `undrain` has ended the drain of `node`, which is then not safe to stop.
+fn check_not_cancelled(cluster: &Cluster, node: NodeId) -> Result<(), UserError> {
+    if cluster.state().members().get(node).is_some_and(|member| member.draining == Draining::No) {
+        return Err(UserError::failed(format!("the drain of {} was cancelled", name(cluster, node)))
+            .why("`pontoon undrain` has returned the node to service"));
+    }
+    Ok(())
 }
 
 /// Waits until `node` owns no segment, every reachable node has applied that, and another node has announced the
@@ -118,10 +128,13 @@ pub async fn until_quiet(worker: &DatapathHandle, metrics: &Metrics) {
     }
 }
 
-/// Returns an error once all other nodes are down or draining, as when all nodes are stopped together.
-async fn until_no_target(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserError {
+/// Returns an error once the drain is cancelled, or all other nodes are down or draining, as when all are stopped together.
+async fn until_impossible(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserError {
     loop {
         tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
+        if let Err(fault) = check_not_cancelled(cluster, node) {
+            return fault;
+        }
         if owned(cluster, node) > 0
             && let Err(fault) = check_target_available(cluster, rpc, node).await
         {
@@ -200,7 +213,24 @@ mod tests {
     use super::*;
     use crate::cluster::rpc::Method;
     use crate::segment::migration::tests::join;
-    use crate::test_support::TestMember;
+    use crate::test_support::{TestMember, until};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn undrain_fails_a_waiting_drain() {
+        let member = TestMember::serving().await;
+        let (cluster, node) = (&member.cluster, join(&member.cluster).await);
+        let draining = drain(cluster, &member.rpc, node, Draining::UntilUndrain, Duration::from_secs(30));
+        let mut draining = Box::pin(draining);
+        tokio::select! {
+            biased;
+            () = until(|| cluster.state().members().get(node).unwrap().draining != Draining::No) => {}
+            early = &mut draining => panic!("no node has announced the addresses: {early:?}"),
+        }
+        cluster.propose(Command::SetDraining { node, draining: Draining::No }).await.unwrap();
+        member.mailboxes.set_holds_addresses(true);
+        assert!(draining.await.unwrap_err().what.ends_with("was cancelled"));
+        member.end().await;
+    }
 
     /// A hung node must not delay another node's stop or `leave` by `APPLY_TIMEOUT`.
     #[tokio::test(flavor = "multi_thread")]
