@@ -140,7 +140,7 @@ pub enum Command {
     Join(join::JoinArgs),
     /// Drain, demote and remove this node
     Leave(leave::LeaveArgs),
-    /// Move all segments off a node without packet loss
+    /// Move all segments off a node, so that it can be stopped
     Drain(drain::DrainArgs),
     /// Let a drained node own segments again
     Undrain(drain::UndrainArgs),

@@ -1,6 +1,7 @@
 //! What FreeRADIUS does by default: it proposes EAP-MD5, returns the outer name of PEAP and TTLS, and knows a session
 //! by its NAS attributes.
 
+use testbed_net::fixtures::own::client_of;
 use testbed_net::world::radius::{FreeRadius, SESSION_LIMITS, VERIFIED_NAMES, user};
 use testbed_net::world::supplicant::TunnelledUser;
 
@@ -14,6 +15,8 @@ scenarios! {
     "radius::defaults" => defaults,
     /// an address outside all networks of the configuration is routed; Disconnect at the NAS-IP-Address, with shared-mac
     "radius::server_addresses" => server_addresses,
+    /// with steering = "own", a session keeps its NAS-IP-Address across a takeover, and any node executes a Disconnect
+    "radius::own_addresses" => own_addresses,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -153,5 +156,34 @@ fn server_addresses(env: &TestEnv) -> Result {
     let handled =
         cluster.logs().iter().filter(|(_, log)| log.contains("authorization request handled")).count();
     ensure!(handled == 1, "{handled} nodes executed the request");
+    Ok(())
+}
+
+fn own_addresses(env: &TestEnv) -> Result {
+    FreeRadius::require_radclient()?;
+    let root = Ca::root("test");
+    let spec = ClusterSpec { steering: "own", ..ClusterSpec::wan() };
+    let mut fixture = ClusterFixture::loaded(env, spec, &gateway(env, &root)?, &settings())?;
+    let server =
+        FreeRadius::start(&fixture.cluster.server, &env.path("freeradius"), &root, (ALICE, PASSWORD), &[])?;
+    let record = |kind: &str| {
+        eventually(TIMEOUT, || {
+            let mut records = server.accounting_records().into_iter();
+            records.find(|record| record["Acct-Status-Type"] == kind).context(format!("no {kind} record"))
+        })
+    };
+    fixture.cluster.wait_rebalanced()?;
+    let oldest = fixture.cluster.edges().next().context("no node")?;
+    fixture.client.connect(&client_of(oldest, ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let start = record("Start")?;
+    fixture.cluster.fail_over(oldest)?;
+    let node = fixture.wait_at_owner(ALICE)?.1.inside();
+    let attributes = ["Acct-Session-Id", "NAS-IP-Address"].map(|name| format!("{name} = {}", start[name]));
+    expect_text(
+        &server.send_request(&fixture.cluster.server, node.into(), "disconnect", &attributes)?,
+        &["Received Disconnect-ACK"],
+    )?;
+    let stop = record("Stop")?;
+    ensure!(stop["NAS-IP-Address"] == start["NAS-IP-Address"], "{start:?} ended with {stop:?}");
     Ok(())
 }

@@ -57,6 +57,8 @@ pub trait Sessions: Send + Sync + 'static {
     /// Returns true if another node also receives, and answers, what is sent to a service address over the link on which
     /// this node has the address `own`.
     fn another_node_answers(&self, own: IpAddr) -> bool;
+    /// Returns true if `address` is the public address of a member with `steering = "own"`.
+    fn is_member_address(&self, address: IpAddr) -> bool;
     /// Disconnects a session. Returns once the change is committed.
     fn disconnect(&self, spi: Spi) -> impl Future<Output = ControlResult<()>> + Send;
     /// Sets the end time of a session, in UTC. Returns once the change is committed.
@@ -269,12 +271,8 @@ impl<S: Sessions> RequestHandler<S> {
             return Err(Cause::MissingAttribute);
         }
         let ours = self.gateway.load().addresses.clone();
-        if !command
-            .sessions
-            .gateway_addresses
-            .iter()
-            .all(|address| *address == local || ours.contains(address))
-        {
+        let is_ours = |&ip: &IpAddr| ip == local || ours.contains(&ip) || self.sessions.is_member_address(ip);
+        if !command.sessions.gateway_addresses.iter().all(is_ours) {
             return Err(Cause::OtherGateway);
         }
         let found = self.sessions.find(&command.sessions, &|record| {
@@ -356,6 +354,10 @@ mod tests {
 
         fn another_node_answers(&self, _: IpAddr) -> bool {
             true
+        }
+
+        fn is_member_address(&self, _: IpAddr) -> bool {
+            false
         }
 
         async fn disconnect(&self, _: Spi) -> ControlResult<()> {

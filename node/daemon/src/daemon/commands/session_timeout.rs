@@ -49,6 +49,12 @@ impl Sessions for Daemon {
             })
     }
 
+    fn is_member_address(&self, address: IpAddr) -> bool {
+        let Some(cluster) = self.cluster() else { return false };
+        let state = cluster.state();
+        state.members().iter().any(|member| member.public.contains(&address))
+    }
+
     async fn disconnect(&self, spi: Spi) -> ControlResult<()> {
         let ended = timeout(COMMIT_TIMEOUT, self.handle(call::Terminate { sa: SaRef::Ike(spi) })).await;
         ended.unwrap_or_else(|_| Err(timeout_error())).map(drop)

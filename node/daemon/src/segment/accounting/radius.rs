@@ -329,7 +329,10 @@ impl TrackedSession {
     fn send(&mut self, context: &NodeContext, moment: StatusType, retry_for: Duration) {
         self.interim_due = SystemClock.now().after(self.interim_ms);
         let (earlier, servers) = (self.send_task.take(), context.radius.clone());
-        let address = context.gateway.load().addresses.first().copied();
+        // Servers match a session's records by this address, so nodes with their own addresses send the oldest member's.
+        let oldest =
+            context.cluster.state().members().iter().find_map(|member| member.public.first().copied());
+        let address = oldest.or_else(|| context.gateway.load().addresses.first().copied());
         let (radius, mut account) = (self.radius.clone(), self.account.clone());
         let (before, children) = (self.base_usage, self.children.clone());
         let now = context.cluster_clock.utc();
