@@ -34,7 +34,8 @@ use crypto::Secret;
 use ipsec::mutants::Mutant;
 use ipsec::record::{Change, Sealed};
 use ipsec::types::{Incarnation, Millis};
-use tokio::sync::{Semaphore, broadcast, watch};
+use tokio::sync::{Mutex, Semaphore, broadcast, watch};
+use tokio::task::JoinSet;
 
 use crate::blocking::run_blocking;
 use crate::continuity::{Integrity, Origin};
@@ -120,6 +121,8 @@ pub(crate) struct Inner {
     stop_reason: StopReason,
     proposals: Semaphore,
     batcher: batch::Batcher,
+    /// The background tasks. Each keeps the node open while it is at work, so `shutdown` must end them.
+    tasks: Mutex<JoinSet<()>>,
     ca_fingerprint: [u8; 32],
     pub(crate) keyring: Arc<Keyring>,
     /// Held for the node's lifetime, so that no other process opens the directory.
@@ -421,6 +424,7 @@ impl Cluster {
     pub async fn shutdown(&self) {
         self.inner.links.detach();
         self.inner.raft.shutdown().await;
+        self.inner.tasks.lock().await.shutdown().await;
         // openraft's tasks release the log shortly after its core has stopped.
         while self.inner.log.strong_count() > 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;

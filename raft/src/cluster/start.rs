@@ -80,20 +80,23 @@ pub(crate) async fn start(
         stop_reason,
         proposals: Semaphore::new(PROPOSALS_MAX),
         batcher,
+        tasks: Mutex::default(),
         ca_fingerprint: pki::fingerprint(&credentials.ca_certificate),
         keyring,
         dir,
     });
-    tokio::spawn(maintenance::take_snapshots(Arc::downgrade(&inner)));
-    tokio::spawn(recovery::run(Arc::downgrade(&inner)));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(maintenance::take_snapshots(Arc::downgrade(&inner)));
+    tasks.spawn(recovery::run(Arc::downgrade(&inner)));
     let members = inner.published.members_changed();
     let raft_members = inner.raft.membership_changes();
-    tokio::spawn(track_membership(Arc::downgrade(&inner), members, raft_members));
+    tasks.spawn(track_membership(Arc::downgrade(&inner), members, raft_members));
     let cluster = Cluster { inner };
     let Identity { cluster: id, node, .. } = *cluster.identity();
     let membership = cluster.membership();
     tokio::spawn(changes.run(cluster.downgrade()));
-    tokio::spawn(maintenance::rotate_keys(cluster.downgrade()));
+    tasks.spawn(maintenance::rotate_keys(cluster.downgrade()));
+    *cluster.inner.tasks.lock().await = tasks;
     options.links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
     Ok(cluster)
 }
