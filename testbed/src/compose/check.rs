@@ -84,9 +84,9 @@ fn check_only_process(compose: &Compose) -> Result {
     eventually(TIMEOUT, || {
         for edge in EDGES {
             let processes = docker(&["top", &compose.container(edge)?, "-o", "pid,comm"])?;
+            let is_daemon = |line: &str| line.contains("pontoon") || line.ends_with(" exit-helper");
             // The first line is the heading.
-            let others: Vec<&str> =
-                processes.lines().skip(1).filter(|line| !line.contains("pontoon")).collect();
+            let others: Vec<&str> = processes.lines().skip(1).filter(|line| !is_daemon(line)).collect();
             ensure!(others.is_empty(), "{edge} also runs {others:?}");
         }
         Ok(())
