@@ -60,7 +60,9 @@ fn elected(env: &TestEnv) -> Result {
     cluster.node(witness).wait_status("no gateway responds", TIMEOUT)?;
     cluster.restart(second)?;
     eventually(TIMEOUT, || {
-        let transferred = cluster.node(witness).log().contains("leadership transferred to a gateway");
+        // A witness that is elected before the gateway answers its probes resigns like any isolated leader.
+        let log = cluster.node(witness).log();
+        let transferred = log.contains("transferred to a gateway") || log.contains("giving up leadership");
         ensure!(transferred && cluster.leader()? == second, "the witness has not handed over leadership");
         Ok(())
     })?;
