@@ -39,6 +39,8 @@ fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     for path in [LinkPath::First, LinkPath::Second] {
         let cluster = &fixture.cluster;
+        // A probe that has just passed would otherwise turn forwarding on after the block.
+        ["outside", "inside"].into_iter().try_for_each(|side| cluster.wait_forwarding(side))?;
         cluster.block_forwarding()?;
         let relayed = || cluster.total("pontoon_esp_relayed_packets_total", "");
         let (before, relayed_before, failed) = (Epochs::of(cluster)?, relayed()?, Instant::now());
