@@ -91,6 +91,8 @@ pub const LIVENESS_DEFERRALS_MAX: u8 = 7;
 /// From cluster version 3: the longest spacing of checks that are due together, and the granularity of their timers.
 pub const LIVENESS_BATCHED_SPACING_MS: u64 = 40;
 pub const LIVENESS_TICK_MS: u64 = 100;
+/// The first postponement of a check while the log is congested.
+pub const LIVENESS_PAUSE_MIN_MS: u64 = 500;
 
 /// The retransmission schedule: first interval, backoff in percent, and tries. About 60 s in total.
 pub const RETRANSMIT_FIRST_MS: u64 = 1_000;

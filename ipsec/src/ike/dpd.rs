@@ -62,9 +62,16 @@ impl Endpoint {
         let is_limited = load == LogLoad::Unbatched
             && booked_ms >= burst_ms
             && timers.liveness_deferrals < limits::LIVENESS_DEFERRALS_MAX;
-        if is_limited || load == LogLoad::Congested || self.recovery.has_queue() {
+        let overdue_ms = ctx.now.since(timers.last_activity.after(dpd_ms));
+        let pause_ms = match is_limited || self.recovery.has_queue() {
+            true => Some(dpd_ms),
+            // One slow commit congests the log for a moment, so the pause grows with the time that the check has waited.
+            false => (load == LogLoad::Congested)
+                .then(|| overdue_ms.saturating_mul(2).max(limits::LIVENESS_PAUSE_MIN_MS).min(dpd_ms)),
+        };
+        if let Some(pause_ms) = pause_ms {
             // The random part spreads the checks that are due together.
-            timers.liveness_not_before = ctx.now.after(dpd_ms - ctx.rng.u64() % dpd_ms.div_ceil(2));
+            timers.liveness_not_before = ctx.now.after(pause_ms - ctx.rng.u64() % pause_ms.div_ceil(2));
             timers.liveness_deferrals += u8::from(is_limited);
             return None;
         }

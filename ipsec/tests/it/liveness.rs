@@ -52,6 +52,16 @@ fn checks_that_are_due_together_wait_only_once() {
 }
 
 #[test]
+fn brief_congestion_delays_a_check_by_less_than_a_second() {
+    let mut lab = Lab::new();
+    lab.log_load = LogLoad::Congested;
+    let mut clients = [lab.connect(client_config("alice"))];
+    assert_eq!(answer(&mut lab, &mut clients, DPD_MS + LIVENESS_TICK_MS).1, 0);
+    lab.log_load = LogLoad::Batched;
+    assert_eq!(answer(&mut lab, &mut clients, 800).1, 1);
+}
+
+#[test]
 fn checks_wait_while_the_log_is_congested() {
     let (mut lab, mut clients) = idle_clients();
     lab.log_load = LogLoad::Congested;
