@@ -33,7 +33,7 @@ use super::table::{Table, short};
 const LARGE_LEN: usize = 1_400;
 const TCP_PAYLOAD_LEN: u64 = LARGE_LEN as u64 - 52;
 /// The rate is fixed, because an unthrottled sender would take the CPUs from the peer.
-const SMALL: Load = Load { len: 64, per_second: 30_000, burst: 1 };
+const SMALL: Load = Load { len: 64, per_second: 30_000, burst: 1, server: testbed_net::world::SERVER };
 /// Time for streams to leave slow start.
 const WARM_UP: Duration = Duration::from_millis(300);
 const WARM_UP_PER_STREAM: Duration = Duration::from_micros(700);
