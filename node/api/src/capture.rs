@@ -5,12 +5,13 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Unanswered;
 
 /// Starts or continues a capture on every gateway, and fetches what they have captured.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CapturePoll {
     pub capture: Capture,
     /// Stop capturing, and return the rest.
@@ -27,7 +28,7 @@ pub struct NodePoll {
     pub received: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Capture {
     /// Random, chosen by the command.
     pub id: u64,
@@ -37,7 +38,7 @@ pub struct Capture {
 }
 
 /// The reply to a `CapturePoll`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Captured {
     /// By node name.
     pub batches: BTreeMap<String, Batch>,
@@ -45,7 +46,7 @@ pub struct Captured {
 }
 
 /// What a node has captured since its previous batch. The node repeats a batch until a poll names its number.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Batch {
     pub number: u64,
     /// The capture has just started on this node.
@@ -62,18 +63,19 @@ pub struct Batch {
     pub keys: Vec<KeyRow>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CapturedPacket {
     /// Microseconds since the Unix epoch, by the node's clock.
     pub at_us: u64,
     pub outbound: bool,
     /// From the IP header on. Base64 in JSON.
     #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
+    #[schemars(with = "String")]
     pub octets: Vec<u8>,
 }
 
 /// A line of one of Wireshark's key tables.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct KeyRow {
     pub table: KeyTable,
     pub line: String,
@@ -81,7 +83,7 @@ pub struct KeyRow {
     pub unsupported: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyTable {
     Ike,

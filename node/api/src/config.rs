@@ -1,9 +1,10 @@
 //! Revisions of the gateway configuration.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// One revision, as `history` lists it and `apply` and `rollback` return it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigRevision {
     pub revision: u64,
     /// RFC 3339.
@@ -15,7 +16,7 @@ pub struct ConfigRevision {
     pub rollback_of: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigShown {
     /// `None`: nothing has been applied yet.
     pub current: Option<ConfigRevision>,
@@ -29,7 +30,7 @@ pub struct ConfigShown {
     pub timing: Timing,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct FileShown {
     pub name: String,
     pub octets: usize,
@@ -37,7 +38,7 @@ pub struct FileShown {
 }
 
 /// The values of this node's timing profile.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Timing {
     pub profile: String,
     pub heartbeat_ms: u64,
@@ -47,7 +48,7 @@ pub struct Timing {
     pub lease_ms: u64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigDiff {
     /// The revision that the file is compared with; 0 if nothing has been applied yet.
     pub revision: u64,
@@ -61,7 +62,7 @@ pub struct ConfigDiff {
 }
 
 /// The effect of a change on established tunnels. A tunnel is an IKE SA with its Child SAs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigImpact {
     pub tunnels_ended: u64,
     /// Child SAs that end while their tunnel stays up.
@@ -82,14 +83,14 @@ pub struct ConfigPreview {
 }
 
 /// One key that differs. `None`: absent on that side. Secrets appear as fingerprints.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigChange {
     pub key: String,
     pub old: Option<String>,
     pub new: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigApplied {
     #[serde(flatten)]
     pub revision: ConfigRevision,
@@ -104,7 +105,7 @@ pub struct ConfigApplied {
     pub impact: Option<ConfigImpact>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigHistory {
     /// Newest first.
     pub revisions: Vec<ConfigRevision>,

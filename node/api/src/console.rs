@@ -1,11 +1,12 @@
 //! The JSON documents of the web console and of `pontoon console` (docs/operate/console.md).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Health, IkeSa, Member, SegmentRow, Status};
 
 /// The result of `pontoon console`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConsoleLink {
     pub node: String,
     /// Contains the token if this node requires it.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Unanswered;
@@ -11,7 +12,7 @@ pub const LISTED_MAX: usize = 100;
 /// Maximum attempts in one document from unverified addresses, so that a flood cannot hide the others.
 pub const UNVERIFIED_LISTED_MAX: usize = 20;
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Attempts {
     /// The identity, outer address or connection that was asked for. Without it, only failures are listed.
@@ -27,7 +28,7 @@ pub struct Attempts {
 }
 
 /// One attempt, or `count` equal ones. Text from the peer has no control characters, and ends in `…` if it was cut.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Attempt {
     /// The time of the last occurrence.

@@ -1,5 +1,6 @@
 //! The documents of `backup`, `restore` and `recover`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The origin and the content of a backup.
@@ -37,7 +38,7 @@ pub struct Restored {
 }
 
 /// The result of `recover`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Recovered {
     pub cluster: String,
     pub cluster_id: String,
@@ -53,7 +54,7 @@ pub struct Recovered {
     pub former_members: Vec<FormerMember>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FormerMember {
     pub name: String,
     pub address: String,

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The events of all nodes that follow a cursor.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterEvents {
     /// Oldest first, by the clocks of their nodes. The events of one node keep their order.
     pub events: Vec<NodeEvent>,
@@ -20,7 +21,7 @@ pub struct ClusterEvents {
     pub unanswered: Vec<Unanswered>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeEvent {
     /// The name of the node that emitted the event. Some events have a field `node`, which is their subject.
     pub source: String,
@@ -29,7 +30,7 @@ pub struct NodeEvent {
     pub event: Map<String, Value>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EventGap {
     pub node: String,
     /// The number of events that newer ones displaced before they were read.
@@ -39,7 +40,7 @@ pub struct EventGap {
 }
 
 /// A member that did not answer a request to all nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Unanswered {
     pub node: String,
     pub why: String,
@@ -48,8 +49,9 @@ pub struct Unanswered {
 /// A position in the events of each node, by node ID. The default precedes all events.
 ///
 /// Its text form, which JSON uses too, is safe in a URL. That of the default is empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(into = "String", try_from = "String")]
+#[schemars(with = "String")]
 pub struct EventCursor(pub BTreeMap<u64, EventPosition>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

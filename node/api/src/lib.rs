@@ -34,6 +34,7 @@ pub use events::Unanswered;
 pub use membership::*;
 pub use pki::*;
 pub use sas::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use text::{headline, variant_name};
 pub use users::*;
@@ -62,7 +63,7 @@ pub fn millis(duration: Duration) -> u64 {
 
 // ---------------------------------------------------------------------------------------------------- status
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     pub node: String,
     /// `None` before `init` or `join`.
@@ -86,7 +87,7 @@ pub struct Status {
     pub redirects: Vec<redirect::Redirect>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Quorum {
     pub voters: u32,
     /// Voters that are up, this node included.
@@ -120,7 +121,7 @@ impl Quorum {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatus {
     pub name: String,
     pub id: u64,
@@ -137,7 +138,7 @@ pub struct NodeStatus {
     pub witness: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     Leader,
@@ -147,7 +148,7 @@ pub enum Role {
     Unknown,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
     Up,
@@ -159,7 +160,7 @@ pub enum NodeState {
 }
 
 /// The last planned or unplanned move of segments.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Handover {
     /// RFC 3339.
     pub at: String,
@@ -172,7 +173,7 @@ pub struct Handover {
     pub resume_ms: f64,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
     pub code: String,
     pub severity: Severity,
@@ -182,7 +183,7 @@ pub struct Health {
 
 // ---------------------------------------------------------------------------------------------------- members
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Members {
     pub members: Vec<Member>,
     /// The active cluster version. Features of later versions are not enabled yet.
@@ -190,7 +191,7 @@ pub struct Members {
     pub cluster_version: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     pub name: String,
     pub id: u64,
@@ -218,14 +219,14 @@ pub struct Member {
 }
 
 /// One `advertise` address of a member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberPath {
     pub address: String,
     /// The members whose heartbeats get no response at this address.
     pub down_for: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotProgress {
     pub received_bytes: u64,
     /// Approximate; `None` if the sender does not announce it.
@@ -250,7 +251,7 @@ impl fmt::Display for SnapshotProgress {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Vote {
     Voter,
@@ -259,12 +260,12 @@ pub enum Vote {
 
 // --------------------------------------------------------------------------------------------------- segments
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Segments {
     pub segments: Vec<SegmentRow>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SegmentRow {
     pub segment: u8,
     pub owner: Option<String>,
@@ -277,7 +278,7 @@ pub struct SegmentRow {
     pub packets_per_s: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SegmentState {
     /// The owner is serving the segment.
@@ -293,7 +294,7 @@ pub enum SegmentState {
 // ------------------------------------------------------------------------------------------------------ drain
 
 /// The result of `drain`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Drained {
     pub node: String,
     /// Number of segments that the node owned before.
@@ -307,13 +308,13 @@ pub struct Drained {
     pub spare_without: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Share {
     pub node: String,
     pub segments: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Undrained {
     pub node: String,
     /// False if the node was not drained and nothing changed.
@@ -321,14 +322,14 @@ pub struct Undrained {
 }
 
 /// The result of `upgrade`. Equal versions mean that nothing changed.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Upgraded {
     pub from: u32,
     pub to: u32,
 }
 
 /// The result of `segments move`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MovedSegment {
     pub segment: u8,
     pub from: Option<String>,
@@ -338,7 +339,7 @@ pub struct MovedSegment {
 
 // ------------------------------------------------------------------------------------------------------- init
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Initialized {
     pub cluster: String,
     pub node: String,
@@ -351,7 +352,7 @@ pub struct Initialized {
 
 ipsec::labelled! {
     /// The condition of `wait --for`.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
     #[serde(rename_all = "lowercase")]
     pub enum Condition {
         /// This node is a caught-up member, knows the leader, and has steering and the TUN device up for its segments.
@@ -366,7 +367,7 @@ ipsec::labelled! {
     pub fn name;
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Waited {
     pub condition: Condition,
     pub waited_ms: u64,
@@ -390,7 +391,7 @@ pub struct Version {
 
 ipsec::labelled! {
     /// The severity of a health code, most severe first.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
     #[serde(rename_all = "lowercase")]
     pub enum Severity {
         /// Traffic is lost, or a safety guarantee does not hold.

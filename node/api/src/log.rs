@@ -1,10 +1,11 @@
 //! The documents of `pontoon log`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Unanswered;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LevelChange {
     Keep,
@@ -13,13 +14,13 @@ pub enum LevelChange {
     Reset,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogLevels {
     pub nodes: Vec<LogLevel>,
     pub unanswered: Vec<Unanswered>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogLevel {
     pub node: String,
     pub level: String,

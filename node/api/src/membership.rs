@@ -1,11 +1,12 @@
 //! The results of the commands that change the membership.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{SnapshotProgress, Vote};
 
 /// The result of `token create`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenCreated {
     pub token: String,
     pub uses: u32,
@@ -18,7 +19,7 @@ pub struct TokenCreated {
 }
 
 /// The result of `join`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Joined {
     pub cluster: String,
     pub node: String,
@@ -31,7 +32,7 @@ pub struct Joined {
 }
 
 /// The progress of a joining node.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JoinProgress {
     pub applied: Option<u64>,
     pub vote: Option<Vote>,
@@ -44,7 +45,7 @@ pub struct JoinProgress {
 }
 
 /// The result of `members promote`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Promoted {
     pub node: String,
     pub id: u64,
@@ -56,14 +57,14 @@ pub struct Promoted {
 }
 
 /// The result of `members remove`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Removed {
     pub node: String,
     pub id: u64,
 }
 
 /// The result of `leave`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
     pub node: String,
     /// The cluster that the node left; `None` if it was not a member.

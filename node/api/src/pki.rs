@@ -1,8 +1,9 @@
 //! The documents of `pontoon pki`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CertificateKind {
     User,
@@ -10,7 +11,7 @@ pub enum CertificateKind {
 }
 
 /// What a new certificate is to contain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateRequest {
     /// The common name and the first alternative name.
@@ -21,7 +22,7 @@ pub struct CertificateRequest {
 }
 
 /// The record of an issued certificate. A CA directory stores it in this form too.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CertificateRecord {
     pub name: String,
     pub kind: CertificateKind,
@@ -36,7 +37,7 @@ pub struct CertificateRecord {
 }
 
 /// The CA from which a cluster issues, and records of certificates, oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterCertificates {
     /// The name in `[authorities]`.
     pub authority: Option<String>,

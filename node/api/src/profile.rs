@@ -1,9 +1,10 @@
 //! The documents of `pontoon profile`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The VPN client that a profile is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientKind {
     Apple,
@@ -13,7 +14,7 @@ pub enum ClientKind {
 }
 
 /// How the client authenticates. The names are those of `remote.auth`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAuth {
     EapMschapv2,
@@ -24,7 +25,7 @@ pub enum ClientAuth {
 }
 
 /// The settings in a profile.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProfileSettings {
     pub user: String,
     pub client: ClientKind,
@@ -50,7 +51,7 @@ pub struct ProfileSettings {
     pub warnings: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProfileChild {
     pub name: String,
     pub esp: String,

@@ -1,10 +1,11 @@
 //! The documents of `pontoon redirect`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::SaSelection;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Redirect {
     /// An address or a DNS name.
     pub to: String,
@@ -13,7 +14,7 @@ pub struct Redirect {
 }
 
 /// The rules in force after the command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Redirected {
     pub redirects: Vec<Redirect>,
     /// Established IKE SAs under these rules whose peers follow redirects.

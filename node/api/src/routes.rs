@@ -1,14 +1,15 @@
 //! The documents of `pontoon routes`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The children that have a `link`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Routes {
     pub children: Vec<ChildRoutes>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ChildRoutes {
     pub connection: String,
     pub child: String,

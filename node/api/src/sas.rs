@@ -6,18 +6,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use ipsec::types::{ChildSpi, Spi};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Sas {
     pub sas: Vec<IkeSa>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct IkeSa {
     #[serde(with = "hex_spi")]
+    #[schemars(with = "String")]
     pub spi_i: Spi,
     #[serde(with = "hex_spi")]
+    #[schemars(with = "String")]
     pub spi_r: Spi,
     pub connection: String,
     pub peer_id: String,
@@ -39,7 +42,7 @@ pub struct IkeSa {
     pub children: Vec<ChildSa>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
     Us,
@@ -48,13 +51,13 @@ pub enum Side {
 }
 
 /// The next request message ID of each side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MessageIds {
     pub ours: u32,
     pub theirs: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SaState {
     /// The gateway initiated the SA, and the peer has not answered IKE_AUTH yet.
@@ -68,12 +71,14 @@ pub enum SaState {
     Stale,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ChildSa {
     pub name: String,
     #[serde(with = "hex_child_spi")]
+    #[schemars(with = "String")]
     pub spi_in: ChildSpi,
     #[serde(with = "hex_child_spi")]
+    #[schemars(with = "String")]
     pub spi_out: ChildSpi,
     pub suite: String,
     pub encap: Encap,
@@ -92,7 +97,7 @@ pub struct ChildSa {
     pub drops: BTreeMap<String, u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Encap {
     /// ESP in UDP, port 4500 (RFC 3948).
@@ -102,7 +107,8 @@ pub enum Encap {
 }
 
 /// The argument of `terminate` and `rekey`: either IKE SPI (16 digits) or a Child SA's inbound SPI (8 digits).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema)]
+#[schemars(with = "String")]
 pub enum SaRef {
     Ike(Spi),
     Child(ChildSpi),
@@ -148,7 +154,7 @@ impl<'de> Deserialize<'de> for SaRef {
 }
 
 /// The result of `terminate` and `rekey`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SaActionResult {
     pub spi: SaRef,
     pub connection: String,
@@ -160,12 +166,13 @@ pub struct SaActionResult {
 }
 
 /// The result of `initiate`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Initiated {
     pub connection: String,
     pub peer_id: String,
     /// The local SPI.
     #[serde(with = "hex_spi")]
+    #[schemars(with = "String")]
     pub spi: Spi,
     /// The node that serves the SA.
     pub owner: Option<String>,

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Unanswered;
 
 /// A managed user, without the password.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct User {
     pub name: String,
     /// The fixed inner addresses.
@@ -26,7 +27,7 @@ pub struct Users {
     pub users: Vec<User>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum UserAction {
     Add,
@@ -35,7 +36,7 @@ pub enum UserAction {
 }
 
 /// The result of `user add`, `passwd` and `remove`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserChanged {
     pub action: UserAction,
     /// The user after the change, or before the removal.
@@ -54,7 +55,7 @@ pub struct UserChanged {
 }
 
 /// The IKE SAs that `terminate` closes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SaSelection {
     Peer(String),
@@ -62,7 +63,7 @@ pub enum SaSelection {
 }
 
 /// The result of `terminate --peer` and `--connection`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Terminated {
     #[serde(flatten)]
     pub selection: SaSelection,

@@ -1,7 +1,10 @@
-//! Every call of the control API, with its arguments and its response.
+//! Every call of the control API, with its arguments, its response, the role that it needs and its audit record.
 //!
 //! To add one, add a row here and implement `Handle` for it in the daemon. `Client::call` then takes the row's struct
 //! and returns its response. Released names and fields are stable.
+//!
+//! A call that changes anything or returns a secret has `audit(…)`, with the arguments to record. It runs only after its
+//! record is committed. `audit_offline(…)` marks a call that also works without a quorum. Never record a secret.
 //!
 //! Reads are answered from this node's state and never wait for a quorum. Changes return once committed, or with a
 //! `UserError` whose exit code gives the outcome: `NoQuorum` (nothing happened), `TimedOut` (unknown, or still in
@@ -21,71 +24,77 @@ calls! {
     /// Any request.
     pub enum Call with User(UserCall), Pki(PkiCall) {
         /// Returns the cluster overview. Before `Init`, its `cluster` is `None`.
-        Status -> api::Status;
+        Status -> api::Status, Viewer;
         /// Returns the URL and the token of this node's web console.
-        Console -> api::ConsoleLink;
-        Members -> api::Members;
-        Segments -> api::Segments;
+        Console -> api::ConsoleLink, Admin, audit_offline();
+        Members -> api::Members, Viewer;
+        Segments -> api::Segments, Viewer;
         /// Returns the links and learned routes of all connections, or of one.
-        Routes { connection: Option<String> } -> api::routes::Routes;
+        Routes { connection: Option<String> } -> api::routes::Routes, Viewer;
         /// Ends the guard of a connection's withdrawn prefixes, and returns its remaining routes.
-        ForgetRoutes { connection: String, accept_risk: Vec<String> } -> api::routes::Routes;
+        ForgetRoutes { connection: String, #[serde(default)] accept_risk: Vec<String> } -> api::routes::Routes,
+            Admin, audit(connection);
         /// Returns a page of the IKE SAs of the whole cluster, optionally only of peers whose identity contains `peer`.
-        SasPage { peer: Option<String>, first_segment: u8 } -> wire::SasPage;
+        SasPage { peer: Option<String>, first_segment: u8 } -> wire::SasPage, Viewer;
         /// Returns all pages of `SasPage` in one reply.
-        Sas { peer: Option<String> } -> api::Sas;
+        Sas { peer: Option<String> } -> api::Sas, Viewer;
         /// Returns a page of the session history of all gateways.
-        Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage;
+        Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage, Viewer;
         /// Returns the recent attempts of `peer` on all nodes, or the failed attempts of all peers.
-        Attempts { peer: Option<String> } -> api::diagnose::Attempts;
+        Attempts { peer: Option<String> } -> api::diagnose::Attempts, Viewer;
         /// Sends this node's events before the response; see `Client::events`.
-        Events { follow: bool } -> ();
+        Events { follow: bool } -> (), Local;
         /// Returns the events of all nodes that follow `cursor`; for the default cursor, all that the nodes still have.
         /// A dead node delays the result by 100 ms at most.
-        ClusterEvents { cursor: api::events::EventCursor } -> api::events::ClusterEvents;
+        ClusterEvents { cursor: api::events::EventCursor } -> api::events::ClusterEvents, Viewer;
         /// Shows or changes the log level of this node, or of all nodes.
-        Log { change: api::log::LevelChange, all: bool } -> api::log::LogLevels;
+        Log { change: api::log::LevelChange, all: bool } -> api::log::LogLevels, Admin,
+            audit_offline(change, all) if !matches!(change, api::log::LevelChange::Keep);
         /// Starts, continues or stops a packet capture on all gateways, and returns their new packets.
-        Capture(poll: api::capture::CapturePoll) -> api::capture::Captured;
+        Capture(poll: api::capture::CapturePoll) -> api::capture::Captured, Admin,
+            audit_offline(id = format!("{:x}", poll.capture.id), peer = poll.capture.peer, keys = poll.capture.keys);
         /// Returns once the condition holds.
-        Wait { condition: api::Condition, timeout_ms: u64 } -> api::Waited;
+        Wait { condition: api::Condition, timeout_ms: u64 } -> api::Waited, Viewer;
 
         /// Creates a cluster with this node as its first member. Repeating the name is a no-op; another is rejected.
-        Init { name: String } -> api::Initialized;
+        Init { name: String } -> api::Initialized, Local, audit_offline(name);
         /// Creates a token that admits `uses` nodes within `ttl_ms`.
-        CreateToken { ttl_ms: u64, uses: u32, role: api::Vote } -> api::TokenCreated;
+        CreateToken { ttl_ms: u64, uses: u32, role: api::Vote } -> api::TokenCreated, Admin, audit(ttl_ms, uses, role);
         /// Joins the token's cluster through the member at `address`. Returns once this node is running as a member.
-        Join { address: String, token: String } -> api::Joined;
-        JoinProgress -> api::JoinProgress;
+        Join { address: String, token: String } -> api::Joined, Local, audit_offline(address);
+        JoinProgress -> api::JoinProgress, Viewer;
         /// Removes this node from its cluster. After the reply, the daemon restarts in the uninitialized state.
-        Leave { deadline_ms: u64, accept_risk: Vec<String> } -> api::Left;
+        Leave { deadline_ms: u64, #[serde(default)] accept_risk: Vec<String> } -> api::Left,
+            Admin, audit_offline(accept_risk);
         /// Makes a learner a voter. Returns once it votes. Idempotent.
-        PromoteMember { node: String } -> api::Promoted;
+        PromoteMember { node: String } -> api::Promoted, Admin, audit(node);
         /// Removes a member that is permanently gone.
-        RemoveMember { node: String, accept_risk: Vec<String> } -> api::Removed;
+        RemoveMember { node: String, #[serde(default)] accept_risk: Vec<String> } -> api::Removed,
+            Admin, audit(node, accept_risk);
         /// Moves all segments off `node`, by default this one. Returns once it owns none and the new owners have
         /// applied the change. After the deadline, the drain continues in the background.
-        Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained;
+        Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained, Operator, audit(node);
         /// Makes a drained node eligible to own segments again.
-        Undrain { node: Option<String> } -> api::Undrained;
+        Undrain { node: Option<String> } -> api::Undrained, Operator, audit(node);
         /// Moves one segment to a node without packet loss.
-        MoveSegment { segment: u8, node: String } -> api::MovedSegment;
+        MoveSegment { segment: u8, node: String } -> api::MovedSegment, Operator, audit(segment, node);
         /// Raises the cluster version to the highest that all nodes support. Idempotent. Fails if only some members
         /// support a later version than the current one.
-        Upgrade -> api::Upgraded;
+        Upgrade -> api::Upgraded, Admin, audit();
 
         /// Returns the cluster version, which determines the dialect of new revisions.
-        ClusterVersion -> u32;
+        ClusterVersion -> u32, Viewer;
         /// Returns a revision, by default the newest, with fingerprints in place of its secrets.
-        ConfigShow { revision: Option<u64> } -> api::ConfigShown;
-        ConfigDiff { source: WireSource } -> api::ConfigDiff;
+        ConfigShow { revision: Option<u64> } -> api::ConfigShown, Admin;
+        ConfigDiff { source: WireSource } -> api::ConfigDiff, Admin;
         /// Commits a new revision. Returns when all live nodes enforce it.
-        ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> } -> api::ConfigApplied;
+        ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> } -> api::ConfigApplied,
+            Admin, audit(comment);
         /// Returns the current revision with its secrets, and records that they have left the daemon.
-        ConfigExport -> wire::ExportContent;
-        ConfigHistory -> api::ConfigHistory;
+        ConfigExport -> wire::ExportContent, Admin, audit_offline();
+        ConfigHistory -> api::ConfigHistory, Viewer;
         /// Makes the content of `revision` the newest revision.
-        ConfigRollback { revision: u64 } -> api::ConfigApplied;
+        ConfigRollback { revision: u64 } -> api::ConfigApplied, Admin, audit(revision);
         /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM.
         Profile {
             user: String,
@@ -95,29 +104,30 @@ calls! {
             ca: Option<HexSecret>,
             password: Option<HexSecret>,
             without_certificate: bool,
-        } -> wire::ProfileReply;
+        } -> wire::ProfileReply, Admin, audit_offline(user, client, connection);
 
         /// Deletes one SA. Returns when the delete is committed.
-        Terminate { sa: api::SaRef } -> api::SaActionResult;
+        Terminate { sa: api::SaRef } -> api::SaActionResult, Operator, audit(sa);
         /// Closes the IKE SAs of a peer or a connection. Fails with `NotFound` if there is none.
-        TerminateAll(selection: api::SaSelection) -> api::Terminated;
+        TerminateAll(selection: api::SaSelection) -> api::Terminated, Operator, audit(selection);
         /// Adds a rule that sends peers to another gateway. `None` removes all rules.
-        Redirect { rule: Option<api::redirect::Redirect> } -> api::redirect::Redirected;
+        Redirect { rule: Option<api::redirect::Redirect> } -> api::redirect::Redirected, Admin, audit(rule);
         /// Starts the rekey of one SA. Returns when the request is committed.
-        Rekey { sa: api::SaRef } -> api::SaActionResult;
+        Rekey { sa: api::SaRef } -> api::SaActionResult, Operator, audit(sa);
         /// Initiates a connection. Returns when it is up or the first attempt has failed.
-        Initiate { connection: String } -> api::Initiated;
+        Initiate { connection: String } -> api::Initiated, Operator, audit(connection);
 
         /// Copies the state at one log index, which includes every change that was committed before the call. Fails
         /// without a quorum, unless the risk is accepted.
-        Backup { accept_risk: Vec<String> } -> wire::BackupContent;
+        Backup { #[serde(default)] accept_risk: Vec<String> } -> wire::BackupContent,
+            Admin, audit_offline(accept_risk);
         /// Appends to the backup that `Restore` on the same connection uses.
-        RestorePart { content: HexSecret } -> ();
+        RestorePart { content: HexSecret } -> (), Local;
         /// Creates a cluster from a backup, with this node as its first member.
-        Restore -> api::Initialized;
+        Restore -> api::Initialized, Local, audit_offline();
         /// Commits this node to a new cluster of one, if no majority of its cluster is reachable. After the reply, the
         /// daemon restarts in the new cluster.
-        Recover { accept_risk: Vec<String> } -> api::Recovered;
+        Recover { #[serde(default)] accept_risk: Vec<String> } -> api::Recovered, Local, audit_offline(accept_risk);
     }
 }
 
@@ -125,9 +135,9 @@ calls! {
     /// The calls of `pontoon user`.
     pub enum UserCall {
         /// Returns the page that follows the name `after`, or the first one.
-        ListUsers as "list" { after: Option<String> } -> wire::UsersPage;
+        ListUsers as "list" { after: Option<String> } -> wire::UsersPage, Viewer;
         /// Returns one user, or fails with `NotFound`.
-        ShowUser as "show" { name: String } -> api::User;
+        ShowUser as "show" { name: String } -> api::User, Viewer;
         /// Adds, updates or removes a user. Only the NT hash of the password reaches the daemon. `None` keeps the
         /// password, or the fixed addresses.
         ChangeUser as "change" {
@@ -135,8 +145,10 @@ calls! {
             name: String,
             password_hash: Option<HexSecret>,
             addresses: Option<Vec<IpAddr>>,
+            #[serde(default)]
             accept_risk: Vec<String>,
-        } -> api::UserChanged;
+        } -> api::UserChanged, Operator,
+            audit(action, name, password = password_hash.is_some(), addresses, accept_risk);
     }
 }
 
@@ -145,9 +157,16 @@ calls! {
     pub enum PkiCall {
         /// Lists the certificates, or those of one name. A node without a cluster has none. With `confirmed`, the reply
         /// includes every committed change, and needs a quorum.
-        ListCertificates as "list" { name: Option<String>, confirmed: bool } -> wire::ListReply;
-        IssueCertificate as "issue" { request: api::CertificateRequest } -> wire::IssueReply;
+        ListCertificates as "list" { name: Option<String>, confirmed: bool } -> wire::ListReply, Viewer;
+        IssueCertificate as "issue" { request: api::CertificateRequest } -> wire::IssueReply, Admin,
+            audit(name = request.name, kind = request.kind, alternative_names = request.alternative_names);
         /// Adds records, and takes over their revocations.
-        RecordCertificates as "record" { certificates: Vec<api::CertificateRecord> } -> wire::RecordReply;
+        RecordCertificates as "record" { certificates: Vec<api::CertificateRecord> } -> wire::RecordReply, Admin,
+            audit(added = names(certificates, false), revoked = names(certificates, true));
     }
+}
+
+/// Returns the names of the certificates that are revoked, or of those that are not.
+fn names(certificates: &[api::CertificateRecord], revoked: bool) -> Vec<&str> {
+    certificates.iter().filter(|it| it.revoked_at.is_some() == revoked).map(|it| it.name.as_str()).collect()
 }

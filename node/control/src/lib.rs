@@ -18,6 +18,7 @@ pub mod http;
 pub mod http_connections;
 pub mod radius_restrictions;
 mod route;
+mod row;
 mod server;
 #[cfg(test)]
 pub mod tests;
@@ -28,4 +29,5 @@ pub use call::Call;
 pub use client::Client;
 pub use http::Http;
 pub use route::{AnyResponse, BoxFuture, Dispatch, Handle, Request, Response};
+pub use row::{Audit, Privilege, Row};
 pub use server::{Server, ensure_not_running};

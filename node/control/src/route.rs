@@ -61,23 +61,51 @@ pub(crate) fn route<R: Request>(
 
 /// Defines an enum of calls as it appears on the wire, its `Dispatch`, and a `Request` struct for each row.
 ///
-/// A row is `Name -> Response;`, `Name { field: Type } -> Response;` or `Name(field: Type) -> Response;`. Its name on
-/// the wire is `Name` in snake case, or the text after `as`. The variants after `with` contain other such enums.
+/// A row begins with `Name`, `Name { field: Type }` or `Name(field: Type)`, and ends with `-> Response, Privilege;` or
+/// `-> Response, Privilege, audit(field, key = value) if condition;`. Its name on the wire is `Name` in snake case, or the
+/// text after `as`. Each `Group(GroupCall)` after `with` contains another such enum.
 macro_rules! calls {
     (
         $(#[$enum_doc:meta])*
         pub enum $calls:ident $(with $($group:ident($nested:ty)),+)? {$(
             $(#[$doc:meta])*
-            $name:ident $(as $wire:literal)? $({ $($field:ident: $type:ty),+ $(,)? })? $(($only:ident: $only_type:ty))?
-                -> $response:ty;
+            $name:ident $(as $wire:literal)?
+                $({ $($(#[$attribute:meta])* $field:ident: $type:ty),+ $(,)? })? $(($only:ident: $only_type:ty))?
+                -> $response:ty, $privilege:ident
+                $(, $audit:ident($($key:ident $(= $value:expr)?),*) $(if $condition:expr)?)?;
         )+}
     ) => {
         $(#[$enum_doc])*
         #[derive(Debug, serde::Serialize, serde::Deserialize)]
         #[serde(rename_all = "snake_case", deny_unknown_fields)]
         pub enum $calls {
-            $($(#[serde(rename = $wire)])? $name $({ $($field: $type),+ })? $(($only_type))?,)+
+            $($(#[serde(rename = $wire)])? $name $({ $($(#[$attribute])* $field: $type),+ })? $(($only_type))?,)+
             $($($group($nested),)+)?
+        }
+
+        impl $calls {
+            /// Returns the rows of all calls.
+            pub fn rows() -> Vec<&'static $crate::Row> {
+                [vec![$(&$name::ROW),+] $($(, <$nested>::rows())+)?].concat()
+            }
+
+            pub fn row(&self) -> &'static $crate::Row {
+                match self {
+                    $(Self::$name { .. } => &$name::ROW,)+
+                    $($(Self::$group(call) => call.row(),)+)?
+                }
+            }
+
+            /// Returns the arguments for the audit record, or `None` if this call leaves no record.
+            #[allow(unused_variables, reason = "a row records only some of its fields")]
+            pub fn audited(&self) -> Option<Vec<(&'static str, serde_json::Value)>> {
+                match self {
+                    $(Self::$name $({ $($field),+ })? $(($only))? => {
+                        calls!(@record $([$((stringify!($key), calls!(@json $($value,)? $key))),*] $($condition)?)?)
+                    })+
+                    $($(Self::$group(call) => call.audited(),)+)?
+                }
+            }
         }
 
         impl<H> $crate::Dispatch<H> for $calls
@@ -102,7 +130,19 @@ macro_rules! calls {
         })+)?
 
         $(
-            calls!(@struct $(#[$doc])* $name $({ $(pub $field: $type),+ })? $((pub $only_type))?);
+            calls!(@struct $(#[$doc])* $name $({ $($(#[$attribute])* pub $field: $type),+ })? $((pub $only_type))?);
+
+            impl $name {
+                const ROW: $crate::Row = $crate::Row {
+                    group: stringify!($calls),
+                    name: [$($wire,)? stringify!($name)][0],
+                    has_arguments: !stringify!($($($field)+)? $($only)?).is_empty(),
+                    privilege: $crate::Privilege::$privilege,
+                    audit: calls!(@audit $($audit)?),
+                    request: <$name as schemars::JsonSchema>::json_schema,
+                    response: schemars::SchemaGenerator::subschema_for::<$response>,
+                };
+            }
 
             impl From<$name> for $crate::Call {
                 fn from($name $({ $($field),+ })? $(($only))?: $name) -> Self {
@@ -123,11 +163,19 @@ macro_rules! calls {
             }
         )+
     };
+    (@audit) => { $crate::Audit::Never };
+    (@audit audit) => { $crate::Audit::Committed };
+    (@audit audit_offline) => { $crate::Audit::Offline };
+    (@record) => { None };
+    (@record $arguments:tt) => { Some(Vec::from($arguments)) };
+    (@record $arguments:tt $condition:expr) => { $condition.then(|| Vec::from($arguments)) };
+    (@json $value:expr $(, $key:ident)?) => { serde_json::json!($value) };
     (@struct $(#[$doc:meta])* $name:ident { $($fields:tt)+ }) => {
-        $(#[$doc])* #[derive(Debug)] pub struct $name { $($fields)+ }
+        $(#[$doc])* #[derive(Debug, schemars::JsonSchema)] #[serde(deny_unknown_fields)]
+        pub struct $name { $($fields)+ }
     };
     (@struct $(#[$doc:meta])* $name:ident $($tuple:tt)?) => {
-        $(#[$doc])* #[derive(Debug)] pub struct $name $($tuple)?;
+        $(#[$doc])* #[derive(Debug, schemars::JsonSchema)] pub struct $name $($tuple)?;
     };
 }
 pub(crate) use calls;

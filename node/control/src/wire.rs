@@ -16,6 +16,7 @@ use crypto::Secret;
 use node_api::IkeSa;
 use node_api::error::UserError;
 use node_config::GatewaySource;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -80,7 +81,7 @@ impl ReplyBody {
 }
 
 /// The reply to `Call::SasPage`: the IKE SAs of some segments.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SasPage {
     pub sas: Vec<IkeSa>,
     /// The first segment of the next page, if there is one.
@@ -88,7 +89,7 @@ pub struct SasPage {
 }
 
 /// The wire form of a `GatewaySource`, with file contents in hexadecimal.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WireSource {
     toml: String,
@@ -96,7 +97,7 @@ pub struct WireSource {
 }
 
 /// The reply to `Call::ConfigExport`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ExportContent {
     pub revision: u64,
     /// A majority has confirmed that there is no newer revision.
@@ -105,7 +106,7 @@ pub struct ExportContent {
 }
 
 /// The reply to `Call::Profile`; see `profile::Written`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ProfileReply {
     pub settings: node_api::profile::ProfileSettings,
     pub content: HexSecret,
@@ -114,7 +115,7 @@ pub struct ProfileReply {
 }
 
 /// The reply to `Call::Backup`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct BackupContent {
     /// An encoded `raft_state::Backup`, not encrypted.
     pub content: HexSecret,
@@ -123,7 +124,7 @@ pub struct BackupContent {
 }
 
 /// The reply to `call::ListUsers`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct UsersPage {
     pub users: Vec<node_api::User>,
     /// The value of `after` for the next page, if there is one.
@@ -131,13 +132,13 @@ pub struct UsersPage {
 }
 
 /// The reply to `call::ListCertificates`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ListReply {
     pub listed: node_api::ClusterCertificates,
 }
 
 /// The reply to `call::IssueCertificate`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum IssueReply {
     /// `pem` has the certificate, the CA's certificates and the key; see `crypto::container::Contents::open`.
@@ -145,14 +146,15 @@ pub enum IssueReply {
 }
 
 /// The reply to `call::RecordCertificates`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordReply {
     Recorded,
 }
 
 /// Secret bytes, in hexadecimal on the wire.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(with = "String")]
 pub struct HexSecret(pub Secret);
 
 impl From<GatewaySource> for WireSource {
