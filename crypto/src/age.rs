@@ -21,6 +21,9 @@ use crate::rng::Rng;
 /// The first bytes of every age file.
 pub const MAGIC: &[u8] = b"age-encryption.org/";
 
+/// Enough for a header with a passphrase, and to recognize any other.
+pub const HEADER_LEN_MAX: usize = 4096;
+
 /// The highest base-2 logarithm of scrypt's cost that is accepted: 1 GiB.
 const WORK_FACTOR_MAX: u8 = 20;
 const VERSION_LINE: &str = "age-encryption.org/v1";
@@ -78,7 +81,7 @@ pub fn encrypt(
 
 /// Returns the content, if the whole file is authentic.
 pub fn decrypt(mut file: &[u8], passphrase: &Secret) -> Result<Secret, Error> {
-    let file_key = open_header(&mut file, passphrase)?;
+    let file_key = Header::read(&mut file)?.file_key(passphrase)?;
     let (nonce, payload) =
         file.split_at_checked(RANDOM_LEN).filter(|(_, rest)| !rest.is_empty()).ok_or(Error::Damaged)?;
     let cipher = Cipher::new(hkdf(&file_key, nonce, b"payload").as_bytes());
@@ -92,32 +95,65 @@ pub fn decrypt(mut file: &[u8], passphrase: &Secret) -> Result<Secret, Error> {
     Ok(Secret::from(std::mem::take(&mut *content)))
 }
 
-/// Consumes the header and returns the file key.
-fn open_header(file: &mut &[u8], passphrase: &Secret) -> Result<Secret, Error> {
-    let decode = |text| BASE64.decode(text).map_err(|_| Error::Damaged);
-    if line(file)? != VERSION_LINE {
-        return Err(Error::UnknownVersion);
-    }
-    let stanza = line(file)?;
-    let (salt, work_factor) = match stanza.splitn(4, ' ').collect::<Vec<_>>()[..] {
-        ["->", "scrypt", salt, factor] if !factor.starts_with(['0', '+']) => {
-            (decode(salt)?, factor.parse().map_err(|_| Error::Damaged)?)
+/// Returns the work factor of a file, from its first `HEADER_LEN_MAX` bytes. It derives no key.
+pub fn work_factor(mut file: &[u8]) -> Result<u8, Error> {
+    Header::read(&mut file).map(|header| header.work_factor)
+}
+
+/// Returns the bytes of memory that scrypt needs.
+pub const fn memory(work_factor: u8) -> usize {
+    1024 << work_factor
+}
+
+struct Header {
+    /// The text that `mac` covers.
+    text: String,
+    salt: Vec<u8>,
+    work_factor: u8,
+    sealed_key: Vec<u8>,
+    mac: Vec<u8>,
+}
+
+impl Header {
+    /// Consumes the header.
+    fn read(file: &mut &[u8]) -> Result<Header, Error> {
+        let decode = |text| BASE64.decode(text).map_err(|_| Error::Damaged);
+        if line(file)? != VERSION_LINE {
+            return Err(Error::UnknownVersion);
         }
-        ["->", kind, ..] if kind != "scrypt" => return Err(Error::NoPassphrase),
-        _ => return Err(Error::Damaged),
-    };
-    let wrapped = line(file)?;
-    let mac = decode(line(file)?.strip_prefix("--- ").ok_or(Error::Damaged)?)?;
-    let sealed = decode(wrapped)?;
-    // Checked before decryption, because a longer body can be valid under many passphrases at once.
-    if sealed.len() != RANDOM_LEN + aead::CHACHA20_POLY1305.tag_len() {
-        return Err(Error::Damaged);
+        let stanza = line(file)?;
+        let (salt, work_factor) = match stanza.splitn(4, ' ').collect::<Vec<_>>()[..] {
+            ["->", "scrypt", salt, factor] if !factor.starts_with(['0', '+']) => {
+                (decode(salt)?, factor.parse().map_err(|_| Error::Damaged)?)
+            }
+            ["->", kind, ..] if kind != "scrypt" => return Err(Error::NoPassphrase),
+            _ => return Err(Error::Damaged),
+        };
+        let wrapped = line(file)?;
+        let mac = decode(line(file)?.strip_prefix("--- ").ok_or(Error::Damaged)?)?;
+        let sealed_key = decode(wrapped)?;
+        // Checked before decryption, because a longer body can be valid under many passphrases at once.
+        if sealed_key.len() != RANDOM_LEN + aead::CHACHA20_POLY1305.tag_len() {
+            return Err(Error::Damaged);
+        }
+        if work_factor > WORK_FACTOR_MAX {
+            return Err(Error::ExcessiveWork);
+        }
+        Ok(Header {
+            text: format!("{VERSION_LINE}\n{stanza}\n{wrapped}\n---"),
+            salt,
+            work_factor,
+            sealed_key,
+            mac,
+        })
     }
-    let cipher = Cipher::from_passphrase(passphrase, &salt, work_factor)?;
-    let file_key = cipher.open(0, false, &sealed).ok_or(Error::WrongPassphrase)?;
-    let header = format!("{VERSION_LINE}\n{stanza}\n{wrapped}\n---");
-    let is_authentic = hmac::verify(&header_key(&file_key), header.as_bytes(), &mac).is_ok();
-    is_authentic.then_some(file_key).ok_or(Error::Damaged)
+
+    fn file_key(&self, passphrase: &Secret) -> Result<Secret, Error> {
+        let cipher = Cipher::from_passphrase(passphrase, &self.salt, self.work_factor)?;
+        let file_key = cipher.open(0, false, &self.sealed_key).ok_or(Error::WrongPassphrase)?;
+        let is_authentic = hmac::verify(&header_key(&file_key), self.text.as_bytes(), &self.mac).is_ok();
+        is_authentic.then_some(file_key).ok_or(Error::Damaged)
+    }
 }
 
 fn line<'a>(file: &mut &'a [u8]) -> Result<&'a str, Error> {
@@ -149,9 +185,6 @@ impl Cipher {
     }
 
     fn from_passphrase(passphrase: &Secret, salt: &[u8], work_factor: u8) -> Result<Cipher, Error> {
-        if work_factor > WORK_FACTOR_MAX {
-            return Err(Error::ExcessiveWork);
-        }
         let cost = scrypt::Params::new(work_factor, 8, 1).ok();
         let cost = cost.filter(|_| work_factor > 0 && salt.len() == RANDOM_LEN).ok_or(Error::Damaged)?;
         let salt = [b"age-encryption.org/v1/scrypt", salt].concat();

@@ -6,4 +6,5 @@ mod demo;
 mod getting_started;
 mod manual;
 mod pki;
+mod restore;
 mod tool;

@@ -9,6 +9,7 @@
 use crypto::Secret;
 use ipsec::types::Millis;
 use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use super::State;
 use super::certificates::Certificates;
@@ -29,6 +30,12 @@ const FORMAT: u32 = 1;
 
 /// The size limit of an encoded backup, in bytes. A full history of the largest configurations has 96 MiB.
 pub const BACKUP_LEN_MAX: usize = 256 << 20;
+
+/// The bytes of memory that a decoded record takes, and each string or message in it, besides their content.
+const RECORD_MEMORY: u64 = 512;
+const FIELD_MEMORY: u64 = 128;
+/// The limit of `Backup::memory`, in bytes.
+const MEMORY_MAX: u64 = 3 << 30;
 
 /// The start of the year 10000, which RFC 3339 cannot express.
 const TIME_END_MS: u64 = 253_402_300_800_000;
@@ -115,13 +122,20 @@ impl Backup {
         Secret::from(bytes)
     }
 
+    /// Estimates the bytes of memory that `decode` needs, without allocating. The length alone is no bound: an empty
+    /// record is encoded in two bytes.
+    pub fn memory(bytes: &[u8]) -> Result<usize, BackupError> {
+        let add = |sum: u64, record| {
+            Some(sum + RECORD_MEMORY + FIELD_MEMORY * delimited(record).count() as u64)
+                .filter(|sum| *sum <= MEMORY_MAX)
+        };
+        let sum = delimited(body(bytes)?).try_fold(2 * bytes.len() as u64, add);
+        sum.map(|sum| sum as usize).ok_or_else(|| invalid("it has more records than a cluster can hold"))
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<Backup, BackupError> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
-        let (format, body) = rest.split_first_chunk().ok_or(BackupError::NotABackup)?;
-        let format = u32::from_be_bytes(*format);
-        if format != FORMAT {
-            return Err(BackupError::Format(format));
-        }
+        Backup::memory(bytes)?;
+        let body = body(bytes)?;
         let message = pb::Backup::decode(body).map_err(invalid)?;
         if message.cluster_version > supported_version() {
             return Err(BackupError::ClusterVersion(message.cluster_version));
@@ -212,6 +226,31 @@ impl State {
         }
         Ok(state)
     }
+}
+
+/// Returns the protobuf message of a backup.
+fn body(bytes: &[u8]) -> Result<&[u8], BackupError> {
+    let rest = bytes.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
+    let (format, body) = rest.split_first_chunk().ok_or(BackupError::NotABackup)?;
+    match u32::from_be_bytes(*format) {
+        FORMAT => Ok(body),
+        other => Err(BackupError::Format(other)),
+    }
+}
+
+/// Returns the contents of the length-delimited fields of a message, up to its first error.
+fn delimited(mut message: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        while !message.is_empty() {
+            let (tag, kind) = decode_key(&mut message).ok()?;
+            if kind == WireType::LengthDelimited {
+                let len = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                return message.split_off(..len);
+            }
+            skip_field(kind, tag, &mut message, DecodeContext::default()).ok()?;
+        }
+        None
+    })
 }
 
 fn invalid(why: impl ToString) -> BackupError {

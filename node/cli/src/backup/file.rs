@@ -10,6 +10,8 @@ use crypto::{Secret, age};
 use node_api::error::{UserError, describe_io_error};
 use raft_state::BACKUP_LEN_MAX;
 
+use super::memory;
+
 /// The base-2 logarithm of scrypt's cost: 256 MiB and about a second. It is fixed, so that a file from a fast machine
 /// opens on a slow one.
 pub const WORK_FACTOR: u8 = 18;
@@ -49,6 +51,7 @@ pub fn check_replaceable(path: &Path) -> Result<(), UserError> {
 /// Encrypts `content` into `path`, which is replaced atomically and readable only by its owner. Returns its size.
 pub fn write(path: &Path, content: &Secret, passphrase: Secret, work_factor: u8) -> Result<u64, UserError> {
     let failed = |why: String| UserError::failed(format!("cannot write {}", path.display())).why(why);
+    memory::require(age::memory(work_factor).max(3 * content.len()), "encrypt the backup")?;
     let encrypted = age::encrypt(content.as_bytes(), &passphrase, work_factor, &mut OsRng)
         .map_err(|error| failed(error.to_string()))?;
     let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
@@ -71,20 +74,14 @@ pub fn write(path: &Path, content: &Secret, passphrase: Secret, work_factor: u8)
     })
 }
 
-/// Decrypts the whole file, so that a truncated or modified one is refused before any of it is used.
+/// Decrypts the whole file, so that a truncated or modified one is refused before any of it is used. The header,
+/// the size and the free memory are checked before the rest is read.
 pub fn read(path: &Path, passphrase: Secret) -> Result<Secret, UserError> {
     let unusable = |why: &str| {
         UserError::usage(format!("cannot read the backup {}; nothing was changed", path.display())).why(why)
     };
-    let encrypted =
-        read_prefix(path, BACKUP_LEN_MAX + 1).map_err(|error| unusable(&describe_io_error(&error)))?;
-    let encrypted = encrypted.as_bytes();
-    if encrypted.len() > BACKUP_LEN_MAX
-        || !encrypted.iter().zip(age::MAGIC).all(|(found, magic)| found == magic)
-    {
-        return Err(unusable("it is not a file of `pontoon backup`"));
-    }
-    age::decrypt(encrypted, &passphrase).map_err(|error| {
+    let unreadable = |error: io::Error| unusable(&describe_io_error(&error));
+    let invalid = |error: age::Error| {
         let refusal = unusable(&error.to_string());
         match error {
             age::Error::WrongPassphrase => {
@@ -94,11 +91,30 @@ pub fn read(path: &Path, passphrase: Secret) -> Result<Secret, UserError> {
             age::Error::Damaged => refusal.hint("another copy of the backup"),
             age::Error::NoPassphrase | age::Error::ExcessiveWork => refusal,
         }
-    })
+    };
+    let (file, mut encrypted) = (File::open(path).map_err(unreadable)?, Vec::new());
+    (&file).take(age::HEADER_LEN_MAX as u64).read_to_end(&mut encrypted).map_err(unreadable)?;
+    if !encrypted.iter().zip(age::MAGIC).all(|(found, magic)| found == magic) {
+        return Err(unusable("it is not a file of `pontoon backup`"));
+    }
+    let for_key = age::memory(age::work_factor(&encrypted).map_err(invalid)?);
+    let check_size = |len: usize, unread: usize| match len {
+        0..=BACKUP_LEN_MAX => memory::require(unread + for_key.max(len), "decrypt the backup"),
+        _ => Err(unusable(&format!("it is larger than {} MiB, the limit of a backup", BACKUP_LEN_MAX >> 20))),
+    };
+    let len = usize::try_from(file.metadata().map_err(unreadable)?.len()).unwrap_or(usize::MAX);
+    check_size(len, len)?;
+    encrypted.reserve_exact(len);
+    file.take(BACKUP_LEN_MAX as u64).read_to_end(&mut encrypted).map_err(unreadable)?;
+    // The length of a pipe is known only now.
+    if encrypted.len() > len {
+        check_size(encrypted.len(), 0)?;
+    }
+    age::decrypt(&encrypted, &passphrase).map_err(invalid)
 }
 
 fn read_prefix(path: &Path, len: usize) -> io::Result<Secret> {
-    let mut bytes = Vec::with_capacity(len.min(PASSPHRASE_LEN_MAX + 1));
+    let mut bytes = Vec::with_capacity(len);
     File::open(path)?.take(len as u64).read_to_end(&mut bytes)?;
     Ok(Secret::from(bytes))
 }

@@ -2,6 +2,7 @@
 //! found a new cluster on such a file.
 
 mod file;
+mod memory;
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -72,10 +73,12 @@ pub fn restore(args: &RestoreArgs, context: &Context) -> Result<Exit, UserError>
 }
 
 fn describe(content: &Secret) -> Result<BackupInfo, UserError> {
-    let backup = Backup::decode(content.as_bytes()).map_err(|error: BackupError| {
+    let unusable = |error: BackupError| {
         let fault = UserError::usage("cannot use the backup; nothing was changed").why(&error);
         if error.is_newer() { fault.hint("install the release that wrote it, or a later one") } else { fault }
-    })?;
+    };
+    memory::require(Backup::memory(content.as_bytes()).map_err(unusable)?, "decode the backup")?;
+    let backup = Backup::decode(content.as_bytes()).map_err(unusable)?;
     Ok(BackupInfo {
         cluster_id: backup.cluster_id.to_string(),
         created_at: rfc3339(UNIX_EPOCH + Duration::from_millis(backup.created_at.0)),
