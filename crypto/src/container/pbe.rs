@@ -3,6 +3,7 @@
 //!
 //! The `pkcs5` crate would read fewer files: it decrypts only PBES2, requires DER, and limits a salt to 32 bytes.
 
+use std::cell::Cell;
 use std::num::NonZeroU32;
 
 use aes::{Aes128, Aes192, Aes256};
@@ -18,8 +19,10 @@ use super::ber::Elements;
 use crate::Secret;
 use crate::hash::{md5, sha1};
 
-/// Bounds the time that one file can take. Common tools use 2,048 to 600,000 iterations.
-const ITERATIONS_MAX: u32 = 10_000_000;
+/// The iterations of one key derivation. Common tools use 2,048 to 600,000. A fuzzer would spend its time on them.
+const ITERATIONS_MAX: u32 = if cfg!(fuzzing) { 100 } else { 10_000_000 };
+/// Bounds the time that one file can take. PKCS #12 usually has three derivations, but allows any number.
+const FILE_ITERATIONS_MAX: u32 = 3 * ITERATIONS_MAX;
 
 const PBES2: &str = "1.2.840.113549.1.5.13";
 const PBKDF2: &str = "1.2.840.113549.1.5.12";
@@ -46,13 +49,27 @@ pub(super) struct Passphrase<'a> {
     pub bytes: &'a [u8],
     /// The form for the schemes of PKCS #12: big-endian UTF-16 with a terminating zero.
     pub wide: Secret,
+    /// The iterations that the file has asked for so far.
+    spent: Cell<u32>,
 }
 
 impl<'a> Passphrase<'a> {
     pub fn new(bytes: &'a [u8]) -> Passphrase<'a> {
         let text = Zeroizing::new(String::from_utf8_lossy(bytes).into_owned());
         let wide: Vec<u8> = text.encode_utf16().chain([0]).flat_map(u16::to_be_bytes).collect();
-        Passphrase { bytes, wide: wide.into() }
+        Passphrase { bytes, wide: wide.into(), spent: Cell::new(0) }
+    }
+
+    /// Checks the iteration count of a key derivation, and adds it to those of the file.
+    pub fn iterations(&self, count: u32) -> Result<NonZeroU32, ContainerError> {
+        self.spent.set(self.spent.get().saturating_add(count));
+        if count > ITERATIONS_MAX {
+            return Err(Unsupported(format!("more than {ITERATIONS_MAX} iterations")));
+        }
+        if self.spent.get() > FILE_ITERATIONS_MAX {
+            return Err(Unsupported(format!("more than {FILE_ITERATIONS_MAX} iterations in total")));
+        }
+        NonZeroU32::new(count).ok_or(Malformed)
     }
 }
 
@@ -81,9 +98,9 @@ pub(super) fn decrypt(
     let oid = algorithm.oid()?;
     let mut parameters = algorithm.sequence()?;
     if oid == PBES2 {
-        return pbes2(parameters, ciphertext, passphrase.bytes);
+        return pbes2(parameters, ciphertext, passphrase);
     }
-    let (salt, count) = (parameters.octets()?, iterations(parameters.integer()?)?);
+    let (salt, count) = (parameters.octets()?, passphrase.iterations(parameters.integer()?)?);
     if let Some((_, cipher)) = PKCS12_SCHEMES.iter().find(|(known, _)| *known == oid) {
         let hash = &digest::SHA1_FOR_LEGACY_USE_ONLY;
         let derive =
@@ -105,7 +122,7 @@ pub(super) fn decrypt(
 fn pbes2(
     mut parameters: Elements<'_>,
     ciphertext: &[u8],
-    passphrase: &[u8],
+    passphrase: &Passphrase<'_>,
 ) -> Result<Secret, ContainerError> {
     let (mut derivation, mut encryption) = (parameters.sequence()?, parameters.sequence()?);
     let (function, oid) = (derivation.oid()?, encryption.oid()?);
@@ -114,7 +131,7 @@ fn pbes2(
     }
     let (.., cipher) = CIPHERS.iter().find(|(known, ..)| *known == oid).ok_or_else(|| unsupported(&oid))?;
     let mut derivation = derivation.sequence()?;
-    let (salt, count) = (derivation.octets()?, iterations(derivation.integer()?)?);
+    let (salt, count) = (derivation.octets()?, passphrase.iterations(derivation.integer()?)?);
     // The optional key length, which the cipher implies.
     let _ = derivation.integer();
     let prf = derivation.sequence().ok().map(|mut prf| prf.oid()).transpose()?;
@@ -126,7 +143,7 @@ fn pbes2(
         Some(other) => return Err(unsupported(other)),
     };
     let mut key = Zeroizing::new(vec![0; cipher.key_len()]);
-    pbkdf2::derive(prf, count, salt.as_bytes(), passphrase, &mut key);
+    pbkdf2::derive(prf, count, salt.as_bytes(), passphrase.bytes, &mut key);
     cipher.decrypt(&key, encryption.octets()?.as_bytes(), ciphertext)
 }
 
@@ -179,13 +196,6 @@ pub(super) fn pkcs12_key(
     }
     key.truncate(len);
     key.into()
-}
-
-pub(super) fn iterations(count: u32) -> Result<NonZeroU32, ContainerError> {
-    match count {
-        0..=ITERATIONS_MAX => NonZeroU32::new(count).ok_or(Malformed),
-        _ => Err(Unsupported(format!("more than {ITERATIONS_MAX} iterations"))),
-    }
 }
 
 pub(super) fn unsupported(oid: &str) -> ContainerError {

@@ -71,7 +71,8 @@ fn verify_mac(
         "2.16.840.1.101.3.4.2.3" => hmac::HMAC_SHA512,
         other => return Err(pbe::unsupported(other)),
     };
-    let (tag, salt, count) = (digest.octets()?, mac.octets()?, pbe::iterations(mac.integer().unwrap_or(1))?);
+    let (tag, salt, count) =
+        (digest.octets()?, mac.octets()?, passphrase.iterations(mac.integer().unwrap_or(1))?);
     let fits = |wide: &Secret| {
         let hash = algorithm.digest_algorithm();
         let key = pbe::pkcs12_key(hash, wide, (salt.as_bytes(), count), Purpose::Mac, hash.output_len());

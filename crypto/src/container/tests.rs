@@ -77,3 +77,11 @@ fn damaged_pkcs12_never_gives_other_contents() {
         assert!(Contents::open(&changed, PASSPHRASE).ok().is_none_or(|it| it == expected), "octet {at}");
     }
 }
+
+#[test]
+fn derivations_of_a_file_share_one_limit() {
+    let (key, passphrase) = (file("pkcs8-3des.der"), Passphrase::new(PASSPHRASE.unwrap()));
+    assert!([10_000_000, 10_000_000, 9_997_000].iter().all(|count| passphrase.iterations(*count).is_ok()));
+    assert!(decrypt_key(&key, &passphrase).is_ok());
+    assert!(decrypt_key(&key, &passphrase).unwrap_err().to_string().contains("iterations in total"));
+}
