@@ -6,6 +6,8 @@
 
 #[path = "engine.rs"]
 mod engine;
+#[path = "files.rs"]
+mod files;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -29,7 +31,7 @@ use ipsec::wire::*;
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
-pub const ALL: [EntryPoint; 16] = [
+pub const ALL: [EntryPoint; 20] = [
     ("datagram", datagram),
     ("message", message),
     ("chain", chain),
@@ -42,6 +44,10 @@ pub const ALL: [EntryPoint; 16] = [
     ("eap_tls", eap_tls),
     ("crl", crl),
     ("certificate", certificate),
+    ("ocsp", files::ocsp),
+    ("key_file", files::key_file),
+    ("pkcs12", files::key_file),
+    ("age_file", files::age_file),
     ("fragments", fragments),
     ("exchanges", engine::exchanges),
     ("handover", engine::handover),
@@ -296,12 +302,17 @@ fn signed(content: &[u8]) -> Vec<u8> {
     const ED25519: [u8; 7] = [0x30, 5, 6, 3, 0x2b, 0x65, 0x70];
     let key = SigningKey::from_pem(CA_PEM).expect("the test CA's key");
     let signature = key.sign(Scheme::Ed25519, content).expect("an Ed25519 key");
-    let whole = [content, &ED25519, &[3, 65, 0], &signature].concat();
+    element(0x30, &[content, &ED25519, &[3, 65, 0], &signature])
+}
+
+/// Encodes a DER element.
+fn element(tag: u8, content: &[&[u8]]) -> Vec<u8> {
+    let whole = content.concat();
     let mut length: Vec<u8> = whole.len().to_be_bytes().into_iter().skip_while(|octet| *octet == 0).collect();
     if whole.len() >= 128 {
         length.insert(0, 0x80 | length.len() as u8);
     }
-    [&[0x30], &length[..], &whole].concat()
+    [&[tag], &length[..], &whole].concat()
 }
 
 /// Reassembles authenticated fragments. Each takes five octets of input: number, total, and length divided by 8. The

@@ -7,11 +7,13 @@
 use std::path::Path;
 
 use crypto::Secret;
+use crypto::rng::{OsRng, Rng as _};
+use futures_util::FutureExt as _;
 use ipsec::esp::replay::Window;
 use ipsec::radius::StatusType;
 use ipsec::types::{EspSeq, Millis};
-use node_config::url::HttpUrl;
-use node_config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swanctl};
+use node_config::url::{HttpUrl, LdapUrl};
+use node_config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, ipsec_conf, swanctl};
 use node_control::Call;
 use node_datapath::relay::frame::{self, Header};
 use prost::Message;
@@ -21,6 +23,7 @@ use crate::failover::heartbeat::Probe;
 use crate::failover::replay_checkpoint;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::proto::FenceRequest;
+use crate::revocation::ldap;
 use crate::segment::accounting::AccountingUpdate;
 use crate::segment::half_open_sync;
 use crate::segment::migration::wire::{Kind, MigrateRequest, Part, Segments};
@@ -29,13 +32,16 @@ use crate::segment::migration::wire::{Kind, MigrateRequest, Part, Segments};
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
-pub const ALL: [EntryPoint; 8] = [
+pub const ALL: [EntryPoint; 11] = [
     ("node_toml", node_toml),
     ("gateway_toml", gateway_toml),
     ("swanctl_conf", swanctl_conf),
+    ("ipsec_conf", ipsec_conf),
     ("list_address", list_address),
+    ("ldap", ldap),
     ("control", control),
     ("mesh", mesh),
+    ("bundle", crate::cluster::mesh::bundle::fuzz::run),
     ("asks", asks),
     ("marks", marks),
 ];
@@ -75,6 +81,35 @@ pub fn swanctl_conf(data: &[u8]) {
         );
         assert_eq!(loaded.gateway.is_none(), loaded.report.has_errors());
         render(&loaded.report);
+    }
+}
+
+/// Parses `ipsec.conf` and, after a zero byte, `ipsec.secrets`. Skips input that could name files outside their directory.
+pub fn ipsec_conf(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    if !text.match_indices('/').all(|(at, _)| text[..at].ends_with(|c: char| c.is_ascii_alphanumeric())) {
+        return;
+    }
+    let (conf, secrets) = text.split_once('\0').unwrap_or((&text, ""));
+    let dir = std::env::temp_dir().join(format!("pontoon-fuzz-{:x}", OsRng.u64()));
+    let path = dir.join("ipsec.conf");
+    std::fs::create_dir(&dir).expect("a temporary directory");
+    for (name, content) in [("ipsec.conf", conf), ("ipsec.secrets", secrets)] {
+        std::fs::write(dir.join(name), content).expect("a temporary file");
+    }
+    let _ = (ipsec_conf::is_ipsec_conf(&path, conf), ipsec_conf::refuse_secrets(&path, secrets));
+    let own = [std::net::IpAddr::from([192, 0, 2, 1])];
+    let loaded = ipsec_conf::load(&path, conf, ipsec::policy::Dialect::LATEST, own.into(), &own);
+    std::fs::remove_dir_all(&dir).expect("the directory exists");
+    assert_eq!(loaded.gateway.is_none(), loaded.report.has_errors());
+    render(&loaded.report);
+}
+
+/// Parses the input as an LDAP URL, and as a server's response.
+pub fn ldap(data: &[u8]) {
+    let _ = std::str::from_utf8(data).map(LdapUrl::parse);
+    if let Ok(message) = ldap::read_message(data, 1 << 16).now_or_never().expect("a slice never blocks") {
+        assert!(ldap::first_value(&message).unwrap_or_default().len() < data.len());
     }
 }
 

@@ -11,7 +11,7 @@ use prost::Message;
 use crate::join::{JoinToken, message};
 use crate::pki::PublicKey;
 use crate::proto::store as pb;
-use crate::state::{Command, State};
+use crate::state::{Backup, Command, State};
 use crate::store::Payload;
 use crate::store::wal::frame as log;
 use crate::transport::message::{Body, Frame};
@@ -21,7 +21,7 @@ use crate::transport::{Reply, Request};
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
-pub const ALL: [EntryPoint; 7] = [
+pub const ALL: [EntryPoint; 8] = [
     ("frame", frame),
     ("join", join),
     ("record", record),
@@ -29,6 +29,7 @@ pub const ALL: [EntryPoint; 7] = [
     ("command", command),
     ("apply", apply),
     ("snapshot", snapshot),
+    ("backup", backup),
 ];
 
 /// Fuzzes a link frame, without its length prefix.
@@ -129,6 +130,12 @@ pub fn snapshot(mut data: &[u8]) {
     state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
     let again = State::decode_snapshot(&mut bytes.as_slice()).expect("encoded data decodes");
     assert_eq!(again.digest(), state.digest());
+}
+
+/// Fuzzes the decrypted content of a backup.
+pub fn backup(data: &[u8]) {
+    let Ok(bytes) = Backup::decode(data).map(|backup| backup.encode()) else { return };
+    assert_eq!(Backup::decode(bytes.as_bytes()).expect("encoded data decodes").encode(), bytes);
 }
 
 #[cfg(test)]

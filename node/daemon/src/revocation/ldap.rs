@@ -3,7 +3,7 @@
 //! As with HTTP, the server is untrusted: time and size are limited, and referrals are not followed.
 
 use node_config::url::LdapUrl;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::fetch::Limits;
@@ -30,6 +30,11 @@ pub async fn fetch(url: &LdapUrl, limits: Limits) -> Result<Vec<u8>, String> {
 async fn exchange(url: &LdapUrl, len_max: usize) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
     stream.write_all(&search_request(url)).await?;
+    read_message(stream, len_max).await
+}
+
+/// Returns the content of the next message.
+pub async fn read_message(mut stream: impl AsyncRead + Unpin, len_max: usize) -> std::io::Result<Vec<u8>> {
     let len = match [stream.read_u8().await?, stream.read_u8().await?] {
         [SEQUENCE, short] if short < 0x80 => usize::from(short),
         [SEQUENCE, long @ 0x81..=0x84] => {
@@ -63,7 +68,8 @@ fn search_request(url: &LdapUrl) -> Vec<u8> {
     encode(SEQUENCE, &[encode(INTEGER, &[1]), encode(SEARCH_REQUEST, &search.concat())].concat())
 }
 
-fn first_value(mut message: &[u8]) -> Result<&[u8], String> {
+/// Returns the first attribute value in the content of a message.
+pub fn first_value(mut message: &[u8]) -> Result<&[u8], String> {
     const INVALID: &str = "invalid LDAP response";
     take(&mut message, INTEGER).ok_or(INVALID)?;
     if let Some(mut result) = take(&mut message, SEARCH_DONE) {

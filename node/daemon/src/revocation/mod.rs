@@ -17,7 +17,7 @@
 mod demand;
 pub mod fetch;
 pub(crate) mod health;
-mod ldap;
+pub(crate) mod ldap;
 mod ocsp;
 mod ocsp_query;
 mod replicated;

@@ -236,5 +236,8 @@ fn prefixed_len(octets: &[u8]) -> Option<usize> {
     octets.first_chunk().map(|len| PREFIX + usize::from(u16::from_be_bytes(*len)))
 }
 
+#[cfg(any(test, fuzzing))]
+#[path = "../../../../fuzz/bundle.rs"]
+pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;

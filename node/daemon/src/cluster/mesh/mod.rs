@@ -23,7 +23,7 @@
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `relay` | sending and receiving the workers' relayed packets |
 
-mod bundle;
+pub(crate) mod bundle;
 mod frame;
 mod paths;
 mod peers;

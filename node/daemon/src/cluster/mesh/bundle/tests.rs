@@ -1,39 +1,13 @@
 //! Splitting and reassembly of bundles, with lost, reordered, replayed and damaged datagrams.
 
-use std::net::SocketAddr;
-
-use crypto::Secret;
 use proptest::prelude::*;
-use raft::state::NodeId;
 
+use super::fuzz::{Keys, SESSION, session};
 use super::*;
-use crate::cluster::mesh;
 use crate::golden;
 
-const SESSION: u64 = 9;
 const INNER: Class = Class { worker: 0, dscp: 0, encrypted: true };
 const OUTER: Class = Class { encrypted: false, ..INNER };
-
-/// Knows the session with this ID.
-struct Keys(u64);
-
-impl KeySource for Keys {
-    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
-        Vec::new()
-    }
-
-    fn outgoing(&self, _: NodeId) -> Option<mesh::Session> {
-        None
-    }
-
-    fn incoming(&self, id: u64) -> Option<mesh::Session> {
-        (id == self.0).then(|| mesh::Session { id, node: NodeId(2), secret: Secret::from([5; 32]) })
-    }
-}
-
-fn session() -> Outgoing {
-    Outgoing::new(SESSION, &Secret::from([5; 32]))
-}
 
 fn split(session: &Outgoing, class: Class, frames: &[Vec<u8>], datagram_len: usize) -> Vec<Vec<u8>> {
     let mut bundle = Vec::new();
