@@ -8,6 +8,7 @@
 //!   record     the replicated state of an IKE SA and its Child SAs, and the only code that changes it
 //!   admission  whether a configuration still admits an established SA
 //!   ike        the IKE engine: takes a record and an input, returns a `Decision`; changes nothing
+//!   throttle   the limits on password guesses
 //!   radius     RADIUS packets: authentication, accounting, dynamic authorization
 //!   esp        packet processing: sequence numbers, windows, selectors, encapsulation
 //!   labels     declares the enums whose variants are metric labels
@@ -38,6 +39,7 @@ mod proto;
 pub mod radius;
 pub mod record;
 pub mod spec;
+pub mod throttle;
 pub mod tiny;
 pub mod types;
 pub mod wire;

@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "snat.proto",
         "stats.proto",
         "stranded.proto",
+        "throttle.proto",
     ];
     let descriptors = protox::compile(files, ["../proto"])?;
     prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?;

@@ -29,6 +29,8 @@ labelled! {
         Busy = "ike_busy",
         /// The limit on half-open SAs or on pending RADIUS queries is reached.
         Overload = "ike_overload",
+        /// A retransmitted password that still has to wait because of earlier wrong ones.
+        Throttled = "ike_throttled",
         /// No connection is configured for this peer address. No reply is sent, so as not to reveal the gateway.
         NoConnection = "ike_no_connection",
         /// The peer's public value is not a valid element of the group.
@@ -190,7 +192,7 @@ pub enum Event {
     },
     /// An IKE_SA_INIT request was refused with a notify. `Unverified::of` also finds those that got no response.
     InitRefused(Unverified),
-    /// The peer gave up an attempt.
+    /// The peer gave up an attempt, or gets no response because of earlier wrong passwords.
     Abandoned {
         address: SocketAddr,
         reason: &'static str,

@@ -122,6 +122,7 @@ impl Endpoint {
             verified: None,
             progress,
             trace: Default::default(),
+            guess: Default::default(),
         };
         // This also marks it for our own standby.
         self.half_open.create(key, half_open);

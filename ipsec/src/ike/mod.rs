@@ -87,6 +87,7 @@ use crypto::rng::Rng;
 use crate::datagram::Datagram;
 use crate::policy::{Gateway, GatewayId, Identity, ManagedUser, PeerName, Pool, UserName};
 use crate::record::{Change, Guard, IkeRecord, Path, Phase, Sealed, Step, Tombstone};
+use crate::throttle::Throttle;
 use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
@@ -171,6 +172,8 @@ pub trait View {
     fn redirect_of(&self, _record: Option<&IkeRecord>) -> Option<GatewayId> {
         None
     }
+    /// Returns the node's count of password attempts, or `None` if they are not limited.
+    fn throttle(&self) -> Option<&Throttle>;
     fn log_load(&self) -> LogLoad {
         LogLoad::Unbatched
     }

@@ -39,6 +39,11 @@ pub fn is_keyless(method: EapType) -> bool {
     [MD5, OTP, GTC].contains(&method)
 }
 
+/// Returns true for the methods that look up the password by the EAP identity.
+pub(crate) fn looks_up_name(method: EapType) -> bool {
+    method == EapType::MSCHAPV2 || is_keyless(method)
+}
+
 impl Radius {
     /// Returns true if users may authenticate with `method`.
     pub(crate) fn admits(&self, method: EapType) -> bool {
@@ -55,7 +60,7 @@ impl Radius {
 
     /// Returns true if the name of a user who was accepted after `method` is that user's own.
     pub(crate) fn verifies_name(&self, method: Option<EapType>) -> bool {
-        self.names_verified || method.is_some_and(|method| method == EapType::MSCHAPV2 || is_keyless(method))
+        self.names_verified || method.is_some_and(looks_up_name)
     }
 
     /// Returns true if the groups and pools of a user who was accepted after `method` are that user's own. FreeRADIUS

@@ -22,6 +22,7 @@ mod eap;
 mod eap_tls;
 mod eapol;
 mod fuzz_corpus;
+mod guessing;
 mod legacy;
 mod libreswan_openiked;
 mod lifecycle;

@@ -7,6 +7,8 @@ use crate::prelude::*;
 scenarios! {
     /// EAP-MSCHAPv2: a valid password, a wrong one, an unknown user
     "eap::mschapv2" => passwords,
+    /// wrong passwords delay their source on every node, and the user still connects from another address
+    "eap::guessing" => guessing,
     /// the owner is killed between two IKE_AUTH messages of EAP-MSCHAPv2
     "eap::mschapv2_kill" => kill,
 }
@@ -39,6 +41,56 @@ fn passwords(env: &TestEnv) -> Result {
     // Windows sends its address in IDi, and the user name only in EAP.
     let windows = Connection { local_id: CLIENT.to_string(), ..user("WONDER\\Alice", PASSWORD) };
     connect(windows).context("with a Windows-style identity")
+}
+
+fn guessing(env: &TestEnv) -> Result {
+    const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
+    const BURST: u64 = 10;
+    let root = Ca::root("test");
+    let gateway = password_gateway(env, &root, Key::P256, PASSWORD)?;
+    let fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings())?;
+    let ClusterFixture { client, cluster } = &fixture;
+    let [first, second, third] = edges(cluster)?.map(|edge| cluster.node(edge));
+    let alice = |password| Connection::client(ALICE).with_password(ALICE, password, &root);
+    // Returns the number of passwords that the node has checked.
+    let guess_until_delayed = |node: &Pontoon| -> Result<u64> {
+        let count = |cause| node.metric("pontoon_ike_refusals_total", cause).map(|it| it as u64);
+        for _ in 0..4 * BURST {
+            ensure!(
+                client.initiate_within(ALICE, Duration::from_secs(2)).is_err(),
+                "a wrong password was accepted"
+            );
+            client.force_terminate(ALICE)?;
+            if count("password-throttled")? > 0 {
+                return count("password-wrong");
+            }
+        }
+        Err("no attempt was delayed".into())
+    };
+    client.load_exclusively(&alice("wonderland"))?;
+    second.cli_ok(&["drain"])?;
+    third.cli_ok(&["drain"])?;
+    let applied = cluster.digests()?[0].1;
+    let checked = guess_until_delayed(first)?;
+    // The leader may still be assigning standbys.
+    let entries = cluster.digests()?[0].1 - applied;
+    ensure!(checked >= BURST && entries < BURST / 2, "{checked} guesses, {entries} log entries");
+    expect_diagnosis(third, "password-throttled")?;
+
+    second.cli_ok(&["undrain"])?;
+    first.cli_ok(&["drain"])?;
+    let further = guess_until_delayed(second)?;
+    ensure!(further < BURST, "the next owner has checked {further} more guesses");
+    env.note(format_args!(
+        "{checked} guesses and {entries} log entries, then {further} guesses on another node"
+    ));
+
+    cluster.client.address("eth0", &format!("{ELSEWHERE}/24"))?;
+    client.load_exclusively(&Connection { local_address: Some(ELSEWHERE.into()), ..alice(PASSWORD) })?;
+    client.initiate(ALICE)?;
+    let attempts = &third.json(&["diagnose", &ELSEWHERE.to_string()])?["attempts"];
+    ensure!(!attempts.to_string().contains("password-throttled"), "alice was delayed: {attempts}");
+    fixture.ping()
 }
 
 /// Lets the first few of the client's five messages through, then drops the rest until the responding node is killed.

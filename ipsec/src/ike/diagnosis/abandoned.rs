@@ -2,6 +2,7 @@
 
 use super::{Cause, Failure, Reason};
 use crate::ike::eap::Stage;
+use crate::ike::eap::guess::Guess;
 use crate::ike::responder::half_open::{HalfOpen, Progress};
 use crate::ike::{Action, Context, Endpoint, Event};
 use crate::policy::{Gateway, Identity};
@@ -63,7 +64,10 @@ impl HalfOpen {
 
     fn abandoned(&self, reason: Reason, gateway: &Gateway) -> Option<Event> {
         let eap = self.progress.eap.as_ref();
-        if self.progress.failed || eap.is_some_and(|eap| matches!(eap.stage, Stage::ResultAck(None))) {
+        if self.progress.failed
+            || matches!(self.guess, Guess::Delayed)
+            || eap.is_some_and(|eap| matches!(eap.stage, Stage::ResultAck(None)))
+        {
             return None;
         }
         let failure = match eap.and_then(|eap| gateway.connection(&eap.connection)) {

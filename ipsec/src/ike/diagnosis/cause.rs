@@ -57,6 +57,7 @@ causes! {
     PpkWrong "ppk-wrong"
     UserUnknown "user-unknown"
     PasswordWrong "password-wrong"
+    PasswordThrottled "password-throttled"
     UserNotAdmitted "user-not-admitted"
     EapMethod "eap-method"
     EapSilent "eap-silent"

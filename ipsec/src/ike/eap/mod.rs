@@ -16,6 +16,7 @@
 //! the challenge, is a function of the half-open SA and the request, so a new owner sends the same one and the peer
 //! continues.
 
+pub(super) mod guess;
 pub(super) mod radius;
 pub(super) mod tls;
 
@@ -173,7 +174,14 @@ impl Endpoint {
                     _ => self.challenge(header, datagram, eap, connection, for_tls),
                 }
             }
-            (Stage::Radius(radius_state), Some(_)) if let Some(message) = response => {
+            (Stage::Radius(radius_state), Some((kind, _))) if let Some(message) = response => {
+                let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
+                if let Some(method) = radius_state.method.filter(|_| kind != EapType::NAK)
+                    && let Some(delayed) =
+                        half_open.delay_guess(method, gateway.matching.user(&radius_state.user), ctx)
+                {
+                    return Ok(delayed);
+                }
                 self.forward_to_radius(header, datagram, (eap, radius_state), message, ctx)
             }
             (Stage::Tls(session), Some((EapType::TLS, content))) => {
@@ -198,7 +206,15 @@ impl Endpoint {
             (Stage::ChallengeResponse(_), Some((EapType::MSCHAPV2, content)))
                 if let Ok(Response::Challenge(answer)) = Response::parse(content) =>
             {
-                let checked = verify_password(half_open, datagram, connection, &answer, ctx);
+                let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
+                let login = login(&answer, &connection.local_id, ctx);
+                if let Some(delayed) = half_open.delay_guess(EapType::MSCHAPV2, login.id.clone(), ctx) {
+                    return Ok(delayed);
+                }
+                let checked = verify_password(half_open, datagram, connection, &answer, login, ctx);
+                if checked.is_ok() {
+                    half_open.refund_guess(EapType::MSCHAPV2, ctx);
+                }
                 self.send_password_result(header, datagram, (eap, answer.id), checked)
             }
             (Stage::ResultAck(Some(user)), Some((EapType::MSCHAPV2, content)))
@@ -417,9 +433,9 @@ fn verify_password<'a>(
     datagram: &Datagram,
     presented: &Connection,
     answer: &ChallengeResponse,
+    Login { id, password, managed }: Login,
     ctx: &Context<'a>,
 ) -> Result<VerifiedUser<'a>, Failure> {
-    let Login { id, password, managed } = login(answer, &presented.local_id, ctx);
     let dummy = PasswordHash::of("");
     let known = password.as_ref();
     let password = known.unwrap_or(&dummy);

@@ -208,6 +208,9 @@ impl Endpoint {
         let pending = half_open.pending.take_if(|pending| pending.header.message_id == ticket.message_id);
         let Pending { header, datagram, eap, conversation, sent, extension_ms, is_nak } =
             *pending.ok_or(DropReason::Unsolicited)?;
+        if let (Ok((_, AccessResponse::Accept(_))), Some(method)) = (&result, conversation.method) {
+            half_open.refund_guess(method, ctx);
+        }
         self.half_open.extend(ticket.spi, extension_ms.saturating_add(ctx.now.since(sent)));
         let half_open = self.half_open.get(ticket.spi).ok_or(DropReason::UnknownSpi)?;
         let reason = match result {

@@ -19,6 +19,7 @@ use crate::wire::{HashId, Header, NotifyType, Payloads};
 
 use crate::ike::authentication::PeerAuthenticated;
 use crate::ike::diagnosis::abandoned::Trace;
+use crate::ike::eap::guess::Guess;
 use crate::ike::eap::radius::Pending;
 use crate::ike::eap::{Eap, Stage};
 use crate::ike::keys::{IntAuth, Nonces};
@@ -51,6 +52,7 @@ pub(in crate::ike) struct HalfOpen {
     pub verified: Option<Box<VerifiedAuth>>,
     pub progress: Progress,
     pub trace: Trace,
+    pub guess: Guess,
 }
 
 /// An authenticated IKE_AUTH request. It is kept until its change is committed, so that a retry does not repeat the
@@ -163,7 +165,7 @@ impl Announced {
 }
 
 /// Returns the key for per-source quotas: the IPv4 address or the IPv6 /64.
-fn source_prefix(peer: SocketAddr) -> IpAddr {
+pub(in crate::ike) fn source_prefix(peer: SocketAddr) -> IpAddr {
     match peer.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX)).into(),
         ip => ip,

@@ -175,6 +175,7 @@ impl Endpoint {
                 verified: None,
                 progress: Progress::default(),
                 trace: Default::default(),
+                guess: Default::default(),
             },
         );
         Ok(send_reply(datagram.reply(reply), ExchangeResult::Done))

@@ -9,6 +9,7 @@ use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
 use ipsec::policy::GatewayId;
 use ipsec::policy::*;
 use ipsec::record::{IkeRecord, Tombstone};
+use ipsec::throttle::Throttle;
 use ipsec::types::*;
 
 /// What the view reports about the nodes and about `pontoon redirect`.
@@ -16,6 +17,7 @@ use ipsec::types::*;
 pub struct Cluster {
     pub nodes: Vec<NodeAddress>,
     pub behind_nat: bool,
+    pub throttle: Throttle,
     pub redirect: Option<GatewayId>,
 }
 
@@ -100,6 +102,9 @@ impl View for LabView<'_> {
     }
     fn cookie_secrets(&self) -> CookieSecrets {
         CookieSecrets { current: Some((1, Secret::from(vec![7; 32]))), previous: None }
+    }
+    fn throttle(&self) -> Option<&Throttle> {
+        Some(&self.cluster.throttle)
     }
     fn log_load(&self) -> LogLoad {
         self.log_load

@@ -27,6 +27,8 @@ pub enum Method {
     Migrate = 2,
     /// Sends half-open IKE SAs to the standby.
     HalfOpenSync = 3,
+    /// Sends password attempts to the other gateways (`segment::throttle_sync`).
+    Throttle = 41,
     /// Copies translated connections to the standby or the target of a move (`snat`).
     Snat = 35,
     /// Deletes the IKE SAs that still use the address of a drained node (`cluster::stranded`).

@@ -31,7 +31,9 @@ use crate::failover::placement::{LeaderView, Plan};
 use crate::runtime::actor::Mailbox;
 use crate::segment::migration::{CountLock, Migrator, MoveScheduler};
 use crate::segment::supervisor::Supervisor;
-use crate::segment::{NodeContext, accounting, half_open_sync, notices, own_addresses, supervisor};
+use crate::segment::{
+    NodeContext, accounting, half_open_sync, notices, own_addresses, supervisor, throttle_sync,
+};
 
 /// Delay before a proposal is retried when there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -125,6 +127,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
     node.spawn("time-sync", time_sync);
     if !is_witness {
+        node.spawn("throttle-sync", throttle_sync::run(ctx.clone()));
         node.spawn("checkpoint-writer", ctx.checkpoints.clone().run_writer(ctx.worker.clone()));
     }
     // Last: this marks the node as started.

@@ -225,6 +225,7 @@ impl Node {
             worker: self.worker.clone(),
             observe: self.observe.clone(),
             reservations: Default::default(),
+            throttle: Default::default(),
             migration_store: Default::default(),
             rpc: self.rpc.clone(),
             monitor: self.peer_monitor.clone(),

@@ -1,5 +1,8 @@
 //! The handles that the supervisor passes to every segment actor.
 
+use std::sync::Arc;
+
+use ipsec::throttle::Throttle;
 use ipsec::types::Segment;
 use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
@@ -27,6 +30,7 @@ pub struct NodeContext {
     pub worker: DatapathHandle,
     pub observe: Observe,
     pub reservations: AddressReservations,
+    pub throttle: Arc<Throttle>,
     pub checkpoints: ReplayCheckpoints,
     pub migration_store: MigrationStore,
     pub rpc: Rpc,

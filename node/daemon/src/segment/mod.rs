@@ -60,6 +60,7 @@ pub(crate) mod own_addresses;
 pub(crate) mod peer_routes;
 mod pending_report;
 pub(crate) mod supervisor;
+pub(crate) mod throttle_sync;
 pub mod view;
 
 pub use context::NodeContext;
@@ -538,6 +539,7 @@ fn engine<T>(
         requested,
         worker: &context.worker,
         is_congested: context.cluster.is_congested(),
+        throttle: Some(&context.throttle),
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })

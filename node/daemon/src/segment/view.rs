@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
 use ipsec::policy::{GatewayId, Identity, ManagedUser, Pool, UserName};
 use ipsec::record::{IkeRecord, Tombstone};
+use ipsec::throttle::Throttle;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
 use raft::state::State;
@@ -87,6 +88,7 @@ pub struct SegmentView<'a> {
     pub requested: &'a HashMap<Spi, ChildSpi>,
     pub worker: &'a DatapathHandle,
     pub is_congested: bool,
+    pub throttle: Option<&'a Throttle>,
     /// Only with `steering = "own"`.
     pub own: Option<&'a NodeContext>,
 }
@@ -193,6 +195,10 @@ impl View for SegmentView<'_> {
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
         let last_ms = self.worker.known_stats(child)?.last_inbound_ms.load(Ordering::Relaxed);
         (last_ms != 0).then_some(Millis(last_ms))
+    }
+
+    fn throttle(&self) -> Option<&Throttle> {
+        self.throttle
     }
 
     fn log_load(&self) -> LogLoad {

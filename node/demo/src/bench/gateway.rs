@@ -165,6 +165,7 @@ impl EngineEnv {
             worker,
             own: None,
             is_congested: false,
+            throttle: None,
         };
         let (now, utc) = (SystemClock.now(), SystemClock.utc());
         run(&mut Context { now, utc, rng: &mut OsRng, gateway: policy, view: &view })

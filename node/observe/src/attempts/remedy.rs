@@ -89,6 +89,9 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             "enter the same post-quantum pre-shared key on the peer and under [secrets]".into()
         }
         Cause::UserUnknown => format!("correct the user name on the peer, or run: pontoon user add {user}"),
+        Cause::PasswordThrottled => "stop the client that sends wrong passwords from this address, and try again \
+                                     after up to 5 minutes; other addresses are not blocked"
+            .into(),
         Cause::PasswordWrong => format!(
             "correct the password on the peer, or change it: under [secrets], or else with pontoon user passwd {user}"
         ),
