@@ -6,6 +6,7 @@ mod additional;
 mod client;
 mod dn;
 mod gateway_id;
+mod id_patterns;
 mod identity;
 mod index;
 mod link;
@@ -19,6 +20,7 @@ mod remote_address;
 mod routing;
 mod secrets;
 pub(crate) mod selection;
+mod shadowing;
 mod sizing;
 pub mod snat;
 pub mod suites;
@@ -27,6 +29,7 @@ mod typed;
 pub use additional::AdditionalKe;
 pub use client::ClientIdentities;
 pub use gateway_id::GatewayId;
+pub use id_patterns::IdPatterns;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use index::Index;
 pub use link::{Learn, Link};
@@ -118,7 +121,7 @@ pub struct Connection {
     pub local_auth: Auth<Arc<Credential>>,
     /// The addresses to initiate to. Also restricts the peer's source address.
     pub remote_address: RemoteAddress,
-    pub remote_id: IdPattern,
+    pub remote_id: IdPatterns,
     pub criteria: Criteria,
     pub remote_auth: Auth<Arc<TrustStore>>,
     pub ppk: Ppk,

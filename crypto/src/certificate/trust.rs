@@ -26,7 +26,7 @@ pub struct TrustStore {
 }
 
 /// Additional rules for a peer's certificate. With them, a path carries a [`PathProfile`].
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerRules {
     /// All CAs of the configuration, whether this store trusts them or not. They complete a path: as intermediates that
     /// the peer did not send, and from a trusted intermediate up to its root.
@@ -157,6 +157,23 @@ impl TrustStore {
 
     pub fn binds_raw_keys(&self) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.binds_raw_keys)
+    }
+
+    /// Returns true if this store is known to accept every credential that `other`, of the same configuration, accepts.
+    pub fn covers(&self, other: &TrustStore) -> bool {
+        let has_rules = match (&self.rules, &other.rules) {
+            // Of the rules, only pinned certificates and raw keys admit further peers.
+            (Some(own), Some(theirs)) if theirs.pinned.is_empty() && theirs.raw_keys.is_empty() => {
+                own.pinned.is_empty()
+                    && (own.constraints.is_empty() || own.constraints == theirs.constraints)
+                    && (own.ca_name.is_none() || own.ca_name == theirs.ca_name)
+                    && own.policies.iter().all(|policy| theirs.policies.contains(policy))
+            }
+            (own, theirs) => own == theirs,
+        };
+        has_rules
+            && [other.policy, RevocationPolicy::Relaxed].contains(&self.policy)
+            && other.certificates.iter().all(|ca| self.certificates.contains(ca))
     }
 
     fn known_cas(&self) -> &[Certificate] {

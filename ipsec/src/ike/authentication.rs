@@ -273,7 +273,8 @@ fn verify_raw_key(
         return Ok(None);
     }
     let is_exclusive = authorities.binds_raw_keys();
-    let is_named = is_exclusive && connection.criteria.matching.identity(&connection.remote_id).is_some();
+    let is_named = is_exclusive
+        && connection.remote_id.only().and_then(|it| connection.criteria.matching.identity(it)).is_some();
     let (scheme, signature) =
         auth.signature().ok_or(Cause::CertUnusable.because("unsupported signature scheme"))?;
     let (octets, keys) = (input.signed_octets(id), authorities.raw_keys().iter());

@@ -34,9 +34,10 @@ impl Gateway {
         };
         let authenticated = self.matching.user(user.as_bytes());
         let claimed = match self.matching {
-            Matching::Best if !self.matching.matches(&connection.remote_id, &id) => {
+            Matching::Best if !connection.remote_id.matches(self.matching, &id) => {
                 // `remote.id` alone selects by IDi, and says nothing about which users it is meant for.
-                connection.criteria.eap_id.as_ref().and(self.matching.identity(&connection.remote_id))?
+                connection.criteria.eap_id.as_ref()?;
+                connection.remote_id.0.iter().find_map(|pattern| self.matching.identity(pattern))?
             }
             _ => id,
         };

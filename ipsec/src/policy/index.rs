@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::identity::fold;
 use super::typed::Typed;
-use super::{Connection, Gateway, IdKind, IdPattern, Identity, Matching, SecretKind, dn};
+use super::{Connection, Gateway, IdKind, IdPattern, IdPatterns, Identity, Matching, SecretKind, dn};
 
 /// A connection is left out of a list if it is equivalent to one of the last few that the list has.
 const COMPARED_MAX: usize = 8;
@@ -103,10 +103,10 @@ impl Tables {
         };
         self.offers.add(at, all, |old| same_offer(old) && old.requested_cas() == new.requested_cas());
 
-        let is_named = |pattern: &&IdPattern| !matching.is_any(pattern);
+        let is_named = |patterns: &&IdPatterns| !patterns.is_any(matching);
         let by_id_i = Some(&new.remote_id).filter(is_named);
         match by_id_i.or(new.criteria.eap_id.as_ref().filter(is_named)) {
-            Some(pattern) => self.named.add(at, pattern, matching),
+            Some(patterns) => patterns.0.iter().for_each(|pattern| self.named.add(at, pattern, matching)),
             None => self.unnamed.add(at, all, |_| false),
         }
         if new.remote_auth.is_eap() && (matching != Matching::Best || by_id_i.is_none()) {

@@ -39,8 +39,8 @@ impl Connection {
         let ignores_id_i = !matches!(claims.method, Claimed::Auth)
             && self.remote_auth.is_eap()
             && matching != Matching::Best;
-        let has_identity = ignores_id_i || matching.matches(&self.remote_id, claims.id_i);
-        let is_named = has_identity && !ignores_id_i && !matching.is_any(&self.remote_id);
+        let has_identity = ignores_id_i || self.remote_id.matches(matching, claims.id_i);
+        let is_named = has_identity && !ignores_id_i && !self.remote_id.is_any(matching);
         let requested = claims.id_r.filter(|_| self.local_id != Identity::ANY);
         let conditions = [
             (has_method, 4, Mismatch::Method),

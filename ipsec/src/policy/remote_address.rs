@@ -85,6 +85,20 @@ impl RemoteAddress {
         self.names().next().is_some() || self.accepts(peer)
     }
 
+    /// Returns true if each entry of `other` lies within one of these entries, whatever the names resolve to.
+    pub(super) fn covers(&self, other: &RemoteAddress) -> bool {
+        let is_covered = |narrow: &PeerAddress| {
+            self.0.iter().any(|wide| match (wide, narrow) {
+                (PeerAddress::Range(first, last), PeerAddress::Host(host)) => (first..=last).contains(&host),
+                (PeerAddress::Range(first, last), PeerAddress::Range(from, to)) => {
+                    first <= from && to <= last
+                }
+                _ => wide == narrow,
+            })
+        };
+        self.is_any() || !other.is_any() && other.0.iter().all(is_covered)
+    }
+
     /// Returns true if an entry names a host to which we can initiate.
     pub fn has_target(&self) -> bool {
         self.0.iter().any(|entry| !matches!(entry, PeerAddress::Range(..)))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crypto::certificate::{Certificate, Credential};
 
 use super::typed::{RANK_ANY, RANK_EXACT};
-use super::{Auth, Connection, Gateway, IdKind, IdPattern, Identity, IkeProposal, Matching};
+use super::{Auth, Connection, Gateway, IdKind, IdPatterns, Identity, IkeProposal, Matching};
 
 /// One step in the rank of `remote.address` counts as much as this many of `preference`.
 const ADDRESS_WEIGHT: u32 = 16;
@@ -22,7 +22,7 @@ pub struct Criteria {
     /// The same as that of the `Gateway`.
     pub matching: Matching,
     /// The EAP user names that the connection admits.
-    pub eap_id: Option<IdPattern>,
+    pub eap_id: Option<IdPatterns>,
     /// If not empty, one of these must be a Class attribute from the RADIUS server.
     pub groups: Vec<String>,
     /// The service addresses at which the connection is served. Empty for all.
@@ -123,12 +123,13 @@ impl Connection {
 
     /// Returns the identity to request from the peer as initiator, if `remote_id` determines one.
     pub(crate) fn peer_identity(&self) -> Option<Identity> {
+        let pattern = self.remote_id.only()?;
         match self.criteria.matching {
-            Matching::Text => self.remote_id.identity(),
+            Matching::Text => pattern.identity(),
             // A certificate may encode its subject differently, so a subject is requested only to select a key.
-            matching => matching.identity(&self.remote_id).filter(|id| match id.kind {
+            matching => matching.identity(pattern).filter(|id| match id.kind {
                 IdKind::Dn => self.uses_psk(),
-                _ => matching == Matching::Best || !self.remote_id.0.contains('='),
+                _ => matching == Matching::Best || !pattern.0.contains('='),
             }),
         }
     }
@@ -140,9 +141,9 @@ impl Connection {
     /// Returns true if the connection admits this authenticated identity: an EAP user, or else an IKE identity.
     pub(crate) fn admits(&self, id: &Identity) -> bool {
         if self.is_unverified(id) {
-            return self.peer_patterns().all(|pattern| self.criteria.matching.is_any(pattern));
+            return self.peer_patterns().all(|patterns| patterns.is_any(self.criteria.matching));
         }
-        self.peer_patterns().all(|pattern| self.criteria.matching.matches(pattern, id))
+        self.peer_patterns().all(|patterns| patterns.matches(self.criteria.matching, id))
     }
 
     /// Returns true if the connection admits a user with these RADIUS Class attributes.
@@ -153,12 +154,12 @@ impl Connection {
 
     /// Returns true if an admitted identity also has the type that the patterns imply.
     pub(crate) fn admits_type(&self, id: &Identity) -> bool {
-        self.peer_patterns().all(|pattern| self.criteria.matching.has_type(pattern, id))
+        self.peer_patterns().all(|patterns| patterns.has_type(self.criteria.matching, id))
     }
 
     /// Returns the patterns that the authenticated identity must match. With `Best`, `remote_id` is for IDi, which EAP
     /// does not authenticate. Without `eap_id`, IDi is also the name that EAP-TLS or a RADIUS server must confirm.
-    pub fn peer_patterns(&self) -> impl Iterator<Item = &IdPattern> {
+    pub fn peer_patterns(&self) -> impl Iterator<Item = &IdPatterns> {
         let Criteria { matching, eap_id, .. } = &self.criteria;
         let only_id_i =
             *matching == Matching::Best && (eap_id.is_some() || matches!(self.remote_auth, Auth::Eap));
@@ -181,10 +182,10 @@ impl Connection {
     fn ranks(&self, claims: &Claims<'_>) -> Option<Ranks> {
         let matching = self.criteria.matching;
         let remote = match claims.method {
-            Claimed::Auth => matching.rank(&self.remote_id, claims.id_i)?,
+            Claimed::Auth => self.remote_id.rank(matching, claims.id_i)?,
             _ if !self.remote_auth.is_eap() => return None,
             Claimed::EapUser(user) if !self.admits(user) => return None,
-            _ if matching == Matching::Best => matching.rank(&self.remote_id, claims.id_i)?,
+            _ if matching == Matching::Best => self.remote_id.rank(matching, claims.id_i)?,
             _ => RANK_ANY,
         };
         let local = match claims.id_r.filter(|_| self.local_id != Identity::ANY) {

@@ -40,11 +40,11 @@ fn config_change_deletes_only_unadmitted_sas() {
     let cases: [(Edit, Option<Denial>, bool); 19] = [
         (|it| it.connections.clear(), Some(Denial::Connection), false),
         (
-            |it| it.connections[0].remote_id = IdPattern("b*@example.org".into()),
+            |it| it.connections[0].remote_id = IdPattern("b*@example.org".into()).into(),
             Some(Denial::Identity),
             false,
         ),
-        (|it| it.connections[0].remote_id = IdPattern("Anna@*".into()), None, false),
+        (|it| it.connections[0].remote_id = IdPattern("Anna@*".into()).into(), None, false),
         (|it| it.connections[0].remote_auth = Auth::Eap, Some(Denial::Secret), false),
         (|it| it.secrets.clear(), Some(Denial::Secret), false),
         (|it| it.secrets.truncate(1), Some(Denial::Secret), false),

@@ -160,8 +160,9 @@ fn every_certified_identity_is_accepted() {
     let key_id = Identity { kind: IdKind::KeyId, data: key_id };
     let named = names.iter().map(|name| Identity::parse(name)).chain([subject, key_id]);
     for identity in named {
-        let mut lab =
-            Lab::with(corp.policy(|connection| connection.remote_id = IdPattern(identity.to_string())));
+        let mut lab = Lab::with(
+            corp.policy(|connection| connection.remote_id = IdPattern(identity.to_string()).into()),
+        );
         let config = Config { local_id: identity.clone(), ..client_config("anna") };
         let client = try_connect(&mut lab, config, corp.client(&issued));
         assert!(client.is_up(), "{identity}: {:?}", lab.events);
@@ -179,7 +180,7 @@ fn identity_of_another_type_is_rejected() {
     for identity in [subject, Identity::parse("eve@boss.corp.org")] {
         for by_tls in [false, true] {
             let mut lab = Lab::with(if by_tls { crate::eap_tls::policy(&corp) } else { corp.policy(|_| {}) });
-            lab.gateway.connections[0].remote_id = IdPattern("*.corp.org".into());
+            lab.gateway.connections[0].remote_id = IdPattern("*.corp.org".into()).into();
             let config = Config { local_id: identity.clone(), ..client_config("anna") };
             let (mut client, first) = start(&mut lab, config, corp.client(&issued));
             if by_tls {

@@ -174,7 +174,7 @@ fn refused_client_receives_matching_notify() {
     let wrong_psk = ipsec::client::Config { psk: Secret::from_slice(b"another secret"), ..config() };
     assert_eq!(attempt(wrong_psk, policy()).0, AUTH_FAILED);
     let mut only_bob = policy();
-    only_bob.connections[0].remote_id = ipsec::policy::IdPattern("bob@example.org".into());
+    only_bob.connections[0].remote_id = ipsec::policy::IdPattern("bob@example.org".into()).into();
     assert_eq!(attempt(config(), only_bob).0, AUTH_FAILED);
     let other = IkeProposal { protection: aead(Cipher::ChaCha20Poly1305), ..ike_suite() };
     let no_ike = ipsec::client::Config { ike: vec![other], ..config() };

@@ -52,7 +52,7 @@ fn nearest_connection_is_reported_in_any_order() {
     {
         for position in [0, 1] {
             let (mut gateway, mut users) = (policy(), eap::policy(&corp).connections.remove(0));
-            (users.name, users.remote_id) = ("users".into(), IdPattern("*".into()));
+            (users.name, users.remote_id) = ("users".into(), IdPattern("*".into()).into());
             gateway.connections.insert(position, users);
             let found = fail(gateway.indexed(), config.clone());
             assert_eq!((found.cause, found.connection.as_deref()), (cause, Some("staff")));

@@ -174,7 +174,7 @@ fn every_certified_name_is_accepted() {
         ("", None, Identity::parse("anna@corp.example.org")),
     ] {
         let mut lab = Lab::with(policy(&corp));
-        lab.gateway.connections[0].remote_id = IdPattern("*".into());
+        lab.gateway.connections[0].remote_id = IdPattern("*".into()).into();
         let local_id = id_i.unwrap_or(Identity { kind: IdKind::Ipv4, data: vec![198, 51, 100, 7] });
         let config = Config { local_id, ..client_config("anna") };
         let (mut client, first) = start(&mut lab, config, certificates.clone());
@@ -266,7 +266,7 @@ fn nak_changes_from_password_to_tls() {
         let mut gateway = policy(&corp);
         let mut passwords = gateway.connections[0].clone();
         (passwords.name, passwords.remote_auth) = ("passwords".into(), Auth::Eap);
-        gateway.connections[0].remote_id = IdPattern(admitted.into());
+        gateway.connections[0].remote_id = IdPattern(admitted.into()).into();
         gateway.connections.insert(0, passwords);
         let mut lab = Lab::with(gateway);
         let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls12, false));

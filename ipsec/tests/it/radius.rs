@@ -482,7 +482,7 @@ fn local_and_radius_users_coexist() {
     let ours = crate::eap::policy(&corp);
     lab.gateway.users = ours.users;
     lab.gateway.connections.insert(0, ours.connections[0].clone());
-    lab.gateway.connections[0].remote_id = ipsec::policy::IdPattern(ANNA.into());
+    lab.gateway.connections[0].remote_id = ipsec::policy::IdPattern(ANNA.into()).into();
     lab.gateway.connections[1].name = "company".into();
     for (name, sent) in [(ANNA, 0), ("eva@example.org", 3)] {
         let client = try_log_in(&mut lab, &corp, &mut server, name, PASSWORD);

@@ -150,7 +150,7 @@ fn unverified_name_selects_no_connection_and_gets_no_fixed_address() {
         let (mut lab, corp, _) = world();
         Arc::make_mut(&mut lab.gateway.radius[0]).names_verified = names_verified;
         let mut any = lab.gateway.connections[0].clone();
-        (any.name, any.remote_id) = ("any".to_owned(), IdPattern("*".to_owned()));
+        (any.name, any.remote_id) = ("any".to_owned(), IdPattern("*".to_owned()).into());
         lab.gateway.connections.push(any);
         let (client, _) = negotiate(&mut lab, &corp, &[method], &[method]);
         let found = format!("{} {} {}", lab.only().connection, lab.only().peer_id, addresses(&client));
@@ -202,7 +202,7 @@ fn certificate_does_not_get_the_group_or_pool_of_the_claimed_name() {
         lab.gateway.pools.push(guests);
         lab.gateway.dialect = Dialect::V3;
         let connection = &mut lab.gateway.connections[0];
-        connection.remote_id = IdPattern("*".to_owned());
+        connection.remote_id = IdPattern("*".to_owned()).into();
         connection.criteria.groups.extend(group.map(str::to_owned));
         connection.pools.extend(has_two_pools.then(|| "guests".to_owned()));
         let (client, _) = negotiate_with(&mut lab, &corp, &[method], &[method], &restrictions);
@@ -214,7 +214,7 @@ fn certificate_does_not_get_the_group_or_pool_of_the_claimed_name() {
 #[test]
 fn unverified_name_closes_no_tunnel() {
     let (mut lab, corp, _) = world();
-    lab.gateway.connections[0].remote_id = IdPattern("*".to_owned());
+    lab.gateway.connections[0].remote_id = IdPattern("*".to_owned()).into();
     for method in [MSCHAPV2, PEAP, PEAP] {
         negotiate(&mut lab, &corp, &[method], &[method]);
     }

@@ -28,7 +28,7 @@ fn file_order_decides_unless_selection_is_best() {
     let mut gateway = policy();
     let staff = gateway.connections.remove(0);
     let named =
-        |name: String, id: &str| Connection { name, remote_id: IdPattern(id.into()), ..staff.clone() };
+        |name: String, id: &str| Connection { name, remote_id: IdPattern(id.into()).into(), ..staff.clone() };
     gateway.connections = (0..500).map(|n| named(format!("site{n}"), &format!("*@site{n}.org"))).collect();
     let remote_address = RemoteAddress::from(CLIENT.parse::<std::net::IpAddr>().unwrap());
     gateway.connections.extend([
@@ -97,7 +97,7 @@ fn initiator_needs_no_identities() {
     let mut sites = Sites::initiating(|lyon, paris| {
         for gateway in [lyon, paris] {
             let connection = &mut gateway.connections[0];
-            (connection.local_id, connection.remote_id) = (Identity::ANY, IdPattern("*".into()));
+            (connection.local_id, connection.remote_id) = (Identity::ANY, IdPattern("*".into()).into());
             *gateway = with(Matching::Best, gateway.clone());
         }
     });
@@ -118,8 +118,8 @@ fn eap_tls_user_cannot_claim_the_connection_of_another() {
         ("eve", Some("bert"), false),
     ] {
         let mut gateway = crate::eap_tls::policy(&corp);
-        gateway.connections[0].remote_id = IdPattern("anna@example.org".into());
-        gateway.connections[0].criteria.eap_id = eap_id.map(|id| IdPattern(id.into()));
+        gateway.connections[0].remote_id = IdPattern("anna@example.org".into()).into();
+        gateway.connections[0].criteria.eap_id = eap_id.map(|id| IdPattern(id.into()).into());
         let mut lab = Lab::with(with(Matching::Best, gateway));
         let user = format!("{name}@example.org");
         let own = corp.client(&corp.root.issue(name, &[&user], Key::P256));

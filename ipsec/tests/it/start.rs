@@ -41,7 +41,7 @@ fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gatew
     connection.name = NAME.into();
     connection.local_id = Identity::parse(us.1);
     connection.remote_address = them.0.parse::<IpAddr>().unwrap().into();
-    connection.remote_id = IdPattern(them.1.into());
+    connection.remote_id = IdPattern(them.1.into()).into();
     connection.pools.clear();
     connection.start = start;
     connection.children[0].local_ts = vec![Selector::network(net(us.2))];
@@ -266,7 +266,7 @@ fn wildcard_remote_id_accepts_matching_responder() {
             for (gateway, name) in [(lyon, "lyon.example.org"), (paris, "paris.example.org")] {
                 let connection = &mut gateway.connections[0];
                 connection.local_id = Identity::parse(name);
-                connection.remote_id = IdPattern(pattern.into());
+                connection.remote_id = IdPattern(pattern.into()).into();
                 connection.local_auth = Auth::Certificate(credential(&root.issue(name, &[name], Key::P256)));
                 connection.remote_auth = Auth::Certificate(trusting(root));
             }
@@ -287,7 +287,7 @@ fn wildcard_remote_id_accepts_matching_responder() {
     assert_eq!(sites.failures(), [("the responder's identity does not match remote.id", None)]);
 
     let mut by_key = Sites::new(Start::Always, Start::None).lyon.gateway.clone();
-    by_key.connections[0].remote_id = IdPattern("*".into());
+    by_key.connections[0].remote_id = IdPattern("*".into()).into();
     assert!(by_key.connections[0].initiation_target().is_err(), "a wildcard selects no pre-shared key");
 }
 

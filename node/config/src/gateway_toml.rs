@@ -15,8 +15,8 @@ use crypto::certificate::{Credential, TrustStore};
 use ipsec::limits::AUTH_LIFETIME_MS_MIN;
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
-    Auth, Child, Childless, Connection, Criteria, Dialect, EspProposal, Gateway, IdPattern, Identity,
-    IkeProposal, Index, Matching, Radius, RemoteAddress, Start, Unique,
+    Auth, Child, Childless, Connection, Criteria, Dialect, EspProposal, Gateway, IdPattern, IdPatterns,
+    Identity, IkeProposal, Index, Matching, Radius, RemoteAddress, Start, Unique,
 };
 use node_api::error::UserError;
 use secrets::Secrets;
@@ -101,7 +101,8 @@ pub fn examine(source: &GatewaySource, revision: u64) -> (Option<Gateway>, Vec<D
 #[derive(Default)]
 pub(crate) struct Context<'a> {
     pub revision: u64,
-    /// The time at which certificates must be valid, in seconds since 1970. `None` omits that check.
+    /// The time at which certificates must be valid, in seconds since 1970. `None` omits that check, and the search
+    /// for shadowed connections, whose warnings no node would show.
     pub now_s: Option<i64>,
     /// The referenced files for which the notes already have an error.
     pub unreadable: HashSet<&'a str>,
@@ -186,6 +187,7 @@ impl<'a> Compiler<'a> {
         self.check_secrets(&gateway, &spans);
         self.check_links(&gateway, &spans);
         self.check_ppks(&gateway, &spans);
+        self.check_shadowing(&gateway, &spans);
         self.check_radius_pools(&gateway, &spans);
         gateway
     }
@@ -392,7 +394,7 @@ impl<'a> Compiler<'a> {
     ) -> Option<Remote> {
         table.require("remote", "remote = { id = \"*\", auth = \"psk\" }");
         let mut side = table.table("remote")?;
-        let id = self.pattern(&mut side, "id");
+        let id = self.patterns(&mut side, "id");
         let address = self.remote_address(&mut side);
         let only: [(_, &[_]); 3] =
             [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
@@ -400,7 +402,9 @@ impl<'a> Compiler<'a> {
         let only: Vec<_> = only.into_iter().chain(since_v2.into_iter().filter(|_| self.is_v2())).collect();
         let auth = match self.method(&mut side, &METHODS, &["eap-peap", "eap-ttls"], &only) {
             None => None,
-            Some(AuthMethod::RawKey) => Some(Auth::Certificate(self.only_raw_keys(&mut side, trust))),
+            Some(AuthMethod::RawKey) => {
+                Some(Auth::Certificate(self.only_raw_keys(&mut side, id.as_ref(), trust)))
+            }
             Some(AuthMethod::Psk) => Some(Auth::Psk),
             Some(AuthMethod::Eap) => Some(Auth::Eap),
             Some(AuthMethod::Radius) => self.select_radius(&mut side, radius).map(Auth::Radius),
@@ -411,7 +415,7 @@ impl<'a> Compiler<'a> {
         let roams = self.is_v2() && side.flag("roams").is_some_and(|flag| flag.value);
         let of_peer = Criteria { eap_id, groups: self.groups(&mut side), roams, ..Criteria::default() };
         side.finish();
-        let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
+        let id = id.unwrap_or_else(|| IdPattern("*".to_owned()).into());
         Some((address, id, of_peer, auth?))
     }
 
@@ -523,7 +527,7 @@ impl<'a> Compiler<'a> {
 /// The gateway's identity and authentication method.
 type Local = (Identity, Auth<Arc<Credential>>);
 /// The requirements on a peer: its address, its identity, its other criteria, and its authentication method.
-type Remote = (RemoteAddress, IdPattern, Criteria, Auth<Arc<TrustStore>>);
+type Remote = (RemoteAddress, IdPatterns, Criteria, Auth<Arc<TrustStore>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AuthMethod {

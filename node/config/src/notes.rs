@@ -115,6 +115,10 @@ impl Notes {
         if self.is_toml() { format!("[{section}.{name}]") } else { format!("[{singular} {name}]") }
     }
 
+    pub fn has_errors(&self) -> bool {
+        self.all.borrow().iter().any(Diagnostic::is_error)
+    }
+
     /// Returns the locations that have a diagnostic.
     pub fn locations(&self) -> Vec<Range<usize>> {
         self.all.borrow().iter().map(|it| it.span.clone()).collect()

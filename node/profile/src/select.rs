@@ -176,7 +176,7 @@ fn for_client<'a>(request: &Request, matching: Matching, mut fit: Fit<'a>) -> Re
             fit.ids =
                 by_subject.ok_or("Windows sends the subject CN=USER, which its remote.id does not admit")?;
         }
-        ClientKind::Windows if matching == Matching::Best && !matching.is_any(&connection.remote_id) => {
+        ClientKind::Windows if matching == Matching::Best && !connection.remote_id.is_any(matching) => {
             return Err(
                 "Windows sends its address as IKE identity; select users by remote.eap_id, not remote.id",
             );

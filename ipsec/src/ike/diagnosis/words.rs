@@ -173,8 +173,12 @@ pub fn eap_methods(methods: &[u8]) -> String {
 
 /// Describes what a connection requires of a peer, in the order of `claim`.
 fn requirements(connection: &Connection) -> String {
-    let mut parts = vec![format!("auth {}, id {}", method(&connection.remote_auth), connection.remote_id)];
-    parts.extend(connection.criteria.eap_id.iter().map(|pattern| format!("eap_id {pattern}")));
+    let mut parts = vec![format!(
+        "auth {}, id {}",
+        method(&connection.remote_auth),
+        list(&connection.remote_id.0, " or ")
+    )];
+    parts.extend(connection.criteria.eap_id.iter().map(|ids| format!("eap_id {}", list(&ids.0, " or "))));
     if connection.local_id != Identity::ANY {
         parts.push(format!("gateway id {}", connection.local_id));
     }

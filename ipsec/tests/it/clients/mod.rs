@@ -92,13 +92,13 @@ fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
     connection.rekey_ms = 240 * MINUTE_MS;
     connection.children[0].rekey_after_ms = 60 * MINUTE_MS;
     if !laptop {
-        connection.remote_id = IdPattern("*".into());
+        connection.remote_id = IdPattern("*".into()).into();
         connection.pools.clear();
         connection.children[0].remote_ts =
             ["10.20.0.0/16", "10.30.0.0/15"].map(net).map(Selector::network).to_vec();
     }
     if fragments(profile).is_some() {
-        connection.remote_id = IdPattern("O=Example, CN=*".into());
+        connection.remote_id = IdPattern("O=Example, CN=*".into()).into();
         connection.remote_auth = Auth::Certificate(trusting(&corp.root));
     }
     if profile.quirks.contains(&Quirk::Naks) {

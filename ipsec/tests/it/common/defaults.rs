@@ -39,7 +39,7 @@ pub fn policy() -> Gateway {
             local_auth: Auth::Psk,
             remote_address: RemoteAddress::default(),
             sizing: Sizing::default(),
-            remote_id: IdPattern("*@example.org".into()),
+            remote_id: IdPattern("*@example.org".into()).into(),
             remote_auth: Auth::Psk,
             ppk: Ppk::default(),
             ike: vec![ike(Cipher::AesGcm256, Group::Curve25519), ike(Cipher::AesGcm128, Group::Ecp256)],

@@ -29,7 +29,8 @@ pub fn esp_suite() -> EspProposal {
 pub fn policy() -> Gateway {
     let mut gateway = lab::policy();
     let connection = &mut gateway.connections[0];
-    (connection.remote_id, connection.ike, connection.dpd_ms) = (IdPattern("*".into()), vec![ike_suite()], 0);
+    (connection.remote_id, connection.ike, connection.dpd_ms) =
+        (IdPattern("*".into()).into(), vec![ike_suite()], 0);
     connection.children[0].local_ts.push(Selector::network(net("2001:db8:10::/48")));
     connection.children[0].esp = vec![esp_suite()];
     gateway

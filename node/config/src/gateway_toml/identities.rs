@@ -1,7 +1,9 @@
 //! Identities in `gateway.toml`, and the keys that decide which connection a peer gets.
 
+use std::ops::Range;
+
 use crypto::certificate::{Certificate, name_text};
-use ipsec::policy::{Criteria, Dialect, IdKind, IdPattern, Identity, Matching};
+use ipsec::policy::{Criteria, Dialect, Gateway, IdKind, IdPattern, IdPatterns, Identity, Matching};
 
 use super::{Compiler, id_pattern};
 use crate::diagnostic::{Code, invalid};
@@ -11,6 +13,10 @@ use crate::reader::Reader;
 const SELECTIONS: [(&str, Matching); 2] = [("first", Matching::First), ("best", Matching::Best)];
 /// Enough to outrank any `remote.address`.
 const PREFERENCE_MAX: usize = 10_000;
+/// Entries of a list of identities. A login compares the peer with each.
+const PATTERNS_MAX: usize = 1_000;
+/// Shadowed connections that get a warning of their own. The last warning counts the others.
+const SHADOWED_NAMED_MAX: usize = 20;
 
 /// Reads `selection`.
 pub(super) fn matching(file: &mut Reader<'_>, dialect: Dialect) -> Matching {
@@ -25,7 +31,53 @@ impl<'a> Compiler<'a> {
     pub(super) fn pattern(&self, table: &mut Reader<'a>, key: &'static str) -> Option<Located<IdPattern>> {
         let pattern = table.parse(key, id_pattern)?;
         self.check_pattern(&pattern);
+        self.check_comma(&pattern, "name one identity");
         Some(pattern)
+    }
+
+    /// Reads one pattern, or from dialect 3 on a list of them.
+    pub(super) fn patterns(&self, table: &mut Reader<'a>, key: &'static str) -> Option<IdPatterns> {
+        if !self.is_v3() {
+            return self.pattern(table, key).map(|pattern| pattern.value.into());
+        }
+        table.reject_empty(key);
+        let patterns = table.list(key, id_pattern).filter(|list| !list.is_empty())?;
+        if patterns.len() > PATTERNS_MAX {
+            table.error(Code::Value, key, format!("{key} has more than {PATTERNS_MAX} entries"));
+        }
+        for pattern in &patterns {
+            self.check_pattern(pattern);
+            self.check_comma(pattern, &format!("for several, write a list:  {key} = [\"a\", \"b\"]"));
+        }
+        Some(IdPatterns(values(patterns)))
+    }
+
+    /// Warns about a comma outside a subject, which was probably meant to separate identities.
+    pub(super) fn check_comma(&self, Located { value, span }: &Located<IdPattern>, help: &str) {
+        if value.0.contains(',') && !value.0.contains('=') {
+            let text = format!("{:?} is one identity that contains a comma", value.0);
+            self.notes.advice(span, text).toml_help(help);
+        }
+    }
+
+    /// Warns about connections whose peers all get an earlier one.
+    pub(super) fn check_shadowing(&self, gateway: &Gateway, spans: &[Range<usize>]) {
+        // After an error, defaults stand in for the invalid values.
+        if self.context.now_s.is_none() || self.notes.has_errors() {
+            return;
+        }
+        let found: Vec<_> = (0..spans.len()).filter_map(|at| Some((at, gateway.shadowing(at)?))).collect();
+        for (named, &(at, earlier)) in (1..=SHADOWED_NAMED_MAX).zip(&found) {
+            let (later, earlier) = (&gateway.connections[at].name, &earlier.name);
+            let mut text =
+                format!("connection {later:?} is shadowed by {earlier:?}, which gets all of its peers");
+            if named == SHADOWED_NAMED_MAX && named < found.len() {
+                text += &format!(" (and {} more)", found.len() - named);
+            }
+            let help =
+                format!("move {later:?} before {earlier:?}, or give the two different peer identities");
+            self.notes.advice(&spans[at], text).help(help);
+        }
     }
 
     /// Reports a pattern that cannot match, or whose `*` is not a wildcard.
@@ -76,15 +128,15 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reads `remote.eap_id`. `is_eap` is `None` if the method is invalid.
-    pub(super) fn eap_id(&self, side: &mut Reader<'a>, is_eap: Option<bool>) -> Option<IdPattern> {
+    pub(super) fn eap_id(&self, side: &mut Reader<'a>, is_eap: Option<bool>) -> Option<IdPatterns> {
         if !self.is_v2() {
             return None;
         }
-        let pattern = self.pattern(side, "eap_id")?;
+        let patterns = self.patterns(side, "eap_id")?;
         if is_eap == Some(false) {
             side.error(Code::Conflict, "eap_id", "eap_id requires an EAP method in auth");
         }
-        Some(pattern.value)
+        Some(patterns)
     }
 
     /// Reads `remote.groups`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crypto::certificate::{Credential, CredentialError, PeerRules, RawKey, TrustStore};
-use ipsec::policy::{Auth, IdKind};
+use ipsec::policy::{Auth, IdKind, IdPatterns};
 
 use super::certificates::Trust;
 use super::{Compiler, Local};
@@ -30,7 +30,16 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reads a `remote` table with `auth = "pubkey"`, which trusts no CA.
-    pub(super) fn only_raw_keys(&self, side: &mut Reader<'a>, trust: &Trust<'a>) -> Arc<TrustStore> {
+    pub(super) fn only_raw_keys(
+        &self,
+        side: &mut Reader<'a>,
+        ids: Option<&IdPatterns>,
+        trust: &Trust<'a>,
+    ) -> Arc<TrustStore> {
+        if ids.is_some_and(|ids| ids.0.len() > 1) {
+            side.error(Code::Conflict, "id", "a raw key stands for one identity, not for a list")
+                .help("define a connection for each identity");
+        }
         side.require("pubkey", "pubkey = \"branch.pub\"   (the peer's public key)");
         for key in ["cert", "ca_id", "cert_policy"].into_iter().filter(|key| side.has(key)) {
             side.error(Code::Conflict, key, format!("{key} requires auth = \"cert\""));

@@ -46,6 +46,7 @@ impl<'a> Compiler<'a> {
             let ids = table.list("ids", id_pattern).unwrap_or_default();
             let of_ppk = table.has("ppk");
             for id in &ids {
+                self.check_comma(id, "for several, write a list:  ids = [\"a\", \"b\"]");
                 // With `selection = "best"` an identity may own several secrets.
                 if self.matching == Matching::Best && !of_ppk {
                     self.check_pattern(id);
@@ -202,7 +203,7 @@ impl<'a> Compiler<'a> {
 
     /// Warns about connections whose peers can never authenticate, which would otherwise show only when they try.
     pub(super) fn check_secrets(&self, gateway: &Gateway, spans: &[Range<usize>]) {
-        let any = IdPattern("*".to_owned());
+        let any = IdPattern("*".to_owned()).into();
         for (kind, key, text) in [
             (SecretKind::Psk, "psk", "no secret matches the peers"),
             (SecretKind::Password, "eap", "no password matches the users"),
@@ -214,8 +215,11 @@ impl<'a> Compiler<'a> {
                 _ => connection.uses_psk(),
             };
             let needing = spans.iter().zip(&gateway.connections).filter(|(_, it)| needs(it));
-            let wanted: Vec<_> =
-                needing.map(|(span, it)| (span, it, it.peer_patterns().next().unwrap_or(&any))).collect();
+            let mut wanted = Vec::new();
+            for (span, connection) in needing {
+                let patterns = connection.peer_patterns().next().unwrap_or(&any);
+                wanted.extend(patterns.0.iter().map(|pattern| (span, connection, pattern)));
+            }
             let missing = gateway.without_secret(kind, wanted.iter().map(|(.., pattern)| *pattern));
             for (span, Connection { name, local_id, .. }, pattern) in wanted {
                 if missing.contains(pattern) && !gateway.has_secret_of(kind, local_id) {

@@ -44,7 +44,7 @@ fn site_to_site_connection_gets_defaults() {
     let connection = &gateway.connections[0];
     assert_eq!(connection.name, "branch");
     assert_eq!(connection.local_id.to_string(), "gw");
-    assert_eq!(connection.remote_id, IdPattern("branch1".into()));
+    assert_eq!(connection.remote_id, IdPattern("branch1".into()).into());
     assert_eq!(connection.remote_address, "198.51.100.40".parse::<std::net::IpAddr>().unwrap().into());
     assert_eq!(connection.ike, modern_ike());
     assert_eq!(

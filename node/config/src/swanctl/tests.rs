@@ -230,7 +230,7 @@ secrets {
         "the intermediate CA is included"
     );
     assert!(matches!(&admins.remote_auth, Auth::Certificate(trust) if trust.certificates().len() == 1));
-    assert_eq!(admins.remote_id.0, "C=CH,O=Example,CN=*");
+    assert_eq!(admins.remote_id.only().unwrap().0, "C=CH,O=Example,CN=*");
     let pool = &gateway.pools[0];
     assert_eq!((staff.pools.len(), admins.pools.len(), gateway.pools.len()), (2, 1, 2));
     let networks: Vec<String> = pool.addresses.iter().map(ToString::to_string).collect();

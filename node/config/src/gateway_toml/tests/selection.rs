@@ -134,3 +134,78 @@ fn many_inline_secrets_give_one_warning() {
     assert_eq!(gateway.password(&Identity::parse("U2500@corp.org")), Some(&PasswordHash::of("pw2500")));
     assert_eq!(gateway.password(&Identity::parse("u3000@corp.org")), None);
 }
+
+#[test]
+fn identities_are_listed_and_commas_draw_a_warning() {
+    let with = |id: &str| edited(&[("id = \"*\"", &format!("id = {id}"))]).with_dialect(Dialect::V3);
+    let gateway = compile(&with("['anna', '*.example.org']"), 1).unwrap();
+    let admits = |name| gateway.client_identities(&gateway.connections[0], name).is_some();
+    assert_eq!(["anna", "a.example.org", "bert"].map(admits), [true, true, false]);
+    assert!(compile(&with("['a', 'b']").with_dialect(Dialect::V2), 1).is_err());
+    for (source, expected) in [
+        (with("['a', 'O=Example, CN=b']"), None),
+        (with("'a, b'"), Some("\"a, b\" is one identity")),
+        (edited(&[("[\"*\"]", "['*', 'a,b']")]), Some("\"a,b\" is one identity")),
+        (with("[]"), Some("id is empty")),
+        (with("['a', 1]"), Some("expected a string")),
+        (with(&format!("{:?}", ["a"; 1_001])), Some("more than 1000 entries")),
+    ] {
+        let messages = diagnose(&source);
+        assert_eq!(messages.len(), usize::from(expected.is_some()), "{messages:?}");
+        assert!(expected.is_none_or(|text| messages[0].contains(text)), "{messages:?}");
+    }
+}
+
+#[test]
+fn certified_identity_needs_the_type_of_the_entry_that_it_matches() {
+    let remote = ("id = \"*\", auth = \"psk\"", "id = ['*.corp.org', 'anna@other.org'], auth = 'cert'");
+    let ca = ("[pools", "[authorities.a]\nfile = 'corp-ca.pem'\n[pools");
+    let gateway = compile(&edited(&[remote, ca]).with_dialect(Dialect::V3), 1).unwrap();
+    let admits = |name| gateway.client_identities(&gateway.connections[0], name).is_some();
+    assert_eq!(["a.corp.org", "anna@other.org", "eve@a.corp.org"].map(admits), [true, true, false]);
+}
+
+#[test]
+fn only_completely_shadowed_connections_draw_a_warning() {
+    // The selection, the method, the keys of two connections, and whether the first shadows the second.
+    for (selection, auth, first, second, expected) in [
+        ("first", "psk", "", "remote.id = 'anna'", true),
+        ("first", "psk", "remote.id = 'anna'", "", false),
+        ("first", "psk", "remote.id = '*.org'", "remote.id = ['*@a.org', 'B.org']", true),
+        ("first", "psk", "remote.id = '*.org'", "remote.id = ['a.org', 'b.net']", false),
+        ("first", "psk", "remote.id = ['a', 'b']", "remote.id = 'B'", true),
+        ("first", "psk", "remote.id = '10.0.0.0/8'", "remote.id = '10.1.0.0/16'", true),
+        ("first", "psk", "remote.id = '10.0.0.0/16'", "remote.id = '10.0.0.0/8'", false),
+        ("first", "psk", "remote.address = '192.0.2.0/24'", "remote.address = '192.0.2.7'", true),
+        ("first", "psk", "remote.address = '192.0.2.7'", "", false),
+        ("first", "psk", "local.address = '192.0.2.1'", "", false),
+        ("first", "psk", "ike = 'aes128gcm16-prfsha256-x25519'", "", false),
+        ("first", "psk", "", "remote.id = 'a'\nremote.address = '192.0.2.7'\nstart = 'always'", false),
+        ("first", "cert", "remote.id = 'O=A, CN=*'", "remote.id = 'O=A, CN=b'\nremote.authority = 'a'", true),
+        ("first", "cert", "remote.id = '*.org'", "remote.id = '*@a.org'", false),
+        ("first", "cert", "remote.revocation = 'strict'", "", false),
+        ("first", "cert", "", "remote.cert = 'gw.pem'", false),
+        ("first", "eap-mschapv2", "", "remote.id = 'anna'", true),
+        ("first", "eap-mschapv2", "remote.eap_id = 'anna'", "", false),
+        ("first", "eap-radius", "", "remote.groups = 'a'", true),
+        ("first", "eap-radius", "remote.groups = 'a'", "", false),
+        ("best", "psk", "", "remote.id = 'anna'", false),
+        ("best", "psk", "", "preference = 1", false),
+        ("best", "psk", "remote.id = 'anna'", "remote.id = 'anna'", true),
+        ("best", "eap-mschapv2", "", "remote.eap_id = 'anna'", true),
+    ] {
+        let common = format!(
+            "local.auth = 'cert'\nlocal.cert = 'gw.pem'\nlocal.key = 'gw.key'\nremote.auth = '{auth}'\n\
+             children.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}"
+        );
+        let text = format!(
+            "version = 1\nselection = '{selection}'\nauthorities.a.file = 'corp-ca.pem'\n\
+             radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n\
+             [connections.one]\n{common}\n{first}\n[connections.two]\n{common}\n{second}\n"
+        );
+        let source = with_all_files(&text).with_dialect(Dialect::V3);
+        let messages = diagnose(&source);
+        let warns = messages.iter().any(|it| it.contains("connection \"two\" is shadowed by \"one\""));
+        assert_eq!((compile(&source, 1).is_ok(), warns), (true, expected), "{text}{messages:?}");
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds connections that no peer can select, because one earlier connection takes all of their peers.
+//!
+//! The comparison follows `selection`. Where it cannot decide, it takes the later connection to be in use.
+
+use std::net::Ipv4Addr;
+
+use super::typed::Typed;
+use super::{Auth, Connection, Gateway, IdPattern, IdPatterns, Identity, Matching};
+
+/// Connections that are compared from each list of the index, so that the cost is linear in the size of the file.
+const COMPARED_MAX: usize = 256;
+
+impl Gateway {
+    /// Returns the first connection that shadows the one at position `at`. Requires the index.
+    pub fn shadowing(&self, at: usize) -> Option<&Connection> {
+        let index = self.index.0.as_deref()?;
+        let later = self.connections.get(at).filter(|it| !it.starts_automatically())?;
+        let host = later.remote_address.hosts().next();
+        let mut lists = index.unnamed.find(host.unwrap_or(Ipv4Addr::UNSPECIFIED.into()));
+        for pattern in later.criteria.eap_id.iter().chain([&later.remote_id]).filter_map(|it| it.0.first()) {
+            lists.extend(index.named.find_pattern(pattern, self.matching));
+            lists.extend(index.named.find(&samples(self.matching, pattern).0));
+        }
+        let first_of = |list: &[usize]| {
+            let mut earlier = list.iter().copied().take(COMPARED_MAX).take_while(|&other| other < at);
+            earlier.find(|&other| self.connections[other].shadows(later))
+        };
+        self.connections.get(lists.into_iter().filter_map(first_of).min()?)
+    }
+}
+
+impl Connection {
+    fn shadows(&self, later: &Connection) -> bool {
+        let (own, other) = (&self.criteria, &later.criteria);
+        self.remote_address.covers(&later.remote_address)
+            && permits_all(&own.local_addresses, &other.local_addresses)
+            && permits_all(&own.groups, &other.groups)
+            && (self.local_id == later.local_id || self.local_id == Identity::ANY)
+            && (own.matching != Matching::Best || self.ranks_as_high_as(later))
+            && self.accepts_credentials_of(later)
+            && self.admits_identities_of(later)
+            && is_subset(&later.ike, &self.ike)
+            // A CERTREQ can ask for the later connection's certificate if that is from another CA.
+            && later.credential().is_none_or(|theirs| {
+                self.credential().is_some_and(|ours| ours.ca_key_hashes == theirs.ca_key_hashes)
+            })
+    }
+
+    fn ranks_as_high_as(&self, later: &Connection) -> bool {
+        let is_unnamed = later.remote_id.only().is_some_and(|it| Matching::Best.is_any(it));
+        self.remote_address == later.remote_address
+            && self.criteria.preference >= later.criteria.preference
+            && self.local_id == later.local_id
+            && (is_subset(&later.remote_id.0, &self.remote_id.0)
+                || is_unnamed && self.remote_id.is_any(Matching::Best))
+    }
+
+    fn accepts_credentials_of(&self, later: &Connection) -> bool {
+        let has_method = match (&self.remote_auth, &later.remote_auth) {
+            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap) => true,
+            (Auth::Radius(own), Auth::Radius(other)) => own.name == other.name,
+            (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
+                own.covers(other) && (!own.binds_raw_keys() || self.remote_id == later.remote_id)
+            }
+            _ => false,
+        };
+        has_method
+            && (self.ppk.id == later.ppk.id || self.ppk.id.0 == "*")
+            && (later.ppk.required || !self.ppk.required)
+    }
+
+    fn admits_identities_of(&self, later: &Connection) -> bool {
+        let matching = self.criteria.matching;
+        let is_certified = self.remote_auth.trust_store().is_some();
+        let covers = |wide: &IdPatterns, narrow: &IdPattern| {
+            let (first, last) = samples(matching, narrow);
+            let fits = |pattern: &IdPattern| {
+                matching.matches(pattern, &first)
+                    && (!is_certified || matching.has_type(pattern, &first))
+                    // A glob can match both ends of a range and miss an address between them.
+                    && last.as_ref().is_none_or(|last| pattern.is_exact() && matching.matches(pattern, last))
+            };
+            wide.0.contains(narrow) || !matching.is_any(narrow) && wide.0.iter().any(fits)
+        };
+        self.peer_patterns().all(|wide| {
+            wide.is_any(matching) || later.peer_patterns().any(|all| all.0.iter().all(|it| covers(wide, it)))
+        })
+    }
+}
+
+/// Returns a pattern as an identity whose `*` only a wildcard can match, or the two ends of a range.
+fn samples(matching: Matching, pattern: &IdPattern) -> (Identity, Option<Identity>) {
+    match matching.typed(pattern) {
+        Some(Typed::Identity(id)) => (id, None),
+        Some(Typed::Range(first, last)) => (first, Some(last)),
+        Some(Typed::Any) | None => (Identity::parse(&pattern.0), None),
+    }
+}
+
+/// Compares two lists that permit everything if they are empty.
+fn permits_all<T: PartialEq>(wide: &[T], narrow: &[T]) -> bool {
+    wide.is_empty() || !narrow.is_empty() && is_subset(narrow, wide)
+}
+
+fn is_subset<T: PartialEq>(part: &[T], whole: &[T]) -> bool {
+    part.iter().all(|item| whole.contains(item))
+}
