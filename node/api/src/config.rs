@@ -88,12 +88,25 @@ pub struct ConfigChange {
     pub key: String,
     pub old: Option<String>,
     pub new: Option<String>,
+    /// The revision that added the old value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub added: Option<ConfigOrigin>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct ConfigOrigin {
+    pub revision: u64,
+    /// True if the search through the history ended at this revision.
+    pub or_earlier: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigApplied {
     #[serde(flatten)]
     pub revision: ConfigRevision,
+    /// False if the revision in force already had this content. `revision` and `previous` then both name it.
+    #[serde(default = "changed_by_older_release")]
+    pub changed: bool,
     /// The previous revision, for `rollback`; 0 if there is none.
     pub previous: u64,
     /// Changes of behaviour that the keys in `changes` do not show.
@@ -133,4 +146,9 @@ pub struct ConfigExported {
     pub file: String,
     /// The files that it references, relative to it.
     pub files: Vec<String>,
+}
+
+/// A daemon that does not report `changed` stores every file as a new revision.
+fn changed_by_older_release() -> bool {
+    true
 }

@@ -1,6 +1,7 @@
 //! `pontoon config`: the replicated gateway configuration. `apply` and `diff` read the file and the files that it
 //! references in the CLI process; the daemon receives only their contents.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,18 +10,18 @@ use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, counted, or_dash};
 use node_api::{
-    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
-    FileShown, Timing, rows,
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigOrigin, ConfigRevision,
+    ConfigShown, FileShown, Timing, rows,
 };
 use node_config::GatewaySource;
 use node_control::call;
-use node_control::wire::WireSource;
+use node_control::config::is_revision_conflict;
 
 use super::{Context, config_files};
 
 /// The default timeout of `diff`, `apply` and `rollback`: long enough for the daemon to name the nodes that do not
 /// confirm the largest configuration.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Changes that `apply` and `rollback` list in their text output.
 const CHANGES_LISTED_MAX: usize = 100;
@@ -45,10 +46,21 @@ pub enum ConfigCommand {
         /// Comment to store with the revision
         #[arg(long, value_name = "TEXT")]
         comment: Option<String>,
-        /// Apply only if this is the current revision
+        /// The revision on which the file is based; exit with 6 if another one is in force
+        #[arg(long, value_name = "REV", conflicts_with = "if_revision")]
+        base: Option<u64>,
+        /// Like --base, but exit with 1
         #[arg(long, value_name = "REV")]
         if_revision: Option<u64>,
     },
+    /// Edit the current configuration with $VISUAL or $EDITOR; exit with 6 if it changes meanwhile
+    Edit {
+        /// Comment to store with the revision
+        #[arg(long, value_name = "TEXT")]
+        comment: Option<String>,
+    },
+    /// Replace only the gateway's certificate and key in the current configuration
+    Certificate(config_files::CertificateArgs),
     /// List revisions, newest first
     History,
     /// Reapply an older revision as a new one
@@ -78,19 +90,24 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Diff { file } => {
             let (source, _) = load(&file, context)?;
-            let diff = context.slow_call(call::ConfigDiff { source }, CHANGE_TIMEOUT)?;
+            let diff = context.slow_call(call::ConfigDiff { source: source.into() }, CHANGE_TIMEOUT)?;
             context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
-        ConfigCommand::Apply { file, comment, if_revision } => {
+        ConfigCommand::Apply { file, comment, base, if_revision } => {
             let (source, ca_dir) = load(&file, context)?;
             // First, so that a certificate that was revoked in the directory is never accepted.
             if let Some(dir) = ca_dir {
                 super::pki::import(&node_pki::directory::records(&dir)?, context)?;
             }
-            let applied =
-                context.slow_call(call::ConfigApply { source, comment, if_revision }, CHANGE_TIMEOUT)?;
-            context.finish(&applied, applied_text, |applied| change_rows(&applied.changes))
+            let call =
+                call::ConfigApply { source: source.into(), comment, if_revision: base.or(if_revision) };
+            match context.slow_call(call, CHANGE_TIMEOUT) {
+                Err(error) if base.is_some() => Err(base_error(error)),
+                result => print_applied(&result?, context),
+            }
         }
+        ConfigCommand::Edit { comment } => config_files::edit(comment, context),
+        ConfigCommand::Certificate(args) => config_files::certificate(&args, context),
         ConfigCommand::Import { file, out } => config_files::import(&file, &out, context),
         ConfigCommand::Export { dir } => config_files::export(&dir, context),
         ConfigCommand::History => {
@@ -99,9 +116,18 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Rollback { revision } => {
             let applied = context.slow_call(call::ConfigRollback { revision }, CHANGE_TIMEOUT)?;
-            context.finish(&applied, applied_text, |applied| change_rows(&applied.changes))
+            print_applied(&applied, context)
         }
     }
+}
+
+pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {
+    context.finish(applied, applied_text, |applied| change_rows(&applied.changes))
+}
+
+/// Gives a revision conflict the exit code of `--base`. The daemon reports that of `--if-revision`.
+pub fn base_error(error: UserError) -> UserError {
+    if is_revision_conflict(&error) { UserError { exit: Exit::Dangerous, ..error } } else { error }
 }
 
 /// Returns the dialect in which the cluster stores new revisions.
@@ -116,7 +142,7 @@ fn dialect(context: &Context) -> Result<Dialect, UserError> {
 
 /// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error. Also returns the
 /// directory with the key of the issuing CA.
-fn load(path: &Path, context: &Context) -> Result<(WireSource, Option<PathBuf>), UserError> {
+pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<PathBuf>), UserError> {
     let of_cluster = dialect(context);
     // Errors in the file are reported even without a daemon.
     let dialect = *of_cluster.as_ref().unwrap_or(&Dialect::LATEST);
@@ -141,7 +167,7 @@ fn load(path: &Path, context: &Context) -> Result<(WireSource, Option<PathBuf>),
     of_cluster?;
     let ca = loaded.gateway.as_ref().and_then(|gateway| gateway.issuing_ca.as_ref());
     let ca_dir = ca.and_then(|ca| Some(path.parent()?.join(&ca.key_file).parent()?.to_owned()));
-    Ok((loaded.source.into(), ca_dir))
+    Ok((loaded.source, ca_dir))
 }
 
 pub fn show(shown: &ConfigShown) -> String {
@@ -186,8 +212,19 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
         previous => format!("undo:  pontoon config rollback {previous}\n"),
     };
     let notices: String = applied.notices.iter().map(|notice| format!("note:  {notice}\n")).collect();
-    let (listed, rest) = applied.changes.split_at(applied.changes.len().min(CHANGES_LISTED_MAX));
-    let more = match rest.len() {
+    if !applied.changed {
+        return format!(
+            "no change: revision {} stays active on all live nodes\n{notices}",
+            revision.revision
+        );
+    }
+    let mut listed: Vec<&ConfigChange> = applied.changes.iter().collect();
+    if listed.len() > CHANGES_LISTED_MAX {
+        // A short list must still show that another administrator's recent change is undone.
+        listed.sort_by_key(|change| Reverse(change.added.map(|added| added.revision)));
+        listed.truncate(CHANGES_LISTED_MAX);
+    }
+    let more = match applied.changes.len() - listed.len() {
         0 => String::new(),
         n => format!("... and {n} more, which -o json and -o tsv list\n"),
     };
@@ -242,15 +279,21 @@ fn about_line(about: &ConfigRevision) -> String {
     line
 }
 
-fn changes(changes: &[ConfigChange]) -> String {
-    changes
-        .iter()
-        .map(|change| match (&change.old, &change.new) {
-            (None, Some(new)) => format!("+ {} = {new}\n", change.key),
-            (Some(old), None) => format!("- {} = {old}\n", change.key),
-            (old, new) => format!("~ {} = {} -> {}\n", change.key, or_dash(old), or_dash(new)),
-        })
-        .collect()
+fn changes<'a>(changes: impl IntoIterator<Item = &'a ConfigChange>) -> String {
+    let line = |ConfigChange { key, old, new, added }: &ConfigChange| {
+        let origin = |verb: &str| match added {
+            Some(ConfigOrigin { revision, or_earlier }) => {
+                format!("    # {verb} revision {revision}{}", if *or_earlier { " or earlier" } else { "" })
+            }
+            None => String::new(),
+        };
+        match (old, new) {
+            (None, Some(new)) => format!("+ {key} = {new}\n"),
+            (Some(old), None) => format!("- {key} = {old}{}\n", origin("added by")),
+            _ => format!("~ {key} = {} -> {}{}\n", or_dash(old), or_dash(new), origin("was set by")),
+        }
+    };
+    changes.into_iter().map(line).collect()
 }
 
 fn change_count(changes: usize) -> String {

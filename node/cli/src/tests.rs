@@ -208,6 +208,7 @@ fn changes_print_summary_and_undo_hint() {
         key: key.into(),
         old: old.map(str::to_owned),
         new: new.map(str::to_owned),
+        added: None,
     };
     let revision = api::ConfigRevision {
         revision: 38,
@@ -227,8 +228,14 @@ fn changes_print_summary_and_undo_hint() {
         tunnels_with_replaced_secret: 3,
         fixed_addresses_lost: 0,
     });
-    let applied =
-        api::ConfigApplied { revision: revision.clone(), previous: 37, notices: Vec::new(), changes, impact };
+    let applied = api::ConfigApplied {
+        revision: revision.clone(),
+        changed: true,
+        previous: 37,
+        notices: Vec::new(),
+        changes,
+        impact,
+    };
     assert_eq!(
         config::applied_text(&applied),
         "\

@@ -1,6 +1,7 @@
-//! Compares two gateway configurations key by key. Secrets and files appear as fingerprints.
+//! Compares two gateway configurations key by key, and by the order of their tables where that has a meaning.
+//! Secrets and files appear as fingerprints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use crypto::Secret;
 use ipsec::policy::Gateway;
@@ -13,8 +14,23 @@ use super::url::is_url;
 use crate::diagnostic::Diagnostic;
 use crate::model::{Located, Table, Value};
 
-/// The displayed value of each dotted key.
-type Values = BTreeMap<String, String>;
+/// Sections in which the order of the tables can decide which one a peer gets.
+const ORDERED: [&str; 3] = ["connections", "children", "secrets"];
+/// Follows the section in the key of a change of order. No name contains a space.
+const ORDER_SUFFIX: &str = " (order)";
+/// Names that a change of order shows.
+const NAMES_SHOWN_MAX: usize = 20;
+/// Bytes of older revisions that are searched for the origin of values. Parsing them delays the change.
+const SEARCHED_LEN_MAX: usize = 16 << 20;
+
+/// A configuration in the form in which it is compared.
+#[derive(Clone, Default)]
+struct Flat {
+    /// The displayed value of each dotted key.
+    values: BTreeMap<String, String>,
+    /// The names in each of the `ORDERED` sections that has several, by its dotted key.
+    orders: BTreeMap<String, Vec<String>>,
+}
 
 impl GatewaySource {
     /// Compiles `newer`, and returns its policy and the changed keys in alphabetical order. Comments and layout are ignored,
@@ -37,38 +53,83 @@ impl GatewaySource {
         self.changes(self.flattened(key), newer.flattened(key), key)
     }
 
-    fn changes(&self, mut old: Values, new: Values, key: &Secret) -> Vec<api::ConfigChange> {
-        let pair = |(key, new)| api::ConfigChange { old: old.remove(&key), key, new: Some(new) };
-        let mut changes: Vec<_> = new.into_iter().map(pair).filter(|it| it.old != it.new).collect();
-        changes.extend(old.into_iter().map(|(key, old)| api::ConfigChange {
-            key,
-            old: Some(old),
-            new: None,
-        }));
+    /// Sets `added` in the changes that remove or replace a value of this source, which is `revision`. `older` has the
+    /// stored revisions before it, newest first.
+    pub fn trace_origins(
+        &self,
+        mut revision: u64,
+        older: &[GatewaySource],
+        changes: &mut [api::ConfigChange],
+        key: &Secret,
+    ) {
+        let mut open: Vec<_> = changes.iter_mut().filter(|change| change.old.is_some()).collect();
+        let (mut newer, mut searched) = (None, 0);
+        for source in older {
+            searched += source.size();
+            if open.is_empty() || searched > SEARCHED_LEN_MAX {
+                break;
+            }
+            let flat = source.flattened(key);
+            let next = newer.replace(flat.clone()).unwrap_or_else(|| self.flattened(key));
+            let changed: HashSet<_> = source.changes(flat, next, key).into_iter().map(|it| it.key).collect();
+            for change in open.extract_if(.., |change| changed.contains(&change.key)) {
+                change.added = Some(api::ConfigOrigin { revision, or_earlier: false });
+            }
+            revision -= 1;
+        }
+        // An order that no revision has changed came about by additions.
+        for change in open.into_iter().filter(|change| !change.key.ends_with(ORDER_SUFFIX)) {
+            change.added = Some(api::ConfigOrigin { revision, or_earlier: revision > 1 });
+        }
+    }
+
+    fn changes(&self, mut old: Flat, new: Flat, key: &Secret) -> Vec<api::ConfigChange> {
+        let change = |old, key, new| api::ConfigChange { key, old, new, added: None };
+        let pairs = new.values.into_iter().map(|(key, new)| change(old.values.remove(&key), key, Some(new)));
+        let mut changes: Vec<_> = pairs.filter(|it| it.old != it.new).collect();
+        changes.extend(old.values.into_iter().map(|(key, old)| change(Some(old), key, None)));
         if let Some(exported) = self.relocated().map(|source| source.flattened(key)) {
-            changes.retain(|change| exported.get(&change.key) != change.new.as_ref());
+            changes.retain(|change| exported.values.get(&change.key) != change.new.as_ref());
+        }
+        for (section, names) in new.orders {
+            if let Some([old, new]) = old.orders.get(&section).and_then(|old| reordered(old, &names)) {
+                changes.push(change(Some(old), section + ORDER_SUFFIX, Some(new)));
+            }
         }
         changes.sort_by(|a, b| a.key.cmp(&b.key));
         changes
     }
 
-    fn flattened(&self, key: &Secret) -> Values {
+    fn flattened(&self, key: &Secret) -> Flat {
         let (model, notes) = Table::parse(&self.toml);
-        if notes.take().is_empty() { self.flattened_table(&model, key) } else { Values::new() }
+        if notes.take().is_empty() { self.flattened_table(&model, key) } else { Flat::default() }
     }
 
-    fn flattened_table(&self, table: &Table<'_>, key: &Secret) -> Values {
-        let mut flat = Vec::new();
-        self.flatten(table, "", key, &mut flat);
-        BTreeMap::from_iter(flat)
+    fn flattened_table(&self, table: &Table<'_>, key: &Secret) -> Flat {
+        let (mut flat, mut orders) = (Vec::new(), BTreeMap::new());
+        self.flatten(table, "", key, &mut flat, &mut orders);
+        Flat { values: BTreeMap::from_iter(flat), orders }
     }
 
-    fn flatten(&self, table: &Table<'_>, path: &str, key: &Secret, flat: &mut Vec<(String, String)>) {
+    fn flatten(
+        &self,
+        table: &Table<'_>,
+        path: &str,
+        key: &Secret,
+        flat: &mut Vec<(String, String)>,
+        orders: &mut BTreeMap<String, Vec<String>>,
+    ) {
         for (name, value) in &table.0 {
             let name: &str = &name.value;
             let path = if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
             match &value.value {
-                Value::Table(inner) if !inner.0.is_empty() => self.flatten(inner, &path, key, flat),
+                Value::Table(inner) if !inner.0.is_empty() => {
+                    self.flatten(inner, &path, key, flat, orders);
+                    let has_tables = || inner.0.iter().all(|(_, it)| matches!(it.value, Value::Table(_)));
+                    if inner.0.len() > 1 && ORDERED.contains(&name) && has_tables() {
+                        orders.insert(path, inner.0.iter().map(|(name, _)| name.value.to_string()).collect());
+                    }
+                }
                 Value::String(text) if SECRET_KEYS.contains(&name) => {
                     flat.push((path, format!("<secret {}>", fingerprint(key, text.as_bytes()))));
                 }
@@ -88,6 +149,22 @@ impl GatewaySource {
     }
 }
 
+/// Returns the names that both lists have, in the old and in the new order, from the first that has moved to the last.
+fn reordered(old: &[String], new: &[String]) -> Option<[String; 2]> {
+    let [old, new] = [(old, new), (new, old)].map(|(names, others)| {
+        let others: HashSet<&String> = others.iter().collect();
+        names.iter().filter(|name| others.contains(name)).map(String::as_str).collect::<Vec<_>>()
+    });
+    let differs = || old.iter().zip(&new).map(|(old, new)| old != new);
+    let (first, last) = (differs().position(|it| it)?, differs().rposition(|it| it)?);
+    Some([&old[first..=last], &new[first..=last]].map(
+        |moved| match moved.split_at_checked(NAMES_SHOWN_MAX) {
+            Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+            _ => moved.join(", "),
+        },
+    ))
+}
+
 fn format_value(value: &Value<'_>) -> String {
     match value {
         Value::String(text) => format!("{text:?}"),
@@ -98,5 +175,46 @@ fn format_value(value: &Value<'_>) -> String {
             format!("[{}]", items.join(", "))
         }
         Value::Table(_) => "{}".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a source with one table in `section` for each letter of `names`.
+    fn source(section: &str, names: &str) -> GatewaySource {
+        let table = |name| format!("[{section}.{name}]\nx = 1\n");
+        GatewaySource { toml: names.chars().map(table).collect(), ..GatewaySource::default() }
+    }
+
+    #[test]
+    fn order_is_a_change_where_it_has_a_meaning() {
+        for (section, old, new, expected) in [
+            ("connections", "abcd", "acbd", Some(["b, c", "c, b"])),
+            ("connections", "abc", "xac", None),
+            ("connections.a.children", "abc", "cxa", Some(["a, c", "c, a"])),
+            ("secrets", "ab", "ba", Some(["a, b", "b, a"])),
+            ("pools", "ab", "ba", None),
+        ] {
+            let changes = source(section, old).diff(&source(section, new), &Secret::from_slice(b"key"));
+            let order = changes.iter().find(|change| change.key == format!("{section} (order)"));
+            assert_eq!(order.map(|it| [&it.old, &it.new].map(|names| names.as_deref().unwrap())), expected);
+        }
+    }
+
+    #[test]
+    fn removed_values_name_the_revision_that_last_added_them() {
+        let key = Secret::from_slice(b"key");
+        let [new, current, older @ ..] = ["d", "abc", "ab", "ac"].map(|names| source("pools", names));
+        for (revision, expected) in [
+            (3, [Some((1, false)), Some((2, false)), Some((3, false)), None]),
+            (9, [Some((7, true)), Some((8, false)), Some((9, false)), None]),
+        ] {
+            let mut changes = current.diff(&new, &key);
+            current.trace_origins(revision, &older, &mut changes, &key);
+            let origins = changes.iter().map(|change| change.added.map(|it| (it.revision, it.or_earlier)));
+            assert_eq!(origins.collect::<Vec<_>>(), expected);
+        }
     }
 }

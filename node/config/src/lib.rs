@@ -31,6 +31,7 @@ pub mod portable;
 pub mod proto;
 mod reader;
 mod redaction;
+mod renewal;
 pub mod signatures;
 pub mod source;
 pub mod suites;

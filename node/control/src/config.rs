@@ -18,6 +18,8 @@ use crate::{Handle, call};
 
 /// How long a read waits for a majority to confirm that this node is up to date.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Identifies the error of `revision_conflict`, also from daemons of earlier releases: never change it.
+const CONFLICT: &str = "another configuration was applied in the meantime";
 
 /// The replicated revisions, and the nodes that enforce them.
 pub trait ConfigStore: Backend {
@@ -41,6 +43,11 @@ pub trait ConfigStore: Backend {
         comment: Option<String>,
         if_revision: Option<u64>,
     ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
+    /// Returns when all live nodes enforce a committed revision, with the errors of `config_apply`.
+    fn config_confirm(
+        &self,
+        revision: u64,
+    ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
     /// Returns the members that are not known to check RADIUS restrictions.
     fn restriction_support(&self) -> impl Future<Output = ControlResult<Support>> + Send;
     /// Returns the values of this node's timing profile.
@@ -52,6 +59,17 @@ pub trait ConfigStore: Backend {
 pub struct ConfigSource {
     pub about: api::ConfigRevision,
     pub source: GatewaySource,
+}
+
+/// Builds the error for a change that was made for another revision than the current one.
+pub fn revision_conflict(current: u64, wanted: u64) -> UserError {
+    UserError::failed(format!("the current revision is {current}, not {wanted}; nothing was changed"))
+        .why(CONFLICT)
+        .hint("pontoon config diff FILE")
+}
+
+pub fn is_revision_conflict(error: &UserError) -> bool {
+    error.why.as_deref() == Some(CONFLICT)
 }
 
 /// Runs CPU-bound work off the async runtime.
@@ -121,11 +139,12 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
         let previous = change.previous;
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
-            return Err(UserError::failed(format!(
-                "the current revision is {previous}, not {wanted}; nothing was changed"
-            ))
-            .why("another configuration was applied in the meantime")
-            .hint("pontoon config diff FILE"));
+            return Err(revision_conflict(previous, wanted));
+        }
+        if change.is_stored(&source).await? {
+            let mut applied = change.commit(self, |_| self.config_confirm(previous)).await?;
+            applied.notices.extend(comment.map(|_| "the comment was not stored".to_owned()));
+            return Ok(applied);
         }
         change.commit(self, |gateway| self.config_apply(source, gateway, comment, Some(previous))).await
     }
@@ -167,8 +186,28 @@ impl Change {
         }
         let (key, old) = (backend.fingerprint_key(), current.clone());
         let reviewed = blocking(move || old.review(&source, &key)).await?;
-        let (gateway, changes) = reviewed.map_err(|diagnostics| rejection_error(&diagnostics))?;
+        let (gateway, mut changes) = reviewed.map_err(|diagnostics| rejection_error(&diagnostics))?;
+        if changes.iter().any(|change| change.old.is_some()) {
+            let stored = |revision| Some(backend.config_source(Some(revision)).ok()?.source);
+            let older: Vec<_> = (1..previous).rev().map_while(stored).collect();
+            let (key, old) = (backend.fingerprint_key(), current.clone());
+            let trace = move || {
+                old.trace_origins(previous, &older, &mut changes, &key);
+                changes
+            };
+            changes = blocking(trace).await?;
+        }
         Ok(Change { previous, current, changes, gateway: Arc::new(gateway) })
+    }
+
+    /// Returns true if `source` is the current revision or its export. The comparison includes the marks that decide
+    /// by which rules the text is read.
+    async fn is_stored(&self, source: &GatewaySource) -> ControlResult<bool> {
+        if !self.changes.is_empty() {
+            return Ok(false);
+        }
+        let current = self.current.clone();
+        Ok(*current == *source || blocking(move || current.relocated()).await?.as_ref() == Some(source))
     }
 
     /// Runs `commit` with the new policy if every live node can enforce the change.
@@ -197,6 +236,7 @@ impl Change {
                 .why(conflicts.join("\n")));
         }
         let revision = commit(Arc::into_inner(gateway)).await?;
-        Ok(api::ConfigApplied { revision, previous, notices, changes, impact: Some(impact) })
+        let changed = revision.revision != previous;
+        Ok(api::ConfigApplied { revision, changed, previous, notices, changes, impact: Some(impact) })
     }
 }

@@ -157,6 +157,19 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
 }
 
 #[tokio::test]
+async fn same_text_makes_a_revision_only_in_another_dialect() {
+    use ipsec::policy::Dialect::{V2, V3};
+    let daemon = Daemon::start().await;
+    for (dialect, expected) in [(V2, (1, true)), (V2, (1, false)), (V3, (2, true)), (V3, (2, false))] {
+        let source: GatewaySource = source(CONFIG, "a secret of decent length").into();
+        let source = source.with_dialect(dialect).into();
+        let applied =
+            daemon.call(call::ConfigApply { source, comment: None, if_revision: None }).await.unwrap();
+        assert_eq!((applied.revision.revision, applied.changed), expected);
+    }
+}
+
+#[tokio::test]
 async fn wait_returns_on_condition_or_timeout() {
     let daemon = Daemon::start().await;
     let wait = |condition, timeout_ms| call::Wait { condition, timeout_ms };

@@ -18,6 +18,7 @@ mod bgp;
 mod blocked_log;
 mod capture;
 mod catch_up;
+mod certbot;
 mod certificate_rules;
 mod certificates;
 pub mod chaos;
@@ -25,6 +26,7 @@ mod chaos_runs;
 mod checker_self_test;
 mod cloud_vm;
 mod cold_start;
+mod config_edit;
 mod config_enforceable;
 mod config_revokes_access;
 mod config_size;
@@ -162,6 +164,7 @@ pub fn all() -> Vec<Scenario> {
         peer_rules::LIST,
         certificate_rules::LIST,
         pki::LIST,
+        certbot::LIST,
         systemd_service::LIST,
         mobike::LIST,
         redirect::LIST,
@@ -207,6 +210,7 @@ pub fn all() -> Vec<Scenario> {
         host_requirements::LIST,
         config_enforceable::LIST,
         config_size::LIST,
+        config_edit::LIST,
         config_revokes_access::LIST,
         ipsec_conf::LIST,
         restore_node::LIST,

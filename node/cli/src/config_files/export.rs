@@ -26,7 +26,7 @@ fn text(done: &ConfigExported) -> String {
     let caveat = if *confirmed { "" } else { "No majority has confirmed it: a newer revision may exist.\n" };
     format!(
         "wrote revision {revision} to {}; secrets are not encrypted\n{caveat}\
-         after editing:  pontoon config apply {file} --if-revision {revision}\n",
+         after editing:  pontoon config apply {file} --base {revision}\n",
         directory::describe(file, files)
     )
 }

@@ -9,7 +9,7 @@
 
 mod host;
 mod plan;
-mod questions;
+pub mod questions;
 mod report;
 mod templates;
 #[cfg(test)]

@@ -124,6 +124,10 @@ impl ConfigStore for Fake {
         Ok(about)
     }
 
+    async fn config_confirm(&self, revision: u64) -> ControlResult<api::ConfigRevision> {
+        Ok(self.config_source(Some(revision))?.about)
+    }
+
     async fn restriction_support(&self) -> ControlResult<Support> {
         Ok(Default::default())
     }

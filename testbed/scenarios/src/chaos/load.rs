@@ -33,7 +33,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Exit codes of `pontoon` for success and for a refusal (docs/reference/commands.md).
 const DONE: Option<i32> = Some(0);
 const REFUSED: Option<i32> = Some(1);
-/// The refusals of `--if-revision`: by the control server, by the daemon and by the state machine.
+/// The refusals of `--if-revision`: the last two come only from earlier releases.
 const CONFLICTS: [&str; 3] =
     ["the current revision is ", "the active revision is ", "the configuration has changed to revision"];
 

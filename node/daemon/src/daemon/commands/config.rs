@@ -20,11 +20,11 @@ use node_config::GatewaySource;
 use node_config::active::conflicts;
 use node_config::active::conflicts::Conflict;
 use node_config::active::source_of;
-use node_control::config::{ConfigSource, ConfigStore, blocking};
+use node_control::config::{ConfigSource, ConfigStore, blocking, revision_conflict};
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
-use raft::state::{Configuration, Configure, Effect, NodeId, State};
+use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
 use super::timestamp;
@@ -102,11 +102,10 @@ impl ConfigStore for Daemon {
         let cluster = self.member()?;
         let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
-            return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
-                .hint("pontoon config diff   (shows what has changed)"));
+            return Err(revision_conflict(current, wanted));
         }
         let replaced = cluster.state().configuration().map_or(0, |configuration| configuration.toml.len());
-        let timeout = ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (source.size().max(replaced) >> 20) as u32;
+        let timeout = enforce_timeout(source.size().max(replaced));
         let configure = Configure {
             expected_revision: current,
             toml: source.toml,
@@ -126,7 +125,12 @@ impl ConfigStore for Daemon {
                 _ => error,
             })?;
         }
-        let committed = propose(&cluster, last).await?;
+        let committed = cluster.propose(last).await.map_err(|error| match error {
+            ProposeError::Refused(Refusal::ConfigurationChanged { current: newer }) => {
+                revision_conflict(newer, current)
+            }
+            other => proposal_error(other),
+        })?;
         let state = cluster.state();
         let revision = match committed.effect {
             Effect::Configured(revision) => revision,
@@ -144,6 +148,13 @@ impl ConfigStore for Daemon {
         });
         self.confirm(&cluster, revision, committed.index, timeout).await?;
         Ok(about)
+    }
+
+    async fn config_confirm(&self, revision: u64) -> ControlResult<ConfigRevision> {
+        let (cluster, stored) = (self.member()?, self.config_source(Some(revision))?);
+        let index = cluster.state().applied();
+        self.confirm(&cluster, revision, index, enforce_timeout(stored.source.size())).await?;
+        Ok(stored.about)
     }
 
     async fn restriction_support(&self) -> ControlResult<Support> {
@@ -240,6 +251,10 @@ impl Daemon {
         }
         remaining
     }
+}
+
+fn enforce_timeout(bytes: usize) -> Duration {
+    ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (bytes >> 20) as u32
 }
 
 fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {

@@ -1,0 +1,121 @@
+//! `pontoon config edit`: exports the revision in force, opens it in an editor, and applies the result on the condition
+//! that no other revision was applied in the meantime.
+
+use std::fs::Permissions;
+use std::io::{BufRead, IsTerminal as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use node_api::error::{Exit, UserError, describe_io_error};
+use node_api::{ConfigApplied, rows};
+use node_config::{GatewaySource, read_bounded};
+use node_control::call;
+use node_control::config::revision_conflict;
+use node_control::wire::ExportContent;
+use node_pki::files::write_error;
+use serde::Serialize;
+use tempfile::TempDir;
+
+use super::directory;
+use crate::Context;
+use crate::config::{CHANGE_TIMEOUT, base_error, diff_text, load, print_applied};
+use crate::setup::questions::Questions;
+
+/// The output if nothing is applied, with the field names of `ConfigApplied`.
+#[derive(Serialize)]
+struct Unchanged {
+    revision: u64,
+    changed: bool,
+}
+
+pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserError> {
+    let ExportContent { revision, source, .. } = context.slow_call(call::ConfigExport, CHANGE_TIMEOUT)?;
+    let source = GatewaySource::from(source);
+    let source = source.relocated().unwrap_or(source);
+    let mut dir = private_directory()?;
+    let (file, _) = directory::write(&source, dir.path())?;
+    let has = |path: &Path, content: &[u8]| read_bounded(path, content.len()).is_ok_and(|it| it == content);
+
+    let opened = run_editor(&file);
+    let is_edited = !has(&file, source.toml.as_bytes())
+        || source.named_files().any(|(name, content)| !has(&dir.path().join(name), content.as_bytes()));
+    match opened.and_then(|()| if is_edited { apply(&file, revision, comment, context) } else { Ok(None) }) {
+        Ok(Some(applied)) => print_applied(&applied, context),
+        Ok(None) => context.finish(
+            &Unchanged { revision, changed: false },
+            |_| "nothing was applied\n".to_owned(),
+            |it| rows!(it => revision, changed),
+        ),
+        Err(error) if is_edited => {
+            dir.disable_cleanup(true);
+            let (file, dir) = (file.display(), dir.path().display());
+            Err(error.hint(format!("find your edit in {file}\nthen delete its secrets:  rm -r {dir}")))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks and applies the edited file. At a terminal, shows the changes first; returns `None` if they are declined.
+fn apply(
+    file: &Path,
+    base: u64,
+    comment: Option<String>,
+    context: &Context,
+) -> Result<Option<ConfigApplied>, UserError> {
+    let mut stdin = std::io::stdin().lock();
+    let is_terminal = stdin.is_terminal();
+    let mut questions = Questions::new(is_terminal.then_some(&mut stdin as &mut dyn BufRead));
+    let source = loop {
+        match load(file, context) {
+            Ok((source, _)) => break source,
+            Err(error) if error.exit != Exit::Usage => return Err(error),
+            Err(error) if questions.confirm(&format!("{error}\nEdit it again?"))? != Some(true) => {
+                return Err(error);
+            }
+            Err(_) => run_editor(file)?,
+        }
+    };
+    if is_terminal {
+        let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
+        if diff.revision != base {
+            return Err(base_error(revision_conflict(diff.revision, base)));
+        }
+        if questions.confirm(&format!("{}Apply this edit?", diff_text(&diff)))? != Some(true) {
+            return Ok(None);
+        }
+    }
+    let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(base) };
+    context.slow_call(call, CHANGE_TIMEOUT).map(Some).map_err(base_error)
+}
+
+/// Creates the directory for the export, in memory if possible because it holds secrets.
+fn private_directory() -> Result<TempDir, UserError> {
+    let create = |parent: PathBuf| {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("pontoon-edit-").permissions(Permissions::from_mode(0o700));
+        builder.tempdir_in(&parent).map_err(|error| write_error(&parent, &error))
+    };
+    create("/dev/shm".into()).or_else(|_| create(std::env::temp_dir()))
+}
+
+/// Runs `$VISUAL` or `$EDITOR`, which may include arguments, or else the system's editor.
+fn run_editor(file: &Path) -> Result<(), UserError> {
+    let mut named = ["VISUAL", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
+    let editor = match named.find(|it| !it.trim().is_empty()) {
+        Some(editor) => editor,
+        None if !std::io::stdin().is_terminal() => {
+            return Err(UserError::usage("config edit needs a terminal, or a command in EDITOR")
+                .hint("pontoon config export DIR, then pontoon config apply DIR/gateway.toml --base REV"));
+        }
+        None if Path::new("/usr/bin/editor").exists() => "editor".to_owned(),
+        None => "vi".to_owned(),
+    };
+    let why = match Command::new("/bin/sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(file).status()
+    {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => status.to_string(),
+        Err(error) => describe_io_error(&error),
+    };
+    Err(UserError::failed("the editor failed; nothing was changed").why(format!("{editor}: {why}")))
+}

@@ -1,0 +1,137 @@
+//! Replaces the gateway's certificate and key in a stored revision. Its text, its dialect and all other files stay.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crypto::Secret;
+use crypto::certificate::Certificate;
+use ipsec::policy::{Connection, Identity};
+use node_api::error::UserError;
+
+use crate::model::{Table, Value};
+use crate::source::referenced_files;
+use crate::{GatewaySource, compile_committed, rejection_error};
+
+impl GatewaySource {
+    /// Returns a validated copy in which `chain` and `key`, both in PEM, replace the files of the connections whose
+    /// `local.id` the new certificate names. If these have different files, `connection` must choose among them.
+    pub fn with_certificate(
+        &self,
+        chain: &Secret,
+        key: &Secret,
+        connection: Option<&str>,
+    ) -> Result<GatewaySource, UserError> {
+        let leaf = Certificate::from_pem(chain.as_bytes()).ok().and_then(|all| all.into_iter().next());
+        let leaf = leaf.ok_or_else(|| UserError::usage("the file contains no readable PEM certificate"))?;
+        let (gateway, _) = compile_committed(self, 0).map_err(|errors| rejection_error(&errors))?;
+        // The daemon would turn that on with the new revision.
+        if gateway.radius.iter().any(|radius| radius.restrictions.warn_only) {
+            return Err(UserError::failed("a new revision would also enforce RADIUS restrictions")
+                .why("an earlier release stored the revision in force")
+                .hint("pontoon config apply FILE, then repeat this command"));
+        }
+        let is_meant =
+            |it: &Connection| it.local_id.is_named_by(&leaf) && connection.is_none_or(|name| name == it.name);
+        let (model, _) = Table::parse(&self.toml);
+        let mut found = credential_files(&model);
+        found.retain(|_, names| names.iter().any(|name| gateway.connection(name).is_some_and(is_meant)));
+        if found.len() > 1 {
+            let names: Vec<&str> = found.values().map(|names| names[0]).collect();
+            return Err(UserError::usage("several certificates have this identity; nothing was changed")
+                .why(format!("the connections {} name different files", names.join(", ")))
+                .hint("add --connection NAME"));
+        }
+        let Some((files, connections)) = found.pop_first() else {
+            let names: Vec<String> = Identity::all_of(&leaf).iter().map(Identity::to_string).collect();
+            let named = connection.map(|name| format!(" named {name:?}")).unwrap_or_default();
+            return Err(UserError::not_found(format!(
+                "no connection{named} has a certificate for this identity"
+            ))
+            .why(format!("the new certificate is for {}", names.join(", ")))
+            .hint("pontoon config show"));
+        };
+        let [chain_file, key_file] = files;
+        let uses = referenced_files(&model).iter().filter(|it| files.contains(&it.file)).count();
+        if uses > files.len() * connections.len() {
+            let what = format!("{chain_file:?} or {key_file:?} has a further use; nothing was changed");
+            return Err(UserError::usage(what).hint("give the gateway's certificate and key their own files"));
+        }
+
+        let mut renewed = self.clone();
+        if chain_file == key_file {
+            let both = [chain.as_bytes(), b"\n", key.as_bytes()].concat();
+            renewed.files.insert(chain_file.to_owned(), Secret::from(both));
+        } else {
+            renewed
+                .files
+                .extend([(chain_file.to_owned(), chain.clone()), (key_file.to_owned(), key.clone())]);
+        }
+        match renewed.complete(Path::new("")) {
+            (Some(_), _) => Ok(renewed),
+            (None, diagnostics) => Err(UserError { tries: Vec::new(), ..rejection_error(&diagnostics) }),
+        }
+    }
+}
+
+/// Returns each pair of `local.cert` and `local.key`, with the connections that name it.
+fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t str>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for (name, value) in model.table("connections").into_iter().flat_map(|table| &table.0) {
+        let Value::Table(connection) = &value.value else { continue };
+        if let [Some(chain), Some(key)] =
+            ["cert", "key"].map(|key| connection.table("local")?.get(key)?.as_str())
+        {
+            found.entry([chain, key]).or_default().push(&*name.value);
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use ipsec::policy::Dialect;
+
+    use super::*;
+    use crate::gateway_toml::tests::certificates::with_all_files;
+
+    /// Returns a source with a connection for each name, certificate file and key file.
+    fn stored(connections: &[[&str; 3]], rest: &str) -> GatewaySource {
+        let table = |[name, cert, key]: &[&str; 3]| {
+            format!(
+                "[connections.{name}]\nremote.auth = 'psk'\nchildren.net.local_ts = '10.0.0.0/8'\n\
+                 local = {{ id = 'gw.example.org', auth = 'cert', cert = '{cert}', key = '{key}' }}\n"
+            )
+        };
+        let tables: String = connections.iter().map(table).collect();
+        let mut source = with_all_files(&format!("version = 1\n{tables}{rest}")).with_dialect(Dialect::V2);
+        let both = ["gw.pem", "gw.key"].map(|name| source.files[name].as_bytes()).concat();
+        source.files.insert("both.pem".to_owned(), Secret::from(both));
+        source
+    }
+
+    #[test]
+    fn only_the_chosen_certificate_and_key_change() {
+        let (a, b, c) = (["a", "gw.pem", "gw.key"], ["b", "gw.pem", "gw.key"], ["c", "both.pem", "both.pem"]);
+        let new = with_all_files("").files;
+        let radius = "[radius.a]\nservers = '10.0.0.1'\nsecret = { file = 'corp.secret' }";
+        for (old, [chain, key], connection, expected) in [
+            (stored(&[a, b], ""), ["gw.pem", "gw.key"], None, "changed gw.key gw.pem."),
+            (stored(&[a, c], ""), ["gw.pem", "gw.key"], Some("c"), "changed both.pem."),
+            (stored(&[a, c], ""), ["gw.pem", "gw.key"], None, "the connections c, a name different files"),
+            (stored(&[a], ""), ["gw.pem", "gw.key"], Some("b"), "no connection named \"b\""),
+            (stored(&[a], ""), ["corp-ca.pem", "gw.key"], None, "no connection has a certificate"),
+            (stored(&[a], ""), ["gw.key", "gw.key"], None, "no readable PEM certificate"),
+            (stored(&[a], ""), ["gw.pem", "alice.pw"], None, "the configuration has errors"),
+            (stored(&[a], "[authorities.a]\nfile = 'gw.pem'"), ["gw.pem", "gw.key"], None, "a further use"),
+            (stored(&[a], radius), ["gw.pem", "gw.key"], None, "RADIUS restrictions"),
+        ] {
+            let outcome = old.with_certificate(&new[chain], &new[key], connection).map(|renewed| {
+                assert_eq!((&renewed.toml, renewed.files.len()), (&old.toml, old.files.len()));
+                let changed = renewed.files.iter().filter(|(name, it)| old.files.get(*name) != Some(*it));
+                format!("changed {}.", changed.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(" "))
+            });
+            let outcome = outcome.unwrap_or_else(|error| error.to_string());
+            assert!(outcome.contains(expected), "{expected}: {outcome}");
+        }
+    }
+}
