@@ -16,6 +16,7 @@ const QUICK: &[&str] = &["smoke::", "monitoring::alerts", "rekey::pfs_group"];
 /// Name prefixes of the scenarios that load the machine or check latency or loss, or need an earlier release,
 /// which is built while the others run.
 const EXCLUSIVE: &[&str] = &[
+    "certificates::certbot",
     "chaos::",
     "config::large",
     "crash_in_exchange::five_nodes",
@@ -43,7 +44,7 @@ const REAL_TIME: &[&str] = &[
     "drain_skips_unresponsive_nodes",
     "a_drain_loses_nothing",
     "kept_demo_serves_its_console_and_its_commands_work",
-    "getting_started_commands_connect_a_client",
+    "commands_of_each_page_succeed",
 ];
 
 pub fn is_quick(test: &Test) -> bool {

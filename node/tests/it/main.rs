@@ -3,7 +3,7 @@
 
 mod alerts;
 mod demo;
-mod getting_started;
+mod how_to;
 mod manual;
 mod pki;
 mod restore;

@@ -180,7 +180,7 @@ fn pages() -> Vec<(PathBuf, String)> {
 }
 
 /// The path and text of each file that matches `pattern`, relative to the workspace.
-fn read_all(pattern: &str) -> Vec<(PathBuf, String)> {
+pub fn read_all(pattern: &str) -> Vec<(PathBuf, String)> {
     let pattern = format!("{}/{pattern}", glob::Pattern::escape(root().to_str().unwrap()));
     let files = glob::glob(&pattern).unwrap().map(Result::unwrap).filter(|path| path.is_file());
     files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()

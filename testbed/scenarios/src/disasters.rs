@@ -119,7 +119,9 @@ fn everything(env: &TestEnv) -> Result {
     cluster.node(first).apply(&Gateway { dpd: "50s", ..Gateway::default() }.toml())?;
     let history = cluster.node(first).json(&["config", "history"])?;
     let (file, passphrase) = backup_files(cluster)?;
-    Runbook::section("Backups")?.finish(cluster)?;
+    let mut backups = Runbook::section("Backups")?;
+    backups.take("> /etc/pontoon/backup.passphrase")?;
+    backups.finish(cluster)?;
     let bytes = std::fs::read(&file).context(&file)?;
     ensure!(!bytes.windows(PSK.len()).any(|it| it == PSK.as_bytes()), "the backup has the PSK in clear");
     let restore = ["restore", &file, "--passphrase-file", &passphrase];
