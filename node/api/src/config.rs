@@ -93,7 +93,7 @@ pub struct ConfigChange {
     pub added: Option<ConfigOrigin>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigOrigin {
     pub revision: u64,
     /// True if the search through the history ended at this revision.
