@@ -378,6 +378,9 @@ fn explain(error: &io::Error) -> String {
         Some(libc::ENOENT | libc::EOPNOTSUPP | libc::EINVAL | libc::EAFNOSUPPORT) => {
             "; it needs Linux 5.12 with nft_fwd_netdev and nft_fib_netdev"
         }
+        Some(libc::EPERM) => {
+            "; some kernels forbid rewriting frames in a user namespace, as in a rootless container"
+        }
         _ => "",
     };
     format!("cannot forward in the kernel: {error}{needs}")
