@@ -5,6 +5,7 @@
 
 pub mod capture;
 mod config;
+pub mod connections;
 mod console;
 pub mod diagnose;
 mod disaster;
@@ -165,8 +166,13 @@ pub struct Handover {
     /// RFC 3339.
     pub at: String,
     pub from: Option<String>,
+    /// This node. The times are those of its share.
     pub to: String,
+    /// The sum of `shares`.
     pub segments: u32,
+    /// The segments that each node has received. Empty from an older release.
+    #[serde(default)]
+    pub shares: Vec<Share>,
     pub cause: String,
     pub detect_ms: f64,
     pub commit_ms: f64,

@@ -12,6 +12,7 @@ mod check;
 mod completions;
 mod config;
 mod config_files;
+mod connections;
 mod console;
 mod diagnose;
 mod doctor;
@@ -156,6 +157,8 @@ pub enum Command {
     Status(status::StatusArgs),
     /// Print the URL of the web console, with its token
     Console,
+    /// List each connection as up, down or idle, with its last error
+    Connections,
     /// List the IKE SAs and Child SAs of the whole cluster
     Sas(sas::SasArgs),
     /// List open and past sessions: which identity had which address, and when
@@ -298,6 +301,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Routes(args) => routes::execute(args, context),
         Command::Status(args) => status::execute(&args, context),
         Command::Console => console::execute(context),
+        Command::Connections => connections::execute(context),
         Command::Sas(args) => sas::execute(args, context),
         Command::Sessions(args) => sessions::execute(args, context),
         Command::Redirect(args) => redirect::execute(args, context),

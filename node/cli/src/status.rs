@@ -100,6 +100,8 @@ fn nodes(status: &Status) -> Rows {
 fn handover_line(handover: &Handover) -> String {
     let Handover { at, to, segments, cause, detect_ms, commit_ms, resume_ms, .. } = handover;
     let total = detect_ms + commit_ms + resume_ms;
+    let receivers: Vec<&str> = handover.shares.iter().map(|share| share.node.as_str()).collect();
+    let to = if receivers.is_empty() { to.clone() } else { receivers.join(", ") };
     format!(
         "{at}: {segments} segments to {to} ({cause}), {total:.0} ms = detect {detect_ms:.0} + commit {commit_ms:.0} + resume {resume_ms:.0}"
     )

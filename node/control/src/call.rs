@@ -29,6 +29,8 @@ calls! {
         Console -> api::ConsoleLink, Admin, audit_offline();
         Members -> api::Members, Viewer;
         Segments -> api::Segments, Viewer;
+        /// Returns each connection as up, down or idle, with its last error on any node.
+        Connections -> api::connections::Connections, Viewer;
         /// Returns the links and learned routes of all connections, or of one.
         Routes { connection: Option<String> } -> api::routes::Routes, Viewer;
         /// Ends the guard of a connection's withdrawn prefixes, and returns its remaining routes.

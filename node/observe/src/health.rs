@@ -66,7 +66,7 @@ health_codes! {
     NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";
     NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";
     EvenVoters, "even-voters", Warning, "add a gateway or a witness with `pontoon token create` and `pontoon join`, or run `pontoon members promote NODE` for a learner";
-    TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon events`; check the peer and the route to it";
+    TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon connections`; check the peer and the route to it";
     NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
     NodeCutOff, "node-cut-off", Warning, "run `pontoon status` on that node, and correct what it reports";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";

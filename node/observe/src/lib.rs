@@ -11,11 +11,13 @@
 
 mod admin_event;
 pub mod attempts;
+pub mod connections;
 mod event;
 mod health;
 pub mod ike_events;
 pub mod logging;
 mod metrics;
+pub mod moves;
 pub mod proto;
 pub mod radius_restrictions;
 mod ring;
@@ -46,6 +48,8 @@ struct ObserveInner {
     attempts: attempts::AttemptLog,
     metrics: Metrics,
     events: Events,
+    connections: connections::ConnectionLog,
+    moves: moves::MoveLog,
     health: HealthSet,
 }
 
@@ -58,6 +62,7 @@ impl Observe {
     pub fn emit(&self, event: Event) {
         event.log();
         self.shared.metrics.count(&event);
+        self.shared.connections.record(&event);
         self.shared.events.push(TimestampedEvent { at: SystemTime::now(), event });
     }
 
@@ -67,6 +72,14 @@ impl Observe {
 
     pub fn metrics(&self) -> &Metrics {
         &self.shared.metrics
+    }
+
+    pub fn connections(&self) -> &connections::ConnectionLog {
+        &self.shared.connections
+    }
+
+    pub fn moves(&self) -> &moves::MoveLog {
+        &self.shared.moves
     }
 
     pub fn events(&self) -> &Events {

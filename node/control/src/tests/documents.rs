@@ -31,6 +31,7 @@ pub fn status() -> api::Status {
             to: "edge-1".into(),
             segments: 256,
             cause: "restart".into(),
+            shares: Vec::new(),
             detect_ms: 0.0,
             commit_ms: 2.5,
             resume_ms: 1.0,

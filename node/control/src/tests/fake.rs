@@ -33,6 +33,15 @@ impl Backend for Fake {
             }
             Call::ClusterEvents { .. } => reply(Ok(api::events::ClusterEvents::default())),
             Call::Attempts { .. } => reply(Ok(api::diagnose::Attempts::default())),
+            Call::Connections => reply(Ok(api::connections::Connections::default())),
+            Call::Sessions { .. } => reply(Ok(api::sessions::SessionsPage::default())),
+            // 150 users, 40 to a page.
+            Call::User(call::UserCall::ListUsers { after }) => {
+                let names = (0..150).map(|n| format!("user{n:03}")).filter(|it| Some(it) > after.as_ref());
+                let users: Vec<_> =
+                    names.take(40).map(|name| api::User { name, ..Default::default() }).collect();
+                reply(Ok(crate::wire::UsersPage { next: users.get(39).map(|it| it.name.clone()), users }))
+            }
             Call::Terminate { sa } | Call::Rekey { sa } => reply(act_on(sa)),
             Call::Wait { condition, timeout_ms } => route(self, call::Wait { condition, timeout_ms }),
             Call::ConfigShow { revision } => route(self, call::ConfigShow { revision }),

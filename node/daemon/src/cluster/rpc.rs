@@ -65,6 +65,8 @@ pub enum Method {
     Load = 10,
     /// Requests a node's counters for each connection (`daemon::commands::usage`).
     Usage = 16,
+    /// Requests the state and the last error of each connection (`daemon::commands::connections`).
+    Connections = 45,
     /// Exchanges the MAC addresses for forwarding in the kernel (`daemon::tasks::forwarding`).
     MacAddresses = 11,
     /// Requests the results of a node's network checks (`failover::checks`).

@@ -330,6 +330,7 @@ impl Daemon {
             tasks::steering::run(steering, route_manager, host, hooks, context, self.stop.subscribe()),
         );
         self.serve_attempts();
+        self.serve_connections();
         self.serve_forwarded();
         self.serve_applied();
         self.serve_session_timeouts();

@@ -237,12 +237,16 @@ impl Supervisor {
         let (start_time, now) = (Instant::now(), SystemClock.now());
         let state = self.context.cluster.state();
         let mut started: BTreeMap<(Cause, Option<NodeId>), (usize, Grant)> = BTreeMap::new();
+        let mut moved: BTreeMap<(Millis, Cause, NodeId, NodeId), u32> = BTreeMap::new();
         for &segment in segments {
             let grant = state.segment(segment);
             let before = match grant.owner {
                 Some(owner) => self.owners.insert(segment, owner.node),
                 None => self.owners.remove(&segment),
             };
+            if let Some((from, to)) = before.zip(grant.owner).filter(|(from, to)| *from != to.node) {
+                *moved.entry((grant.since, grant.cause, from, to.node)).or_default() += 1;
+            }
             if self.closed.get(&segment).is_some_and(|&epoch| epoch >= grant.epoch) {
                 continue;
             }
@@ -266,10 +270,15 @@ impl Supervisor {
             }
         }
         self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
+        let name = |node: NodeId| state.members().get(node).map(|member| member.name.clone());
+        for ((at, cause, from, to), count) in moved {
+            if let Some((from, to)) = name(from).zip(name(to)) {
+                self.context.observe.moves().record(from, to, count, cause_of(cause), at);
+            }
+        }
         for ((cause, from), (count, grant)) in started {
             // After a restart, a segment with no known previous owner belonged to this node.
             let from = from.or((cause == Cause::Restarted).then_some(self.me));
-            let name = |node: NodeId| state.members().get(node).map(|member| member.name.clone());
             self.context.observe.emit(Event::Handover {
                 from: from.and_then(name),
                 to: name(self.me).unwrap_or_default(),

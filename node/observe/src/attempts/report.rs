@@ -23,7 +23,7 @@ const TEXT_LEN_MAX: usize = 800;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Details {
     cause: Option<Cause>,
-    connection: Option<String>,
+    pub(crate) connection: Option<String>,
     offered: Option<String>,
     accepted: Option<String>,
 }

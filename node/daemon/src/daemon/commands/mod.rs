@@ -5,6 +5,7 @@ mod applied;
 mod backup;
 mod capture;
 pub mod config;
+pub mod connections;
 mod console;
 mod diagnose;
 mod events;
@@ -39,7 +40,7 @@ use ipsec::types::Segment;
 use node_api as api;
 use node_api::error::UserError;
 use node_control::{Backend, BoxFuture, Call, ControlResult, Dispatch as _, Handle, Ready, Response, call};
-use node_observe::{Event, Events, Observe, rfc3339};
+use node_observe::{Event, Observe, rfc3339};
 use raft::Cluster;
 use raft::state::{Member, NodeId, State};
 
@@ -139,7 +140,7 @@ impl Daemon {
             outside_addresses: self.config.outside_addresses().iter().map(|address| address.ip).collect(),
             config_revision: overview.and_then(|it| it.state.configuration()).map_or(0, |it| it.revision),
             redirects: overview.map(|it| redirect::rules(&it.state)).unwrap_or_default(),
-            last_handover: last_handover(self.observe.events()),
+            last_handover: last_handover(&self.observe),
             health: self.observe.health(),
             witness: self.config.is_witness(),
         }
@@ -169,15 +170,18 @@ fn fingerprint_key(cluster: &raft::state::Cluster) -> Secret {
     Prf::HmacSha256.prf(key, &[b"pontoon: the key of fingerprints", &cluster.id.0])
 }
 
-/// Returns the most recent handover in the event buffer.
-fn last_handover(events: &Events) -> Option<api::Handover> {
-    events.past().iter().rev().find_map(|stamped| match &stamped.event {
+/// Returns the most recent handover to this node, with the segments that other nodes have received in it.
+fn last_handover(observe: &Observe) -> Option<api::Handover> {
+    observe.events().past().iter().rev().find_map(|stamped| match &stamped.event {
         Event::Handover { from, to, segments, cause, detect_ms, commit_ms, resume_ms } => {
+            let shares = from.as_ref().and_then(|from| observe.moves().shares(from, to, *cause));
+            let shares = shares.unwrap_or_else(|| vec![api::Share { node: to.clone(), segments: *segments }]);
             Some(api::Handover {
                 at: rfc3339(stamped.at),
                 from: from.clone(),
                 to: to.clone(),
-                segments: *segments,
+                segments: shares.iter().map(|share| share.segments).sum(),
+                shares,
                 cause: cause.name().to_owned(),
                 detect_ms: *detect_ms,
                 commit_ms: *commit_ms,

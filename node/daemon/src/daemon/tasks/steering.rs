@@ -81,6 +81,7 @@ pub async fn run(
         entitled,
         impaired: host.impaired(),
         host_checked_at: None,
+        had_sender: false,
         has_hooks: !hooks.is_empty(),
         is_holder: watch::Sender::new(false),
     };
@@ -136,6 +137,8 @@ struct AddressTask<'a> {
     entitled: Entitled,
     impaired: watch::Receiver<bool>,
     host_checked_at: Option<Instant>,
+    /// Whether another node was sending reception probes at that check.
+    had_sender: bool,
     /// A provider's network answers ARP for the addresses that it moves, which is no conflict.
     has_hooks: bool,
     is_holder: watch::Sender<bool>,
@@ -217,12 +220,14 @@ impl AddressTask<'_> {
         self.context.mailboxes.get(Segment(0)).is_some()
     }
 
-    /// Returns whether this gateway and another one have the cluster's service addresses and steering modes.
+    /// Returns whether this gateway and another one that has finished joining have the cluster's service addresses and
+    /// steering modes.
     fn has_matching_peer(&self) -> bool {
         let Some(cluster) = self.context.member.get() else { return false };
         let state = cluster.state();
         let unfit = self.context.settings.unfit(&state);
-        !unfit.contains(&cluster.node()) && state.members().gateways().count() > unfit.len() + 1
+        let mut started = state.members().gateways().filter(|it| it.incarnation.0 != 0).map(|it| it.id);
+        !unfit.contains(&cluster.node()) && started.any(|id| id != cluster.node() && !unfit.contains(&id))
     }
 
     fn is_alone(&self) -> bool {
@@ -237,7 +242,9 @@ impl AddressTask<'_> {
         }
         self.host_checked_at = Some(Instant::now());
         // Reception can be checked only if another node is sending; a valid lease proves that one is up.
-        let problems = if !self.has_matching_peer() || !(self.entitled)() {
+        // The first probe of a node that has just joined has until the next check to arrive.
+        let has_sender = self.has_matching_peer() && (self.entitled)();
+        let problems = if !std::mem::replace(&mut self.had_sender, has_sender) || !has_sender {
             Vec::new()
         } else {
             self.steering.reception_failures()

@@ -12,15 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use ipsec::policy::Connection;
-use ipsec::record::Phase;
 use ipsec::types::Segment;
 use node_config::active::CurrentGateway;
 use node_control::radius_restrictions;
 use node_datapath::{CounterSnapshot, DatapathHandle};
 use node_observe::{Event, HealthCode, Metrics, Observe, Queue};
 use raft::metrics::Histogram;
-use raft::state::{NodeId, RunningDigest, State};
+use raft::state::{NodeId, RunningDigest, State, Suffrage};
 use raft::transport::{LinkRefusal, TlsLinks};
 use raft::{Cluster, RaftStatus, Role};
 
@@ -30,16 +28,12 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::cluster::time::ClusterClock;
-use crate::daemon::commands::leave;
 use crate::daemon::commands::status::Overview;
+use crate::daemon::commands::{connections, leave};
 use crate::radius::RadiusClient;
 use crate::segment::supervisor::Mailboxes;
-use crate::segment::view::sas_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Number of checks for which an always-on connection may be down before it is reported.
-const DOWN_CHECKS_MAX: u32 = 6;
 
 /// Number of checks between comparisons of the nodes' digests. A node whose state has changed must compute a new one.
 const DIGEST_EVERY: usize = 20;
@@ -126,8 +120,6 @@ struct HealthChecker {
     revision: u64,
     /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
-    /// Connections that should be up, with the number of consecutive checks that found them down.
-    down: BTreeMap<String, u32>,
 }
 
 impl HealthChecker {
@@ -135,14 +127,25 @@ impl HealthChecker {
         let digest = self.is_digest_due(digest_entries(&cluster.state()));
         let HealthContext { rpc, replication, .. } = context;
         let wanted = StatsRequest { digest, ..StatsRequest::default() };
+        let before = cluster.status();
+        let joining = is_joining(cluster, &before);
         let overview = Overview::gather(cluster, rpc, replication, &wanted).await;
-        self.check_peers(context, &overview, digest);
+        if overview.raft.voters != before.voters {
+            // A new voter may not have been asked, and would count as down.
+            return;
+        }
+        self.check_peers(context, &overview, digest, joining);
         check_settings(context, &overview).await;
         let raft = cluster.status();
         self.update_metrics(context.observe.metrics(), cluster, &raft);
         node_health(context, cluster, &raft);
+        context.observe.check(
+            HealthCode::NoLeader,
+            raft.leader.is_none() && !joining,
+            || "no leader is known",
+        );
         self.check_suites(context);
-        self.check_tunnels(context, &cluster.state());
+        connections::check(&context.observe, &context.gateway.load(), cluster);
         let leader = raft.leader.map(|leader| (leader, raft.term));
         if leader != self.leader {
             self.leader = leader;
@@ -162,10 +165,10 @@ impl HealthChecker {
         is_due
     }
 
-    fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool) {
+    fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool, joining: bool) {
         let observe = &context.observe;
         observe.metrics().quorum_spare_nodes.set(i64::from(overview.quorum().spare));
-        cluster_health(observe, overview);
+        cluster_health(observe, overview, joining);
         if digest {
             let differing = differing(overview);
             observe.metrics().state_digest_mismatch.set(differing.len() as i64);
@@ -199,30 +202,6 @@ impl HealthChecker {
         });
     }
 
-    /// Checks the connections that the cluster keeps up, whichever node initiates them.
-    fn check_tunnels(&mut self, context: &HealthContext, state: &State) {
-        let gateway = context.gateway.load();
-        let always = gateway.connections.iter().filter(|connection| connection.starts_always());
-        let is_up = |connection: &Connection| {
-            let Ok((_, peer)) = connection.initiation_target() else { return true };
-            sas_of(state, &connection.name, peer.as_ref()).any(|sa| sa.phase == Phase::Established)
-        };
-        let before = std::mem::take(&mut self.down);
-        for connection in always.filter(|connection| !is_up(connection)) {
-            let checks = before.get(&connection.name).map_or(1, |checks| checks.saturating_add(1));
-            self.down.insert(connection.name.clone(), checks);
-        }
-        let long: Vec<&str> = self
-            .down
-            .iter()
-            .filter(|(_, checks)| **checks > DOWN_CHECKS_MAX)
-            .map(|(name, _)| name.as_str())
-            .collect();
-        context.observe.check(HealthCode::TunnelDown, !long.is_empty(), || {
-            format!("connections that should be up are down: {}", long.join(", "))
-        });
-    }
-
     fn update_metrics(&mut self, metrics: &Metrics, cluster: &Cluster, raft: &RaftStatus) {
         let state = cluster.state();
         metrics.raft_is_leader.set(i64::from(raft.role == Role::Leader));
@@ -237,9 +216,21 @@ impl HealthChecker {
     }
 }
 
+/// Returns whether this node is completing its join. It replays past states and has not connected to every member yet,
+/// so it cannot judge the leader, the quorum or the segments. `starting` reports a join that makes no progress.
+fn is_joining(cluster: &Cluster, raft: &RaftStatus) -> bool {
+    let state = cluster.state();
+    let is_new = match state.members().get(raft.node) {
+        // A node's ID is the log index of its admission.
+        None => state.applied() < raft.node.0,
+        Some(me) => me.incarnation.0 == 0 || me.suffrage == Suffrage::Voter && raft.leader.is_some(),
+    };
+    is_new && !raft.voters.contains(&raft.node)
+}
+
 /// Checks the health conditions that involve several nodes.
-fn cluster_health(observe: &Observe, overview: &Overview) {
-    replication::check_health(observe, overview);
+fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
+    replication::check_health(observe, overview, joining);
     paths::check_health(observe, overview);
     let down: Vec<&str> = overview
         .state
@@ -263,10 +254,14 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
     // Witnesses cannot take over, so the log still names the failed owners.
     let only_witnesses =
         !down.is_empty() && !state.members().gateways().any(|member| overview.is_up(member.id));
-    observe.check(HealthCode::SegmentsUnowned, unserved > 0 || only_witnesses, || match unserved {
-        0 => "no gateway responds, and a witness serves no segments".to_owned(),
-        _ => format!("{unserved} segments have no owner"),
-    });
+    observe.check(
+        HealthCode::SegmentsUnowned,
+        !joining && (unserved > 0 || only_witnesses),
+        || match unserved {
+            0 => "no gateway responds, and a witness serves no segments".to_owned(),
+            _ => format!("{unserved} segments have no owner"),
+        },
+    );
     let versions: BTreeSet<&str> =
         overview.state.members().iter().map(|member| member.software.as_str()).collect();
     observe.check(HealthCode::MixedVersions, versions.len() > 1, || {
@@ -309,7 +304,6 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     crate::daemon::restore::check_health(observe, cluster);
     let removed = leave::is_removed(cluster, &context.links.peers().borrow());
     observe.check(HealthCode::Removed, removed, || "the cluster has removed this node");
-    observe.check(HealthCode::NoLeader, raft.leader.is_none(), || "no leader is known");
     let unconfigured = state.configuration().is_none();
     observe.check(HealthCode::NoConfig, unconfigured, || "no gateway configuration has been applied");
     let gateway = context.gateway.load();

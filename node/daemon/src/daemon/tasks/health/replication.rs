@@ -10,12 +10,12 @@ use crate::daemon::commands::status::Overview;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// Updates the health codes from one overview.
-pub fn check_health(observe: &Observe, overview: &Overview) {
-    check_quorum(observe, overview);
+pub fn check_health(observe: &Observe, overview: &Overview, joining: bool) {
+    check_quorum(observe, overview, joining);
     check_this_node(observe, overview);
 }
 
-fn check_quorum(observe: &Observe, overview: &Overview) {
+fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
     let Quorum { voters, up, spare, has_quorum, lagging } = overview.quorum();
     let lags = || overview.lagging.iter().filter(|(node, _)| overview.raft.voters.contains(node));
     let count = || match lagging {
@@ -25,8 +25,7 @@ fn check_quorum(observe: &Observe, overview: &Overview) {
     // A voter that is only starting or unverified has not failed to store an entry yet.
     let stalled = lags().filter(|(_, lag)| matches!(lag, Lag::Snapshot(_) | Lag::Behind(_))).count() as u32;
     let can_commit = has_quorum && Quorum::of(voters, up - stalled).has_quorum;
-    // A joining node knows no voters until the first entries or the snapshot arrive.
-    observe.check(HealthCode::NoQuorum, voters > 0 && !can_commit, count);
+    observe.check(HealthCode::NoQuorum, !joining && voters > 0 && !can_commit, count);
     // A cluster of one node is a deliberate choice.
     let lone = overview.state.members().len() == 1;
     observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");

@@ -1,0 +1,42 @@
+//! `pontoon connections`: lists each connection as up, down or idle.
+
+use node_api::connections::{ConnectionError, Connections};
+use node_api::error::{Exit, UserError};
+use node_api::output::{Rows, or_dash};
+use node_api::{rows, table, variant_name};
+use node_config::units::grouped;
+use node_control::call;
+
+use super::Context;
+
+pub fn execute(context: &Context) -> Result<Exit, UserError> {
+    let document = context.call(call::Connections)?;
+    for missing in &document.unanswered {
+        context.out.warn(&format!("warning: the errors on {} are missing: {}", missing.node, missing.why));
+    }
+    context.finish(&document, text, rows)
+}
+
+fn text(document: &Connections) -> String {
+    if document.connections.is_empty() {
+        return "no connection is configured\n".to_owned();
+    }
+    let describe = |error: &ConnectionError| format!("{}  {}", error.at, error.why);
+    let rows = table!(for it in &document.connections =>
+        "connection" = it.name,
+        "state" = variant_name(&it.state),
+        "since" = format!("{}{}", it.since, if it.since_exact { "" } else { " or earlier" }),
+        "ike sas>" = grouped(it.ike_sas),
+        "child sas>" = grouped(it.child_sas),
+        "last error" = or_dash(&it.last_error.as_ref().map(describe)),
+    );
+    rows.table()
+}
+
+fn rows(document: &Connections) -> Rows {
+    rows!(for it in &document.connections =>
+        name, state, since, since_exact, ike_sas, child_sas,
+        last_error_at = it.last_error.as_ref().map(|error| &error.at),
+        last_error = it.last_error.as_ref().map(|error| &error.why),
+    )
+}

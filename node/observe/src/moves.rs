@@ -1,0 +1,71 @@
+//! Adds up the assignments that form one handover, for `pontoon status`.
+//!
+//! The segments of a node go to several others, and in a planned move a few at a time. An event covers only one such
+//! step to this node, but every node applies all of them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+
+use ipsec::types::Millis;
+use node_api::Share;
+
+use crate::{Cause, lock};
+
+/// After a longer pause, the next assignment starts another handover.
+const PAUSE_MS_MAX: u64 = 5_000;
+
+/// The last handover from each node for each cause.
+#[derive(Debug, Default)]
+pub struct MoveLog(Mutex<HashMap<(String, Cause), Handover>>);
+
+#[derive(Debug, Default)]
+struct Handover {
+    received: BTreeMap<String, u32>,
+    /// The time of the last assignment. `None` once the source has received segments again.
+    continued_at: Option<Millis>,
+}
+
+impl MoveLog {
+    /// Counts segments that were assigned to another node at the cluster time `at`.
+    pub fn record(&self, from: String, to: String, segments: u32, cause: Cause, at: Millis) {
+        let mut handovers = lock(&self.0);
+        for (_, handover) in handovers.iter_mut().filter(|((source, _), _)| *source == to) {
+            handover.continued_at = None;
+        }
+        let handover = handovers.entry((from, cause)).or_default();
+        if handover.continued_at.replace(at).is_none_or(|last| last.0.abs_diff(at.0) > PAUSE_MS_MAX) {
+            handover.received.clear();
+        }
+        *handover.received.entry(to).or_default() += segments;
+    }
+
+    /// Returns what each node has received in the last such handover, if `to` is one of them.
+    pub fn shares(&self, from: &str, to: &str, cause: Cause) -> Option<Vec<Share>> {
+        let handovers = lock(&self.0);
+        let received = &handovers.get(&(from.to_owned(), cause))?.received;
+        let shares = received.iter().map(|(node, &segments)| Share { node: node.clone(), segments });
+        received.contains_key(to).then(|| shares.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handover_ends_with_a_pause_or_the_return_of_its_source() {
+        let log = MoveLog::default();
+        for (from, to, segments, at, expected) in [
+            ("a", "b", 40, 0, Some(40)),
+            ("a", "c", 42, 0, Some(82)),
+            ("a", "b", 3, 5_000, Some(85)),
+            ("c", "a", 9, 5_001, Some(85)),
+            ("a", "b", 8, 5_002, Some(8)),
+            ("a", "c", 1, 10_003, None),
+        ] {
+            log.record(from.into(), to.into(), segments, Cause::Failure, Millis(at));
+            let shares = log.shares("a", "b", Cause::Failure);
+            assert_eq!(shares.map(|all| all.iter().map(|it| it.segments).sum::<u32>()), expected, "at {at}");
+        }
+    }
+}
