@@ -95,6 +95,11 @@ impl Browser {
         Ok(())
     }
 
+    /// Chromium has no option that adds a CA for one run.
+    pub fn accept_any_certificate(&mut self) -> Result {
+        self.call("Security.setIgnoreCertificateErrors", json!({"ignore": true})).map(drop)
+    }
+
     pub fn resize(&mut self, width: u32, height: u32) -> Result {
         let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", metrics).map(drop)
@@ -106,13 +111,16 @@ impl Browser {
         self.call("Emulation.setEmulatedMedia", features).map(drop)
     }
 
-    /// Evaluates a JavaScript expression, in which `one(selector)` and `all(selector)` find elements.
+    /// Evaluates a JavaScript expression, in which `one(selector)` and `all(selector)` find elements. Waits for a
+    /// promise.
     pub fn evaluate(&mut self, expression: &str) -> Result<Value> {
         let wrapped = format!(
             "((one, all) => ({expression}))(s => document.querySelector(s), s => [...document.querySelectorAll(s)])"
         );
-        let mut value =
-            self.call("Runtime.evaluate", json!({"expression": wrapped, "returnByValue": true}))?;
+        let mut value = self.call(
+            "Runtime.evaluate",
+            json!({"expression": wrapped, "returnByValue": true, "awaitPromise": true}),
+        )?;
         ensure!(value["exceptionDetails"].is_null(), "{expression}: {}", value["result"]["description"]);
         Ok(value["result"]["value"].take())
     }

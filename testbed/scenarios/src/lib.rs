@@ -31,7 +31,9 @@ mod config_enforceable;
 mod config_revokes_access;
 mod config_size;
 mod connect;
+mod connection_states;
 mod console;
+mod console_operator;
 mod crash_per_exchange;
 mod crash_restart;
 mod crl;
@@ -110,6 +112,7 @@ mod spare_voters;
 mod standalone;
 mod start_child;
 mod startup;
+mod status_reports;
 mod steps;
 mod systemd_late_address;
 mod systemd_service;
@@ -137,6 +140,7 @@ pub fn all() -> Vec<Scenario> {
         baseline::LIST,
         quick::LIST,
         connect::LIST,
+        connection_states::LIST,
         rekey::LIST,
         rekey_groups::LIST,
         dpd_delete_nat::LIST,
@@ -221,11 +225,13 @@ pub fn all() -> Vec<Scenario> {
         systemd_late_address::LIST,
         http_limits::LIST,
         console::LIST,
+        console_operator::LIST,
         health::LIST,
         settings::LIST,
         alerts::LIST,
         dashboard::LIST,
         startup::LIST,
+        status_reports::LIST,
         catch_up::LIST,
         spare_voters::LIST,
         witness::LIST,

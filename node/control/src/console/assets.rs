@@ -14,9 +14,11 @@ macro_rules! embed {
 
 /// The name and content of each file. `web/types.js` has only comments, for the type checker.
 pub(super) const FILES: &[(&str, &str)] = embed![
+    "actions.js",
     "api.js",
     "attempts.js",
     "charts.js",
+    "connections.js",
     "console.css",
     "dom.js",
     "events.js",
@@ -24,14 +26,19 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "forward.js",
     "icon.svg",
     "index.html",
+    "list.js",
     "main.js",
     "overview.js",
+    "revisions.js",
+    "route.js",
     "segments.js",
+    "sessions.js",
     "status.css",
     "theme.css",
     "timeline.js",
     "tunnels.js",
     "usage.js",
+    "users.js",
 ];
 
 pub(super) async fn serve(uri: Uri) -> Response {

@@ -6,12 +6,15 @@
 //! ```
 //!
 //! All open pages share one cached copy of the documents that are the same for all. Only new events and the rows of the
-//! tunnel list are gathered for each page.
+//! lists are gathered for each page.
+//!
+//! No route here changes anything. The page sends its actions to the HTTPS API, which checks the role of an API token.
 
 mod access;
 mod assets;
 mod cache;
 mod history;
+mod lists;
 mod query;
 #[cfg(test)]
 mod tests;
@@ -65,6 +68,7 @@ pub(super) struct Console {
     snapshot: Cached<api::Snapshot>,
     usage: Cached<api::usage::Usage>,
     attempts: Cached<api::diagnose::Attempts>,
+    connections: Cached<api::connections::Connections>,
 }
 
 impl Console {
@@ -76,6 +80,7 @@ impl Console {
             snapshot: Cached::default(),
             usage: Cached::default(),
             attempts: Cached::default(),
+            connections: Cached::default(),
         })
     }
 
@@ -87,6 +92,10 @@ impl Console {
             .route("/console/api/attempts", get(attempts))
             .route("/console/api/events", get(events))
             .route("/console/api/tunnels", get(tunnels))
+            .route("/console/api/connections", get(connections))
+            .route("/console/api/users", get(users))
+            .route("/console/api/sessions", get(sessions))
+            .route("/console/api/revisions", get(revisions))
             .route_layer(middleware::from_fn_with_state(self.clone(), guard))
             // Relative, like all URLs of the page, so that a reverse proxy may add a prefix.
             .route("/console", get(|| async { Redirect::temporary("console/") }))
@@ -151,6 +160,22 @@ async fn tunnels(State(console): State<Arc<Console>>, uri: Uri) -> Response {
         Ok(query) => document(console.backend.tunnels(query).await.as_ref()),
         Err(error) => failure(&error),
     }
+}
+
+async fn connections(State(console): State<Arc<Console>>) -> Response {
+    document(console.connections.get(console.backend.call(call::Connections)).await.as_deref())
+}
+
+async fn users(State(console): State<Arc<Console>>, uri: Uri) -> Response {
+    document(lists::users(&*console.backend, uri.query().unwrap_or_default()).await.as_ref())
+}
+
+async fn sessions(State(console): State<Arc<Console>>, uri: Uri) -> Response {
+    document(lists::sessions(&*console.backend, uri.query().unwrap_or_default()).await.as_ref())
+}
+
+async fn revisions(State(console): State<Arc<Console>>) -> Response {
+    document(console.backend.call(call::ConfigHistory).await.as_ref())
 }
 
 fn document<T: Serialize>(result: Result<&T, &UserError>) -> Response {

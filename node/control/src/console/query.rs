@@ -4,10 +4,10 @@ use ipsec::types::{Segment, Spi};
 use node_api::error::UserError;
 use node_config::url::percent_decoded;
 
-/// Number of tunnels on a page of the list.
+/// Number of rows on a page of a list.
 pub const PAGE_LEN: usize = 50;
 /// Maximum length of a search text, in characters.
-const SEARCH_LEN_MAX: usize = 256;
+pub(super) const SEARCH_LEN_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TunnelQuery {
@@ -67,7 +67,7 @@ impl TunnelQuery {
 }
 
 /// Decodes a value of `application/x-www-form-urlencoded`. Returns `None` for a broken escape or invalid UTF-8.
-fn decode(value: &str) -> Option<String> {
+pub(super) fn decode(value: &str) -> Option<String> {
     String::from_utf8(percent_decoded(&value.replace('+', " "))?).ok()
 }
 

@@ -9,7 +9,18 @@ use super::*;
 use crate::http_connections;
 use crate::tests::{Fake, members, sa, segments, status};
 
-const DOCUMENTS: [&str; 6] = ["snapshot", "history", "usage", "attempts", "events", "tunnels"];
+const DOCUMENTS: [&str; 10] = [
+    "connections",
+    "users",
+    "sessions",
+    "revisions",
+    "snapshot",
+    "history",
+    "usage",
+    "attempts",
+    "events",
+    "tunnels",
+];
 
 impl ConsoleBackend for Fake {
     fn console_settings(&self) -> Settings {

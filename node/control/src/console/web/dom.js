@@ -79,18 +79,24 @@ export function update(parent, ...children) {
 }
 
 /**
- * Makes the buttons of a group exclusive.
+ * Reports clicks on the buttons of a group.
  * @param {string} id
  * @param {(value: string) => void} choose
  */
 export function onChoice(id, choose) {
-  const buttons = byId(id).querySelectorAll("button");
-  for (const button of buttons) {
-    button.addEventListener("click", () => {
-      for (const other of buttons) other.setAttribute("aria-pressed", String(other === button));
-      choose(button.value);
-    });
-  }
+  for (const button of byId(id).querySelectorAll("button")) button.addEventListener("click", () => choose(button.value));
+}
+
+/**
+ * Marks the button of a group that has this value, or else the first. Returns the marked value.
+ * @param {string} id
+ * @param {string} value
+ */
+export function setChoice(id, value) {
+  const buttons = [...byId(id).querySelectorAll("button")];
+  const chosen = buttons.find((button) => button.value === value) ?? buttons[0];
+  for (const button of buttons) button.setAttribute("aria-pressed", String(button === chosen));
+  return chosen.value;
 }
 
 /** @type {Map<string, number>} */

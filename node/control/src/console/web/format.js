@@ -61,3 +61,12 @@ export const clock = (ms) => TIME.format(ms);
  */
 export const moment = (ms) =>
   new Date(ms).toDateString() === new Date().toDateString() ? clock(ms) : `${DAY.format(ms)} ${clock(ms)}`;
+
+/** This locale has the order of ISO 8601. */
+const DATE_TIME = new Intl.DateTimeFormat("sv-SE", { dateStyle: "short", timeStyle: "medium" });
+
+/**
+ * Formats a time of RFC 3339 as `2026-01-31 14:00:00`, in the browser's time zone.
+ * @param {string} at
+ */
+export const dateTime = (at) => DATE_TIME.format(Date.parse(at));

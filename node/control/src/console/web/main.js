@@ -1,16 +1,21 @@
 // Starts the console: polls the node, passes each document to its view, and shows whether the data is current.
 
-import { Unauthorized, get, hasToken, poll, reason, setToken, takeTokenFromUrl } from "./api.js";
+import { Unauthorized, get, hasToken, identify, poll, reason, setToken, signOut, takeTokenFromUrl } from "./api.js";
 import { showAttempts } from "./attempts.js";
-import { addSamples, drawCharts, newestSampleAt, setSpan } from "./charts.js";
-import { byId, colourOf, dot, html, onChoice, update } from "./dom.js";
+import { addSamples, drawCharts, newestSampleAt } from "./charts.js";
+import { refreshConnections } from "./connections.js";
+import { byId, colourOf, dot, html, update } from "./dom.js";
 import { addEvents, eventCursor } from "./events.js";
 import { clock, duration } from "./format.js";
 import { showOverview } from "./overview.js";
+import "./revisions.js";
+import { showRoute } from "./route.js";
 import { showSegments } from "./segments.js";
+import "./sessions.js";
 import { drawLanes, showEvents } from "./timeline.js";
 import { refreshTunnels } from "./tunnels.js";
 import { showUsage } from "./usage.js";
+import "./users.js";
 
 /** After a longer pause in the samples, the page asks the node for those that it missed. */
 const SAMPLE_GAP_MS = 10000;
@@ -19,6 +24,8 @@ const SAMPLE_GAP_MS = 10000;
 let snapshot = null;
 /** The time of the last snapshot, by the browser's clock. */
 let receivedAt = 0;
+/** Whether the view of the URL has been shown with the present token. */
+let isRouted = false;
 
 const state = () => document.body.dataset.state;
 
@@ -28,12 +35,15 @@ function setState(next) {
   byId("console").hidden = next === "locked" || snapshot === null;
   byId("sign-in").hidden = next !== "locked";
   byId("stale").hidden = next !== "stale";
+  byId("account").hidden = next === "locked" || !hasToken();
 }
 
 async function refreshSnapshot() {
   if (state() === "locked") return;
   try {
     const next = await get("snapshot");
+    const caller = await identify();
+    update(byId("caller"), caller ? `${caller.name} · ${caller.role}` : "Read-only");
     // Colours follow the order of the members, so all nodes' pages agree.
     next.status.nodes.forEach((node) => colourOf(node.name));
     if (next.sample.at_ms - newestSampleAt() > SAMPLE_GAP_MS) addSamples((await get("history")).samples);
@@ -46,9 +56,15 @@ async function refreshSnapshot() {
   setState("live");
   update(byId("feed"), dot("ok"), `Live from ${snapshot.status.node}`);
   showSegments(snapshot);
+  byId("site-down").hidden = !hasSiteDown(snapshot);
   draw();
+  if (!isRouted) showRoute();
+  isRouted = true;
   if (!wasLive) views.forEach((wake) => wake());
 }
+
+/** @param {import("./types.js").Snapshot} snapshot */
+const hasSiteDown = ({ health }) => health.some(({ codes }) => codes?.some(({ code }) => code === "tunnel-down"));
 
 /** Draws the views that combine the snapshot, the samples and the events. */
 function draw() {
@@ -81,6 +97,7 @@ function lock() {
 }
 
 function unlock() {
+  isRouted = false;
   if (state() === "locked") setState("loading");
   wakeSnapshot();
 }
@@ -107,7 +124,10 @@ const views = [
     if (events.events.length) draw();
   }),
   pollView(2000, "tunnels-note", refreshTunnels),
-  pollView(5000, "usage-note", async () => showUsage(await get("usage"))),
+  pollView(5000, "usage-note", async (snapshot) => {
+    showUsage(await get("usage"), hasSiteDown(snapshot) ? (await get("connections")).connections : []);
+  }),
+  pollView(5000, "connections-note", refreshConnections),
   pollView(5000, "attempts-note", async () => showAttempts(await get("attempts"))),
 ];
 
@@ -121,9 +141,11 @@ byId("sign-in").addEventListener("submit", (event) => {
   input.value = "";
   unlock();
 });
-window.addEventListener("hashchange", () => takeTokenFromUrl() && unlock());
-window.addEventListener("resize", draw);
-onChoice("span", (minutes) => {
-  setSpan(Number(minutes) * 60000);
+byId("sign-out").addEventListener("click", signOut);
+window.addEventListener("hashchange", () => {
+  if (takeTokenFromUrl()) unlock();
+  else if (isRouted) showRoute();
   draw();
 });
+window.addEventListener("resize", draw);
+document.addEventListener("changed", () => [wakeSnapshot, ...views].forEach((wake) => wake()));

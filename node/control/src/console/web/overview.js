@@ -1,5 +1,6 @@
 // Shows the verdict, the key figures, the health codes with their remedies, and the nodes.
 
+import { actionButton } from "./actions.js";
 import { badge, byId, dot, html, swatch, update, withCode } from "./dom.js";
 import { handovers } from "./events.js";
 import { NONE, capitalized, count, counted, duration, milliseconds, sum, traffic } from "./format.js";
@@ -108,6 +109,8 @@ const healthRow = (severity, code, lines, fix) =>
 function nodeRow(node, { status, members, sample }) {
   const member = members.find((it) => it.name === node.name);
   const state = node.state === "up" && member?.replicating === false ? "lagging" : node.state;
+  const canServe = !node.witness && state !== "down" && state !== "joining";
+  const action = canServe && actionButton(state.startsWith("drain") ? "undrain" : "drain", node.name);
   /** @param {string} text */
   const load = (text) => html("td", "number", node.witness ? NONE : text);
   return html(
@@ -123,7 +126,7 @@ function nodeRow(node, { status, members, sample }) {
       member?.vote === "learner" && badge("plain", "Learner"),
       html("div", "address optional", [member?.address, member?.version].filter(Boolean).join(" · ")),
     ),
-    html("td", "state", dot(STATE_SEVERITIES[state] ?? "plain"), capitalized(state)),
+    html("td", "state", dot(STATE_SEVERITIES[state] ?? "plain"), capitalized(state), action),
     load(count(node.segments)),
     load(count(node.ike_sas)),
     load(traffic(sample.nodes.find((it) => it.name === node.name)?.bytes_per_s)),

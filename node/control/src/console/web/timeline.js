@@ -1,9 +1,10 @@
 // Shows the timeline: a lane for each node with its outages and handovers, above the list of events.
 
-import { BOTTOM, GAP_MS, LEFT, timeAxis } from "./charts.js";
-import { byId, colourOf, dot, html, onChoice, svg, update } from "./dom.js";
+import { BOTTOM, GAP_MS, LEFT, drawCharts, setSpan, timeAxis } from "./charts.js";
+import { byId, colourOf, dot, html, onChoice, setChoice, svg, update } from "./dom.js";
 import { entries } from "./events.js";
 import { moment } from "./format.js";
+import { onRoute, remember } from "./route.js";
 
 /** The distance between lanes and the height of a lane's bar, in pixels. */
 const PITCH = 20;
@@ -13,6 +14,7 @@ const NAME_LEN_MAX = 10;
 
 /** @type {keyof typeof entries} */
 let kind = "cluster";
+let minutes = "5";
 
 export function drawLanes() {
   const box = byId("lanes");
@@ -92,7 +94,17 @@ function listEvents() {
   update(byId("event-rows"), ...(rows.length ? rows.reverse() : [html("li", "empty", "No events")]));
 }
 
-onChoice("event-kind", (value) => {
-  kind = value === "tunnels" ? "tunnels" : "cluster";
+/** @param {import("./route.js").Parameters} changes */
+function change(changes) {
+  kind = setChoice("event-kind", changes.kind ?? kind) === "tunnels" ? "tunnels" : "cluster";
+  minutes = setChoice("span", changes.minutes ?? minutes);
+  remember("timeline", { kind, minutes });
+  setSpan(Number(minutes) * 60000);
   listEvents();
-});
+  drawCharts();
+  drawLanes();
+}
+
+onRoute("timeline", change);
+onChoice("event-kind", (kind) => change({ kind }));
+onChoice("span", (minutes) => change({ minutes }));

@@ -2,14 +2,15 @@
 //
 // A search reads every SA, so in a large cluster only the user starts one, and a poll asks for the visible rows by SPI.
 
-import { get, reason } from "./api.js";
-import { badge, byId, facts, html, onChoice, swatch, update } from "./dom.js";
+import { actionButton } from "./actions.js";
+import { PAGE_LEN, get, reason } from "./api.js";
+import { badge, byId, facts, html, onChoice, setChoice, swatch, update } from "./dom.js";
 import { NONE, bytes, clock, count, duration, sum } from "./format.js";
+import { link } from "./list.js";
+import { onRoute, remember } from "./route.js";
 
 /** @typedef {import("./types.js").IkeSa} IkeSa */
 
-/** The node's `PAGE_LEN`. */
-const PAGE_LEN = 50;
 /** Up to this many tunnels in the cluster, a poll repeats the search, so that new tunnels appear by themselves. */
 const RELIST_MAX = 1000;
 const TYPING_PAUSE_MS = 250;
@@ -89,9 +90,16 @@ async function search() {
  */
 function change(changes) {
   Object.assign(wanted, { offset: 0 }, changes);
+  wanted.order = setChoice("order", wanted.order);
+  remember("tunnels", {
+    search: wanted.search,
+    segment: String(wanted.segment ?? ""),
+    order: wanted.order === "peer" ? "" : wanted.order,
+    offset: String(wanted.offset || ""),
+  });
   byId("segment-filter").hidden = wanted.segment === null;
   update(byId("segment-filter"), `Segment ${wanted.segment} ×`);
-  search().catch((error) => {
+  return search().catch((error) => {
     page = { ...page, rows: [], at: 0 };
     show();
     update(byId("tunnels-note"), html("span", "critical", `The search failed: ${reason(error)}.`));
@@ -159,10 +167,20 @@ function tunnelRows(sa) {
       return /** @type {[string, string]} */ (["Child SA", text]);
     }),
   ]);
-  return [row, html("tr", "details", html("td", { colspan: 8 }, details))];
+  const close = !isGone && actionButton("close", spi, `the tunnel of ${sa.peer_id} from ${sa.peer_address}`);
+  const controls = html("p", "controls", close, link("sessions", { peer: sa.peer_id }, "Sessions of this peer"));
+  return [row, html("tr", "details", html("td", { colspan: 8 }, details, controls))];
 }
 
+onRoute("tunnels", async ({ search = "", order = "", segment, offset }) => {
+  input.value = search;
+  await change({ search, order, segment: segment ? Number(segment) : null, offset: Number(offset ?? 0) });
+  // The page was too short to scroll there without the rows.
+  byId("tunnels").scrollIntoView();
+});
+
 let typing = 0;
+window.addEventListener("hashchange", () => clearTimeout(typing));
 input.addEventListener("input", () => {
   clearTimeout(typing);
   typing = window.setTimeout(() => change({ search: input.value }), TYPING_PAUSE_MS);

@@ -2,7 +2,25 @@
 
 /**
  * @typedef {{snapshot: Snapshot, history: {samples: Sample[]}, usage: Usage, attempts: Attempts, events: Events,
- *   tunnels: Tunnels}} Documents
+ *   tunnels: Tunnels, connections: {connections: ConnectionStatus[], unanswered: {node: string}[]},
+ *   users: {users: User[], next: string | null}, sessions: Sessions, revisions: {revisions: Revision[]}}} Documents
+ * @typedef {{drain: {segments: number, safe_to_stop: boolean}, undrain: {}, terminate: {}, config_show: {toml: string},
+ *   "user/disable": UserChanged, "user/enable": UserChanged}} Calls
+ * @typedef {{name: string, role: "viewer" | "operator" | "admin"}} Caller
+ *
+ * @typedef {{name: string, state: "up" | "down" | "idle", since: string, since_exact: boolean, ike_sas: number,
+ *   last_error: {at: string, why: string} | null}} ConnectionStatus
+ * @typedef {{name: string, state: string, groups: string[], addresses: string[], tunnels: number,
+ *   last_login_at: string | null, expires_at: string | null}} User
+ * @typedef {{closed: number, notices: string[]}} UserChanged
+ * @typedef {{revision: number, applied_at: string, node: string, comment: string | null,
+ *   rollback_of: number | null}} Revision
+ * @typedef {{sessions: Session[], gaps: {from: string | null, to: string}[], unanswered: {node: string}[],
+ *   copying: string[], next: string | null}} Sessions
+ * @typedef {{peer_id: string, connection: string, outer_addresses: string[], outer_addresses_omitted: boolean,
+ *   inner_addresses: string[], start: string, start_exact: boolean, end: string | null, end_exact: boolean,
+ *   duration_s: number, reason: string | null, bytes_in: number | null, bytes_out: number | null,
+ *   bytes_exact: boolean}} Session
  *
  * @typedef {{headline: string, status: Status, members: Member[], segments: Segment[],
  *   health: {node: string, codes: Health[] | null}[], sample: Sample}} Snapshot
