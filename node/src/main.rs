@@ -18,6 +18,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     run(EntryPoints {
         commit: env!("PONTOON_COMMIT"),
+        confine: node_daemon::daemon::confinement::confine,
         daemon: node_daemon::daemon::run,
         demo: node_demo::run,
         bench: node_demo::bench::run,

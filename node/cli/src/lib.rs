@@ -34,6 +34,7 @@ mod log;
 mod man;
 mod members;
 mod pki;
+mod prepare;
 mod profile;
 mod recover;
 mod redirect;
@@ -66,6 +67,7 @@ use node_api::output::{Format, Output, Rows};
 use node_config::units::duration;
 use node_config::{NodeConfig, node_toml};
 use node_control::{Client, Request, call};
+use node_daemon::daemon::confinement::Confinement;
 use node_demo::DemoArgs;
 use node_demo::bench::BenchArgs;
 use node_observe::Observe;
@@ -77,8 +79,10 @@ use serde::Serialize;
 pub struct EntryPoints {
     /// The commit of the build. The binary supplies it, so that a new commit recompiles no library.
     pub commit: &'static str,
+    /// Confines the process, which must still have one thread.
+    pub confine: fn(&mut NodeConfig) -> Result<Confinement, UserError>,
     /// Runs the node until it is asked to stop.
-    pub daemon: fn(NodeConfig, Observe) -> Result<(), UserError>,
+    pub daemon: fn(NodeConfig, Observe, &Confinement) -> Result<(), UserError>,
     /// Runs the demo, printing through `Output`.
     pub demo: fn(&DemoArgs, &Output) -> Result<(), UserError>,
     /// Runs the benchmarks.
@@ -132,6 +136,9 @@ pub enum Command {
     Run(run::RunArgs),
     /// Block cleartext to the networks behind tunnels, before the daemon starts
     Guard(guard::GuardArgs),
+    /// Give the user of the systemd unit access to the paths in node.toml
+    #[command(hide = true)]
+    Prepare(prepare::PrepareArgs),
     /// Create a cluster with this node as its first member
     Init(init::InitArgs),
     /// Manage join tokens
@@ -294,6 +301,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Setup(args) => setup::execute(&args, context),
         Command::Run(args) => run::execute(&args, context),
         Command::Guard(args) => guard::execute(&args, context),
+        Command::Prepare(args) => prepare::execute(&args),
         Command::Init(args) => init::execute(args, context),
         Command::Members(args) => members::execute(args, context),
         Command::Upgrade => upgrade::execute(context),

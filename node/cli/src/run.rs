@@ -1,4 +1,4 @@
-//! `pontoon run`: reads node.toml, sets up logging and runs the daemon.
+//! `pontoon run`: reads node.toml, confines the process, sets up logging and runs the daemon.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,6 @@ pub struct RunArgs {
 }
 
 pub fn execute(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
-    stderr::start().map_err(|error| UserError::failed("cannot initialize logging").why(error))?;
     // The caller would print the error with a blocking write, which could keep a failed daemon from exiting.
     let exit = run(args, context).unwrap_or_else(|error| {
         stderr::print(&context.out.render_error(&error));
@@ -36,17 +35,23 @@ pub fn execute(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
 }
 
 fn run(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
-    let (config, report) = read(&args.config)?;
+    let confined = read(&args.config).and_then(|(mut config, report)| {
+        let confinement = config.as_mut().map(context.entries.confine).transpose()?;
+        Ok((config.zip(confinement), report))
+    });
+    // This creates the first thread, which must inherit the confinement.
+    stderr::start().map_err(|error| UserError::failed("cannot initialize logging").why(error))?;
+    let (config, report) = confined?;
     if !report.diagnostics.is_empty() {
         stderr::print(&report.render(context.out.colour_errors));
     }
-    let Some(config) = config else {
+    let Some((config, confinement)) = config else {
         return Err(UserError::usage(format!("{}: {}. Nothing was started.", report.name, report.summary())));
     };
     // Check this first: a second daemon would otherwise fail on the TUN device or a port, with a misleading error.
     ensure_not_running(&config.control_socket)?;
     init_logging(args, context)?;
-    (context.entries.daemon)(config, Observe::new()).map(|()| Exit::Done)
+    (context.entries.daemon)(config, Observe::new(), &confinement).map(|()| Exit::Done)
 }
 
 /// Reads node.toml and returns it with all diagnostics.

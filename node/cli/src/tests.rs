@@ -311,7 +311,8 @@ fn check_renders_and_lists_all_errors() {
 fn exit(args: &[&str]) -> Exit {
     let entries = EntryPoints {
         commit: "abc1234",
-        daemon: |_, _| Err(UserError::failed("the daemon")),
+        confine: |_| Ok(Default::default()),
+        daemon: |_, _, _| Err(UserError::failed("the daemon")),
         demo: |_, _| Err(UserError::usage("the demo")),
         bench: |_, _| Err(UserError::timed_out("the benchmark")),
     };

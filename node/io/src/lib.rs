@@ -29,6 +29,7 @@ pub mod offload;
 pub mod packet;
 pub mod poll;
 pub mod raw;
+pub mod sandbox;
 pub mod socket;
 pub mod tun;
 pub mod udp;

@@ -101,6 +101,11 @@ impl DataDir {
         }
     }
 
+    /// Returns whether the directory `path` may hold data that needs an existing storage key.
+    pub fn is_sealed(path: &Path) -> bool {
+        ["identity", SEED].iter().any(|name| path.join(name).try_exists().unwrap_or(true))
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }

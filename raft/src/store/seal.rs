@@ -27,7 +27,10 @@ use super::identity::sync_dir;
 pub const KEY_FILE: &str = "storage.key";
 
 const MAGIC: &str = "pontoon-storage-key-1";
-const LEN_MAX: u64 = 64 * 1024;
+/// The longest key file, in bytes.
+pub const LEN_MAX: u64 = 64 * 1024;
+/// The directory of systemd's credentials. A service may read its own by an ACL, whose mask appears as the group's rights.
+pub const CREDENTIALS: &str = "/run/credentials";
 
 /// The number of bytes that sealing adds to a value.
 pub const OVERHEAD: usize = sealing::OVERHEAD;
@@ -58,7 +61,8 @@ impl Keyring {
     pub fn open(file: &Path, may_create: bool, dir: &Path) -> Result<Keyring, StoreError> {
         match fs::metadata(file) {
             Ok(metadata) => {
-                if metadata.permissions().mode() & 0o077 != 0 {
+                let forbidden = if file.starts_with(CREDENTIALS) { 0o037 } else { 0o077 };
+                if metadata.permissions().mode() & forbidden != 0 {
                     return Err(unusable(file, "is accessible to users other than its owner"));
                 }
                 if metadata.len() > LEN_MAX {

@@ -125,20 +125,24 @@ fn cluster(env: &TestEnv) -> Result {
     fixture.ping()
 }
 
-/// A stand-in for `aws`, for which the ID of an interface is its MAC address. It makes the client's machine exchange the packets
-/// of an address with that interface only.
+/// A stand-in for `aws`, for which the ID of an interface is its MAC address. It fails if it has a capability.
 const AWS: &str = r#"#!/bin/sh
 set -eu
 [ ! -e "$0.down" ] || { echo RequestLimitExceeded >&2; exit 254; }
+grep -q '^CapPrm:.0*$' /proc/self/status
 case $2 in
 describe-network-interfaces) echo "${4##*=}" ;;
-assign-private-ip-addresses)
-    ip -n "$PROVIDER" neighbour replace "$7" lladdr "$5" dev eth0 nud permanent
-    ip netns exec "$PROVIDER" nft "table netdev provider; flush table netdev provider; table netdev provider { chain sources {
-        type filter hook ingress device eth0 priority 0; ip saddr $7 ether saddr != $5 drop; }; }" ;;
+assign-private-ip-addresses) echo "$7 $5" > "$0.requests" ;;
 *) exit 252 ;;
 esac
 "#;
+
+/// Serves the requests of `AWS`: the client's machine exchanges the packets of an address with one interface only.
+const PROVIDER: &str = r#"while read -r address mac; do
+    nft "table netdev provider; flush table netdev provider; table netdev provider { chain sources {
+        type filter hook ingress device eth0 priority 0; ip saddr $address ether saddr != $mac drop; }; }"
+    ip neighbour replace "$address" lladdr "$mac" dev eth0 nud permanent
+done <> "$0""#;
 
 fn hook(env: &TestEnv) -> Result {
     let mut cluster = Cluster::build(env, ClusterSpec::wan())?;
@@ -146,10 +150,17 @@ fn hook(env: &TestEnv) -> Result {
     write_files(&bin, &[("aws", AWS)])?;
     std::fs::set_permissions(bin.join("aws"), PermissionsExt::from_mode(0o755))?;
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").context("PATH")?);
-    let with_hook = format!("[outside]\nhook = \"{}\"", root().join("node/dist/holder-aws").display());
+    let with_hook = format!("[outside]\nhook = \"{}\"", bin.join("holder").display());
+    std::fs::copy(root().join("node/dist/holder-aws"), bin.join("holder"))?;
+    let requests = bin.join("aws.requests");
+    exec::run(Command::new("mkfifo").arg(&requests))?;
+    let _provider = Daemon::start(
+        cluster.client.command("sh").args(["-ec", PROVIDER]).arg(requests),
+        &cluster.path("provider"),
+    )?;
     cluster.isolate_nodes()?;
     for edge in cluster.edges() {
-        cluster.supervise(edge, vec![("PATH", path.clone()), ("PROVIDER", cluster.client.name().to_owned())]);
+        cluster.supervise(edge, vec![("PATH", path.clone())]);
         cluster.restart_with_node_toml(edge, |text| text.replace("[outside]", &with_hook))?;
     }
     cluster.form(3, &Gateway::default().toml())?;

@@ -84,6 +84,7 @@ mod peer_rules;
 mod pki;
 mod post_quantum;
 mod prelude;
+mod privileges;
 mod profiles;
 mod quick;
 mod quorum_loss;
@@ -170,6 +171,7 @@ pub fn all() -> Vec<Scenario> {
         pki::LIST,
         certbot::LIST,
         systemd_service::LIST,
+        privileges::LIST,
         mobike::LIST,
         redirect::LIST,
         own_addresses::LIST,

@@ -66,6 +66,17 @@ fn systemd(env: &TestEnv) -> Result {
     systemd.run(&["systemctl", "is-active", "pontoon"]).context("after a start of strongSwan")?;
     let client = configure_and_connect(&world, &systemd)?;
     let before = client.only_sa(ALICE)?;
+    super::privileges::check_unit_user(&systemd)?;
+    env.note(
+        systemd
+            .shell("systemd-analyze security --threshold=25 pontoon > /run/score; tail -1 /run/score")?
+            .trim(),
+    );
+    // The daemon must open /dev/net/tun again, and write a sysctl of the new device.
+    world.gateway.sysctl("net.ipv4.conf.default.forwarding", "0")?;
+    world.gateway.ip("link delete pontoon0")?;
+    eventually(TIMEOUT, || world.ping(SERVER.into(), 1)).context("after the TUN device was deleted")?;
+    world.gateway.sysctl("net.ipv4.conf.default.forwarding", "1")?;
 
     systemd.run(&["systemctl", "kill", "--signal", "STOP", "--kill-who", "main", "pontoon"])?;
     systemd.wait_for("NRestarts", "1")?;

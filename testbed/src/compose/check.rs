@@ -36,6 +36,8 @@ pub fn check(development: Option<PathBuf>) -> Result {
 fn steps(compose: &Compose, is_release: bool) -> Result {
     compose.up()?;
     check_only_process(compose)?;
+    let status = docker(&["exec", &compose.container("edge-1")?, "cat", "/proc/1/status"])?;
+    ensure!(status.contains("NoNewPrivs:\t1"), "the daemon has not confined itself: {status}");
     let version = compose.json("version")?;
     ensure!(
         !is_release || version["faults"] == json!([]),

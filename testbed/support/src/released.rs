@@ -56,6 +56,12 @@ impl Release {
         fs::copy(dir.join("target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
     }
 
+    /// Returns the text of a file of the release. Skips if the checkout lacks the commit.
+    pub fn file(self, path: &str) -> Result<String> {
+        exec::run(Command::new("git").args(["show", &format!("{}:{path}", self.0)]).current_dir(root()))
+            .map_err(|_| Stop::Skipped(format!("this checkout's history lacks {path} of {}", self.0)))
+    }
+
     fn dir(self) -> PathBuf {
         root().join("target/releases").join(self.0)
     }

@@ -10,17 +10,19 @@
 //! immediately and before any state changes.
 
 pub mod commands;
+pub mod confinement;
 pub mod failover;
 pub mod fault_injection;
+mod hook_runner;
 mod member;
 pub mod node;
+pub mod prepare;
 pub mod restore;
 mod startup;
 mod tasks;
 mod witness;
 
 use std::net::IpAddr;
-use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -47,6 +49,7 @@ pub use startup::steering_config;
 use startup::{fatal_error, listen, open_port, start_datapath, steering_error};
 use tokio::sync::{Mutex, mpsc};
 
+use self::confinement::Confinement;
 use self::node::{ExitReason, Node, raft_options};
 use self::tasks::{filter_sync, forwarding, health, host, pmtu, watchdog};
 use crate::cluster::rpc::Rpc;
@@ -84,7 +87,8 @@ impl std::ops::Deref for Daemon {
 }
 
 /// Runs the daemon until a signal stops it. An error determines the exit status.
-pub fn run(config: NodeConfig, observe: Observe) -> Result<(), UserError> {
+pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> Result<(), UserError> {
+    confinement.log();
     fault_injection::warn();
     let exit_helper = node_io::exit_helper::ExitHelper::start().inspect_err(|error| {
         tracing::warn!(%error, "cannot start the exit helper; other nodes will detect a crash later");
@@ -95,26 +99,12 @@ pub fn run(config: NodeConfig, observe: Observe) -> Result<(), UserError> {
         ExitReason::Stopped => Ok(()),
         ExitReason::LeftCluster | ExitReason::Restarting => {
             drop(exit_helper);
-            Err(reexec())
+            Err(confinement.reexec())
         }
         ExitReason::LogStopped(why) => Err(fatal_error(&config, why)),
         ExitReason::Replaced(why) => Err(open_error(&config, why.into())),
         ExitReason::StartFailed(error) => Err(error),
     }
-}
-
-/// Re-executes this program with the same arguments and process ID, which discards all state and closes the TUN device,
-/// the sockets and the directory lock. Returns only on failure.
-fn reexec() -> UserError {
-    let mut arguments = std::env::args_os();
-    // An upgrade may have replaced or removed the executable.
-    let program = std::env::current_exe().ok().filter(|program| program.exists());
-    let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-    if let Some(name) = arguments.next() {
-        command.arg0(name);
-    }
-    node_observe::stderr::flush();
-    UserError::failed("cannot restart the process").why(command.args(arguments).exec())
 }
 
 async fn run_daemon(
@@ -324,7 +314,8 @@ impl Daemon {
             settings: self.settings.clone(),
             is_up: self.steering_up.clone(),
         };
-        let hooks = tasks::hook::Hook::all(&self.config);
+        let hooks = hook_runner::HookRunner::connect(&self.config)
+            .map_err(|error| UserError::failed("cannot reach the hook runner").why(error))?;
         self.spawn(
             "steering",
             tasks::steering::run(steering, route_manager, host, hooks, context, self.stop.subscribe()),

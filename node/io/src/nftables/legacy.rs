@@ -74,12 +74,17 @@ const LAYOUTS: [Layout; 2] = [
     },
 ];
 
-/// Reads the tables of the calling thread's network namespace. Blocks, and needs root with CAP_NET_ADMIN.
+/// Reads the tables of the calling thread's network namespace. Blocks, and needs CAP_NET_ADMIN.
 pub fn forward_tables() -> io::Result<Vec<ForwardTable>> {
     // Requesting a table that is not loaded would load it.
     let is_loaded = |layout: &&Layout| {
-        std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", layout.name))
-            .is_ok_and(|names| names.lines().any(|name| name == TABLE))
+        match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", layout.name)) {
+            Ok(names) => names.lines().any(|name| name == TABLE),
+            // Only root may read the list. The module is loaded when the table is first used.
+            Err(_) => {
+                std::fs::metadata(format!("/sys/module/{}table_{TABLE}/initstate", layout.name)).is_ok()
+            }
+        }
     };
     LAYOUTS.iter().filter(is_loaded).map(Layout::read).collect()
 }

@@ -29,8 +29,15 @@ pub fn attach(command: &mut Command, file: &Path) -> Result {
     if !file.exists() {
         set_offset(file, 0)?;
     }
+    // Where it can, libfaketime creates a semaphore in /dev/shm. A confined daemon that executes itself could not open it.
+    let script = r#"mount -t tmpfs -o ro none /dev/shm && exec env LD_PRELOAD="$0" "$@""#;
+    let inner = std::mem::replace(command, Command::new("unshare"));
     command
-        .env("LD_PRELOAD", library()?)
+        .args(["--mount", "sh", "-c", script])
+        .arg(library()?)
+        .arg(inner.get_program())
+        .args(inner.get_args())
+        .envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))))
         .env("FAKETIME_TIMESTAMP_FILE", file)
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
         .env("FAKETIME_CACHE_DURATION", "1");

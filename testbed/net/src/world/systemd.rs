@@ -41,7 +41,7 @@ else
 fi
 mkdir -p /etc/pontoon
 cp "$files"/* /etc/pontoon/
-rm -rf /etc/systemd/system
+rm -rf /etc/systemd/system /usr/local/bin/pontoon /var/lib/systemd/credential.secret
 mount -t tmpfs tmpfs /lib/systemd/system
 cp -RL --remove-destination "$package"/usr/. /usr/
 for target in testbed sysinit basic shutdown umount network-online multi-user; do
@@ -49,6 +49,8 @@ for target in testbed sysinit basic shutdown umount network-online multi-user; d
 done
 mount -t tmpfs tmpfs /tmp
 mount -t tmpfs tmpfs /var/tmp
+# systemd passes credentials by mount propagation, and leaves this to the container manager.
+mount --make-rshared /run
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=testbed \
     systemd_program --system --unit=testbed.target --log-target=console --default-standard-output=inherit
 "#;
@@ -66,6 +68,9 @@ impl Systemd {
     pub fn boot(network: &Netns, files: &Path, package: &Path, log: &Path) -> Result<Systemd> {
         if !Path::new(PROGRAM).is_file() {
             return Err(Stop::Skipped("systemd is not installed".into()));
+        }
+        if !std::fs::read_to_string("/proc/self/uid_map")?.contains(&u32::MAX.to_string()) {
+            return Err(Stop::Skipped("the unit's user needs real root, not a user namespace".into()));
         }
         let mut command = network.command("unshare");
         command.args([
@@ -91,6 +96,8 @@ impl Systemd {
         })?;
         let systemd = Systemd { daemon, init_pid };
         eventually(TIMEOUT, || systemd.run(&["systemctl", "is-active", "testbed.target"]))?;
+        let postinst = std::fs::read_to_string(root().join("node/dist/debian/postinst"))?;
+        systemd.run(&["sh", "-c", &postinst, "postinst", "configure"])?;
         // The limits under net.core apply to the whole host, so they stay as they are.
         systemd.run(&[
             "/lib/systemd/systemd-sysctl",
@@ -106,7 +113,22 @@ impl Systemd {
         let mut command = Command::new("nsenter");
         command.arg("--target").arg(self.init_pid.to_string());
         command.args(["--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]).args(words);
-        exec::run(&mut command)
+        exec::run(command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"))
+    }
+
+    /// Like `run`, for a script that ends at its first failure.
+    pub fn shell(&self, script: &str) -> Result<String> {
+        self.run(&["sh", "-ec", script])
+    }
+
+    /// Returns the path by which the testbed reaches an absolute path of the container.
+    pub fn path(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.init_pid).into()
+    }
+
+    /// Returns the output of systemd and its units.
+    pub fn log(&self) -> String {
+        self.daemon.log()
     }
 
     /// Returns a property of the gateway's unit.
@@ -146,6 +168,7 @@ pub fn unpack(dir: &Path) -> Result<Option<PathBuf>> {
         (dist.join("pontoon.service"), UNIT),
         (dist.join("pontoon-guard.service"), "/usr/lib/systemd/system/pontoon-guard.service"),
         (dist.join("pontoon-sysctl.conf"), SYSCTL_FILE),
+        (dist.join("pontoon-sysusers.conf"), "/usr/lib/sysusers.d/pontoon.conf"),
     ] {
         let link = dir.join(&path[1..]);
         std::fs::create_dir_all(link.parent().unwrap_or(dir))

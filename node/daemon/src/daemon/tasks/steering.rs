@@ -29,9 +29,10 @@ use crate::cluster::drain;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
+use crate::daemon::hook_runner::HookRunner;
 use crate::daemon::tasks::dynamic_routes;
 use crate::daemon::tasks::health::firewall;
-use crate::daemon::tasks::hook::{self, Hook};
+use crate::daemon::tasks::hook;
 use crate::daemon::tasks::host::HostMonitor;
 use crate::daemon::tasks::peer_routes;
 use crate::segment::supervisor::Mailboxes;
@@ -68,7 +69,7 @@ pub async fn run(
     steering: Steering,
     routes: RouteManager,
     mut host: HostMonitor,
-    hooks: Vec<Hook>,
+    hooks: Option<HookRunner>,
     context: SteeringContext,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -82,7 +83,7 @@ pub async fn run(
         impaired: host.impaired(),
         host_checked_at: None,
         had_sender: false,
-        has_hooks: !hooks.is_empty(),
+        has_hooks: hooks.is_some(),
         is_holder: watch::Sender::new(false),
     };
     let hooks = hook::run(hooks, task.is_holder.subscribe(), &context.observe);
