@@ -69,7 +69,7 @@ fn systemd(env: &TestEnv) -> Result {
     super::privileges::check_unit_user(&systemd)?;
     env.note(
         systemd
-            .shell("systemd-analyze security --threshold=25 pontoon > /run/score; tail -1 /run/score")?
+            .shell("systemd-analyze security --threshold=22 pontoon > /run/score; tail -1 /run/score")?
             .trim(),
     );
     // The daemon must open /dev/net/tun again, and write a sysctl of the new device.

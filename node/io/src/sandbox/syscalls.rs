@@ -27,7 +27,7 @@ const ALLOWED: &[c_long] = &[
     SYS_getpeername, SYS_getsockopt, SYS_setsockopt, SYS_sendto, SYS_sendmsg, SYS_sendmmsg, SYS_recvfrom,
     SYS_recvmsg, SYS_recvmmsg,
     // Memory
-    SYS_brk, SYS_mmap, SYS_mremap, SYS_munmap, SYS_mprotect, SYS_madvise, SYS_membarrier,
+    SYS_brk, SYS_mmap, SYS_mremap, SYS_munmap, SYS_mprotect, SYS_madvise, SYS_msync, SYS_membarrier,
     // Threads
     SYS_futex, SYS_set_robust_list, SYS_set_tid_address, SYS_rseq, SYS_sched_yield, SYS_sched_getaffinity,
     SYS_getcpu, SYS_getpriority, SYS_setpriority, SYS_prctl, SYS_exit,
