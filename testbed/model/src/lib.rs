@@ -9,6 +9,7 @@
 //!     records     revisions, sealed replies               I1 I3
 //!   restore     high-water marks and eras after restores  I1   models Raft, not time
 //!   recover     new clusters beside the old one           I1   models one tunnel, not time
+//!   rotation    a new CA while the old one is stolen      I12  models links, not Raft
 //!   log         one committed sequence, applied at each node's own pace
 //!   lease       time, as ages in whole ticks
 //!   variants    each rule disabled, and the property that then fails
@@ -34,6 +35,7 @@ pub mod records;
 pub mod recover;
 pub mod report;
 pub mod restore;
+pub mod rotation;
 pub mod takeover;
 pub mod variants;
 
@@ -43,9 +45,11 @@ use ownership::Ownership;
 use recover::Recover;
 use report::{Exploration, VariantResult};
 use restore::Restore;
+use rotation::Rotation;
 use takeover::Takeover;
 use variants::{
-    OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RECOVER, OF_RESTORE, OF_TAKEOVER, Rule,
+    OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RECOVER, OF_RESTORE, OF_ROTATION,
+    OF_TAKEOVER, Rule,
 };
 
 /// The size of the exploration.
@@ -80,7 +84,15 @@ pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
     let recoveries = std::iter::once_with(move || {
         report::explore("recover", format!("{survivors} survivors"), Recover { without: None, survivors })
     });
-    takeovers.chain(memberships).chain(moves).chain(ownerships).chain(restores).chain(recoveries)
+    let rotation =
+        std::iter::once_with(|| report::explore("rotation", "2 members".into(), Rotation { without: None }));
+    takeovers
+        .chain(memberships)
+        .chain(moves)
+        .chain(ownerships)
+        .chain(restores)
+        .chain(recoveries)
+        .chain(rotation)
 }
 
 /// Finds the shortest counterexample for each disabled rule.
@@ -126,7 +138,16 @@ pub fn explore_variants() -> impl Iterator<Item = VariantResult> {
     let recoveries = OF_RECOVER
         .iter()
         .map(|variant| report::shortest(variant, Recover { without: Some(variant.without), survivors: 1 }));
-    takeovers.chain(memberships).chain(moved).chain(ownerships).chain(restores).chain(recoveries)
+    let rotations = OF_ROTATION
+        .iter()
+        .map(|variant| report::shortest(variant, Rotation { without: Some(variant.without) }));
+    takeovers
+        .chain(memberships)
+        .chain(moved)
+        .chain(ownerships)
+        .chain(restores)
+        .chain(recoveries)
+        .chain(rotations)
 }
 
 /// Runs `cargo model`. Returns true if the protocol holds and each rule is needed.

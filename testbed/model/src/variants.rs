@@ -3,6 +3,7 @@
 //! A model is correct with all rules. A variant disables one, and must then violate the property listed with it: a rule
 //! that can be disabled without effect is either unnecessary or not modelled.
 
+use super::rotation::{CA_SECRET, CONNECTED};
 use super::takeover::SILENT;
 use super::{moves, numbers, records, recover, restore, takeover};
 
@@ -68,6 +69,18 @@ pub enum Rule {
     SeedBeforeDeletion,
     SeedFromWholeLog,
     NoticeOnDisk,
+    // Key rotation.
+    TokensVoided,
+    PinBeforeSecrets,
+    AllConfirm,
+    OtherLinksClosed,
+    HandshakesEnded,
+    DialledKeysPinned,
+    PinsOnDisk,
+    ReplayedPhasesIgnored,
+    ReplayedKeysIgnored,
+    TrustBeforeSwitch,
+    SwitchBeforeRetire,
 }
 
 /// The protocol without one rule.
@@ -189,4 +202,18 @@ pub const OF_RECOVER: [Variant; 7] = [
     variant(Rule::SeedBeforeDeletion, "the log is deleted before the seed is written", recover::STATE_KEPT),
     variant(Rule::SeedFromWholeLog, "the seed has only the applied entries", recover::STATE_KEPT),
     variant(Rule::NoticeOnDisk, "a restart forgets the notice", recover::STAYS_STOPPED),
+];
+
+pub const OF_ROTATION: [Variant; 11] = [
+    variant(Rule::TokensVoided, "join tokens stay valid", CA_SECRET),
+    variant(Rule::PinBeforeSecrets, "the new CA is created before the keys are pinned", CA_SECRET),
+    variant(Rule::AllConfirm, "a phase does not wait for a member that is down", CA_SECRET),
+    variant(Rule::OtherLinksClosed, "pins apply only to new links", CA_SECRET),
+    variant(Rule::HandshakesEnded, "a handshake outlasts the CA that verified it", CA_SECRET),
+    variant(Rule::DialledKeysPinned, "only the accepting side checks the pins", CA_SECRET),
+    variant(Rule::PinsOnDisk, "a restart forgets the pins", CA_SECRET),
+    variant(Rule::ReplayedPhasesIgnored, "a member enforces the phases that it replays", CA_SECRET),
+    variant(Rule::ReplayedKeysIgnored, "a member demands the keys of a replayed state", CONNECTED),
+    variant(Rule::TrustBeforeSwitch, "new certificates are presented at once", CONNECTED),
+    variant(Rule::SwitchBeforeRetire, "a member drops the old CA when it switches", CONNECTED),
 ];
