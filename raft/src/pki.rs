@@ -12,6 +12,7 @@
 //! Keys are ECDSA P-256. There is no certificate signing request, because a certificate is useless without the private
 //! key and every handshake proves possession of it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -64,6 +65,21 @@ pub struct Credentials {
     pub key: Secret,
 }
 
+/// How a key rotation changes the set of peers that a node accepts.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Trust {
+    /// The certificate of a second CA, in DER.
+    pub other_ca: Option<Vec<u8>>,
+    /// The only keys that are accepted, unless this is empty.
+    pub pins: BTreeSet<(NodeId, KeyHash)>,
+}
+
+impl Trust {
+    pub fn is_pinned(&self) -> bool {
+        !self.pins.is_empty()
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
     #[error("cannot parse the certificate: {0}")]
@@ -78,7 +94,7 @@ pub enum PkiError {
     Tls(String),
 }
 
-/// Creates the CA of a new cluster.
+/// Creates a CA for a cluster.
 pub fn create_ca(cluster: ClusterId) -> Result<Ca, PkiError> {
     let key = generate()?;
     let certificate = ca_params(cluster).self_signed(&key).map_err(bad_key)?;
@@ -131,8 +147,8 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 impl Credentials {
     /// Returns the configuration for inbound connections from members, with mutual authentication.
-    pub fn server_config(&self, alpn: &[u8]) -> Result<rustls::ServerConfig, PkiError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider());
+    pub fn server_config(&self, alpn: &[u8], trust: &Trust) -> Result<rustls::ServerConfig, PkiError> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots(trust)?), provider());
         let verifier = verifier.build().map_err(|error| PkiError::Tls(error.to_string()))?;
         let mut config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
@@ -158,11 +174,11 @@ impl Credentials {
     }
 
     /// Returns the configuration for outbound connections. Use it with `server_name`.
-    pub fn client_config(&self, alpn: &[u8]) -> Result<rustls::ClientConfig, PkiError> {
+    pub fn client_config(&self, alpn: &[u8], trust: &Trust) -> Result<rustls::ClientConfig, PkiError> {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .map_err(tls)?
-            .with_root_certificates(self.roots()?)
+            .with_root_certificates(self.roots(trust)?)
             .with_client_auth_cert(self.chain(), self.private_key())
             .map_err(tls)?;
         config.alpn_protocols = vec![alpn.to_vec()];
@@ -173,9 +189,11 @@ impl Credentials {
         subject_of(&CertificateDer::from(self.certificate.as_slice()))
     }
 
-    fn roots(&self) -> Result<RootCertStore, PkiError> {
+    fn roots(&self, trust: &Trust) -> Result<RootCertStore, PkiError> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(self.ca_certificate.clone())).map_err(tls)?;
+        for ca in std::iter::once(&self.ca_certificate).chain(&trust.other_ca) {
+            roots.add(CertificateDer::from(ca.clone())).map_err(tls)?;
+        }
         Ok(roots)
     }
 
@@ -325,8 +343,8 @@ mod tests {
     /// Runs a handshake in memory. Returns the client's subject, or the first error of either side.
     fn handshake(server: &Credentials, client: &Credentials, to: NodeId) -> Result<Subject, rustls::Error> {
         let alpn = b"test/1";
-        let server = Arc::new(server.server_config(alpn).unwrap());
-        let client = Arc::new(client.client_config(alpn).unwrap());
+        let server = Arc::new(server.server_config(alpn, &Trust::default()).unwrap());
+        let client = Arc::new(client.client_config(alpn, &Trust::default()).unwrap());
         let mut client = rustls::ClientConnection::new(client, server_name(CLUSTER, to)).unwrap();
         let mut server = rustls::ServerConnection::new(server).unwrap();
         let mut wire = Vec::new();

@@ -17,6 +17,8 @@ use crate::types::{Millis, Segment};
 use crate::wire::{Notify, NotifyType, Payloads};
 
 use super::Context;
+use super::exchange::OutgoingRequest;
+use super::informational::liveness_request;
 use super::nodes::Nodes;
 
 /// Returns the lifetime of a peer-initiated IKE SA and the notify that announces it, if `connection` has `reauth`.
@@ -28,6 +30,21 @@ pub(super) fn require(connection: &Connection, utc: Millis) -> Option<(AuthLifet
     let renew_at = connection.initiation_target().is_ok().then(|| end.after(margin_ms / 4));
     let until = end.after(margin_ms);
     Some((AuthLifetime { until, renew_at }, Notify::new(NotifyType::AUTH_LIFETIME, seconds.to_be_bytes())))
+}
+
+/// Returns the time (UTC) at which to announce a lifetime that was set after IKE_AUTH, to a peer that we cannot dial.
+pub(super) fn announce_at(record: &IkeRecord, ctx: &Context<'_>) -> Option<Millis> {
+    let at = record.auth_lifetime?.renew_at.filter(|_| record.phase == Phase::Established)?;
+    ctx.gateway.connection(&record.connection)?.initiation_target().is_err().then_some(at)
+}
+
+/// Returns the INFORMATIONAL request that asks the peer to authenticate again now (RFC 4478, 2), and the step that
+/// records it. Its response needs no more handling than that of a liveness check.
+pub(super) fn announce(lifetime: AuthLifetime) -> (Step, OutgoingRequest) {
+    const SECONDS: u32 = (AUTH_LIFETIME_MS_MIN / 1_000) as u32;
+    let mut request = liveness_request();
+    request.payloads.push(Notify::new(NotifyType::AUTH_LIFETIME, SECONDS.to_be_bytes()));
+    (Step::LimitAuth(AuthLifetime { renew_at: None, ..lifetime }), request)
 }
 
 /// Schedules our reauthentication by the shorter of `own_ms` (0: none) and any AUTH_LIFETIME in `payloads`. Returns

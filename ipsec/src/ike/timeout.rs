@@ -15,7 +15,9 @@ use super::informational::{delete_children, delete_ike};
 use super::rekey_ike::awaits_collision_result;
 use super::sa::Sa;
 use super::terminate::closing_steps;
-use super::{Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike};
+use super::{
+    Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike, reauth,
+};
 
 impl Endpoint {
     pub(super) fn sa_timeout(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
@@ -129,6 +131,10 @@ impl Endpoint {
             }
             self.sas.get_mut(&record.spi)?.wake();
             return None;
+        }
+        if let Some(lifetime) = record.auth_lifetime.filter(|_| passed(sa.timers.reauth)) {
+            let (step, request) = reauth::announce(lifetime);
+            return self.request_with(record, vec![step], request, ctx);
         }
         let ending: Vec<(ChildSpi, CloseReason)> = record
             .children

@@ -21,7 +21,7 @@ use crate::policy::Connection;
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
-use super::{Context, LogLoad, SaCommand, mobike};
+use super::{Context, LogLoad, SaCommand, mobike, reauth};
 
 pub(super) struct Timers {
     /// The last time at which the peer was known to be alive.
@@ -33,6 +33,8 @@ pub(super) struct Timers {
     pub ike: Lifetime,
     /// The end of the user's RADIUS session or of the authentication lifetime, whichever comes first.
     pub end: Option<(Millis, CloseReason)>,
+    /// The time at which the peer is asked to authenticate again.
+    pub reauth: Option<Millis>,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
     /// Boxed, because a tree node has room for eleven values and most IKE SAs have one Child SA.
@@ -97,6 +99,7 @@ impl Timers {
             retransmit: None,
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
             end: None,
+            reauth: None,
             follow_up: None,
             children: BTreeMap::new(),
             commands: Vec::new(),
@@ -118,6 +121,7 @@ impl Timers {
         self.end = end
             .filter(|_| record.phase == Phase::Established)
             .map(|(until, why)| (ctx.now.after(until.since(ctx.utc)), why));
+        self.reauth = reauth::announce_at(record, ctx).map(|at| ctx.now.after(at.since(ctx.utc)));
         self.follow_up = record
             .follow_up
             .as_ref()
@@ -240,7 +244,7 @@ impl Timers {
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
-        let others = [self.ike.next(), end, self.follow_up, liveness.map(|at| load.align(at))];
+        let others = [self.ike.next(), end, self.reauth, self.follow_up, liveness.map(|at| load.align(at))];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::types::Millis;
 
+use super::IkeRecord;
 use super::codec::pb;
 
 /// The deadlines of one authentication, in UTC. A rekey authenticates neither side, so the new IKE SA inherits them.
@@ -9,8 +10,20 @@ use super::codec::pb;
 pub struct AuthLifetime {
     /// The time at which the IKE SA is deleted.
     pub until: Millis,
-    /// The time at which we reauthenticate. `None` if only the peer can initiate the connection.
+    /// The time at which we reauthenticate, or ask the peer to if only it can initiate. `None` if the peer has been asked.
     pub renew_at: Option<Millis>,
+}
+
+impl IkeRecord {
+    /// Returns the next revision of this record with `lifetime`, or `None` if its own ends no later.
+    pub fn with_shorter_auth(&self, lifetime: AuthLifetime) -> Option<IkeRecord> {
+        let shortens = self.auth_lifetime.is_none_or(|before| lifetime.until < before.until);
+        shortens.then(|| IkeRecord {
+            auth_lifetime: Some(lifetime),
+            revision: self.revision.next(),
+            ..self.clone()
+        })
+    }
 }
 
 impl From<AuthLifetime> for pb::AuthLifetime {
@@ -28,7 +41,7 @@ impl From<pb::AuthLifetime> for AuthLifetime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{CloseReason, IkeRecord, Phase, Step, samples};
+    use crate::record::{CloseReason, Phase, Step, samples};
 
     #[test]
     fn golden_auth_lifetime() {

@@ -63,6 +63,28 @@ pub struct Removed {
     pub id: u64,
 }
 
+/// The result of `rotate` and of `members remove --compromised`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct Rotated {
+    /// The number of times that this cluster has replaced its CA.
+    pub generation: u64,
+    /// The members that hold the new secrets.
+    pub members: Vec<String>,
+    pub removed: Option<Removed>,
+    /// After a compromise, the time by which every earlier SA has ended. RFC 3339.
+    pub sas_replaced_by: Option<String>,
+    pub to_change: Vec<SecretToChange>,
+}
+
+/// Secrets of one kind that only the administrator can replace.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct SecretToChange {
+    pub kind: String,
+    pub text: String,
+    /// Their sections in `gateway.toml`, if they have any.
+    pub names: Vec<String>,
+}
+
 /// The result of `leave`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {

@@ -40,6 +40,7 @@ mod recover;
 mod redirect;
 #[cfg(test)]
 mod reference;
+mod rotate;
 mod routes;
 mod run;
 mod sa;
@@ -154,6 +155,8 @@ pub enum Command {
     Undrain(drain::UndrainArgs),
     /// Show members with their votes, Raft progress and state digests
     Members(members::MembersArgs),
+    /// Replace the cluster's CA, the node keys and the storage keys
+    Rotate(rotate::RotateArgs),
     /// Finish a rolling upgrade: enable the version that all nodes now run
     Upgrade,
     /// Show the owner of each segment
@@ -304,6 +307,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Prepare(args) => prepare::execute(&args),
         Command::Init(args) => init::execute(args, context),
         Command::Members(args) => members::execute(args, context),
+        Command::Rotate(args) => rotate::execute(&args, None, Vec::new(), context),
         Command::Upgrade => upgrade::execute(context),
         Command::Segments(args) => segments::execute(args, context),
         Command::Routes(args) => routes::execute(args, context),

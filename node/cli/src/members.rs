@@ -10,7 +10,7 @@ use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, rows, table
 use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
-use super::Context;
+use super::{Context, duration, rotate};
 
 /// Minimum timeout for a removal or a promotion.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,6 +39,12 @@ enum MembersCommand {
         /// Proceed despite the named risk
         #[arg(long, value_name = "NAME")]
         accept_risk: Vec<String>,
+        /// The node was stolen or broken into: also replace the cluster's keys, and make every peer authenticate again
+        #[arg(long)]
+        compromised: bool,
+        /// Time to wait for the key rotation; afterwards it continues in the background
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration, requires = "compromised")]
+        deadline: Duration,
     },
 }
 
@@ -50,7 +56,13 @@ pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> 
             let promoted = context.client()?.call(call::PromoteMember { node }, limit)?;
             context.finish(&promoted, promoted_text, |it| rows!(it => node, id, promoted, voters, spare))
         }
-        Some(MembersCommand::Remove { node, accept_risk }) => {
+        Some(MembersCommand::Remove { node, accept_risk, compromised: true, deadline }) => rotate::execute(
+            &rotate::RotateArgs { compromised: true, deadline },
+            Some(node),
+            accept_risk,
+            context,
+        ),
+        Some(MembersCommand::Remove { node, accept_risk, .. }) => {
             let removed = context.client()?.call(call::RemoveMember { node, accept_risk }, limit)?;
             context.finish(&removed, removed_text, |it| rows!(it => node, id))
         }

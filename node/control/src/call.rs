@@ -73,6 +73,14 @@ calls! {
         /// Removes a member that is permanently gone.
         RemoveMember { node: String, #[serde(default)] accept_risk: Vec<String> } -> api::Removed,
             Admin, audit(node, accept_risk);
+        /// Replaces the secrets that the cluster generated, or waits for the rotation in progress. With `compromised`, or
+        /// a compromised member to `remove`, it also replaces all SAs. After the deadline, it continues in the background.
+        Rotate {
+            #[serde(default)] compromised: bool,
+            remove: Option<String>,
+            #[serde(default)] accept_risk: Vec<String>,
+            deadline_ms: u64,
+        } -> api::Rotated, Admin, audit(compromised, remove, accept_risk);
         /// Moves all segments off `node`, by default this one. Returns once it owns none and the new owners have
         /// applied the change. After the deadline, the drain continues in the background.
         Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained, Operator, audit(node);

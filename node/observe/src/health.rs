@@ -75,6 +75,7 @@ health_codes! {
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
     LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/operate/disasters.md)";
     StaleSas, "stale-sas", Warning, "wait until the SAs are rekeyed; if a disk was restored, check `pontoon config show`";
+    Rotating, "rotating", Warning, "wait; if that member is down, start it or run `pontoon members remove NODE`";
     VoterLagging, "voter-lagging", Warning, "stop no other node until it has caught up; if it does not, check its disk and its link to the leader";
     Starting, "starting", Warning, "wait; if the other nodes are down, start them";
     DiskSlow, "disk-slow", Warning, "run `pontoon doctor`; use a disk with power-loss protection";

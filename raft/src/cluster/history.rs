@@ -14,12 +14,17 @@ impl Cluster {
         self.inner.published.journal.take_reader()
     }
 
-    /// Derives keys for `purpose` from this node's private keys: the current one, then those from before recoveries.
+    /// Derives keys for `purpose` from this node's private keys. The first is for sealing, and no rotation changes it.
     ///
     /// They are as secret as the storage key, which seals the credentials, but they outlive its rotation. Reads a file.
     pub fn derive_keys(&self, purpose: &str) -> Result<Vec<Secret>, StoreError> {
         let stored = credentials::load(&self.inner.dir, &self.inner.keyring)?;
-        let all = std::iter::once(&stored.credentials).chain(&stored.former);
-        Ok(all.map(|it| Prf::HmacSha256.prf(it.key.as_bytes(), &[purpose.as_bytes()])).collect())
+        let all = std::iter::once(&stored.credentials).chain(&stored.former).map(|it| &it.key);
+        Ok(stored
+            .first_key
+            .iter()
+            .chain(all)
+            .map(|key| Prf::HmacSha256.prf(key.as_bytes(), &[purpose.as_bytes()]))
+            .collect())
     }
 }

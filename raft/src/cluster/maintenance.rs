@@ -9,7 +9,7 @@
 //! Data deleted from the replicated state, SA keys in particular, therefore becomes unreadable on disk within two hours
 //! (I12). This needs a quorum; a node without one keeps its old keys. A process that was stopped in between starts a
 //! new rotation, whose end destroys all earlier generations. A key outside the data directory is managed by the
-//! administrator and is not rotated.
+//! administrator and is not rotated, but `pontoon rotate` seals all data with the first generation in its file.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,7 +44,8 @@ const FIRST_ROTATION_DELAY: Duration = Duration::from_secs(60);
 pub struct Generation {
     /// The last index that may be sealed with an older generation.
     since: u64,
-    before: Superseded,
+    /// `None` with a key outside the data directory.
+    before: Option<Superseded>,
 }
 
 /// Takes a snapshot whenever enough entries have been applied since the last one and no committed entry is pending.
@@ -85,10 +86,9 @@ pub async fn rotate_keys(cluster: WeakCluster) {
         return;
     }
     tokio::time::sleep(FIRST_ROTATION_DELAY).await;
-    let mut current = None;
     loop {
         let Some(cluster) = cluster.upgrade() else { return };
-        match rotate_once(&cluster, &mut current).await {
+        match rotate_once(&cluster).await {
             Ok(()) => tracing::debug!("rotated the storage key"),
             Err(why) => {
                 tracing::warn!(%why, "storage key rotation failed; keeping the old keys for another hour")
@@ -99,8 +99,9 @@ pub async fn rotate_keys(cluster: WeakCluster) {
     }
 }
 
-async fn rotate_once(cluster: &Cluster, current: &mut Option<Generation>) -> Result<(), String> {
-    if let Some(current) = current {
+async fn rotate_once(cluster: &Cluster) -> Result<(), String> {
+    let mut current = cluster.inner.generation.lock().await;
+    if let Some(current) = &*current {
         cluster.end_old_generations(current).await?;
     }
     *current = Some(cluster.begin_generation().await?);
@@ -112,7 +113,7 @@ impl Cluster {
     pub async fn begin_generation(&self) -> Result<Generation, String> {
         let inner = self.inner.clone();
         let begin = move || {
-            let before = inner.keyring.rotate()?;
+            let before = inner.dir.has_own_key().then(|| inner.keyring.rotate()).transpose()?;
             // Later log entries are sealed with the new key.
             let last = inner.log.upgrade().and_then(|log| log.bounds().last);
             let stored = credentials::load(&inner.dir, &inner.keyring)?;
@@ -134,13 +135,13 @@ impl Cluster {
         self.compact(applied.saturating_sub(current.since)).await.map_err(|error| error.to_string())?;
         let log = self.inner.log.upgrade().ok_or("the log is closed")?;
         Log::new(log).flush_purge().await.map_err(|error| error.to_string())?;
-        if current.before.is_in_use() {
+        if current.before.as_ref().is_some_and(Superseded::is_in_use) {
             return Err("a snapshot is still being read or written with the old keys".into());
         }
         let inner = self.inner.clone();
         let end = move || match inner.snapshots.is_sealed_with_newest_key()? {
-            true => inner.keyring.destroy_old_generations().map(|()| true),
-            false => Ok(false),
+            true if inner.dir.has_own_key() => inner.keyring.destroy_old_generations().map(|()| true),
+            is_sealed => Ok(is_sealed),
         };
         match run_blocking(end).await.map_err(|error| error.to_string())? {
             Ok(true) => Ok(()),

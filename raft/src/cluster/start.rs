@@ -48,10 +48,8 @@ pub(crate) async fn start(
         // The snapshot of a seed has a term, and no entry may be of a later term than the vote.
         save_vote(&*log, Vote { term: last.term, node: last.node, committed: true }).await?;
     }
-    let StoredCredentials { credentials, former, .. } =
-        credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;
-    options.links.set_credentials(&credentials)?;
-    options.links.set_former_credentials(&former)?;
+    let stored = credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;
+    rotation::install(&*options.links, &stored)?;
     let (weak, stop_reason) = (Arc::downgrade(&log), log.stop_reason());
     let links = options.links.clone();
     let mark_dir = options.mark_dir.as_deref();
@@ -81,7 +79,8 @@ pub(crate) async fn start(
         proposals: Semaphore::new(PROPOSALS_MAX),
         batcher,
         tasks: Mutex::default(),
-        ca_fingerprint: pki::fingerprint(&credentials.ca_certificate),
+        ca_fingerprint: pki::fingerprint(&stored.credentials.ca_certificate).into(),
+        generation: Mutex::default(),
         keyring,
         dir,
     });

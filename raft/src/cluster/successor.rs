@@ -20,14 +20,11 @@ use crate::adapter::StateMachine;
 use crate::blocking::run_blocking;
 use crate::continuity::rules::{era, first_term, next_era};
 use crate::state::{NewMember, Refusal, State};
-use crate::store::credentials::{self, StoredCredentials};
+use crate::store::credentials;
 use crate::store::seed::Seed;
 use crate::store::{LogId, StoreError};
 use crate::transport::Peers;
 use crate::types::ProposeError;
-
-/// The number of earlier clusters whose members get the notice.
-const FORMER_CLUSTERS_MAX: usize = 4;
 
 /// A new cluster that is committed to disk, and starts with the next process.
 #[derive(Clone, Debug)]
@@ -79,10 +76,9 @@ fn write_seed(node: &Inner, me: NewMember, at: Millis) -> Result<Successor, Open
 
     let (create, credentials) = new_cluster(&node.identity.cluster_name, id, me, at)?;
     let state = old.successor(&create, first.index, era).map_err(ProposeError::Refused)?;
-    let before = credentials::load(&node.dir, &node.keyring)?;
-    let former = std::iter::once(before.credentials).chain(before.former).take(FORMER_CLUSTERS_MAX).collect();
-    let credentials = StoredCredentials { credentials, ca_key: None, former };
-    let seed = Seed { state, term: first.term, credentials };
+    let mut stored = credentials::load(&node.dir, &node.keyring)?;
+    stored.replace(credentials);
+    let seed = Seed { state, term: first.term, credentials: stored };
     seed.write(&node.dir, &node.keyring)?;
     tracing::warn!(old = %node.identity.cluster, new = %create.id, last = %replaces, "cluster recovered");
     Ok(Successor { replaces, first, state: seed.state })

@@ -17,11 +17,15 @@ use prost::Message;
 use super::error::StoreError;
 use super::identity::{DataDir, write_atomically};
 use super::seal::{Keyring, encode_context};
-use crate::pki::{Credentials, NodeKey};
+use crate::pki::{Credentials, NodeKey, Trust};
 use crate::proto::store as pb;
+use crate::state::{KeyHash, NodeId};
 
 const CREDENTIALS: &str = "credentials";
 const JOINING: &str = "joining";
+
+/// The number of earlier CAs whose nodes get a notice when they connect.
+const FORMER_MAX: usize = 8;
 
 /// The contents of the `credentials` file.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,8 +33,13 @@ pub struct StoredCredentials {
     pub credentials: Credentials,
     /// The CA key (PKCS #8), kept until the cluster's first command is committed.
     pub ca_key: Option<Secret>,
-    /// The credentials of the clusters that a recovery has replaced on this node, newest first.
+    /// The credentials that a recovery or a rotation has replaced on this node, newest first.
     pub former: Vec<Credentials>,
+    pub trust: Trust,
+    /// The key (PKCS #8) to which a rotation will switch.
+    pub next_key: Option<Secret>,
+    /// The key from before the first rotation. No link accepts it, but derived keys still depend on it.
+    pub first_key: Option<Secret>,
 }
 
 pub fn save(dir: &DataDir, keyring: &Keyring, stored: &StoredCredentials) -> Result<(), StoreError> {
@@ -78,7 +87,21 @@ fn context_for(name: &str, of: &[u8]) -> Vec<u8> {
 impl StoredCredentials {
     /// Returns the credentials of an ordinary member.
     pub fn new(credentials: Credentials) -> StoredCredentials {
-        StoredCredentials { credentials, ca_key: None, former: Vec::new() }
+        StoredCredentials {
+            credentials,
+            ca_key: None,
+            former: Vec::new(),
+            trust: Trust::default(),
+            next_key: None,
+            first_key: None,
+        }
+    }
+
+    /// Switches to the credentials of another CA.
+    pub fn replace(&mut self, credentials: Credentials) {
+        self.former.insert(0, std::mem::replace(&mut self.credentials, credentials));
+        self.former.truncate(FORMER_MAX);
+        (self.ca_key, self.next_key, self.trust) = (None, None, Trust::default());
     }
 }
 
@@ -93,6 +116,15 @@ impl From<&StoredCredentials> for pb::Credentials {
         pb::Credentials {
             ca_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
             former: stored.former.iter().map(encode).collect(),
+            other_ca: stored.trust.other_ca.clone(),
+            pins: stored
+                .trust
+                .pins
+                .iter()
+                .map(|(node, key)| pb::Pin { node: node.0, key: key.0.to_vec() })
+                .collect(),
+            next_key: stored.next_key.as_ref().map(|key| key.as_bytes().to_vec()),
+            first_key: stored.first_key.as_ref().map(|key| key.as_bytes().to_vec()),
             ..encode(&stored.credentials)
         }
     }
@@ -100,12 +132,17 @@ impl From<&StoredCredentials> for pb::Credentials {
 
 impl From<pb::Credentials> for StoredCredentials {
     fn from(message: pb::Credentials) -> Self {
+        // A hash of the wrong length becomes one that matches no key.
+        let pin = |it: pb::Pin| (NodeId(it.node), KeyHash(it.key.try_into().unwrap_or_default()));
         StoredCredentials {
             credentials: Credentials {
                 ca_certificate: message.ca_certificate,
                 certificate: message.certificate,
                 key: Secret::from(message.key),
             },
+            trust: Trust { other_ca: message.other_ca, pins: message.pins.into_iter().map(pin).collect() },
+            next_key: message.next_key.map(Secret::from),
+            first_key: message.first_key.map(Secret::from),
             ca_key: message.ca_key.map(Secret::from),
             former: message.former.into_iter().map(|it| StoredCredentials::from(it).credentials).collect(),
         }
@@ -132,6 +169,9 @@ mod tests {
                 credentials: credentials.clone(),
                 ca_key,
                 former: vec![credentials.clone()],
+                trust: Trust { other_ca: Some(vec![1]), pins: [(NodeId(2), KeyHash([3; 32]))].into() },
+                next_key: Some(Secret::from_slice(b"next")),
+                first_key: Some(Secret::from_slice(b"first")),
             };
             save(&data_dir, &keyring, &stored).unwrap();
             assert_eq!(load(&data_dir, &keyring).unwrap(), stored);

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! An unauthenticated peer costs at most one handshake, and handshakes are limited in number and duration. A valid
-//! certificate is not enough: the node must be a current member and use the key that it joined with. Each refusal is
+//! certificate is not enough: the node must be a current member and use its recorded key. Each refusal is
 //! counted, logged, and reported to the peer if it speaks this protocol.
 
 use std::collections::HashMap;
@@ -23,16 +23,17 @@ use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
+use super::configs::TlsConfigs;
 use super::counters::LinkRefusal;
 use super::descriptor::raise_stream;
 use super::frame::{self, GREETING_LEN_MAX};
 use super::message::{Body, Frame, Hello, Welcome};
-use super::tls::{ALPN_JOIN, ALPN_MEMBER, LinksContext, VERSION, tls_reason};
+use super::tls::{ALPN_JOIN, ALPN_MEMBER, Authenticated, LinksContext, VERSION, tls_reason};
 use super::wire::NO_REQUEST;
-use super::{BoxFuture, Lane, dial, serve};
+use super::{BoxFuture, Lane, dial, notice, serve};
 use crate::pki;
 use crate::pki::Subject;
-use crate::state::{NodeId, addresses};
+use crate::state::addresses;
 
 /// Limits on concurrent handshakes, in total and per host, so that one host cannot lock out the members. Excess
 /// connections are closed. A starting member dials four lanes at once.
@@ -148,9 +149,9 @@ struct Inbound {
 impl Inbound {
     async fn receive(self, tcp: TcpStream, handshake: HandshakePermit) {
         match tokio::time::timeout(self.shared.timing.handshake, self.admit(tcp)).await {
-            Ok(Ok(Admitted::Member(stream, node, lane, announced))) => {
+            Ok(Ok(Admitted::Member(stream, member, lane, announced))) => {
                 drop(handshake);
-                serve::serve(&self.shared, stream, node, lane, announced).await;
+                serve::serve(&self.shared, stream, member, lane, announced).await;
             }
             Ok(Ok(Admitted::Joiner(stream))) => {
                 drop(handshake);
@@ -171,16 +172,14 @@ impl Inbound {
         })?;
         dial::configure_socket(&tcp, self.shared.timing.bulk.dead_after).map_err(failed)?;
         let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(failed)?;
-        if let Some(former) = self.shared.former_identities().into_iter().find(|it| it.is_dialled_by(&start))
-        {
-            former.notify(start).await.map_err(failed)?;
-            let why = "the peer belongs to the cluster that this node has replaced";
-            return Err(Refusal::new(LinkRefusal::OtherCluster, why));
+        if let Some(former) = notice::dialled_identity(self.shared.former_identities(), me.cluster, &start) {
+            let (reason, why) = former.notify(me.cluster, start).await.map_err(failed)?;
+            return Err(Refusal::new(reason, why));
         }
         match offered_alpn(&start) {
             Some(ALPN_MEMBER) => {
                 let stream = start.into_stream(configs.member.clone()).await.map_err(failed)?;
-                self.greet(stream, me).await
+                self.greet(stream, me, configs).await
             }
             Some(ALPN_JOIN) => {
                 let stream = start.into_stream(configs.join.clone()).await.map_err(failed)?;
@@ -194,7 +193,12 @@ impl Inbound {
         }
     }
 
-    async fn greet(&self, mut stream: TlsStream<TcpStream>, me: Subject) -> Result<Admitted, Refusal> {
+    async fn greet(
+        &self,
+        mut stream: TlsStream<TcpStream>,
+        me: Subject,
+        configs: Arc<TlsConfigs>,
+    ) -> Result<Admitted, Refusal> {
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let subject = certificate
             .ok_or_else(|| Refusal::new(LinkRefusal::Handshake, "the peer sent no certificate"))
@@ -209,7 +213,8 @@ impl Inbound {
             }
             Err(error) => return Err(Refusal::new(LinkRefusal::Greeting, error.to_string())),
         };
-        let (answer, outcome) = match self.check_hello(&me, &subject, &hello) {
+        let member = Authenticated { peer: subject, configs };
+        let (answer, outcome) = match self.check_hello(&me, &member, &hello) {
             Ok(lane) => (Body::Welcome(Welcome { version: VERSION }), Ok(lane)),
             Err(refusal) => (Body::Refused(refusal.why.clone()), Err(refusal)),
         };
@@ -217,15 +222,16 @@ impl Inbound {
         if let Ok(Lane::Urgent) = outcome {
             // Register the session before the Welcome, because the peer's first datagram may overtake this connection.
             let session = self.shared.session(stream.get_ref().1, subject.node, me.node);
-            let session = session.map_err(|why| Refusal::new(LinkRefusal::Handshake, why))?;
-            self.shared.sessions.add_inbound(session);
+            session
+                .and_then(|session| self.shared.register_session(&member, session))
+                .map_err(|why| Refusal::new(LinkRefusal::Handshake, why))?;
         }
         if let Some(answer) = frame::encode(Frame::new(NO_REQUEST, answer), GREETING_LEN_MAX) {
             stream.write_all(answer.as_bytes()).await.map_err(lost)?;
             stream.flush().await.map_err(lost)?;
         }
         match outcome {
-            Ok(lane) => Ok(Admitted::Member(stream, subject.node, lane, addresses::parse(&hello.addresses))),
+            Ok(lane) => Ok(Admitted::Member(stream, member, lane, addresses::parse(&hello.addresses))),
             Err(refusal) => {
                 // The refused peer may already have disconnected.
                 let _ = stream.shutdown().await;
@@ -234,7 +240,8 @@ impl Inbound {
         }
     }
 
-    fn check_hello(&self, me: &Subject, peer: &Subject, hello: &Hello) -> Result<Lane, Refusal> {
+    fn check_hello(&self, me: &Subject, member: &Authenticated, hello: &Hello) -> Result<Lane, Refusal> {
+        let peer = &member.peer;
         if !(hello.version_min..=hello.version_max).contains(&VERSION) {
             let supported =
                 format!("the peer supports protocol versions {} to {}", hello.version_min, hello.version_max);
@@ -258,7 +265,7 @@ impl Inbound {
             let why = format!("node {} dialled node {}, but this is node {}", peer.node, hello.to, me.node);
             return Err(Refusal::new(LinkRefusal::OtherNode, why));
         }
-        self.shared.authorize(peer).map_err(|(reason, why)| Refusal { reason, why })?;
+        self.shared.authorize(member).map_err(|(reason, why)| Refusal { reason, why })?;
         // Two processes with one identity, as after a disk was cloned, could each cast its vote.
         if let Some(address) = self.shared.connected_elsewhere(peer.node, &addresses::parse(&hello.addresses))
         {
@@ -300,7 +307,7 @@ impl Inbound {
 }
 
 enum Admitted {
-    Member(TlsStream<TcpStream>, NodeId, Lane, Vec<SocketAddr>),
+    Member(TlsStream<TcpStream>, Authenticated, Lane, Vec<SocketAddr>),
     Joiner(JoinStream),
 }
 

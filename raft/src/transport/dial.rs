@@ -29,12 +29,13 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::Lane;
+use super::configs::KEYS_CHANGED;
 use super::frame::{self, GREETING_LEN_MAX};
 use super::lanes::Lanes;
 use super::message::{Body, Frame, Hello, Welcome};
 use super::paths::PathState;
 use super::peers::LinkState;
-use super::tls::{LinksContext, VERSION, tls_reason};
+use super::tls::{Authenticated, LinksContext, VERSION, tls_reason};
 use super::wire::{NO_REQUEST, Wire};
 use crate::pki;
 use crate::state::{NodeId, addresses, supported_version};
@@ -78,6 +79,11 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
             Ok(connected) => {
                 let started = Instant::now();
                 let why = run_connection(&shared, &lanes, lane, connected).await;
+                // The member is still reachable, unless the next attempt shows otherwise.
+                if &*why == KEYS_CHANGED {
+                    wait = Duration::ZERO;
+                    continue;
+                }
                 if lane == Lane::Urgent {
                     tracing::warn!(node = %lanes.node, peer = %lanes.peer, %why, "link down");
                     shared.peer_table.set(lanes.node, LinkState::Down, Some(&why));
@@ -273,6 +279,14 @@ async fn handshake(
     let name = pki::server_name(me.cluster, node);
     let connector = TlsConnector::from(configs.client.clone());
     let mut stream = connector.connect(name, tcp).await.map_err(tls_error)?;
+    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let peer = certificate.and_then(|it| pki::subject_of(it).ok()).filter(|peer| peer.node == node);
+    let peer =
+        peer.ok_or_else(|| DialError::Rejected("the peer's certificate is not that of a node".into()))?;
+    let member = Authenticated { peer, configs };
+    if shared.authorize(&member).is_err() {
+        return Err(DialError::Rejected("the peer's key is not that of the member".into()));
+    }
     let hello = Hello {
         version_min: VERSION,
         version_max: VERSION,
@@ -296,11 +310,10 @@ async fn handshake(
         Err(frame::FrameError::Io(error)) => return Err(tls_error(error)),
         Err(error) => return Err(DialError::Network(error.to_string())),
     }
-    if lane == Lane::Urgent {
-        let session = shared.session(stream.get_ref().1, me.node, node).map_err(DialError::Network)?;
-        shared.sessions.set_outbound(node, session);
-    }
+    let session = (lane == Lane::Urgent).then(|| shared.session(stream.get_ref().1, me.node, node));
+    let session = session.transpose().map_err(DialError::Network)?;
     let (wire, queue) = Wire::new(lane, shared.timing.burst);
+    shared.register_outbound(&member, lane, &wire, session).map_err(DialError::Network)?;
     Ok(Connected { address, wire, queue, stream })
 }
 

@@ -10,7 +10,8 @@
 //!     activity  when a connection last delivered bytes
 //!     listener  one socket per address          paths     which addresses of a member respond
 //!     counters  refusals by reason              descriptor    lets peers detect a process exit quickly
-//!     notice    stops the members of a cluster that this node has replaced
+//!     configs   TLS settings, and the keys that they admit
+//!     notice    stops the nodes of a cluster or a CA that this node has replaced
 //!   peers     reachability of each member, as a watched table
 //!   session   keys for datagrams, exported from the TLS sessions
 //! ```
@@ -20,6 +21,7 @@
 
 mod accept;
 mod activity;
+mod configs;
 mod counters;
 mod descriptor;
 mod dial;
@@ -58,7 +60,7 @@ use crypto::Secret;
 use peers::REMOVED;
 use tokio::sync::watch;
 
-use crate::pki::{Credentials, PkiError, Subject};
+use crate::pki::{Credentials, PkiError, Subject, Trust};
 use crate::progress::Transfer;
 use crate::state::{ClusterId, NodeId, State};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
@@ -72,12 +74,12 @@ pub trait Links: Send + Sync + 'static {
     /// Returns the link to `to` for `lane`, or `None` if it is not connected.
     fn link(&self, to: NodeId, peer: &Peer, lane: Lane) -> Option<Arc<dyn Link>>;
 
-    /// Sets the certificate and the trusted CA for all future connections.
-    fn set_credentials(&self, _: &Credentials) -> Result<(), PkiError> {
+    /// Sets the certificate and the accepted peers. Closes the connections that they no longer allow.
+    fn set_credentials(&self, _: &Credentials, _: &Trust) -> Result<(), PkiError> {
         Ok(())
     }
 
-    /// Sets the credentials of the clusters that this node has replaced, whose members get a notice when they connect.
+    /// Sets the credentials that this node has replaced. Nodes of their CAs get a notice when they connect.
     fn set_former_credentials(&self, _: &[Credentials]) -> Result<(), PkiError> {
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::counters::LinkRefusal;
 use super::frame::{self, FrameError, len_max};
 use super::message::{Body, Empty, Frame, ProtocolError};
 use super::snapshot::Incoming;
-use super::tls::LinksContext;
+use super::tls::{Authenticated, LinksContext};
 use super::wire::{self, NO_REQUEST};
 use super::{Lane, Request};
 use crate::state::NodeId;
@@ -33,11 +33,12 @@ const RESPONSES_MAX: usize = 256;
 pub async fn serve(
     shared: &Arc<LinksContext>,
     stream: TlsStream<TcpStream>,
-    node: NodeId,
+    member: Authenticated,
     lane: Lane,
     announced: Vec<SocketAddr>,
 ) {
-    let Some(ended) = shared.register_inbound(node, lane, announced) else { return };
+    let node = member.peer.node;
+    let Some(ended) = shared.register_inbound(&member, lane, announced) else { return };
     shared.follow_announcement(node);
     let (read, mut write) = tokio::io::split(stream);
     let (responses, mut queue) = mpsc::channel(RESPONSES_MAX);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 
-use crate::state::NodeId;
+use crate::state::{KeyHash, NodeId};
 
 /// The length of a session key, in bytes.
 pub const KEY_LEN: usize = 32;
@@ -41,7 +41,8 @@ pub struct Sessions {
 #[derive(Debug, Default)]
 struct Table {
     to: BTreeMap<NodeId, Arc<Session>>,
-    from: HashMap<u64, Arc<Session>>,
+    /// Each with the key that authenticated its sender.
+    from: HashMap<u64, (Arc<Session>, KeyHash)>,
     /// The ids in `from` of each node, oldest first.
     order: BTreeMap<NodeId, Vec<u64>>,
 }
@@ -63,7 +64,7 @@ impl Sessions {
 
     /// Returns the session for opening datagrams with this id.
     pub fn from(&self, id: u64) -> Option<Arc<Session>> {
-        self.table().from.get(&id).cloned()
+        self.table().from.get(&id).map(|(session, _)| session.clone())
     }
 
     /// Sets the outbound session after this node has dialled `to`.
@@ -72,12 +73,12 @@ impl Sessions {
     }
 
     /// Adds an inbound session after `session.node` has dialled this node.
-    pub fn add_inbound(&self, session: Session) {
+    pub fn add_inbound(&self, session: Session, key: KeyHash) {
         let mut table = self.table();
         let order = table.order.entry(session.node).or_default();
         order.push(session.id);
         let oldest = (order.len() > KEPT_PER_NODE).then(|| order.remove(0));
-        table.from.insert(session.id, Arc::new(session));
+        table.from.insert(session.id, (Arc::new(session), key));
         if let Some(oldest) = oldest {
             table.from.remove(&oldest);
         }
@@ -93,10 +94,11 @@ impl Sessions {
     }
 
     /// Drops the inbound sessions of the nodes that `keep` rejects, including nodes that were never dialled.
-    pub fn retain_inbound(&self, keep: impl Fn(&NodeId) -> bool) {
+    pub fn retain_inbound(&self, keep: impl Fn(NodeId, KeyHash) -> bool) {
         let mut table = self.table();
-        table.order.retain(|node, _| keep(node));
-        table.from.retain(|_, session| keep(&session.node));
+        let Table { from, order, .. } = &mut *table;
+        from.retain(|_, (session, key)| keep(session.node, *key));
+        order.retain(|_, ids| ids.iter().any(|id| from.contains_key(id)));
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -125,9 +127,9 @@ mod tests {
     fn the_last_few_sessions_of_each_node_are_kept() {
         let sessions = Sessions::default();
         for id in 0..6 {
-            sessions.add_inbound(session(1, id));
+            sessions.add_inbound(session(1, id), KeyHash::default());
         }
-        sessions.add_inbound(session(2, 0));
+        sessions.add_inbound(session(2, 0), KeyHash::default());
         let kept: Vec<u8> = (0..6).filter(|&id| sessions.from(0x100 | u64::from(id)).is_some()).collect();
         assert_eq!(kept, [2, 3, 4, 5]);
         assert_eq!(sessions.from(0x200).unwrap().node, NodeId(2));

@@ -15,18 +15,18 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
-use rustls::client::Resumption;
-use rustls::{AlertDescription, CertificateError, ClientConfig, ConnectionCommon, ServerConfig, SideData};
+use rustls::{AlertDescription, CertificateError, ConnectionCommon, SideData};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::configs::{KEYS_CHANGED, TlsConfigs};
 use super::counters::{LinkCounters, LinkRefusal};
 use super::lanes::Lanes;
 use super::message::Body;
@@ -34,12 +34,12 @@ use super::notice::FormerIdentity;
 use super::paths::{PathState, PathTable};
 use super::peers::{LinkState, PeerTable, Peers};
 use super::session::{KEY_LEN, Session, Sessions};
-use super::wire::Liveness;
+use super::wire::{Liveness, Wire};
 use super::{
     Attachment, BoxFuture, Handler, JoinHandler, Lane, Link, LinkError, Links, MemberMap, accept, dial,
     listener,
 };
-use crate::pki::{Credentials, PkiError, Subject};
+use crate::pki::{Credentials, PkiError, Subject, Trust};
 use crate::state::{NodeId, addresses};
 use crate::store::Peer;
 use crate::timing::Timing;
@@ -98,12 +98,10 @@ impl LinkTiming {
     }
 }
 
-/// The TLS configurations derived from the node's credentials.
-#[derive(Debug)]
-pub struct TlsConfigs {
-    pub client: Arc<ClientConfig>,
-    pub member: Arc<ServerConfig>,
-    pub join: Arc<ServerConfig>,
+/// A peer that TLS has authenticated, and the configurations of that handshake.
+pub struct Authenticated {
+    pub peer: Subject,
+    pub configs: Arc<TlsConfigs>,
 }
 
 /// The state that is reset when this node stops being a member.
@@ -114,12 +112,21 @@ struct MemberState {
     attachment: Option<Attachment>,
     peers: BTreeMap<NodeId, Dialled>,
     accepted: HashMap<(NodeId, Lane), Accepted>,
+    /// The last connection that this node dialled on each lane, and the peer that answered.
+    outbound: HashMap<(NodeId, Lane), (Subject, Weak<Wire>)>,
     listening: Option<Task>,
     following: Option<Task>,
 }
 
+impl MemberState {
+    fn is_current(&self, configs: &Arc<TlsConfigs>) -> bool {
+        self.identity.as_ref().is_some_and(|(_, current)| Arc::ptr_eq(current, configs))
+    }
+}
+
 /// An inbound connection.
 struct Accepted {
+    peer: Subject,
     /// Dropping it closes the connection.
     end: oneshot::Sender<()>,
     /// The addresses that the member announced, if any.
@@ -245,21 +252,21 @@ impl Links for TlsLinks {
         self.shared.lanes(to)?.open_wire(lane).map(|wire| wire as Arc<dyn Link>)
     }
 
-    fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
-        let subject = credentials.subject()?;
-        let mut client = credentials.client_config(ALPN_MEMBER)?;
-        // Every connection has a full handshake and its own keys.
-        client.resumption = Resumption::disabled();
-        let server = |mut config: ServerConfig| {
-            config.send_tls13_tickets = 0;
-            Arc::new(config)
-        };
-        let configs = TlsConfigs {
-            client: Arc::new(client),
-            member: server(credentials.server_config(ALPN_MEMBER)?),
-            join: server(credentials.join_server_config(ALPN_JOIN)?),
-        };
-        self.shared.member_state().identity = Some((subject, Arc::new(configs)));
+    fn set_credentials(&self, credentials: &Credentials, trust: &Trust) -> Result<(), PkiError> {
+        let (me, configs) = (credentials.subject()?, Arc::new(TlsConfigs::new(credentials, trust)?));
+        let mut member_state = self.shared.member_state();
+        let MemberState { identity, attachment, peers, accepted, outbound, .. } = &mut *member_state;
+        let has_new_key = identity.replace((me, configs.clone())).is_some_and(|(before, _)| before != me);
+        let Some(attachment) = attachment.as_ref() else { return Ok(()) };
+        let is_admitted = |peer: &Subject| configs.authorize(attachment, peer).is_ok();
+        accepted.retain(|_, inbound| is_admitted(&inbound.peer));
+        self.shared.sessions.retain_inbound(|node, key| is_admitted(&Subject { node, key, ..me }));
+        for (_, (peer, wire)) in outbound.extract_if(|_, (peer, _)| has_new_key || !is_admitted(peer)) {
+            if let Some((dialled, wire)) = peers.get(&peer.node).zip(wire.upgrade()) {
+                dialled.lanes.begin_switch();
+                wire.end(KEYS_CHANGED);
+            }
+        }
         Ok(())
     }
 
@@ -325,10 +332,11 @@ impl LinksContext {
         // A node that is catching up replays old memberships, which may not include the leader that sends them.
         let is_future_member =
             |node: &NodeId| node.0 > state.applied() || state.members().get(*node).is_some();
-        let MemberState { accepted, peers, .. } = &mut *member_state;
+        let MemberState { accepted, peers, outbound, .. } = &mut *member_state;
         let is_admitted = |node: &NodeId| stays(node) || is_future_member(node) && !peers.contains_key(node);
         accepted.retain(|(node, _), _| is_admitted(node));
-        self.sessions.retain_inbound(is_admitted);
+        outbound.retain(|(node, _), _| stays(node));
+        self.sessions.retain_inbound(|node, _| is_admitted(&node));
         for (node, _) in member_state.peers.extract_if(.., |node, _| !stays(node)) {
             tracing::info!(%node, "member removed; closing its links");
             self.peer_table.remove(node);
@@ -415,28 +423,61 @@ impl LinksContext {
     }
 
     /// Checks whether a node with a valid certificate may connect.
-    pub fn authorize(&self, subject: &Subject) -> Result<(), (LinkRefusal, String)> {
+    pub fn authorize(&self, it: &Authenticated) -> Result<(), (LinkRefusal, String)> {
         let attachment = self.member_state().attachment.clone();
         let stopped = || (LinkRefusal::Uninitialized, "this node is shutting down".to_owned());
-        attachment.ok_or_else(stopped)?.authorize(subject)
+        it.configs.authorize(&attachment.ok_or_else(stopped)?, &it.peer)
+    }
+
+    /// Registers the session of an inbound connection. Fails if the keys have changed during its handshake.
+    pub fn register_session(&self, it: &Authenticated, session: Session) -> Result<(), String> {
+        let member_state = self.member_state();
+        if !member_state.is_current(&it.configs) {
+            return Err(KEYS_CHANGED.into());
+        }
+        self.sessions.add_inbound(session, it.peer.key);
+        Ok(())
+    }
+
+    /// Registers an outbound connection and its session. Fails if the keys have changed during its handshake.
+    pub fn register_outbound(
+        &self,
+        it: &Authenticated,
+        lane: Lane,
+        wire: &Arc<Wire>,
+        session: Option<Session>,
+    ) -> Result<(), String> {
+        let mut member_state = self.member_state();
+        if !member_state.is_current(&it.configs) {
+            return Err(KEYS_CHANGED.into());
+        }
+        member_state.outbound.insert((it.peer.node, lane), (it.peer, Arc::downgrade(wire)));
+        if let Some(session) = session {
+            self.sessions.set_outbound(it.peer.node, session);
+        }
+        Ok(())
     }
 
     /// Registers an inbound connection and closes the previous one on that lane. The receiver resolves when this one
     /// must close.
     pub fn register_inbound(
         &self,
-        node: NodeId,
+        it: &Authenticated,
         lane: Lane,
         addresses: Vec<SocketAddr>,
     ) -> Option<oneshot::Receiver<()>> {
         let (end, ended) = oneshot::channel();
         let mut member_state = self.member_state();
+        if !member_state.is_current(&it.configs) {
+            return None;
+        }
+        let node = it.peer.node;
         // The node may have been removed during its handshake, after `reconcile` closed its other connections.
         if member_state.attachment.as_ref()?.is_removed(node) {
             self.sessions.forget(node);
             return None;
         }
-        member_state.accepted.insert((node, lane), Accepted { end, addresses });
+        member_state.accepted.insert((node, lane), Accepted { peer: it.peer, end, addresses });
         if let Some(dialled) = member_state.peers.get(&node) {
             dialled.lanes.nudge();
         }

@@ -173,6 +173,7 @@ impl From<&Command> for pb::Kind {
                 secret: it.secret.as_bytes().to_vec(),
                 at: it.at.0,
             }),
+            Command::Rotate(it) => pb::Kind::Rotate(it.into()),
             Command::SetClusterVersion(version) => pb::Kind::SetClusterVersion(*version),
             Command::CreateToken(it) => pb::Kind::CreateToken(pb::CreateToken {
                 id: it.id.0,
@@ -287,6 +288,7 @@ impl TryFrom<pb::Kind> for Command {
                 secret: Secret::from(it.secret),
                 at: Millis(it.at),
             }),
+            pb::Kind::Rotate(it) => Command::Rotate(it.try_into()?),
             pb::Kind::SetClusterVersion(version) => Command::SetClusterVersion(version),
             pb::Kind::CreateToken(it) => Command::CreateToken(CreateToken {
                 id: TokenId(it.id),

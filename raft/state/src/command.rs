@@ -17,6 +17,7 @@ use super::cookies::RotateCookieSecret;
 use super::learned::LearnRoutes;
 use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence};
 use super::redirects::Redirect;
+use super::rotation::Rotate;
 use super::segments::{Assign, SetStandby};
 use super::terminate::Terminate;
 use super::tokens::{CreateToken, TokenUse};
@@ -73,6 +74,7 @@ pub enum Command {
     /// Removes the withdrawn prefixes of the named connection.
     ForgetRoutes(String),
     RotateCookieSecret(RotateCookieSecret),
+    Rotate(Rotate),
     SetClusterVersion(u32),
     CreateToken(CreateToken),
     /// Sets whether the member should vote. The Raft leader then changes the membership to match.
@@ -121,6 +123,7 @@ impl Command {
             Command::LearnRoutes(_) | Command::ForgetRoutes(_) => 3,
             Command::Redirect(_) | Command::EndRedirects => 3,
             Command::Terminate(_) | Command::ChangeUser(_) => 2,
+            Command::Rotate(_) => 3,
             Command::SaBatch(_) => super::changes::SA_BATCH_VERSION,
             Command::AddMember(add) => super::addresses::min_version(&add.member.address),
             Command::Incarnate { start, .. } if !start.public.is_empty() => 3,
@@ -156,6 +159,7 @@ impl Command {
             Command::LearnRoutes(_) => "learn-routes",
             Command::ForgetRoutes(_) => "forget-routes",
             Command::RotateCookieSecret(_) => "rotate-cookie-secret",
+            Command::Rotate(_) => "rotate",
             Command::SetClusterVersion(_) => "set-cluster-version",
             Command::CreateToken(_) => "create-token",
             Command::SetSuffrage { .. } => "set-suffrage",

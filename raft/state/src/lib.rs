@@ -6,6 +6,7 @@
 //!   pools       inner address leases                 config    gateway configuration revisions
 //!   certificates  issued and revoked client and gateway certificates
 //!   tokens      join tokens                          ca        CA that signs node certificates
+//!   rotation    progress of the replacement of the CA and the node keys
 //!   users       managed users                        terminate closing of SAs without their owner
 //!   learned     routes from a routing daemon         redirects rules of `pontoon redirect`
 //!   cookies     IKE_SA_INIT cookie secret            version   cluster name and version
@@ -45,6 +46,7 @@ mod peer_text;
 mod pools;
 mod proto;
 mod redirects;
+mod rotation;
 mod sas;
 mod segments;
 mod snapshot;
@@ -85,6 +87,7 @@ pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
 pub use peer_text::PeerText;
 pub use pools::{Lease, LeaseStatus, Leases};
 pub use redirects::{Redirect, RedirectScope, Redirects};
+pub use rotation::{Rotate, Rotation, RotationPhase};
 pub use sas::{ChildSet, SaCount, Sas};
 pub use segments::{Assign, Cause, Grant, Owner, SegmentState, Segments, SetStandby, Takeover};
 pub use snapshot::{SnapshotDecoder, SnapshotError};
@@ -106,6 +109,7 @@ pub struct State {
     applied: u64,
     cluster: Option<Cluster>,
     members: Members,
+    rotation: Arc<Rotation>,
     segments: Segments,
     sas: Sas,
     leases: Leases,
@@ -191,11 +195,8 @@ impl State {
                 let orphaned = self.segments.orphan(*node, start.incarnation)?;
                 Ok((Effect::Done, touch_segments(orphaned, Touched::Members)))
             }
-            Command::RemoveMember { node } => {
-                let former_standby = self.segments.remove_node(*node)?;
-                self.members.remove(*node)?;
-                Ok((Effect::Done, touch_segments(former_standby, Touched::Members)))
-            }
+            Command::RemoveMember { node } => Ok((Effect::Done, self.remove_member(*node)?)),
+            Command::Rotate(rotate) => self.rotate(rotate),
             Command::Assign(assign) => {
                 let deposed = self.segments.deposed_by(assign);
                 let assigned = self.segments.assign(assign, &self.members)?;
@@ -272,6 +273,7 @@ impl State {
                 cluster.set_version(*version, &self.members)?;
                 Ok((Effect::Done, vec![Touched::Cluster]))
             }
+            Command::CreateToken(_) if self.rotation.is_active() => Err(Refusal::Rotating),
             Command::CreateToken(create) => {
                 self.tokens.create(create)?;
                 Ok((Effect::Done, vec![Touched::Tokens]))
@@ -314,6 +316,13 @@ impl State {
             }
         }
         Ok((id, touched))
+    }
+
+    fn remove_member(&mut self, node: NodeId) -> Result<Vec<Touched>, Refusal> {
+        let former_standby = self.segments.remove_node(node)?;
+        self.members.remove(node)?;
+        self.restart_round(node);
+        Ok(touch_segments(former_standby, Touched::Members))
     }
 
     fn create(&mut self, create: &CreateCluster) -> Result<(Effect, Vec<Touched>), Refusal> {

@@ -69,6 +69,16 @@ pub const TOMBSTONES_MAX: usize = 16_384;
 /// Length of a cookie secret, in bytes. RFC 7296, 2.6 leaves it to the implementation.
 pub const COOKIE_SECRET_LEN: usize = 32;
 
+/// After a compromise: the time until the first IKE SA is due for a new authentication, and the time between two.
+pub const REAUTH_DELAY_MS: u64 = 2_000;
+pub const REAUTH_SPACING_MS: u64 = 20;
+
+/// The time after which an IKE SA that is due is closed.
+pub const REAUTH_GRACE_MS: u64 = 60_000;
+
+/// An entry schedules no further segment once it has scheduled this many IKE SAs.
+pub const REAUTH_BATCH: usize = 500;
+
 /// Length of one snapshot record, in bytes. The longest record is a configuration.
 pub const SNAPSHOT_RECORD_LEN_MAX: usize = 16 << 20;
 /// Length in bytes above which a snapshot holds a revision in parts.

@@ -320,6 +320,13 @@ impl Members {
         Ok(())
     }
 
+    /// Exchanges the key of `node` with `key`.
+    pub(super) fn swap_key(&mut self, node: NodeId, key: &mut KeyHash) {
+        if let Some(member) = self.table.get_mut(&node) {
+            std::mem::swap(&mut Arc::make_mut(member).key, key);
+        }
+    }
+
     /// Records that a segment served by `node` was reassigned at `index`.
     pub(super) fn mark_deposed(&mut self, node: NodeId, index: u64) {
         if let Some(member) = self.table.get_mut(&node) {

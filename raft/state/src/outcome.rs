@@ -21,7 +21,7 @@ pub struct Outcome {
 /// A part of the state that has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Touched {
-    /// The cluster name or version.
+    /// The cluster name, version or CA.
     Cluster,
     Members,
     /// The segment's grant. A new epoch also changes all its records, because each Child SA gets a new block.
@@ -113,6 +113,10 @@ pub enum Refusal {
     BadToken,
     #[error("too many tokens; wait until some expire")]
     TooManyTokens,
+    #[error("no node can join until the key rotation has ended; `pontoon status` shows what it waits for")]
+    Rotating,
+    #[error("the key rotation is in another phase")]
+    RotationChanged,
     #[error("no such member")]
     UnknownNode,
     /// The incarnation is zero, belongs to another node, or appears in a grant.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
-use ipsec::record::{Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
+use ipsec::record::{AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
 use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
 use super::index::Index;
@@ -209,6 +209,13 @@ impl Sas {
         let records = spis.iter().filter_map(|&spi| self.get(spi));
         let writes = records.map(|record| (record.spi, Some(record.closed(why)))).collect();
         self.write(writes);
+    }
+
+    /// Shortens the authentication lifetime of an IKE SA without its owner.
+    pub(super) fn limit_auth(&mut self, spi: Spi, lifetime: AuthLifetime) {
+        if let Some(limited) = self.get(spi).and_then(|record| record.with_shorter_auth(lifetime)) {
+            self.write([(spi, Some(limited))].into());
+        }
     }
 
     /// Refuses a step that would violate an internal invariant once stored in a record.

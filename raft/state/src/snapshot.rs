@@ -1,8 +1,8 @@
 //! Serializes the state as a stream of records.
 //!
 //! ```text
-//!   header  cluster  member*  segment*  redirect*  ike*  lease*  user*  configuration*  upload*  certificate*  routes*  cookies  tombstone*  token*  end
-//!           '----------------- the digest is over these -------------------------------------------------------------------------------------------'
+//!   header  cluster  member*  rotation?  segment*  redirect*  ike*  lease*  user*  configuration*  upload*  certificate*  routes*  cookies  tombstone*  token*  end
+//!           '----------------- the digest is over these ------------------------------------------------------------------------------------------------------'
 //! ```
 //!
 //! Each record is a format version byte followed by a protobuf (tags are never reused). Tables appear in the order
@@ -134,6 +134,7 @@ impl State {
     pub(super) fn before_sas(&self) -> impl Iterator<Item = Vec<u8>> {
         let cluster = self.cluster.iter().map(|it| pb::Kind::Cluster(it.into()));
         let members = self.members.iter().map(|it| pb::Kind::Member(it.into()));
+        let members = members.chain(self.rotation.record().map(pb::Kind::Rotation));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
         let redirects = self.redirects.records().map(pb::Kind::Redirect);
         cluster.chain(members).chain(segments).chain(redirects).map(encode_record)
@@ -230,6 +231,10 @@ impl SnapshotDecoder {
                     None => Ok(()),
                     Some(_) => Err("two clusters"),
                 }
+            }
+            pb::Kind::Rotation(it) => {
+                state.rotation = std::sync::Arc::new(it.try_into()?);
+                Ok(())
             }
             pb::Kind::Member(it) => state.members.restore(it.try_into()?),
             pb::Kind::Token(it) => state.tokens.restore(it.try_into()?),

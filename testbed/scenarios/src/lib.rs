@@ -67,6 +67,7 @@ mod init_flood;
 mod initiator;
 mod ipsec_conf;
 mod join_refusals;
+mod key_rotation;
 mod lan_pool;
 mod load_balance;
 pub(crate) mod many_tunnels;
@@ -239,6 +240,7 @@ pub fn all() -> Vec<Scenario> {
         witness::LIST,
         witness_distant::LIST,
         removed_member::LIST,
+        key_rotation::LIST,
         redundant_paths::LIST,
         address_change::LIST,
         chaos_runs::LIST,

@@ -22,10 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 const ATTEMPTS: usize = 14;
 
 /// Both ends of a TCP connection through the tunnel.
-struct Conversation([TcpStream; 2]);
+pub struct Conversation([TcpStream; 2]);
 
 impl Conversation {
-    fn open(cluster: &Cluster) -> Result<Conversation> {
+    pub fn open(cluster: &Cluster) -> Result<Conversation> {
         let listener = cluster.server.within(|| TcpListener::bind((IpAddr::V4(SERVER), 0)))??;
         let address = listener.local_addr()?;
         let client = cluster.client.within(move || TcpStream::connect_timeout(&address, TIMEOUT))??;
@@ -33,7 +33,7 @@ impl Conversation {
     }
 
     /// Passes data in both directions.
-    fn check(&self) -> Result {
+    pub fn check(&self) -> Result {
         let [client, server] = &self.0;
         for (mut from, mut to) in [(client, server), (server, client)] {
             from.write_all(b"still here").context("the TCP connection")?;
@@ -45,7 +45,7 @@ impl Conversation {
 }
 
 /// Waits until both sides have one IKE SA other than `old`, and returns it.
-fn wait_replaced(client: &Charon, cluster: &Cluster, old: &IkeSa) -> Result<IkeSa> {
+pub fn wait_replaced(client: &Charon, cluster: &Cluster, old: &IkeSa) -> Result<IkeSa> {
     eventually(TIMEOUT, || {
         let new = client.only_sa(&old.name)?;
         ensure!(new.spi_i != old.spi_i && new.state == "ESTABLISHED", "strongSwan has {new:?}");

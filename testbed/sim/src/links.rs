@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use node_daemon::cluster::rpc::RpcTransport;
 use node_daemon::daemon::failover;
-use raft::pki::{Credentials, PkiError, Subject};
+use raft::pki::{Credentials, PkiError, Subject, Trust};
 use raft::state::{NodeId, addresses};
 use raft::store::snapshot::SnapshotFile;
 use raft::store::{Peer, Vote};
@@ -196,7 +196,7 @@ impl Links for SimLinks {
         is_connected.then(|| Arc::new(SimLink { links: self.clone(), to }) as Arc<dyn Link>)
     }
 
-    fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
+    fn set_credentials(&self, credentials: &Credentials, _: &Trust) -> Result<(), PkiError> {
         // Set once per process: a node that has left restarts.
         let _ = self.0.subject.set(credentials.subject()?);
         Ok(())

@@ -130,6 +130,8 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
         node.spawn("throttle-sync", throttle_sync::run(ctx.clone()));
         node.spawn("checkpoint-writer", ctx.checkpoints.clone().run_writer(ctx.worker.clone()));
     }
+    let clock = ctx.cluster_clock.clone();
+    node.spawn("rotation", cluster.follow_rotation(Box::new(move || clock.utc())));
     // Last: this marks the node as started.
     node.spawn("membership", cluster.follow_members());
     Ok(())

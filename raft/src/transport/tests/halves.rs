@@ -110,9 +110,9 @@ impl Links for TrappedLinks {
         Some(Arc::new(TrappedLink { port: self.clone(), wire, from, to: to.0 }))
     }
 
-    fn set_credentials(&self, credentials: &Credentials) -> Result<(), pki::PkiError> {
+    fn set_credentials(&self, credentials: &Credentials, trust: &Trust) -> Result<(), pki::PkiError> {
         self.credentials.get_or_init(|| credentials.clone());
-        self.links.set_credentials(credentials)
+        self.links.set_credentials(credentials, trust)
     }
 
     fn attach(&self, attachment: Attachment) {

@@ -7,6 +7,7 @@ mod halves;
 mod load;
 mod paths;
 mod relay;
+mod rotation;
 mod unauthenticated;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,7 @@ use super::{
     Attachment, Lane, Link, LinkRefusal, LinkState, Links, MemberMap, Request, RequestVote, TlsLinks,
 };
 use crate::cluster::{Cluster, Opened, Options};
-use crate::pki::Credentials;
+use crate::pki::{Credentials, Trust};
 use crate::state::{Ca, ClusterId, Command, CreateCluster, NewMember, NodeId, supported_version};
 use crate::store::credentials::StoredCredentials;
 use crate::store::identity::{DataDir, Identity, Phase};
@@ -149,7 +150,7 @@ impl TestNode {
     async fn open(id: u64, me: Peer, links: TlsLinks, credentials: Credentials) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         create_log(dir.path(), id, &me, &credentials);
-        links.set_credentials(&credentials).unwrap();
+        links.set_credentials(&credentials, &Trust::default()).unwrap();
         let options =
             Options { links: Arc::new(links.clone()), ..standalone::options(dir.path(), timing::CI) };
         let Opened::Member(cluster) = Cluster::open(options).await.unwrap() else { panic!("a member") };
@@ -179,7 +180,7 @@ fn loopback() -> SocketAddr {
 
 /// Makes `links` connect and serve as the node `cluster`.
 fn attach(links: &TlsLinks, cluster: &Cluster, credentials: &Credentials, membership: Receiver<MemberMap>) {
-    links.set_credentials(credentials).unwrap();
+    links.set_credentials(credentials, &Trust::default()).unwrap();
     let Identity { cluster: id, node, .. } = *cluster.identity();
     links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
 }

@@ -12,13 +12,13 @@ use super::super::{Lane, Session};
 use super::*;
 
 /// Connects with `credentials` and sends `hello`. Returns the stream and the response.
-async fn connect_as(
+pub(super) async fn connect_as(
     to: &TlsLinks,
     node: u64,
     credentials: &Credentials,
     hello: Hello,
 ) -> Result<(TlsStream<TcpStream>, Body), Box<dyn std::error::Error>> {
-    let config = Arc::new(credentials.client_config(ALPN_MEMBER).unwrap());
+    let config = Arc::new(credentials.client_config(ALPN_MEMBER, &Trust::default()).unwrap());
     let tcp = TcpStream::connect(to.address()).await?;
     let connect = TlsConnector::from(config).connect(pki::server_name(CLUSTER, NodeId(node)), tcp);
     let mut stream = connect.await?;
@@ -28,7 +28,7 @@ async fn connect_as(
     Ok((stream, body))
 }
 
-fn hello(from: u64, to: u64) -> Hello {
+pub(super) fn hello(from: u64, to: u64) -> Hello {
     let cluster = CLUSTER.0.to_vec();
     Hello {
         version_min: VERSION,
@@ -47,7 +47,7 @@ async fn counted(links: &TlsLinks, reason: LinkRefusal, holds: impl Fn(u64) -> b
 }
 
 /// Returns whether an admitted connection still responds to pings.
-async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
+pub(super) async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
     let ping = frame::encode(Frame::new(1, Body::Ping(Empty {})), GREETING_LEN_MAX).unwrap();
     stream.write_all(ping.as_bytes()).await.is_ok()
         && matches!(frame::read(stream, GREETING_LEN_MAX).await, Ok((_, Body::Pong(_))))

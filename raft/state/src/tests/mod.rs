@@ -7,6 +7,7 @@ mod learned;
 mod leases;
 mod random;
 mod redirects;
+mod rotation;
 mod rules;
 mod sas;
 mod stale;

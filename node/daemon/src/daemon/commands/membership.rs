@@ -209,21 +209,7 @@ impl Handle<call::RemoveMember> for Daemon {
                 .hint("pontoon leave   (on that node)")
                 .hint(format!("pontoon members remove {} --accept-risk {NODE_IS_UP}", member.name)));
         }
-        let (overview, left) = self.leave_context(&cluster).quorum_without(member.id).await;
-        if !overview.quorum().has_quorum {
-            let exit = if left.has_quorum || accepts(LOSE_QUORUM) { Exit::NoQuorum } else { Exit::Dangerous };
-            let what = format!("refused: no quorum remains to remove {}", member.name);
-            return Err(with_majority_hints(
-                UserError::new(exit, what).why("a removal needs a majority of the voters"),
-            ));
-        }
-        if left.voters > 0 && !left.has_quorum && !accepts(LOSE_QUORUM) {
-            let what = format!("refused: without {} no quorum remains", member.name);
-            return Err(UserError::new(Exit::Dangerous, what)
-                .why(format!("{} of the {} other voters are up and replicating", left.up, left.voters))
-                .hint("restart the other voters first")
-                .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
-        }
+        self.check_quorum_without(&cluster, &member, &accept_risk).await?;
         let left = owned(&cluster, member.id);
         if left > 0 {
             return Err(UserError::failed(format!("{} still owns {left} segments", member.name))
@@ -236,6 +222,32 @@ impl Handle<call::RemoveMember> for Daemon {
 }
 
 impl Daemon {
+    /// Checks that a majority can commit the removal of `member`, and that one remains afterwards.
+    pub(super) async fn check_quorum_without(
+        &self,
+        cluster: &Cluster,
+        member: &Member,
+        accept_risk: &[String],
+    ) -> ControlResult<()> {
+        let is_accepted = accept_risk.iter().any(|risk| risk == LOSE_QUORUM);
+        let (overview, left) = self.leave_context(cluster).quorum_without(member.id).await;
+        if !overview.quorum().has_quorum {
+            let exit = if left.has_quorum || is_accepted { Exit::NoQuorum } else { Exit::Dangerous };
+            let what = format!("refused: no quorum remains to remove {}", member.name);
+            return Err(with_majority_hints(
+                UserError::new(exit, what).why("a removal needs a majority of the voters"),
+            ));
+        }
+        if left.voters > 0 && !left.has_quorum && !is_accepted {
+            let what = format!("refused: without {} no quorum remains", member.name);
+            return Err(UserError::new(Exit::Dangerous, what)
+                .why(format!("{} of the {} other voters are up and replicating", left.up, left.voters))
+                .hint("restart the other voters first")
+                .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
+        }
+        Ok(())
+    }
+
     fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {
         let name = cluster.identity().cluster_name.clone();
         if cluster.ca_fingerprint() != token.ca_fingerprint {
@@ -308,9 +320,9 @@ fn join_error(error: &JoinError, witness: bool) -> UserError {
         JoinError::Unreachable { .. } | JoinError::Tls { .. } => {
             failure(Exit::Failed).hint("the `advertise` address of a member, as HOST:PORT")
         }
-        JoinError::OtherCluster { .. } => {
-            failure(Exit::Failed).hint("pontoon token create   (on a member of that cluster)")
-        }
+        JoinError::OtherCluster { .. } => failure(Exit::Failed).hint(
+            "pontoon token create   (on a member of that cluster; `pontoon rotate` voids earlier tokens)",
+        ),
         JoinError::Refused { kind: RefusalKind::NoQuorum, .. } => failure(Exit::NoQuorum),
         JoinError::Refused { kind: RefusalKind::Later, .. } | JoinError::Broken { .. } => {
             failure(Exit::TimedOut).hint("the same command again: the join resumes where it was interrupted")

@@ -20,6 +20,7 @@ mod profile;
 mod readiness;
 pub mod recover;
 mod redirect;
+pub mod rotate;
 mod routes;
 mod sa;
 mod sas;

@@ -29,7 +29,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::cluster::time::ClusterClock;
 use crate::daemon::commands::status::Overview;
-use crate::daemon::commands::{connections, leave};
+use crate::daemon::commands::{connections, leave, rotate};
 use crate::radius::RadiusClient;
 use crate::segment::supervisor::Mailboxes;
 
@@ -304,6 +304,7 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     crate::daemon::restore::check_health(observe, cluster);
     let removed = leave::is_removed(cluster, &context.links.peers().borrow());
     observe.check(HealthCode::Removed, removed, || "the cluster has removed this node");
+    observe.check(HealthCode::Rotating, state.rotation().is_active(), || rotate::progress(&state));
     let unconfigured = state.configuration().is_none();
     observe.check(HealthCode::NoConfig, unconfigured, || "no gateway configuration has been applied");
     let gateway = context.gateway.load();
