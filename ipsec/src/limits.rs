@@ -249,6 +249,9 @@ pub const DELETE_SPIS_MAX: usize = 1024;
 pub const IDENTITY_LEN_MAX: usize = 1024;
 /// Octets of an MS-CHAPv2 user name: the Windows maximum (RFC 2759, 4).
 pub const USER_NAME_LEN_MAX: usize = 256;
+/// Groups of one managed user, and the bytes of a group's name.
+pub const USER_GROUPS_MAX: usize = 32;
+pub const USER_GROUP_LEN_MAX: usize = 64;
 /// Octets of an unauthenticated IKE_AUTH request that are stored until EAP completes. Clients need about 500.
 pub const EAP_STORED_REQUEST_LEN_MAX: usize = 4_096;
 /// Messages of one IKE_AUTH with EAP. Certificates in small fragments take about 30.

@@ -33,7 +33,7 @@ pub use id_patterns::IdPatterns;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use index::Index;
 pub use link::{Learn, Link};
-pub use managed_user::{ManagedUser, UserName};
+pub use managed_user::{ManagedUser, UserName, check_group_name};
 pub use matching::Matching;
 pub use pool::LeaseRange;
 pub use ppk::Ppk;
@@ -133,6 +133,8 @@ pub struct Connection {
     pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,
+    /// Time without traffic after which we delete the IKE SA; 0 disables it.
+    pub idle_ms: u64,
     /// Age at which we rekey the IKE SA; 0 disables it.
     pub rekey_ms: u64,
     /// The time after which the initiator must authenticate again (RFC 4478); 0 disables it.

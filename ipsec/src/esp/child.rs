@@ -36,6 +36,8 @@ pub struct ChildStats {
     pub edge: AtomicU64,
     /// When the last valid packet arrived, in milliseconds on the caller's clock; 0 if never.
     pub last_inbound_ms: AtomicU64,
+    /// When this node last sealed a packet, likewise.
+    pub last_outbound_ms: AtomicU64,
     /// Set while the Child SA is in a list of `AdvancedEdges`.
     listed: AtomicBool,
     /// Set while the next packet is to raise `Event::Active`.

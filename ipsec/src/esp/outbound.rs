@@ -133,6 +133,7 @@ impl Drop for Sealer<'_> {
             let stats = &child.stats;
             stats.packets_out.store(stats.packets_out.load(Relaxed) + self.packets, Relaxed);
             stats.octets_out.store(child.octets_out, Relaxed);
+            stats.last_outbound_ms.store(self.now.0, Relaxed);
             stats.next_number.store(child.numbers.next().0, Relaxed);
             child.report_activity(self.events);
             if let Some(tally) = &child.installed.tally {

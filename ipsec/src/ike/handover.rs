@@ -298,6 +298,7 @@ impl From<&Authorization> for pb::Authorization {
             addresses: it.granted.addresses.iter().map(ToString::to_string).collect(),
             class: it.granted.class.clone(),
             session_timeout_s: it.granted.session_timeout_s,
+            idle_s: it.granted.idle_s,
             interim_s: it.granted.interim_s,
             ipv4_pool,
             ipv6_pool,
@@ -314,6 +315,7 @@ impl TryFrom<pb::Authorization> for Authorization {
             pools: [it.ipv4_pool, it.ipv6_pool],
             class: it.class,
             session_timeout_s: it.session_timeout_s,
+            idle_s: it.idle_s,
             interim_s: it.interim_s,
         };
         Ok(Authorization { radius: it.radius, user: it.user, granted })
@@ -390,6 +392,7 @@ mod tests {
             pools: [None, None],
             class: vec![vec![1, 2]],
             session_timeout_s: Some(3_600),
+            idle_s: None,
             interim_s: Some(60),
         };
         let admitted = Authorization { radius: "corp".into(), user: b"Anna".to_vec(), granted };

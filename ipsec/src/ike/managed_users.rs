@@ -1,4 +1,4 @@
-//! The parts of IKE_AUTH that concern managed users: their passwords and their fixed inner addresses.
+//! The parts of IKE_AUTH that concern managed users: their passwords, their state and their fixed inner addresses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use crate::record::{IkeRecord, UsedSecret};
 use crate::wire::mschapv2::ChallengeResponse;
 
 use super::Context;
+use super::diagnosis::{Cause, Reason};
 
 /// The user that an MS-CHAPv2 response names.
 pub(super) struct Login {
@@ -31,6 +32,15 @@ pub(super) fn login(answer: &ChallengeResponse, local_id: &Identity, ctx: &Conte
     let id = matching.user(if matching == Matching::Best { &answer.name[..] } else { answer.user() });
     let password = ctx.gateway.password_between(local_id, &id).filter(|_| !id.data.is_empty()).cloned();
     Login { id, password, managed: None }
+}
+
+/// Refuses an authenticated peer whose user is disabled or has expired.
+pub(super) fn check_active(record: &IkeRecord, ctx: &Context<'_>) -> Result<(), Reason> {
+    match ctx.view.users_of(record).into_iter().find(|user| !user.is_active(ctx.utc)) {
+        Some(user) if user.disabled => Err(Cause::UserDisabled.because("the user is disabled")),
+        Some(_) => Err(Cause::UserExpired.because("the user has expired")),
+        None => Ok(()),
+    }
 }
 
 /// Returns the fixed addresses of the user of `record` that `connection` can lease. Returns `None` if the user was

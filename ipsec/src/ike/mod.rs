@@ -40,6 +40,7 @@ mod exchange;
 mod follow_up;
 mod fragments;
 mod handover;
+mod idle;
 mod informational;
 mod initiator;
 mod ke_retry;
@@ -153,9 +154,14 @@ pub trait View {
     /// Returns the IKE SA that holds this inner address.
     fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>>;
     fn user(&self, name: &UserName) -> Option<&ManagedUser>;
+    /// Returns the managed users as whom the peer has authenticated: with a password, or with a certificate that the
+    /// cluster issued for their names.
+    fn users_of(&self, record: &IkeRecord) -> Vec<&ManagedUser>;
     fn cookie_secrets(&self) -> CookieSecrets;
     /// Returns when this Child SA last received a packet, on the caller's monotonic clock.
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis>;
+    /// Like `last_inbound`, for packets to the peer.
+    fn last_outbound(&self, child: ChildSpi) -> Option<Millis>;
     /// Returns true if this Child SA is known to have carried traffic shortly before the handover.
     fn was_active(&self, _child: ChildSpi) -> bool {
         false
@@ -372,6 +378,7 @@ impl Endpoint {
     /// Reloads the record of `spi` after a change by this engine or by the owner of another segment.
     pub fn refresh(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         let record = ctx.view.record(spi);
+        self.transfer_idle_time(spi, ctx);
         self.transfer_commands(spi, record.as_deref(), ctx);
         match record {
             Some(record) => match self.sas.get_mut(&spi) {
@@ -507,6 +514,11 @@ impl Endpoint {
     /// Applies a new configuration: queues Deletes for SAs that it no longer admits, and starts its connections.
     pub fn reconfigured(&mut self, ctx: &mut Context<'_>) {
         for record in ctx.view.records() {
+            if let Some(sa) = self.sas.get_mut(&record.spi)
+                && sa.timers.idle.configure(&record, ctx)
+            {
+                sa.wake();
+            }
             self.unadmitted.review(&record, ctx);
             self.relocation.track(&record, ctx);
         }

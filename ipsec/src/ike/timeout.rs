@@ -107,7 +107,10 @@ impl Endpoint {
             Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(CloseReason::Rekeyed),
             //= IK-72
             Phase::Established => {
-                sa.timers.close_reason(now).or(passed(sa.timers.ike.expiry).then_some(CloseReason::Expired))
+                sa.timers.idle.sample(record, ctx);
+                (sa.timers.close_reason(now))
+                    .or(passed(sa.timers.ike.expiry).then_some(CloseReason::Expired))
+                    .or(passed(sa.timers.idle.deadline()).then_some(CloseReason::Idle))
             }
         };
         if let Some(why) = close {

@@ -9,6 +9,8 @@
 //! | expiry (IKE, Child) | establishment; 10 % late | Delete | 2.8 |
 //! | rekey, expiry (Child SA of a client behind a NAT) | up to 5 % late, so that the client initiates; 20 % late | as above | 2.8 |
 //! | session | RADIUS authorization with a session timeout | Delete | RFC 2865, 5.27 |
+//! | user | the expiry of the peer's managed user | Delete | |
+//! | idle | the last ESP packet; see `idle` | Delete | RFC 2865, 5.28 |
 //! | authentication | IKE_AUTH, if it has a lifetime; see `reauth` | Delete | RFC 4478 |
 //! | follow-up | the peer's SA needs another key exchange | discard the state | RFC 9370, 2.2.4 |
 //! | leftover (IKE, Child) | replacement by a rekey | our Delete, if the peer sends none | 2.8 |
@@ -17,10 +19,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::limits;
-use crate::policy::Connection;
+use crate::policy::{Connection, ManagedUser};
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
+use super::idle::IdleTimer;
 use super::{Context, LogLoad, SaCommand, mobike, reauth};
 
 pub(super) struct Timers {
@@ -31,10 +34,11 @@ pub(super) struct Timers {
     pub liveness_deferrals: u8,
     pub retransmit: Option<Retransmit>,
     pub ike: Lifetime,
-    /// The end of the user's RADIUS session or of the authentication lifetime, whichever comes first.
+    /// The end of the RADIUS session, of the authentication lifetime or of the managed user, whichever comes first.
     pub end: Option<(Millis, CloseReason)>,
     /// The time at which the peer is asked to authenticate again.
     pub reauth: Option<Millis>,
+    pub idle: IdleTimer,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
     /// Boxed, because a tree node has room for eleven values and most IKE SAs have one Child SA.
@@ -100,6 +104,7 @@ impl Timers {
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
             end: None,
             reauth: None,
+            idle: IdleTimer::default(),
             follow_up: None,
             children: BTreeMap::new(),
             commands: Vec::new(),
@@ -117,7 +122,8 @@ impl Timers {
         let session =
             record.session.as_ref().and_then(|session| Some((session.until?, CloseReason::Expired)));
         let authentication = record.auth_lifetime.map(|lifetime| (lifetime.until, CloseReason::AuthExpired));
-        let end = session.into_iter().chain(authentication).min();
+        let users = ctx.view.users_of(record).into_iter().filter_map(ManagedUser::end);
+        let end = session.into_iter().chain(authentication).chain(users).min();
         self.end = end
             .filter(|_| record.phase == Phase::Established)
             .map(|(until, why)| (ctx.now.after(until.since(ctx.utc)), why));
@@ -132,6 +138,12 @@ impl Timers {
                 Phase::Closing { .. } => 0,
                 _ => limits::LEFTOVER_MS,
             }));
+        }
+        self.idle.configure(record, ctx);
+        self.idle.sample(record, ctx);
+        // A Child SA that was deleted without a rekey may have carried traffic until now, and its counters are gone.
+        if self.children.iter().any(|(&spi, it)| it.leftover.is_none() && record.child(spi).is_none()) {
+            self.idle.restart(ctx.now);
         }
         self.children.retain(|&spi, _| record.child(spi).is_some());
         for child in &record.children {
@@ -244,7 +256,8 @@ impl Timers {
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
-        let others = [self.ike.next(), end, self.reauth, self.follow_up, liveness.map(|at| load.align(at))];
+        let liveness = liveness.map(|at| load.align(at));
+        let others = [self.ike.next(), end, self.idle.deadline(), self.reauth, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

@@ -1,4 +1,4 @@
-//! Managed users: the EAP-MSCHAPv2 users of `pontoon user`, which the cluster stores outside the configuration.
+//! Managed users: the users of `pontoon user`, which the cluster stores outside the configuration.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,7 +7,8 @@ use crypto::mschapv2::PasswordHash;
 
 use super::identity::{fold, is_visible};
 use super::{Connection, Gateway, Identity};
-use crate::limits::USER_NAME_LEN_MAX;
+use crate::limits::{USER_GROUP_LEN_MAX, USER_NAME_LEN_MAX};
+use crate::record::CloseReason;
 use crate::types::Millis;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +21,52 @@ pub struct ManagedUser {
     pub added_at: Millis,
     /// UTC.
     pub password_set_at: Millis,
+    /// Sorted. This and the following fields are set only from cluster version 3.
+    pub groups: Vec<String>,
+    pub disabled: bool,
+    /// UTC.
+    pub expires_at: Option<Millis>,
+    /// UTC.
+    pub last_login_at: Option<Millis>,
+}
+
+impl ManagedUser {
+    /// Returns an active user without addresses and groups, added at the UTC time `at`.
+    pub fn new(name: UserName, password: PasswordHash, at: Millis) -> ManagedUser {
+        ManagedUser {
+            name,
+            password,
+            addresses: Vec::new(),
+            added_at: at,
+            password_set_at: at,
+            groups: Vec::new(),
+            disabled: false,
+            expires_at: None,
+            last_login_at: None,
+        }
+    }
+
+    /// Returns the UTC time from which the user may have no tunnel, and the reason.
+    pub fn end(&self) -> Option<(Millis, CloseReason)> {
+        match self.disabled {
+            true => Some((Millis(0), CloseReason::UserDisabled)),
+            false => self.expires_at.map(|at| (at, CloseReason::UserExpired)),
+        }
+    }
+
+    /// Returns true if the user is neither disabled nor expired.
+    pub fn is_active(&self, utc: Millis) -> bool {
+        self.end().is_none_or(|(at, _)| utc < at)
+    }
+}
+
+/// Validates the name of a user's group. The rule is that for the names of tables in `gateway.toml`.
+pub fn check_group_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    match (1..=USER_GROUP_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
+        true => Ok(()),
+        false => Err(format!("a group name has 1 to {USER_GROUP_LEN_MAX} ASCII letters, digits, -, _ or .")),
+    }
 }
 
 /// The name of a managed user: in lower case, and without a Windows domain.

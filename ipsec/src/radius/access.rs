@@ -60,6 +60,8 @@ pub struct Granted {
     pub class: Vec<Vec<u8>>,
     /// The Session-Timeout, in seconds.
     pub session_timeout_s: Option<u32>,
+    /// The Idle-Timeout, in seconds, if it is enforced.
+    pub idle_s: Option<u32>,
     /// The Acct-Interim-Interval, in seconds.
     pub interim_s: Option<u32>,
 }
@@ -113,6 +115,7 @@ impl From<&Reply<'_>> for Accept {
                 pools: [None, None],
                 class: reply.values(attribute::CLASS).map(<[u8]>::to_vec).collect(),
                 session_timeout_s: reply.number(attribute::SESSION_TIMEOUT),
+                idle_s: None,
                 interim_s: reply.number(attribute::ACCT_INTERIM_INTERVAL),
             },
             restrictions: reply.into(),

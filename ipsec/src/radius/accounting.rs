@@ -96,6 +96,7 @@ impl StatusType {
 fn cause(why: CloseReason) -> u32 {
     const USER_REQUEST: u32 = 1;
     const LOST_CARRIER: u32 = 2;
+    const IDLE_TIMEOUT: u32 = 4;
     const SESSION_TIMEOUT: u32 = 5;
     const ADMIN_RESET: u32 = 6;
     const PORT_ERROR: u32 = 8;
@@ -104,6 +105,8 @@ fn cause(why: CloseReason) -> u32 {
     match why {
         CloseReason::PeerDeleted | CloseReason::Rekeyed | CloseReason::Reauthenticated => USER_REQUEST,
         CloseReason::PeerSilent => LOST_CARRIER,
+        CloseReason::Idle => IDLE_TIMEOUT,
+        CloseReason::UserDisabled | CloseReason::UserExpired => ADMIN_RESET,
         CloseReason::Expired | CloseReason::AuthExpired => SESSION_TIMEOUT,
         CloseReason::Terminated | CloseReason::UserRemoved | CloseReason::AddressFixed => ADMIN_RESET,
         // The last two apply only to locally initiated connections, which have no RADIUS session.

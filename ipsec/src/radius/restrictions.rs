@@ -30,6 +30,8 @@ pub struct RestrictionPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
     unsupported: Vec<Attribute>,
+    /// The Idle-Timeout in seconds, until `take_idle_timeout` is called.
+    idle_s: Option<u32>,
     /// Pool names. These are enforced if the user's connection has that pool.
     pools: Vec<(Attribute, Vec<u8>)>,
 }
@@ -37,9 +39,9 @@ pub struct Restrictions {
 use Attribute::{Standard, Vendor};
 
 const FRAMED_PROTOCOL: u8 = 7;
-const IDLE_TIMEOUT: u8 = 28;
 const FRAMED_POOL: u8 = 88;
 const FRAMED_IPV6_POOL: u8 = 100;
+const IDLE_TIMEOUT: Attribute = Standard(attribute::IDLE_TIMEOUT);
 const MS_QUARANTINE_STATE: Attribute = Vendor(311, 45);
 /// Servers that were set up for dial-in send this `Framed-Protocol` to every VPN gateway.
 const PPP: u32 = 1;
@@ -97,7 +99,7 @@ named! {
     Standard(19) => "Callback-Number",
     Standard(20) => "Callback-Id",
     Standard(attribute::SESSION_TIMEOUT) => "Session-Timeout",
-    Standard(IDLE_TIMEOUT) => "Idle-Timeout",
+    IDLE_TIMEOUT => "Idle-Timeout",
     Standard(56) => "Egress-VLANID",
     Standard(57) => "Ingress-Filters",
     Standard(58) => "Egress-VLAN-Name",
@@ -143,9 +145,15 @@ impl Restrictions {
             self.pools.iter().filter(|(_, name)| pools.iter().all(|pool| pool.as_bytes() != &name[..]));
         let all = self.unsupported.iter().chain(other_pools.map(|(attribute, _)| attribute));
         let mut unenforced: Vec<Attribute> = all.copied().filter(|it| !ignored.contains(it)).collect();
+        unenforced.extend(self.idle_s.map(|_| IDLE_TIMEOUT).filter(|it| !ignored.contains(it)));
         unenforced.sort_unstable();
         unenforced.dedup();
         unenforced
+    }
+
+    /// Returns the Idle-Timeout in seconds, unless it is ignored. The caller enforces it.
+    pub fn take_idle_timeout(&mut self, ignored: &[Attribute]) -> Option<u32> {
+        self.idle_s.take().filter(|_| !ignored.contains(&IDLE_TIMEOUT))
     }
 
     /// Returns the pools that the server names for IPv4 and for IPv6. One name alone stands for both families, so that
@@ -163,7 +171,10 @@ impl Restrictions {
         let harmless = match kind {
             attribute::SERVICE_TYPE => number == Some(SERVICE_FRAMED),
             FRAMED_PROTOCOL => number == Some(PPP),
-            IDLE_TIMEOUT => number == Some(0),
+            attribute::IDLE_TIMEOUT if number.is_some() => {
+                self.idle_s = self.idle_s.into_iter().chain(number.filter(|&seconds| seconds > 0)).min();
+                true
+            }
             // Implemented, but a malformed value cannot be enforced.
             attribute::SESSION_TIMEOUT | attribute::FRAMED_IP_ADDRESS => number.is_some(),
             attribute::FRAMED_IPV6_ADDRESS => value.len() == 16,

@@ -138,6 +138,9 @@ numbered!(why_number, why_of, CloseReason {
     13 = CloseReason::AuthExpired,
     14 = CloseReason::Reauthenticated,
     15 = CloseReason::UserRemoved,
+    250 = CloseReason::UserDisabled,
+    251 = CloseReason::UserExpired,
+    252 = CloseReason::Idle,
     16 = CloseReason::AddressFixed,
     140 = CloseReason::Redirected,
 });

@@ -221,6 +221,12 @@ pub enum CloseReason {
     UserRemoved = 15,
     /// Its inner address became the fixed address of another user. From cluster version 2.
     AddressFixed = 16,
+    /// `pontoon user disable`. From cluster version 3.
+    UserDisabled = 250,
+    /// Its managed user has expired. From cluster version 3.
+    UserExpired = 251,
+    /// It carried no traffic for its idle timeout. From cluster version 3.
+    Idle = 252,
     /// The responder redirected us to another gateway. From cluster version 3.
     Redirected = 140,
 }

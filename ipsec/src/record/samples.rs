@@ -73,6 +73,7 @@ pub fn session() -> Session {
         class: vec![vec![1, 2, 3], vec![4]],
         since: Millis(1_700_000_000_000),
         until: Some(Millis(1_700_000_600_000)),
+        idle_ms: None,
         interim_ms: Some(60_000),
         port: None,
     }

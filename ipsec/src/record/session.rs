@@ -21,6 +21,8 @@ pub struct Session {
     pub since: Millis,
     /// The end of the session, if the server set one.
     pub until: Option<Millis>,
+    /// The idle timeout, if the server set one. From cluster version 3.
+    pub idle_ms: Option<u64>,
     /// The interim accounting interval, if the server set one.
     pub interim_ms: Option<u64>,
     /// The NAS-Port, from cluster version 3. Servers include it in their key of a session, so it never changes.
@@ -37,6 +39,7 @@ impl From<&Session> for pb::Session {
             class: it.class.clone(),
             since: it.since.0,
             until: it.until.map(|until| until.0),
+            idle_ms: it.idle_ms,
             interim_ms: it.interim_ms,
             port: it.port,
         }
@@ -53,6 +56,7 @@ impl From<pb::Session> for Session {
             class: it.class,
             since: Millis(it.since),
             until: it.until.map(Millis),
+            idle_ms: it.idle_ms,
             interim_ms: it.interim_ms,
             port: it.port,
         }

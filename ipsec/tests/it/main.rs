@@ -23,6 +23,7 @@ mod eap_tls;
 mod eapol;
 mod fuzz_corpus;
 mod guessing;
+mod idle;
 mod legacy;
 mod libreswan_openiked;
 mod lifecycle;

@@ -20,11 +20,8 @@ const OWN_PASSWORD: &str = "grüner Tee";
 fn lab_with(corp: &Corp, addresses: &[&str]) -> Lab {
     let mut lab = Lab::with(policy(corp));
     lab.users.push(ManagedUser {
-        name: UserName::parse(ANNA).unwrap(),
-        password: PasswordHash::of(OWN_PASSWORD),
         addresses: addresses.iter().map(|text| ip(text)).collect(),
-        added_at: Millis(1),
-        password_set_at: Millis(1),
+        ..ManagedUser::new(UserName::parse(ANNA).unwrap(), PasswordHash::of(OWN_PASSWORD), Millis(1))
     });
     lab
 }
@@ -75,6 +72,32 @@ fn admission_does_not_depend_on_secrets_even_after_a_rekey() {
     assert!(!admission::uses_replaced_secret(&lab.gateway, &gateway, &record));
     gateway.connections[0].remote_auth = Auth::Psk;
     assert_eq!(admission::deletion(&gateway, &record, Millis(0)), Some(Deletion::Ike(Denial::Method)));
+}
+
+#[test]
+fn disabled_user_is_refused_and_does_not_fall_back_to_secrets() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = lab_with(&corp, &[]);
+    lab.users[0].disabled = true;
+    for password in [OWN_PASSWORD, PASSWORD] {
+        assert_eq!(try_log_in(&mut lab, &corp, ANNA, password).ended(), AUTH_FAILED);
+    }
+    assert_eq!(lab.refusals()[0], "the user is disabled");
+}
+
+#[test]
+fn expiry_closes_the_sa_after_a_rekey_and_a_takeover() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = lab_with(&corp, &[]);
+    lab.users[0].expires_at = Some(lab.engine(|_, ctx| ctx.utc.after(10_000)));
+    let mut client = try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD);
+    lab.run(&mut client, ClientCommand::RekeyIke);
+    lab.take_over();
+    assert!(lab.sleep(9_999).is_empty());
+    lab.pass(&mut client, 1);
+    assert_eq!(lab.downs(), [CloseReason::UserExpired]);
+    assert_eq!(try_log_in(&mut lab, &corp, ANNA, OWN_PASSWORD).ended(), AUTH_FAILED);
+    assert_eq!(lab.refusals(), ["the user has expired"]);
 }
 
 #[test]

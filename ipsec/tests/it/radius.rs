@@ -8,7 +8,7 @@ use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
 use ipsec::limits::{HALF_OPEN_MS, HALF_OPEN_MS_MAX, RADIUS_TIMEOUT_MS_MAX};
-use ipsec::policy::{Auth, Gateway, Identity, Radius};
+use ipsec::policy::{Auth, Dialect, Gateway, Identity, Radius};
 use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
 use ipsec::record::{CloseReason, Phase};
 use ipsec::types::Millis;
@@ -226,6 +226,24 @@ fn session_timeout_closes_sa() {
     let spi = lab.only().spi;
     assert!(!lab.sleep(1_001).is_empty(), "the timeout survives a rekey and a takeover");
     assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
+}
+
+#[test]
+fn shorter_idle_timeout_applies_unless_the_attribute_is_ignored() {
+    for (idle_ms, ignored, expected_ms) in
+        [(0, "", 10_000), (20_000, "", 10_000), (5_000, "", 5_000), (20_000, "Idle-Timeout", 20_000)]
+    {
+        let (mut lab, corp, mut server) = world();
+        (lab.gateway.dialect, lab.gateway.connections[0].idle_ms) = (Dialect::V3, idle_ms);
+        Arc::make_mut(&mut lab.gateway.radius[0]).restrictions.ignored.extend(Attribute::parse(ignored));
+        server.grants = vec![(28, vec![0, 0, 0, 10])];
+        let mut client = try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
+        lab.take_over();
+        assert!(lab.sleep(expected_ms - 1).is_empty());
+        lab.run(&mut client, ClientCommand::RekeyIke);
+        lab.pass(&mut client, 1);
+        assert_eq!(lab.downs(), [CloseReason::Idle], "{idle_ms} {ignored}");
+    }
 }
 
 /// The server first extends the session, then ends it immediately.

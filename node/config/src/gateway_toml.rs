@@ -59,6 +59,7 @@ const STARTS: [(&str, Start); 3] = [("none", Start::None), ("trap", Start::Trap)
 const CHILDLESS: [(&str, Childless); 3] =
     [("allow", Childless::Allow), ("force", Childless::Force), ("never", Childless::Never)];
 const DPD_MS_MIN: u64 = 1_000;
+const IDLE_MS_MIN: u64 = 1_000;
 const IDENTITY_OCTETS_MAX: usize = 255;
 
 /// Compiles a source into a policy. Returns the diagnostics if any of them is an error.
@@ -251,6 +252,8 @@ impl<'a> Compiler<'a> {
             let text = format!("connection {name:?} {setting}: a dead peer is detected only at rekey");
             self.notes.advice(&zero.span, text).help(format!("write  {fix}"));
         }
+        let idle = if self.is_v3() { table.duration_ms("idle") } else { None };
+        self.at_least(&idle, IDLE_MS_MIN, "idle", "1s");
         let rekey = table.duration_ms("rekey");
         self.at_least(&rekey, REKEY_MS_MIN, "rekey", "1m");
         let reauth = if self.is_v2() { table.duration_ms("reauth") } else { None };
@@ -267,6 +270,12 @@ impl<'a> Compiler<'a> {
             let start = own.as_ref().map(|own| own.value);
             starts.extend(own.map(|own| (own.value, own.span)));
             children.extend(self.child(child_name, child, has_pool).map(|child| Child { start, ..child }));
+        }
+        if let Some(idle) = idle.as_ref().filter(|idle| idle.value > 0)
+            && starts.iter().any(|(start, _)| *start == Start::Always)
+        {
+            let text = format!("connection {name:?} starts again whenever idle has closed it");
+            self.notes.advice(&idle.span, text).help("write  start = \"trap\", or remove idle");
         }
         let local = self.eap_only(&mut table, local, remote.as_ref());
         if let (Some((_, own)), Some((.., users))) = (&local, &remote)
@@ -312,6 +321,7 @@ impl<'a> Compiler<'a> {
             unique,
             sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
+            idle_ms: idle.map_or(0, |idle| idle.value),
             rekey_ms: rekey.map_or(IKE_REKEY_MS, |rekey| rekey.value),
             reauth_ms: reauth.map_or(0, |reauth| reauth.value),
             childless: childless.map_or(Childless::Allow, |word| word.value),

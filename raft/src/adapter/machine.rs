@@ -344,6 +344,9 @@ impl StateMachine {
         let (at, transitions) = match command {
             Command::Terminate(terminate) => (terminate.at, self.state.closures(&outcome.touched)),
             Command::ChangeUser(change) => (change.at, self.state.closures(&outcome.touched)),
+            Command::ChangeUsers(all) if !all.is_empty() => {
+                (all[0].at, self.state.closures(&outcome.touched))
+            }
             Command::Assign(assign) => {
                 (assign.at, assign.segments.iter().filter_map(|&(it, _)| self.state.assignment(it)).collect())
             }

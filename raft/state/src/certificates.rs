@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
+use ipsec::policy::UserName;
+use ipsec::record::IkeRecord;
+use ipsec::types::Millis;
 
 use super::codec::DecodeError;
 use super::limits::{CERTIFICATE_LEN_MAX, CERTIFICATES_MAX, CERTIFICATES_PER_COMMAND_MAX};
@@ -38,13 +41,49 @@ pub struct RecordCertificates {
 
 #[derive(Clone, Debug, Default)]
 pub struct Certificates {
-    pub(super) table: OrdMap<([u8; 32], Vec<u8>), Arc<IssuedCertificate>>,
+    pub(super) table: OrdMap<Key, Arc<IssuedCertificate>>,
+    by_user: OrdSet<(UserName, Key)>,
 }
+
+/// The issuer and the serial number.
+type Key = ([u8; 32], Vec<u8>);
 
 impl Certificates {
     /// Returns the entries in the order of issuer and serial number.
     pub fn iter(&self) -> impl Iterator<Item = &IssuedCertificate> {
         self.table.values().map(|entry| &**entry)
+    }
+
+    /// Returns the user certificates that have this name, also as a further name.
+    pub fn of_user(&self, name: &UserName) -> impl Iterator<Item = &IssuedCertificate> {
+        let following = self.by_user.range((name.clone(), Key::default())..);
+        let own = following.take_while(move |(user, _)| user == name);
+        own.filter_map(|(_, key)| self.table.get(key)).map(|entry| &**entry)
+    }
+
+    /// Returns the certificate with which the peer of an IKE SA has authenticated, if it is in the table.
+    pub(super) fn of_sa(&self, record: &IkeRecord) -> Option<&IssuedCertificate> {
+        let (issuer, serial) = presented(record)?;
+        self.table.get(&(issuer, serial.to_vec())).map(|entry| &**entry)
+    }
+
+    /// Returns the valid certificates of a user as they would be after a revocation at the UTC time `at`.
+    pub fn revocations_of(&self, name: &UserName, at: Millis) -> Vec<IssuedCertificate> {
+        let now_s = at.0 / 1_000;
+        let valid = self.of_user(name).filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s);
+        valid.map(|it| IssuedCertificate { revoked_at: Some(now_s), ..it.clone() }).collect()
+    }
+
+    /// Revokes the valid certificates of a user. Returns whether there were any.
+    pub(super) fn revoke_all(&mut self, name: &UserName, at: Millis) -> bool {
+        let revoked = self.revocations_of(name, at);
+        revoked.iter().for_each(|entry| self.insert(entry.clone()));
+        !revoked.is_empty()
+    }
+
+    fn insert(&mut self, entry: IssuedCertificate) {
+        self.by_user.extend(entry.users().map(|user| (user, entry.key())));
+        self.table.insert(entry.key(), Arc::new(entry));
     }
 
     pub(super) fn record(&mut self, record: &RecordCertificates) -> Result<(Effect, Vec<Touched>), Refusal> {
@@ -62,14 +101,17 @@ impl Certificates {
                 }
                 Some(_) => continue,
             };
-            self.table.insert(entry.key(), Arc::new(entry));
+            self.insert(entry);
             changed = true;
         }
         if self.table.len() > CERTIFICATES_MAX {
-            let expired = self.iter().filter(|it| it.expires_at < record.at);
-            let expired: Vec<_> = expired.map(IssuedCertificate::key).collect();
-            for key in &expired {
-                self.table.remove(key);
+            let expired: Vec<_> =
+                self.table.values().filter(|it| it.expires_at < record.at).cloned().collect();
+            for entry in expired {
+                self.table.remove(&entry.key());
+                for user in entry.users() {
+                    self.by_user.remove(&(user, entry.key()));
+                }
             }
         }
         match (self.table.len() <= CERTIFICATES_MAX, changed) {
@@ -83,12 +125,25 @@ impl Certificates {
     pub(super) fn restore(&mut self, entry: pb::IssuedCertificate) -> Result<(), &'static str> {
         let entry = IssuedCertificate::try_from(entry).map_err(|_| "a malformed certificate record")?;
         ensure(entry.is_small() && self.table.len() < CERTIFICATES_MAX, "oversized certificate records")?;
-        ensure(self.table.insert(entry.key(), Arc::new(entry)).is_none(), "a duplicate certificate record")
+        ensure(!self.table.contains_key(&entry.key()), "a duplicate certificate record")?;
+        self.insert(entry);
+        Ok(())
     }
 }
 
+/// Returns the issuer and the serial number of the certificate that the peer of an IKE SA has presented.
+pub(super) fn presented(record: &IkeRecord) -> Option<([u8; 32], &[u8])> {
+    record.certified.as_ref()?.links.first().map(|link| (link.issuer.0, &link.serial[..]))
+}
+
 impl IssuedCertificate {
-    fn key(&self) -> ([u8; 32], Vec<u8>) {
+    /// Returns the names of a user certificate, which are ASCII, as user names.
+    pub(super) fn users(&self) -> impl Iterator<Item = UserName> {
+        let names = std::iter::once(&self.name).chain(&self.alternative_names).filter(|_| !self.is_gateway);
+        names.map(|name| UserName::from_stored(name.to_ascii_lowercase()))
+    }
+
+    fn key(&self) -> Key {
         (self.issuer, self.serial.clone())
     }
 

@@ -26,7 +26,7 @@ impl State {
         if change.created_spis().any(|spi| self.tombstones.get(spi).is_some()) {
             return Err(record::Refusal::SpiTaken.into());
         }
-        change.steps.iter().try_for_each(|step| self.users.check_new_sa(step))?;
+        change.steps.iter().try_for_each(|step| self.check_login(step, change.at))?;
         // While a clone exists, each write copies its tree nodes.
         let affects_stale = !self.stale.is_empty() || self.stale.has_process(change.guard.incarnation);
         let before = affects_stale.then(|| self.sas.clone());
@@ -37,6 +37,7 @@ impl State {
         for &ended in written.iter().filter(|&&spi| self.sas.get(spi).is_none()) {
             self.tombstones.add(self.applied, change.tombstone(ended));
         }
+        change.steps.iter().for_each(|step| self.record_login(step, change.at));
         Ok(written)
     }
 

@@ -141,6 +141,9 @@ impl From<&Command> for pb::Kind {
             Command::EndRedirects => pb::Kind::EndRedirects(true),
             Command::Terminate(it) => pb::Kind::Terminate(it.into()),
             Command::ChangeUser(it) => pb::Kind::ChangeUser(it.into()),
+            Command::ChangeUsers(all) => pb::Kind::ChangeUsers(crate::proto::users::ChangeUsers {
+                changes: all.iter().map(Into::into).collect(),
+            }),
             Command::Reserve(it) => pb::Kind::Reserve(pb::Reserve {
                 segment: it.guard.segment.0.into(),
                 epoch: it.guard.epoch.0,
@@ -254,6 +257,9 @@ impl TryFrom<pb::Kind> for Command {
             pb::Kind::EndRedirects(_) => Command::EndRedirects,
             pb::Kind::Terminate(it) => Command::Terminate(it.try_into()?),
             pb::Kind::ChangeUser(it) => Command::ChangeUser(it.try_into()?),
+            pb::Kind::ChangeUsers(it) => {
+                Command::ChangeUsers(it.changes.into_iter().map(TryInto::try_into).collect::<Result<_>>()?)
+            }
             pb::Kind::Reserve(it) => Command::Reserve(Reserve {
                 guard: Guard {
                     segment: segment(it.segment)?,

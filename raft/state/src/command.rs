@@ -22,7 +22,7 @@ use super::segments::{Assign, SetStandby};
 use super::terminate::Terminate;
 use super::tokens::{CreateToken, TokenUse};
 use super::upload::Part;
-use super::users::ChangeUser;
+use super::users::{ChangeUser, USER_SETTINGS_VERSION, UserSettings};
 use super::version::ClusterId;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +65,8 @@ pub enum Command {
     Redirect(Redirect),
     EndRedirects,
     ChangeUser(ChangeUser),
+    /// Changes that take effect together or not at all.
+    ChangeUsers(Vec<ChangeUser>),
     Reserve(Reserve),
     Configure(Configure),
     /// A part of a large `Configure`; see [`Configure::commands`].
@@ -122,6 +124,10 @@ impl Command {
             Command::RecordCertificates(_) => 2,
             Command::LearnRoutes(_) | Command::ForgetRoutes(_) => 3,
             Command::Redirect(_) | Command::EndRedirects => 3,
+            Command::ChangeUsers(_) => USER_SETTINGS_VERSION,
+            Command::ChangeUser(change) if change.settings != UserSettings::default() => {
+                USER_SETTINGS_VERSION
+            }
             Command::Terminate(_) | Command::ChangeUser(_) => 2,
             Command::Rotate(_) => 3,
             Command::SaBatch(_) => super::changes::SA_BATCH_VERSION,
@@ -152,6 +158,7 @@ impl Command {
             Command::Redirect(_) => "redirect",
             Command::EndRedirects => "end-redirects",
             Command::ChangeUser(_) => "change-user",
+            Command::ChangeUsers(_) => "change-users",
             Command::Reserve(_) => "reserve",
             Command::Configure(_) => "configure",
             Command::ConfigurePart(_) => "configure-part",

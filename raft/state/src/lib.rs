@@ -98,7 +98,7 @@ pub use tombstones::Tombstones;
 pub use transitions::{Carrier, Transition};
 pub use upload::Part;
 pub use usage::{LeaseCounter, PoolCount, SaCounter};
-pub use users::{ChangeUser, UserAction, Users};
+pub use users::{ChangeUser, USER_SETTINGS_VERSION, UserAction, UserSettings, Users};
 pub use version::{
     Cluster, ClusterId, LATEST_VERSION, NEXT_VERSION_COMPILED_IN, supported_version,
     unsupported_version_message,
@@ -242,7 +242,8 @@ impl State {
                 self.redirects = Redirects::default();
                 Ok((Effect::Done, vec![Touched::Redirects]))
             }
-            Command::ChangeUser(change) => self.change_user(change),
+            Command::ChangeUser(change) => self.change_users(std::slice::from_ref(change)),
+            Command::ChangeUsers(changes) => self.change_users(changes),
             Command::Reserve(reserve) => {
                 self.segments.check_guard(&reserve.guard, &self.members)?;
                 let reserved = blocks::reserve(&mut self.sas, reserve)?;

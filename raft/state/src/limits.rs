@@ -62,6 +62,8 @@ pub const REDIRECT_SCOPE_LEN_MAX: usize = 1_024;
 
 /// Managed users.
 pub const USERS_MAX: usize = 250_000;
+/// Users in one `ChangeUsers`.
+pub const USERS_PER_COMMAND_MAX: usize = 10_000;
 
 /// Tombstones of recently deleted IKE SAs.
 pub const TOMBSTONES_MAX: usize = 16_384;

@@ -163,7 +163,7 @@ pub enum Refusal {
     #[error("the configuration has changed to revision {current}")]
     ConfigurationChanged { current: u64 },
     /// The name is empty or too long, or there are two fixed addresses of one family.
-    #[error("a user needs a name, and has at most one fixed address of each family")]
+    #[error("a user has an invalid name, addresses or groups")]
     BadUser,
     #[error("the user already exists")]
     UserExists,

@@ -18,6 +18,7 @@ use ipsec::policy::Identity;
 use ipsec::record::{AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
 use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
+use super::certificates::{IssuedCertificate, presented};
 use super::index::Index;
 use super::limits::LEASES_PER_SA_MAX;
 use super::members::ensure;
@@ -36,6 +37,7 @@ pub struct Sas {
     by_peer: Index<Spi>,
     by_connection: Index<Spi>,
     by_peer_address: Index<Spi>,
+    by_certificate: Index<Spi>,
     /// The records with a RADIUS session, by its id and by its user name.
     by_session: Index<Spi>,
     by_session_user: Index<Spi>,
@@ -119,6 +121,13 @@ impl Sas {
     pub fn of_peer_address(&self, peer: IpAddr) -> impl Iterator<Item = &Arc<IkeRecord>> {
         let candidates = self.by_peer_address.candidates(&peer, ALL_SPIS).filter_map(|spi| self.get(spi));
         candidates.filter(move |record| record.path.peer.ip() == peer)
+    }
+
+    /// Returns the records whose peer has authenticated with this certificate.
+    pub(super) fn of_certificate(&self, issued: &IssuedCertificate) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let key = (issued.issuer, &issued.serial[..]);
+        let candidates = self.by_certificate.candidates(&key, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| presented(record) == Some(key))
     }
 
     /// Returns the records that carry the RADIUS session `id`.
@@ -330,6 +339,7 @@ impl Sas {
         self.by_peer.update(spi, old.map(|it| &it.peer_id), new.map(|it| &it.peer_id));
         self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
         self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
+        self.by_certificate.update(spi, old.and_then(presented), new.and_then(presented));
         self.connections.update(spi.segment(), old, new);
         self.by_session.update(spi, old.and_then(session_id), new.and_then(session_id));
         self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
@@ -379,6 +389,7 @@ impl Sas {
             let listed = self.by_peer.contains(&record.peer_id, spi)
                 && self.by_connection.contains(&record.connection, spi)
                 && self.by_peer_address.contains(&record.path.peer.ip(), spi)
+                && presented(record).is_none_or(|key| self.by_certificate.contains(&key, spi))
                 && session_id(record).is_none_or(|id| self.by_session.contains(&id, spi))
                 && session_user(record).is_none_or(|user| self.by_session_user.contains(&user, spi))
                 && self.requesting.contains(&spi) == is_requesting(record);

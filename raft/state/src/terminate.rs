@@ -33,26 +33,21 @@ pub enum Selection {
 impl State {
     pub(super) fn terminate(&mut self, terminate: &Terminate) -> Result<(Effect, Vec<Touched>), Refusal> {
         let selected = terminate.segments.iter().flat_map(|&it| self.sas.selected(&terminate.selection, it));
-        let spis =
+        let spis: Vec<Spi> =
             selected.filter(|record| record.phase == Phase::Established).map(|record| record.spi).collect();
-        Ok(self.close(spis, CloseReason::Terminated, None))
+        self.close(&spis, CloseReason::Terminated);
+        Ok((Effect::Closed(spis.len() as u64), spis.into_iter().map(Touched::Ike).collect()))
     }
 
-    /// Closes established IKE SAs, and returns the result of a command that has `also` touched another table.
-    pub(super) fn close(
-        &mut self,
-        spis: Vec<Spi>,
-        why: CloseReason,
-        also: Option<Touched>,
-    ) -> (Effect, Vec<Touched>) {
+    /// Closes established IKE SAs.
+    pub(super) fn close(&mut self, spis: &[Spi], why: CloseReason) {
         let before = self.sas.clone();
-        self.sas.close(&spis, why);
+        self.sas.close(spis, why);
         for record in spis.iter().filter_map(|&spi| before.get(spi)) {
             for child in &record.children {
                 self.stale.children.remove(&child.spi_in);
             }
         }
-        (Effect::Closed(spis.len() as u64), spis.into_iter().map(Touched::Ike).chain(also).collect())
     }
 }
 

@@ -1,12 +1,14 @@
 //! The managed users (`docs/clients/users.md`), from cluster version 2.
 //!
-//! The entry that removes a user, or that fixes an address which another peer holds, also closes the affected IKE SAs,
-//! and `check_new_sa` refuses an IKE SA that was decided before that entry. Neither depends on the owner of a segment.
+//! The entry that removes or disables a user, or that fixes an address which another peer holds, also closes the affected
+//! IKE SAs, and `logins` refuses an IKE SA that was decided before that entry. Neither depends on the owner of a segment.
+//! Any other change touches the user's IKE SAs, so that their owners read the new groups and expiry.
 //!
 //! Invariants: a fixed address belongs to one user; an established IKE SA that holds a fixed address belongs to that
 //! user (I9); the user of an established IKE SA exists.
 
 mod codec;
+mod logins;
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -16,22 +18,26 @@ pub(super) use codec::{decode_user, encode_user};
 use crypto::mschapv2::PasswordHash;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use ipsec::limits::USER_NAME_LEN_MAX;
-use ipsec::policy::{ManagedUser, UserName};
-use ipsec::record::{self, CloseReason, IkeRecord, Phase, Step, UsedSecret};
+use ipsec::limits::{USER_GROUPS_MAX, USER_NAME_LEN_MAX};
+use ipsec::policy::{ManagedUser, UserName, check_group_name};
+use ipsec::record::{CloseReason, IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
 
 use super::State;
-use super::limits::USERS_MAX;
+use super::limits::{USERS_MAX, USERS_PER_COMMAND_MAX};
 use super::members::ensure;
 use super::outcome::{Effect, Refusal, Touched};
 use super::upload::Hashed;
+
+/// The first cluster version with `UserSettings` and last logins, and in which issued certificates belong to users.
+pub const USER_SETTINGS_VERSION: u32 = 3;
 
 /// A command that changes one user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeUser {
     pub name: UserName,
     pub action: UserAction,
+    pub settings: UserSettings,
     /// Closes the IKE SA of another peer that holds a new fixed address, instead of refusing the command.
     pub evict: bool,
     /// UTC.
@@ -50,6 +56,14 @@ pub enum UserAction {
         addresses: Option<Vec<IpAddr>>,
     },
     Remove,
+}
+
+/// New values for fields of `ManagedUser`. `None` keeps the present one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UserSettings {
+    pub groups: Option<Vec<String>>,
+    pub disabled: Option<bool>,
+    pub expires_at: Option<Option<Millis>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -104,6 +118,8 @@ impl Users {
     pub(super) fn insert(&mut self, user: ManagedUser) -> Result<(), Refusal> {
         if !(1..=USER_NAME_LEN_MAX).contains(&user.name.as_str().len())
             || !matches!(user.addresses[..], [] | [_] | [IpAddr::V4(_), IpAddr::V6(_)])
+            || user.groups.len() > USER_GROUPS_MAX
+            || user.groups.iter().any(|group| check_group_name(group).is_err())
         {
             return Err(Refusal::BadUser);
         }
@@ -130,17 +146,6 @@ impl Users {
         Ok(stored.value.clone())
     }
 
-    /// Refuses a new IKE SA whose user or password has changed since its decision, or that takes a fixed address of
-    /// another user.
-    pub(super) fn check_new_sa(&self, step: &Step) -> Result<(), record::Refusal> {
-        let Step::Establish(record) = step else { return Ok(()) };
-        let is_current = |user: &ManagedUser| record.secrets.contains(&UsedSecret::of_user(user));
-        if record.managed_user().is_some_and(|name| !self.get(&name).is_some_and(is_current)) {
-            return Err(record::Refusal::Stale);
-        }
-        if self.may_hold_addresses(record) { Ok(()) } else { Err(record::Refusal::AddressTaken) }
-    }
-
     fn may_hold_addresses(&self, record: &IkeRecord) -> bool {
         let mut owners = record.inner_addresses.iter().filter_map(|&address| self.owner_of(address));
         owners.all(|owner| record.managed_user().as_ref() == Some(&owner.name))
@@ -164,18 +169,40 @@ impl State {
         &self.users
     }
 
-    /// Returns the established IKE SAs of a managed user.
-    pub fn records_of_user(&self, name: &UserName) -> Vec<Spi> {
-        let identity = name.identity();
-        let established = self.sas.of_peer(&identity).filter(|record| record.phase == Phase::Established);
-        established.filter(|record| record.managed_user().is_some()).map(|record| record.spi).collect()
+    pub(super) fn change_users(&mut self, changes: &[ChangeUser]) -> Result<(Effect, Vec<Touched>), Refusal> {
+        if changes.len() > USERS_PER_COMMAND_MAX {
+            return Err(Refusal::TooLarge);
+        }
+        let (mut closed, mut touched) = (0, vec![Touched::Users]);
+        for change in changes {
+            let (own, evicted) = (self.records_of_user(&change.name), self.change_user(change)?);
+            let ending = match self.users.get(&change.name) {
+                Some(user) => user.end().filter(|&(at, _)| at <= change.at).map(|(_, why)| why),
+                None => {
+                    if self.has_user_settings() && self.certificates.revoke_all(&change.name, change.at) {
+                        touched.push(Touched::Certificates);
+                    }
+                    Some(CloseReason::UserRemoved)
+                }
+            };
+            touched.extend(own.iter().chain(&evicted).copied().map(Touched::Ike));
+            let own = own.into_iter().filter(|spi| !evicted.contains(spi)).collect();
+            for (spis, why) in [(own, ending), (evicted, Some(CloseReason::AddressFixed))] {
+                if let Some(why) = why.filter(|_| !spis.is_empty()) {
+                    closed += spis.len() as u64;
+                    self.close(&spis, why);
+                }
+            }
+        }
+        Ok((Effect::Closed(closed), touched))
     }
 
-    pub(super) fn change_user(&mut self, change: &ChangeUser) -> Result<(Effect, Vec<Touched>), Refusal> {
-        let ChangeUser { name, action, evict, at } = change.clone();
-        let user = match action {
+    /// Changes the table. Returns the IKE SAs that hold one of the user's fixed addresses, and must close.
+    fn change_user(&mut self, change: &ChangeUser) -> Result<Vec<Spi>, Refusal> {
+        let ChangeUser { name, action, settings, evict, at } = change.clone();
+        let mut user = match action {
             UserAction::Add { password, addresses } => {
-                ManagedUser { name, password, addresses, added_at: at, password_set_at: at }
+                ManagedUser { addresses, ..ManagedUser::new(name, password, at) }
             }
             UserAction::Update { password, addresses } => {
                 let old = self.users.remove(&name)?;
@@ -183,16 +210,14 @@ impl State {
                     password_set_at: if password.is_some() { at } else { old.password_set_at },
                     password: password.unwrap_or(old.password),
                     addresses: addresses.unwrap_or(old.addresses),
-                    name,
-                    added_at: old.added_at,
+                    ..old
                 }
             }
-            UserAction::Remove => {
-                self.users.remove(&name)?;
-                let spis = self.records_of_user(&name);
-                return Ok(self.close(spis, CloseReason::UserRemoved, Some(Touched::Users)));
-            }
+            UserAction::Remove => return self.users.remove(&name).map(|_| Vec::new()),
         };
+        user.groups = settings.groups.unwrap_or(user.groups);
+        user.disabled = settings.disabled.unwrap_or(user.disabled);
+        user.expires_at = settings.expires_at.unwrap_or(user.expires_at);
         self.users.insert(user.clone())?;
         let mut evicted = Vec::new();
         for address in user.addresses {
@@ -204,6 +229,6 @@ impl State {
             }
         }
         evicted.dedup();
-        Ok(self.close(evicted, CloseReason::AddressFixed, Some(Touched::Users)))
+        Ok(evicted)
     }
 }

@@ -31,6 +31,8 @@ causes! {
     AddressUnknown "address-unknown"
     /// The peer has called a service address that its connection does not have.
     LocalAddress "local-address"
+    /// The peer has called a node's own address, which is not a service address.
+    NodeAddress "node-address"
     /// The peer refused our IKE_SA_INIT, and may know the gateway by another of its service addresses.
     SourceAddress "source-address"
     IkeProposal "ike-proposal"
@@ -59,6 +61,8 @@ causes! {
     PasswordWrong "password-wrong"
     PasswordThrottled "password-throttled"
     UserNotAdmitted "user-not-admitted"
+    UserDisabled "user-disabled"
+    UserExpired "user-expired"
     EapMethod "eap-method"
     EapSilent "eap-silent"
     EapAborted "eap-aborted"

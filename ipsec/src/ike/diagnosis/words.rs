@@ -66,6 +66,8 @@ pub fn settings(connection: &Connection, cause: Cause) -> Option<String> {
         | Cause::Internal
         | Cause::Overload
         | Cause::Reconfigured
+        | Cause::UserDisabled
+        | Cause::UserExpired
         | Cause::PeerRefused
         | Cause::ChildLimit
         | Cause::Childless

@@ -344,6 +344,7 @@ impl Authorization {
                 .session_timeout_s
                 .filter(|&seconds| seconds > 0)
                 .map(|seconds| now.after(ms(seconds))),
+            idle_ms: granted.idle_s.map(ms),
             interim_ms: granted.interim_s.map(ms),
             port: nas_port(id, ctx),
         }
@@ -395,7 +396,7 @@ fn admit<'a>(
     accept: Accept,
     ctx: &Context<'a>,
 ) -> Result<Accepted<'a>, Reason> {
-    let Accept { key, user, mut granted, restrictions } = accept;
+    let Accept { key, user, mut granted, mut restrictions } = accept;
     let radius = ctx
         .gateway
         .radius(&conversation.radius)
@@ -406,6 +407,7 @@ fn admit<'a>(
     }
     if is_v3 {
         granted.pools = restrictions.named_pools(&policy.ignored);
+        granted.idle_s = restrictions.take_idle_timeout(&policy.ignored);
     } else {
         granted.class.truncate(CLASSES_BEFORE_V3);
     }

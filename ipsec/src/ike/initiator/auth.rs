@@ -26,6 +26,7 @@ use crate::ike::diagnosis::{Cause, Failure, Reason, peer_error, words};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::keyed_child;
 use crate::ike::keys::{IntAuth, Nonces};
+use crate::ike::managed_users::check_active;
 use crate::ike::port_selectors::announce_fragments;
 use crate::ike::responder::auth::peer_capabilities;
 use crate::ike::responder::half_open::Announced;
@@ -210,16 +211,18 @@ impl Endpoint {
                 ..Conclusion::default()
             };
         }
-        let VerifiedResponder { identity: claimed_id, certified, mixed } =
-            match verify_responder(record, ours, connection, payloads, ctx) {
-                Ok(verified) => verified,
-                Err(reason) => {
-                    let failure =
-                        Failure::from(reason).offered(words::claim(payloads, payloads.id_r(), None));
-                    let events = vec![self.start_failed(name, (failure, None), ctx)];
-                    return Conclusion { events, ..abort_auth(CloseReason::NotAuthentic) };
-                }
-            };
+        let verified = verify_responder(record, ours, connection, payloads, ctx).and_then(|verified| {
+            let peer = IkeRecord { certified: verified.certified.clone(), ..record.clone() };
+            check_active(&peer, ctx).map(|()| verified)
+        });
+        let VerifiedResponder { identity: claimed_id, certified, mixed } = match verified {
+            Ok(verified) => verified,
+            Err(reason) => {
+                let failure = Failure::from(reason).offered(words::claim(payloads, payloads.id_r(), None));
+                let events = vec![self.start_failed(name, (failure, None), ctx)];
+                return Conclusion { events, ..abort_auth(CloseReason::NotAuthentic) };
+            }
+        };
         if let Some((steps, event)) = self.follow_redirect(record, payloads, ctx) {
             let refusal = (Cause::PeerRefused.because("invalid REDIRECT, or too many redirects"), None);
             let events = vec![if steps.is_empty() { self.start_failed(name, refusal, ctx) } else { event }];

@@ -208,6 +208,10 @@ impl Endpoint {
             record.secrets.retain(|used| used.kind != SecretKind::Password);
             record.secrets.push(managed.clone());
         }
+        if let Err(refused) = managed_users::check_active(&record, ctx) {
+            let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
+            return self.fail(header, datagram, answer, Failure::from(refused).of_sa(&record));
+        }
         let Some(fixed) = managed_users::fixed_addresses(&record, connection, ctx) else {
             let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
             let refused =

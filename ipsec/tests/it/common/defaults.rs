@@ -47,6 +47,7 @@ pub fn policy() -> Gateway {
             pools: vec!["staff".into()],
             unique: Unique::Replace,
             dpd_ms: 30_000,
+            idle_ms: 0,
             rekey_ms: 0,
             childless: ipsec::policy::Childless::Allow,
             reauth_ms: 0,

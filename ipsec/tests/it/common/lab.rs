@@ -55,6 +55,7 @@ pub struct Lab {
     pub sent: Vec<Datagram>,
     pub log_load: LogLoad,
     pub last_inbound: HashMap<ChildSpi, Millis>,
+    pub last_outbound: HashMap<ChildSpi, Millis>,
     /// The address to which a NAT translates the client's address.
     pub outside: Option<IpAddr>,
     /// The SAs that existed at a discontinuity.
@@ -102,6 +103,7 @@ impl Lab {
             sent: Vec::new(),
             log_load: LogLoad::default(),
             last_inbound: HashMap::new(),
+            last_outbound: HashMap::new(),
             outside: None,
             stale: Stale::default(),
             users: Vec::new(),
@@ -140,6 +142,7 @@ impl Lab {
             tombstones: &self.tombstones,
             log_load: self.log_load,
             last_inbound: &self.last_inbound,
+            last_outbound: &self.last_outbound,
             stale: &self.stale,
             users: &self.users,
             cluster: &self.cluster,

@@ -34,6 +34,7 @@ pub(super) struct LabView<'a> {
     pub tombstones: &'a BTreeMap<Spi, Arc<Tombstone>>,
     pub log_load: LogLoad,
     pub last_inbound: &'a HashMap<ChildSpi, Millis>,
+    pub last_outbound: &'a HashMap<ChildSpi, Millis>,
     pub stale: &'a Stale,
     pub users: &'a [ManagedUser],
     pub cluster: &'a Cluster,
@@ -91,6 +92,9 @@ impl View for LabView<'_> {
     fn user(&self, name: &UserName) -> Option<&ManagedUser> {
         self.users.iter().find(|user| user.name == *name)
     }
+    fn users_of(&self, record: &IkeRecord) -> Vec<&ManagedUser> {
+        Vec::from_iter(record.managed_user().and_then(|name| self.user(&name)))
+    }
     fn node_addresses(&self) -> Vec<NodeAddress> {
         self.cluster.nodes.clone()
     }
@@ -108,6 +112,9 @@ impl View for LabView<'_> {
     }
     fn log_load(&self) -> LogLoad {
         self.log_load
+    }
+    fn last_outbound(&self, child: ChildSpi) -> Option<Millis> {
+        self.last_outbound.get(&child).copied()
     }
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
         self.last_inbound.get(&child).copied()

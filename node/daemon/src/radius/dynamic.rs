@@ -383,6 +383,7 @@ mod tests {
             class: Vec::new(),
             since: Millis(SystemClock.utc().0 - 60_000),
             until: None,
+            idle_ms: None,
             interim_ms: None,
             port: None,
         };

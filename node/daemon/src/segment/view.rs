@@ -164,6 +164,10 @@ impl View for SegmentView<'_> {
         self.state.users().get(name)
     }
 
+    fn users_of(&self, record: &IkeRecord) -> Vec<&ManagedUser> {
+        self.state.users_of(record)
+    }
+
     fn redirect_of(&self, record: Option<&IkeRecord>) -> Option<GatewayId> {
         self.state.redirects().rule_for(record).map(|rule| rule.to.clone())
     }
@@ -199,6 +203,11 @@ impl View for SegmentView<'_> {
 
     fn throttle(&self) -> Option<&Throttle> {
         self.throttle
+    }
+
+    fn last_outbound(&self, child: ChildSpi) -> Option<Millis> {
+        let last_ms = self.worker.known_stats(child)?.last_outbound_ms.load(Ordering::Relaxed);
+        (last_ms != 0).then_some(Millis(last_ms))
     }
 
     fn log_load(&self) -> LogLoad {

@@ -22,6 +22,9 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             format!("add the peer's address to {table}.remote.address, or remove that key")
         }
         Cause::LocalAddress => format!("make the peer connect to {table}.local.address, or change that key"),
+        Cause::NodeAddress => "make the peer connect to a service address; check the DNS name that it uses, and \
+                               any port forwarding"
+            .into(),
         Cause::SourceAddress => format!(
             "set {table}.local.address to the service address by which the peer knows the gateway; if that is \
              the one that was used, compare the peer's proposals with {table}.ike"
@@ -95,6 +98,8 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         Cause::PasswordWrong => format!(
             "correct the password on the peer, or change it: under [secrets], or else with pontoon user passwd {user}"
         ),
+        Cause::UserDisabled => format!("pontoon user enable {user}"),
+        Cause::UserExpired => format!("pontoon user set {user} --expires TIME, or --expires never"),
         Cause::UserNotAdmitted => format!("make {table}.remote.id or remote.eap_id match this user"),
         Cause::EapMethod => format!("set the peer to the EAP method in {table}.remote.auth"),
         Cause::EapSilent => {

@@ -262,6 +262,7 @@ fn session_indices_follow_a_rekey() {
         class: Vec::new(),
         since: Millis(0),
         until: None,
+        idle_ms: None,
         interim_ms: None,
         port: None,
     };

@@ -1,5 +1,6 @@
 //! Tests of managed users, their fixed addresses, and the commands that close SAs without their owner.
 
+use crypto::certificate::{CertificationPath, IssuerId, PathLink};
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::UserName;
 use ipsec::record::{CloseReason, UsedSecret};
@@ -12,7 +13,13 @@ use crate::golden;
 const FIXED: &str = "10.99.0.7";
 
 fn upgraded() -> World {
-    let mut world = World::upgraded();
+    at_version(2)
+}
+
+fn at_version(version: u32) -> World {
+    let mut world = World::new();
+    world.apply_ok(start_supporting(version, RUN_A, A, RUN_B));
+    world.apply_ok(Command::SetClusterVersion(version));
     world.apply_ok(assign(Segment::all().map(|segment| (segment, Epoch(1))).collect(), A, RUN_B));
     world
 }
@@ -22,7 +29,13 @@ fn name(text: &str) -> UserName {
 }
 
 fn change(user: &str, action: UserAction, evict: bool) -> Command {
-    Command::ChangeUser(ChangeUser { name: name(user), action, evict, at: Millis(7) })
+    Command::ChangeUser(ChangeUser {
+        name: name(user),
+        action,
+        settings: UserSettings::default(),
+        evict,
+        at: Millis(7),
+    })
 }
 
 fn add_user(user: &str, addresses: &[&str]) -> Command {
@@ -49,6 +62,108 @@ fn phase(world: &World, n: u64) -> Phase {
 
 fn terminate(selection: Selection) -> Command {
     Command::Terminate(Terminate { segments: [SEG].into(), selection, at: Millis(1_000) })
+}
+
+fn setting(user: &str, settings: UserSettings) -> ChangeUser {
+    let action = UserAction::Update { password: None, addresses: None };
+    ChangeUser { name: name(user), action, settings, evict: false, at: Millis(7) }
+}
+
+fn disable(user: &str, disabled: bool) -> ChangeUser {
+    setting(user, UserSettings { disabled: Some(disabled), ..UserSettings::default() })
+}
+
+/// Records a certificate with the serial number `n`, and returns the command that establishes the n-th IKE SA with it.
+fn certified_login(world: &mut World, n: u8, names: &[&str], is_gateway: bool) -> Command {
+    let certificate = IssuedCertificate {
+        issuer: [7; 32],
+        serial: vec![n],
+        name: names[0].into(),
+        alternative_names: names[1..].iter().map(ToString::to_string).collect(),
+        is_gateway,
+        issued_at: 0,
+        expires_at: 100,
+        revoked_at: None,
+    };
+    world
+        .apply_ok(Command::RecordCertificates(RecordCertificates { certificates: vec![certificate], at: 0 }));
+    let mut record = record(spi(SEG, n.into()), "any identity", &[]);
+    let links = vec![PathLink { issuer: IssuerId([7; 32]), serial: vec![n] }];
+    record.certified = Some(CertificationPath { links, until: 100, profile: None });
+    world.sa(record.spi, vec![Step::Establish(Box::new(record))])
+}
+
+/// Adds Anna, who has the first three of five IKE SAs: one by password and two by certificate.
+fn with_devices(mut world: World) -> World {
+    world.apply_ok(add_user("anna", &[]));
+    world.apply_ok(login(&world, 1, "anna", &[]));
+    for (n, names, is_gateway) in [
+        (2, &["Anna"][..], false),
+        (3, &["laptop", "anna"], false),
+        (4, &["anna"], true),
+        (5, &["annabel"], false),
+    ] {
+        let login = certified_login(&mut world, n, names, is_gateway);
+        world.apply_ok(login);
+    }
+    world
+}
+
+fn revoked(world: &World) -> Vec<u8> {
+    world.state.certificates().iter().filter(|it| it.revoked_at.is_some()).map(|it| it.serial[0]).collect()
+}
+
+#[test]
+fn certificates_and_logins_belong_to_users_from_version_3() {
+    for (world, closed, serials) in [(upgraded(), 1, vec![]), (at_version(3), 3, vec![2, 3])] {
+        let mut world = with_devices(world);
+        let last_login = world.state.users().get(&name("anna")).unwrap().last_login_at;
+        assert_eq!(last_login.is_some(), world.state.has_user_settings());
+        assert_eq!(through_snapshot(&world.state).records_of_user(&name("anna")).len() as u64, closed);
+        assert_eq!(world.apply_ok(change("anna", UserAction::Remove, false)), Effect::Closed(closed));
+        assert_eq!(revoked(&world), serials);
+    }
+    for command in [Command::ChangeUser(disable("anna", true)), Command::ChangeUsers(Vec::new())] {
+        assert_eq!(upgraded().apply_err(command), Refusal::VersionTooLow { needs: 3, current: 2 });
+    }
+}
+
+#[test]
+fn disabling_closes_sas_and_refuses_earlier_decisions_until_it_is_undone() {
+    let mut world = with_devices(at_version(3));
+    let late = [login(&world, 6, "anna", &[]), certified_login(&mut world, 7, &["anna"], false)];
+    assert_eq!(world.apply_ok(Command::ChangeUser(disable("anna", true))), Effect::Closed(3));
+    assert_eq!(phase(&world, 3), Phase::Closing { why: CloseReason::UserDisabled });
+    for login in late.clone() {
+        assert_eq!(world.apply_err(login), Refusal::Record(ipsec::record::Refusal::Stale));
+    }
+    world.apply_ok(Command::ChangeUser(disable("anna", false)));
+    assert_eq!(late.map(|login| world.apply_ok(login)), [Effect::Done, Effect::Done]);
+    assert!(revoked(&world).is_empty());
+}
+
+#[test]
+fn several_changes_apply_together_or_not_at_all() {
+    let mut world = with_devices(at_version(3));
+    let before = world.state.digest();
+    let both = Command::ChangeUsers(vec![disable("anna", true), disable("bob", true)]);
+    assert_eq!((world.apply_err(both), world.state.digest()), (Refusal::UnknownUser, before));
+}
+
+#[test]
+fn golden_user_settings() {
+    let mut world = with_devices(at_version(3));
+    let (groups, expires_at) = (Some(vec!["staff".to_owned()]), Some(Some(Millis(9_000))));
+    let settings = UserSettings { groups, disabled: Some(true), expires_at };
+    let command = Command::ChangeUsers(vec![setting("anna", settings)]);
+    golden::same("command-change-users.v3.bin", &command.encode());
+    world.apply_ok(command);
+    let anna = world.state.users().get(&name("anna")).unwrap();
+    golden::same("snapshot-user.v3.bin", &crate::snapshot::encode_user(anna));
+    let backup = Backup::decode(Backup::of(&world.state, Millis(9)).unwrap().encode().as_bytes()).unwrap();
+    for users in [through_snapshot(&world.state).users(), &backup.users] {
+        assert_eq!(users.get(&anna.name), Some(anna));
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crypto::mschapv2::PasswordHash;
 use ipsec::policy::{ManagedUser, UserName};
 use ipsec::types::Millis;
 
-use super::{ChangeUser, UserAction};
+use super::{ChangeUser, UserAction, UserSettings};
 use crate::codec::{DecodeError, Result, required};
 use crate::proto::users as pb;
 
@@ -29,6 +29,9 @@ impl From<&ChangeUser> for pb::ChangeUser {
             addresses: addresses.map(|addresses| encode_addresses(addresses)),
             evict: it.evict,
             at: it.at.0,
+            groups: it.settings.groups.clone().map(|names| pb::Groups { names }),
+            disabled: it.settings.disabled,
+            expiry: it.settings.expires_at.map(|at| pb::Expiry { at: at.map(|at| at.0) }),
         }
     }
 }
@@ -47,7 +50,18 @@ impl TryFrom<pb::ChangeUser> for ChangeUser {
             REMOVE => UserAction::Remove,
             _ => return Err(DecodeError::Unknown),
         };
-        Ok(ChangeUser { name: UserName::from_stored(it.name), action, evict: it.evict, at: Millis(it.at) })
+        let settings = UserSettings {
+            groups: it.groups.map(|groups| groups.names),
+            disabled: it.disabled,
+            expires_at: it.expiry.map(|expiry| expiry.at.map(Millis)),
+        };
+        Ok(ChangeUser {
+            name: UserName::from_stored(it.name),
+            action,
+            settings,
+            evict: it.evict,
+            at: Millis(it.at),
+        })
     }
 }
 
@@ -58,6 +72,10 @@ pub(crate) fn encode_user(it: &ManagedUser) -> pb::User {
         addresses: Some(encode_addresses(&it.addresses)),
         added_at: it.added_at.0,
         password_set_at: it.password_set_at.0,
+        groups: it.groups.clone(),
+        disabled: it.disabled,
+        expires_at: it.expires_at.map(|at| at.0),
+        last_login_at: it.last_login_at.map(|at| at.0),
     }
 }
 
@@ -68,6 +86,10 @@ pub(crate) fn decode_user(it: pb::User) -> Result<ManagedUser> {
         addresses: decode_addresses(it.addresses.unwrap_or_default())?,
         added_at: Millis(it.added_at),
         password_set_at: Millis(it.password_set_at),
+        groups: it.groups,
+        disabled: it.disabled,
+        expires_at: it.expires_at.map(Millis),
+        last_login_at: it.last_login_at.map(Millis),
     })
 }
 

@@ -72,6 +72,7 @@ impl Handle<call::ChangeUser> for Daemon {
                 api::UserAction::Update => UserAction::Update { password, addresses },
                 api::UserAction::Remove => UserAction::Remove,
             },
+            settings: raft::state::UserSettings::default(),
             evict: accept_risk.iter().any(|risk| risk == CLOSE_TUNNEL),
             at: self.clock.utc(),
         };

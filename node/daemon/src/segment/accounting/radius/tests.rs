@@ -90,6 +90,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         class: vec![b"abc".to_vec()],
         since: SystemClock.utc(),
         until: None,
+        idle_ms: None,
         interim_ms: None,
         port: None,
     };

@@ -1,0 +1,64 @@
+//! The idle timeout of an IKE SA: `idle` of its connection or the RADIUS Idle-Timeout (RFC 2865, 5.28), whichever is
+//! shorter.
+//!
+//! ESP packets in either direction count as traffic; IKE messages and NAT keepalives do not. The datapath is asked only
+//! at the deadline and when the record changes. The idle time continues across rekeys, and starts again at a new owner.
+
+use crate::record::{IkeRecord, Phase};
+use crate::types::{Millis, Spi};
+
+use super::{Context, Endpoint};
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct IdleTimer {
+    /// 0 means never.
+    limit_ms: u64,
+    last_traffic: Millis,
+}
+
+impl IdleTimer {
+    /// Reads the limit. Returns true if it has changed, which starts the idle time again.
+    pub fn configure(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> bool {
+        let configured = ctx.gateway.connection(&record.connection).map(|connection| connection.idle_ms);
+        let granted = record.session.as_ref().and_then(|session| session.idle_ms);
+        let shortest = configured.into_iter().chain(granted).filter(|&ms| ms > 0).min();
+        let limit_ms = shortest.filter(|_| record.phase == Phase::Established).unwrap_or(0);
+        let has_changed = limit_ms != self.limit_ms;
+        if has_changed {
+            *self = IdleTimer { limit_ms, last_traffic: ctx.now };
+        }
+        has_changed
+    }
+
+    /// Takes the latest traffic of the Child SAs into account.
+    pub fn sample(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        if self.limit_ms > 0 {
+            let children = record.children.iter().map(|child| child.spi_in);
+            let times = children.flat_map(|it| [ctx.view.last_inbound(it), ctx.view.last_outbound(it)]);
+            self.last_traffic = times.flatten().fold(self.last_traffic, Millis::max);
+        }
+    }
+
+    pub fn restart(&mut self, now: Millis) {
+        self.last_traffic = now;
+    }
+
+    pub fn deadline(&self) -> Option<Millis> {
+        (self.limit_ms > 0).then(|| self.last_traffic.after(self.limit_ms))
+    }
+}
+
+impl Endpoint {
+    /// Passes the idle time of `old` on, if another IKE SA has just inherited its Child SAs.
+    pub(super) fn transfer_idle_time(&mut self, old: Spi, ctx: &mut Context<'_>) {
+        let Some(sa) = self.sas.get(&old).filter(|sa| sa.timers.idle.limit_ms > 0) else { return };
+        let holder = sa.timers.children.keys().find_map(|&child| ctx.view.ike_of(child));
+        let Some(new_spi) = holder.filter(|&holder| holder != old) else { return };
+        let last_traffic = sa.timers.idle.last_traffic;
+        self.refresh(new_spi, ctx);
+        if let Some(sa) = self.sas.get_mut(&new_spi) {
+            sa.timers.idle.last_traffic = last_traffic;
+            sa.wake();
+        }
+    }
+}
