@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientKind {
+    #[value(aliases = ["ios", "ipados", "iphone", "macos", "mac"])]
     Apple,
     Windows,
     Android,
+    #[value(aliases = ["linux", "strongswan"])]
     Swanctl,
 }
 

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Unanswered;
 
+/// The end of a period that has none: the last time that RFC 3339 can express, in Unix milliseconds.
+pub const NO_END: u64 = 253_402_300_799_999;
+
 /// Selects the sessions that meet all given conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -38,7 +41,7 @@ pub struct Sessions {
     pub sessions: Vec<Session>,
     /// The limit was reached, and earlier sessions may match.
     pub more: bool,
-    /// The period that `--at` selected.
+    /// The period that `--at`, `--since` or `--until` selected.
     pub at: Option<Period>,
     /// The periods in which sessions may be missing from all answers, if they overlap `at`.
     pub gaps: Vec<Period>,

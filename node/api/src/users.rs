@@ -1,5 +1,6 @@
 //! The documents of `user`, and of `terminate --peer` and `--connection`.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use schemars::JsonSchema;
@@ -19,6 +20,45 @@ pub struct User {
     pub tunnels: u64,
     pub added_at: String,
     pub password_set_at: String,
+    #[serde(default)]
+    pub groups: Vec<String>,
+    #[serde(default)]
+    pub state: UserState,
+    pub expires_at: Option<String>,
+    /// `None` if the user has not logged in at cluster version 3 or later.
+    pub last_login_at: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum UserState {
+    #[default]
+    Active,
+    Disabled,
+    Expired,
+}
+
+/// New settings of a user, which need cluster version 3. An absent one keeps its value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UserSettings {
+    pub groups: Option<Vec<String>>,
+    pub disabled: Option<bool>,
+    pub expires: Option<Expiry>,
+}
+
+impl UserSettings {
+    pub fn is_empty(&self) -> bool {
+        *self == UserSettings::default()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Expiry {
+    Never,
+    /// Unix milliseconds.
+    AtMs(u64),
 }
 
 /// The result of `user list`, in the order of the names.
@@ -35,12 +75,16 @@ pub enum UserAction {
     Remove,
 }
 
-/// The result of `user add`, `passwd` and `remove`.
+/// The result of a command that changes one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserChanged {
     pub action: UserAction,
     /// The user after the change, or before the removal.
     pub user: User,
+    /// The user before an update or the removal.
+    pub previous: Option<User>,
+    /// The serial numbers of the certificates that a removal has revoked.
+    pub revoked: Option<Vec<String>>,
     pub password_changed: bool,
     pub previous_addresses: Vec<IpAddr>,
     /// The IKE SAs that the change has closed.
@@ -52,6 +96,33 @@ pub struct UserChanged {
     /// The password, if `--generate` has chosen it. The CLI sets it; the daemon never has a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+}
+
+/// The result of `user import`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UsersImported {
+    pub added: Vec<String>,
+    pub updated: Vec<String>,
+    /// The IKE SAs that the import has closed.
+    pub closed: u64,
+    pub index: u64,
+    pub notices: Vec<String>,
+    pub unanswered: Vec<Unanswered>,
+    /// The passwords that `--generate` has chosen, by user. The CLI sets them.
+    pub passwords: BTreeMap<String, String>,
+}
+
+/// The identities of connected peers that resemble a text, best first. Empty if one equals it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SimilarPeers {
+    pub peers: Vec<String>,
+}
+
+impl SimilarPeers {
+    pub fn question(&self) -> Option<String> {
+        let quoted: Vec<String> = self.peers.iter().map(|peer| crate::output::shell_quoted(peer)).collect();
+        (!quoted.is_empty()).then(|| format!("did you mean {}?", quoted.join(" or ")))
+    }
 }
 
 /// The IKE SAs that `terminate` closes.

@@ -1,6 +1,7 @@
 //! `pontoon token create` and `pontoon join`: add a node to a cluster.
 
 use std::io::IsTerminal;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,9 @@ use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
 use super::{Context, duration};
+
+/// The default port of `advertise`.
+pub const CLUSTER_PORT: u16 = 7400;
 
 /// Interval for polling the progress of a join.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,7 +50,7 @@ pub struct TokenArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The address of any member, as HOST:PORT
+    /// The address of any member, as HOST or HOST:PORT; the default port is 7400
     pub address: String,
     /// The token printed by `token create`
     #[arg(long)]
@@ -75,13 +79,22 @@ pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, User
     Ok(Exit::Done)
 }
 
+/// Adds the default port to a host name or an IP address.
+fn with_port(address: String) -> String {
+    match address.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, CLUSTER_PORT).to_string(),
+        Err(_) if address.contains(':') => address,
+        Err(_) => format!("{address}:{CLUSTER_PORT}"),
+    }
+}
+
 pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
     let is_interactive = context.global.output == Format::Table || std::io::stderr().is_terminal();
     let report = is_interactive && !context.global.quiet;
     let started = Instant::now();
     let (mut advanced_at, mut reported_at, mut best) = (started, started, BestProgress::default());
     let mut client = context.client()?;
-    let call = call::Join { address: args.address, token: args.token };
+    let call = call::Join { address: with_port(args.address), token: args.token };
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || sender.send(client.call(call, UNLIMITED)));
     let mut joined = None;
@@ -182,6 +195,20 @@ mod tests {
                 received.map(|received_bytes| SnapshotProgress { received_bytes, total_bytes: None });
             let progress = JoinProgress { behind, snapshot, ..JoinProgress::default() };
             assert_eq!(best.update(&progress), advanced, "{progress:?}");
+        }
+    }
+
+    #[test]
+    fn address_gets_the_default_port() {
+        for (typed, dialled) in [
+            ("10.0.0.1", "10.0.0.1:7400"),
+            ("edge-1", "edge-1:7400"),
+            ("edge-1:99", "edge-1:99"),
+            ("fd00::1", "[fd00::1]:7400"),
+            ("[fd00::1]", "[fd00::1]:7400"),
+            ("[fd00::1]:99", "[fd00::1]:99"),
+        ] {
+            assert_eq!(with_port(typed.to_owned()), dialled);
         }
     }
 }

@@ -51,6 +51,7 @@ mod setup;
 mod status;
 #[cfg(test)]
 mod tests;
+mod time;
 mod upgrade;
 mod user;
 mod version;
@@ -194,7 +195,7 @@ pub enum Command {
     /// Manage the replicated gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Manage the users who log in with a password
+    /// Manage users: their passwords, groups and expiry
     #[command(subcommand)]
     User(user::UserCommand),
     /// Create a CA, and issue, renew and revoke certificates
@@ -245,6 +246,15 @@ impl Context {
     /// Like `call`, with another default for `--timeout`.
     pub fn slow_call<R: Request>(&self, request: R, default: Duration) -> Result<R::Response, UserError> {
         self.client()?.call(request, self.global.timeout.unwrap_or(default))
+    }
+
+    /// Warns if no connected peer has exactly this identity, but one has a similar one.
+    pub fn suggest_peers(&self, peer: &str) {
+        // A daemon of an older release does not know the call, and the command works without it.
+        let similar = self.call(call::SimilarPeers { peer: peer.to_owned() }).ok();
+        if let Some(question) = similar.and_then(|similar| similar.question()) {
+            self.out.warn(&format!("note: no connected peer is {peer:?}; {question}"));
+        }
     }
 
     /// Polls the status of a daemon that is restarting, and whose socket is briefly unavailable. Returns whether

@@ -34,8 +34,8 @@ const OPENING_LEN: u64 = 256;
 pub struct ProfileArgs {
     /// The name under which the user logs in
     pub user: String,
-    /// The client: apple (macOS, iOS), windows, android (the strongSwan app) or swanctl (strongSwan)
-    #[arg(long = "for", value_enum, value_name = "CLIENT", hide_possible_values = true)]
+    /// The client: apple (also ios, macos), windows, android (the strongSwan app) or swanctl (also linux)
+    #[arg(long = "for", value_enum, ignore_case = true, value_name = "CLIENT", hide_possible_values = true)]
     pub client: ClientKind,
     /// The file or directory to write to, or - for stdout [default: USER.mobileconfig, .ps1, .sswan or .conf]
     #[arg(long, value_name = "PATH")]

@@ -25,9 +25,13 @@ pub struct RedirectArgs {
 }
 
 pub fn execute(args: RedirectArgs, context: &Context) -> Result<Exit, UserError> {
-    let selection = args.peer.map(SaSelection::Peer).or(args.connection.map(SaSelection::Connection));
+    let selection = args.peer.clone().map(SaSelection::Peer).or(args.connection.map(SaSelection::Connection));
     let rule = args.to.map(|to| Redirect { to, selection });
-    context.finish(&context.call(call::Redirect { rule })?, text, |it| rows!(it => supported, unsupported))
+    let done = context.call(call::Redirect { rule })?;
+    if let Some(peer) = args.peer.filter(|_| done.supported + done.unsupported == 0) {
+        context.suggest_peers(&peer);
+    }
+    context.finish(&done, text, |it| rows!(it => supported, unsupported))
 }
 
 fn text(Redirected { redirects, supported, unsupported }: &Redirected) -> String {

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows, json, or_dash};
+use node_api::output::{Format, Rows, cell, json, or_dash};
 use node_api::{ChildSa, Encap, IkeSa, Sas, Side, rows, table, variant_name};
 use node_config::units::{format_bytes, format_duration, grouped};
 use node_control::Client;
@@ -14,7 +14,7 @@ pub struct SasArgs {
     /// Show all details of each SA
     #[arg(long)]
     pub long: bool,
-    /// Show only SAs of peers whose identity contains this text
+    /// Show only SAs of peers whose identity contains this text, in any letter case
     #[arg(long, value_name = "ID")]
     pub peer: Option<String>,
 }
@@ -92,7 +92,9 @@ pub fn short(sas: &Sas) -> String {
     let table = table!(for sa in &sas.sas =>
         "ike" = sa.spi_i,
         "peer" = sa.peer_id,
+        "connection" = sa.connection,
         "address" = sa.peer_address,
+        "inner" = cell(&sa.inner_addresses),
         "owner" = or_dash(&sa.owner),
         "state" = variant_name(&sa.state),
         "age>" = format_duration(sa.age_s),

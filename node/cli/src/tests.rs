@@ -88,8 +88,8 @@ SEGMENTS  OWNER   STANDBY  EPOCH  IKE SAS  STATE     TRAFFIC
     assert_eq!(
         sas::short(&sas),
         "\
-IKE               PEER              ADDRESS            OWNER   STATE           AGE   REKEY  CHILDREN          IN / OUT
-4c1f09aa31c7b5e2  anna@example.org  198.51.100.7:4500  edge-1  established  2h 11m  in 47m         1  1.2 GB / 14.8 GB
+IKE               PEER              CONNECTION  ADDRESS            INNER       OWNER   STATE           AGE   REKEY  CHILDREN          IN / OUT
+4c1f09aa31c7b5e2  anna@example.org  staff       198.51.100.7:4500  10.99.0.23  edge-1  established  2h 11m  in 47m         1  1.2 GB / 14.8 GB
 "
     );
     assert_eq!(

@@ -47,6 +47,7 @@ pub use containers::first_line;
 pub use diagnostic::{Diagnostic, Report};
 pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
 pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
+pub use reader::nearest;
 pub use source::{GatewaySource, Loaded, read_bounded, read_text};
 
 /// How long before its expiry a certificate is reported, here and by `pontoon check`.

@@ -40,6 +40,8 @@ calls! {
         SasPage { peer: Option<String>, first_segment: u8 } -> wire::SasPage, Viewer;
         /// Returns all pages of `SasPage` in one reply.
         Sas { peer: Option<String> } -> api::Sas, Viewer;
+        /// Returns the connected peers whose identities resemble `peer`.
+        SimilarPeers { peer: String } -> api::SimilarPeers, Viewer;
         /// Returns a page of the session history of all gateways.
         Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage, Viewer;
         /// Returns the recent attempts of `peer` on all nodes, or the failed attempts of all peers.
@@ -155,10 +157,26 @@ calls! {
             name: String,
             password_hash: Option<HexSecret>,
             addresses: Option<Vec<IpAddr>>,
+            #[serde(default, skip_serializing_if = "api::UserSettings::is_empty")]
+            settings: api::UserSettings,
             #[serde(default)]
             accept_risk: Vec<String>,
         } -> api::UserChanged, Operator,
-            audit(action, name, password = password_hash.is_some(), addresses, accept_risk);
+            audit(action, name, password = password_hash.is_some(), addresses, accept_risk,
+                groups = settings.groups, disabled = settings.disabled, expires = settings.expires);
+        /// Closes a user's tunnels, and refuses the password and the issued certificates until `EnableUser`.
+        DisableUser as "disable" { name: String } -> api::UserChanged, Operator, audit(name);
+        /// Lets a disabled user log in again.
+        EnableUser as "enable" { name: String } -> api::UserChanged, Operator, audit(name);
+        /// Adds all users or none. With `update`, also changes those that exist.
+        ImportUsers as "import" {
+            users: Vec<wire::ImportedUser>,
+            #[serde(default)]
+            update: bool,
+            #[serde(default)]
+            accept_risk: Vec<String>,
+        } -> api::UsersImported, Operator,
+            audit(count = users.len(), update, accept_risk, names = Vec::from_iter(users.iter().map(|it| &it.name)));
     }
 }
 

@@ -131,6 +131,20 @@ pub struct UsersPage {
     pub next: Option<String>,
 }
 
+/// One user of `call::ImportUsers`, with the fields of `call::ChangeUser`.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportedUser {
+    pub name: String,
+    pub password_hash: Option<HexSecret>,
+    /// Use `password_hash` only if the user is new.
+    #[serde(default)]
+    pub keep_password: bool,
+    pub addresses: Option<Vec<std::net::IpAddr>>,
+    #[serde(default)]
+    pub settings: node_api::UserSettings,
+}
+
 /// The reply to `call::ListCertificates`.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ListReply {

@@ -21,6 +21,7 @@ pub mod fake;
 pub mod file;
 pub mod filter;
 pub mod icmp;
+pub mod init_watch;
 pub mod linkwatch;
 mod mmsg;
 pub mod netlink;

@@ -172,6 +172,11 @@ pub enum Event {
         user: String,
         closed: u64,
     },
+    UsersImported {
+        added: usize,
+        updated: usize,
+        closed: u64,
+    },
     /// `config export` has read a revision with its secrets.
     ConfigExported {
         revision: u64,
@@ -251,6 +256,7 @@ impl Event {
             Event::Initialized { .. } => ("raft", "initialized"),
             Event::ConfigApplied { .. } => ("config", "applied"),
             Event::User { what, .. } => ("config", what),
+            Event::UsersImported { .. } => ("config", "users-imported"),
             Event::ConfigExported { .. } => ("config", "exported"),
             Event::Revocations { .. } => ("config", "revocations"),
             Event::RevocationsFailed { .. } => ("config", "revocations-failed"),

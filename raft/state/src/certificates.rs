@@ -62,7 +62,7 @@ impl Certificates {
     }
 
     /// Returns the certificate with which the peer of an IKE SA has authenticated, if it is in the table.
-    pub(super) fn of_sa(&self, record: &IkeRecord) -> Option<&IssuedCertificate> {
+    pub fn of_sa(&self, record: &IkeRecord) -> Option<&IssuedCertificate> {
         let (issuer, serial) = presented(record)?;
         self.table.get(&(issuer, serial.to_vec())).map(|entry| &**entry)
     }

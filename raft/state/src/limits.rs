@@ -62,7 +62,8 @@ pub const REDIRECT_SCOPE_LEN_MAX: usize = 1_024;
 
 /// Managed users.
 pub const USERS_MAX: usize = 250_000;
-/// Users in one `ChangeUsers`.
+/// The length of one `ChangeUsers` in bytes, and the users in it.
+pub const USERS_COMMAND_LEN_MAX: usize = 2 << 20;
 pub const USERS_PER_COMMAND_MAX: usize = 10_000;
 
 /// Tombstones of recently deleted IKE SAs.

@@ -24,7 +24,7 @@ fn join_refusals(env: &TestEnv) -> Result {
     cluster.node(other).cli_ok(&["init", "--name", "another"])?;
 
     let good = token(&[])?;
-    cluster.node(second).cli_ok(&["join", &first.advertised(), "--token", &good])?;
+    cluster.node(second).cli_ok(&["join", &first.link().to_string(), "--token", &good])?;
     let third_node = cluster.node(third);
     expect_refused(third_node, first, &good, "used up")?;
     expect_refused(third_node, first, &forged(&token(&[])?)?, "is unknown to the cluster")?;

@@ -8,6 +8,8 @@ use crate::prelude::*;
 scenarios! {
     /// strongSwan connects with generated files: passwords, certificates, EAP-TLS, PSK and PPK
     "profiles::swanctl" => swanctl,
+    /// disabling or removing a user ends the access of the certificates in that user's profiles
+    "profiles::removed_user" => removed_user,
     /// Python and OpenSSL read the Apple and Android profiles; names survive their escaping
     "profiles::formats" => formats,
 }
@@ -90,6 +92,48 @@ fn profile(node: &Pontoon, out: &Path, (user, client): (&str, &str), more: &[&st
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn removed_user(env: &TestEnv) -> Result {
+    const TIMEOUT: Duration = Duration::from_secs(40);
+    Charon::require_passwords()?;
+    exec::require("swanctl")?;
+    let (world, node) = gateway(env)?;
+    let client = world.start_client(&Settings { passwords: true, ..Settings::default() })?;
+    for (user, connection) in [("laptop", "subject"), ("Carol@tls.org", "tls")] {
+        let done = profile(&node, &env.path(connection), (user, "linux"), &["--connection", connection])?;
+        client.swanctl(&["--load-all", "--clear", "--noprompt", "--file", text(&done["file"])])?;
+        let name = text(&done["name"]);
+        let connect = || client.swanctl(&["--initiate", "--ike", name, "--child", "net", "--timeout", "30"]);
+        expect_exit(&node, &["user", "remove", user], NOT_FOUND, "pontoon pki revoke")?;
+        node.cli_ok(&["user", "add", user, "--generate"])?;
+        for (command, revoked, cause) in
+            [("disable", Value::Null, "user-disabled"), ("remove", json!([done["serial"]]), "cert-revoked")]
+        {
+            node.cli_ok(&["user", "enable", user])?;
+            connect()?;
+            client.rekey_ike(name)?;
+            let ended = node.json(&["user", command, user])?;
+            ensure!(
+                ended["closed"] == 1 && ended["revoked"] == revoked && ended["notices"] == json!([]),
+                "{ended}"
+            );
+            wait_no_sas(&client, &node, TIMEOUT)?;
+            ensure!(connect().is_err(), "{user} was admitted after {command}");
+            eventually(TIMEOUT, || expect_text(&node.cli_ok(&["diagnose", user])?, &[cause]))?;
+        }
+    }
+    node.cli_ok(&["user", "add", "branch", "--generate"])?;
+    for command in ["disable", "remove"] {
+        expect_text(
+            &node.cli_ok(&["user", command, "branch"])?,
+            &["psk.v2 still admits branch with a pre-shared key"],
+        )?;
+    }
+    for kind in ["ios", "macOS"] {
+        ensure!(profile(&node, &env.path(kind), (ALICE, kind), &[])?["client"] == "apple", "--for {kind}");
+    }
+    Ok(())
 }
 
 fn swanctl(env: &TestEnv) -> Result {

@@ -1,4 +1,4 @@
-//! FreeRADIUS authorizes a user with restrictions that the gateway does not enforce.
+//! FreeRADIUS authorizes a user with restrictions: an idle timeout, and others that the gateway does not enforce.
 
 use raft::state::{Command, Configure};
 use raft::{Cluster, Opened};
@@ -14,6 +14,8 @@ scenarios! {
     "radius::upgrade" => upgrade,
     /// a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored
     "radius::restrictions" => restrictions,
+    /// Idle-Timeout and `idle` close a tunnel without traffic, despite liveness checks
+    "radius::idle_timeout" => idle_timeout,
     /// a node of the first release reads a new revision; ignore_attributes waits for its upgrade
     "radius::beside_first_release" => beside_release,
 }
@@ -67,6 +69,43 @@ fn restrictions(env: &TestEnv) -> Result {
     let names_it = |line: &str| line.contains("RADIUS request refused") && line.contains("NAS-Filter-Rule");
     ensure!(node.log().lines().any(names_it), "the log does not name the refused attribute");
     expect_text(&change(FILTER)?, &["CoA-ACK"])
+}
+
+fn idle_timeout(env: &TestEnv) -> Result {
+    const IDLE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(40);
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
+    let checking = |it: Connection| Connection { dpd_seconds: 1, ..it.with_password(ALICE, PASSWORD, &root) };
+    let connected = Connected::loaded(env, &gateway, &settings(), checking)?;
+    let Connected { client, node, world } = &connected;
+    let grant = format!("Idle-Timeout = {}", IDLE.as_secs());
+    let server = serve(&world.server, &env.path("freeradius"), &root, &[&grant])?;
+    let expect_stops = |count: usize| {
+        wait_no_sas(client, node, TIMEOUT)?;
+        wait_eq(TIMEOUT, "sessions that ended idle", count, || {
+            let causes = server
+                .accounting_records()
+                .into_iter()
+                .filter_map(|mut it| it.remove("Acct-Terminate-Cause"));
+            Ok(causes.filter(|cause| cause == "Idle-Timeout").count())
+        })
+    };
+    client.initiate(ALICE)?;
+    let started = Instant::now();
+    while started.elapsed() < IDLE * 3 / 2 {
+        connected.ping().context("traffic keeps the tunnel")?;
+    }
+    expect_stops(1)?;
+
+    let ignoring = format!("{}ignore_attributes = [\"Idle-Timeout\"]\n", gateway.toml());
+    node.apply(&ignoring)?;
+    client.initiate(ALICE)?;
+    // A managed user of the same name has no effect on this tunnel, and the command says so.
+    node.cli_ok(&["user", "add", ALICE, "--generate"])?;
+    expect_text(&node.cli_ok(&["user", "disable", ALICE])?, &["[radius.corp]", "still has 1 tunnel"])?;
+    node.apply(&ignoring.replace("[connections.clients]\n", "[connections.clients]\nidle = \"2s\"\n"))?;
+    expect_stops(2)
 }
 
 fn upgrade(env: &TestEnv) -> Result {

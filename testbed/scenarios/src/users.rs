@@ -16,6 +16,8 @@ use crate::prelude::*;
 scenarios! {
     /// users are added, changed and removed; fixed addresses; configuration changes
     "users::commands" => lifecycle,
+    /// users are imported, disabled and enabled, and expire; their tunnels, sessions and attempts are found
+    "users::come_and_go" => come_and_go,
     /// a user is removed during EAP and as the owner dies; recover and restore keep the users
     "users::failures" => failures,
     /// prints the time to add a user and to list all, with few users and with many
@@ -182,6 +184,106 @@ fn lifecycle(env: &TestEnv) -> Result {
     Ok(())
 }
 
+fn come_and_go(env: &TestEnv) -> Result {
+    let office = Office::start(env)?;
+    let cluster = &office.fixture.cluster;
+    let [first, second, third] = edges(cluster)?.map(|edge| cluster.node(edge));
+    let alice = || -> Result<Value> { Ok(third.json(&["user", "list"])?["users"][0].take()) };
+    let expect_shut_out = |state: &str| -> Result {
+        office.expect_closed(ALICE)?;
+        ensure!(office.log_in(ALICE, ALICE, PASSWORD).is_err(), "alice is {state}, but was admitted");
+        expect_diagnosis(second, &format!("user-{state}"))?;
+        ensure!(alice()?["state"] == state, "the list has {}", alice()?);
+        eventually(TIMEOUT, || expect_text(&first.cli_ok(&["sessions", "--limit", "1"])?, &[state]))
+    };
+    let generated = import(cluster, first)?;
+    office.log_in("phone", BOB, &generated)?;
+    ensure!(
+        alice()?["groups"] == json!(["sales", "staff"]) && alice()?["last_login_at"].is_null(),
+        "{}",
+        alice()?
+    );
+    office.log_in(ALICE, ALICE, PASSWORD)?;
+    let changed = second.cli_ok(&["user", "set", ALICE, "--group", "guests"])?;
+    expect_text(&changed, &["undo:  pontoon user set alice --group sales --group staff\n"])?;
+    ensure!(alice()?["last_login_at"].is_string() && alice()?["tunnels"] == 1, "{}", alice()?);
+    expect_text(&third.cli_ok(&["user", "list"])?, &["guests", "active", "LAST LOGIN"])?;
+    find_alice(&office, first)?;
+
+    expect_text(&first.cli_ok(&["user", "disable", ALICE])?, &["closed 1 tunnel", "user enable alice"])?;
+    expect_shut_out("disabled")?;
+    second.cli_ok(&["user", "enable", ALICE])?;
+    office.log_in(ALICE, ALICE, PASSWORD)?;
+    second.cli_ok(&["user", "set", ALICE, "--expires", "4s"])?;
+    expect_shut_out("expired")?;
+    first.cli_ok(&["user", "set", ALICE, "--expires", "never", "--no-group"])?;
+    office.log_in(ALICE, ALICE, PASSWORD)?;
+    expect_text(
+        &first.cli_ok(&["user", "set", ALICE, "--expires", "yesterday"])?,
+        &["expired; closed 1 tunnel"],
+    )?;
+    office.fixture.client.only_sa("phone").context("bob's tunnel")?;
+
+    std::fs::write(&office.password_file, "1")?;
+    let added = first.cli(&["user", "add", "a,b", "--password-file", &office.password_file])?;
+    expect_text(&added.stderr, &["warning: the name \"a,b\"", "warning: the password is short"])?;
+    first.cli_ok(&["user", "delete", "a,b"])?;
+    cluster.digests().map(drop)
+}
+
+/// Imports alice and bob, and returns the generated password of bob.
+fn import(cluster: &Cluster, node: &Pontoon) -> Result<String> {
+    let file = cluster.path("users.csv").display().to_string();
+    let sheet = format!(
+        "\u{feff}Name;Password;Groups;Address\r\nAlice;{PASSWORD};staff, sales;{FIXED}\r\nbob;;;\r\n"
+    );
+    let command = ["user", "import", &file, "--generate", "--update"];
+    std::fs::write(&file, format!("{sheet}carol;;;{FIXED}\r\n"))?;
+    expect_exit(node, &command, FAILED, "is the fixed address of")?;
+    std::fs::write(&file, sheet)?;
+    expect_exit(node, &command[..3], USAGE, "bob has no password")?;
+    expect_text(&node.cli_ok(&["user", "list"])?, &["no users"])?;
+    let imported = node.json(&command[..4])?;
+    expect_exit(node, &command[..4], FAILED, "--update")?;
+    let again = node.json(&command)?;
+    ensure!(again["updated"] == json!([ALICE, BOB]) && again["passwords"] == json!({}), "{again}");
+    Ok(imported["passwords"][BOB].as_str().context("no generated password")?.to_owned())
+}
+
+/// Looks for alice's only tunnel and session, with inexact arguments.
+fn find_alice(office: &Office, node: &Pontoon) -> Result {
+    let ClusterFixture { client, cluster } = &office.fixture;
+    expect_text(&node.cli_ok(&["sas", "--peer", "ALI"])?, &[ALICE, "clients", FIXED])?;
+    expect_exit(node, &["terminate", "--peer", "alcie"], NOT_FOUND, "did you mean alice?")?;
+    let file = cluster.path("none.pcapng").display().to_string();
+    expect_exit(
+        node,
+        &["capture", "--peer", "Alice", "-w", &file, "--duration", "1ms"],
+        0,
+        "did you mean alice?",
+    )?;
+    for (range, expected) in [
+        (["--since", "2h"], "time zone: "),
+        (["--until", "today"], FIXED),
+        (["--until", "2h"], "no session before"),
+    ] {
+        let command = [&["sessions", "--peer", "ALICE"][..], &range].concat();
+        eventually(TIMEOUT, || expect_text(&node.cli_ok(&command)?, &[expected]))?;
+    }
+    expect_exit(node, &["sessions", "--since", "1h", "--until", "2h"], USAGE, "later than")?;
+    // Beside TSV, the note on the start of the history is in UTC too.
+    expect_exit(node, &["-o", "tsv", "sessions", "--since", "2h"], 0, "Z may be missing")?;
+
+    let own = cluster.leader()?.outside();
+    client.load(&Connection { remote_address: Some(own.into()), ..Connection::ipv4_client("astray") })?;
+    ensure!(client.initiate_within("astray", Duration::from_secs(1)).is_err(), "{own} has answered");
+    eventually(TIMEOUT, || {
+        let found = node.cli_ok(&["diagnose", &format!("{CLIENT}:4500")])?;
+        expect_text(&found, &["node-address", &format!("gateway address {own}"), ALICE])
+    })?;
+    client.force_terminate("astray")
+}
+
 /// Runs `user passwd alice` on a terminal, and returns what the terminal has shown.
 fn type_password(node: &Pontoon, password: &str) -> Result<String> {
     let socket = node.data_dir().with_file_name("control.sock");
@@ -280,6 +382,7 @@ fn many_users(env: &TestEnv) -> Result {
                 name: format!("{prefix}-{number}"),
                 password_hash: Some(HexSecret(Secret::from([7; 16]))),
                 addresses: None,
+                settings: node_api::UserSettings::default(),
                 accept_risk: Vec::new(),
             };
             client.call(request, TIMEOUT).context(prefix)?;

@@ -53,6 +53,9 @@ pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError>
     if args.write.as_os_str() == "-" {
         return Err(UserError::usage("a capture cannot be written to stdout").hint("--write FILE"));
     }
+    if args.peer.parse::<std::net::IpAddr>().is_err() {
+        context.suggest_peers(&args.peer);
+    }
     let mut signals =
         StopSignals::catch().map_err(|error| UserError::failed("cannot handle signals").why(error))?;
     let capture = Capture { id: OsRng.u64(), peer: args.peer.clone(), keys: args.keys };

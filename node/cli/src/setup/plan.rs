@@ -11,8 +11,7 @@ use node_pki::check_request;
 use super::host::{Device, Host};
 use super::questions::Questions;
 use super::{Mode, SetupArgs};
-
-const CLUSTER_PORT: u16 = 7400;
+use crate::join::CLUSTER_PORT;
 
 /// An address as typed, with or without a prefix length. `None` stands for the word `none`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

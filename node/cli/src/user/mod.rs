@@ -1,6 +1,8 @@
-//! `pontoon user`: adds, changes, removes and lists the managed users (`docs/clients/users.md`).
+//! `pontoon user`: adds, changes, disables, removes, imports and lists the managed users (`docs/clients/users.md`).
 
+mod import;
 pub(super) mod password;
+mod sheet;
 mod text;
 
 use std::io::IsTerminal as _;
@@ -10,27 +12,37 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
-use ipsec::policy::UserName;
+use ipsec::policy::{UserName, check_group_name};
 use node_api::error::{Exit, UserError};
 use node_api::output::shell_quoted;
-use node_api::{UserAction, UserChanged, Users};
+use node_api::{Expiry, UserAction, UserChanged, UserSettings, Users};
 use node_control::call;
 use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::HexSecret;
 use node_control::wire::UsersPage;
 pub(super) use text::unanswered;
 
-use super::Context;
+use super::{Context, time};
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Add a user; asks for the password at a terminal
     Add(ChangeArgs),
     /// Change a user's password or fixed address; established tunnels stay up
-    Passwd(PasswdArgs),
-    /// Remove a user and close the user's tunnels
+    Passwd(UpdateArgs),
+    /// Change a user's groups, expiry, fixed address or password
+    Set(UpdateArgs),
+    /// Close a user's tunnels, and refuse the user's password and issued certificates
+    Disable(NameArgs),
+    /// Let a disabled user log in again
+    Enable(NameArgs),
+    /// Remove a user, revoke the user's certificates and close the user's tunnels
+    #[command(visible_alias = "delete", aliases = ["del", "rm"])]
     Remove(NameArgs),
-    /// List the users with their fixed addresses and tunnels
+    /// Add the users of a CSV file, all or none
+    Import(import::ImportArgs),
+    /// List the users with their groups, state, tunnels and last login
+    #[command(alias = "ls")]
     List,
 }
 
@@ -54,29 +66,54 @@ pub struct ChangeArgs {
     /// A fixed inner address from a pool; may be given once for IPv4 and once for IPv6
     #[arg(long, value_name = "IP")]
     pub address: Vec<IpAddr>,
+    /// A group of the user; may be repeated, and replaces all earlier groups
+    #[arg(long, value_name = "G", value_delimiter = ',', value_parser = group_name)]
+    pub group: Vec<String>,
+    /// When access ends: after a day (2026-12-31), at a local time ("2026-12-31 18:00"), in 30d, or never
+    #[arg(long, value_name = "TIME", value_parser = time::expiry)]
+    pub expires: Option<Expiry>,
     /// Proceed despite the named risk: close-tunnel takes the address from the peer that is using it
     #[arg(long, value_name = "NAME", value_parser = [CLOSE_TUNNEL], hide_possible_values = true)]
     pub accept_risk: Vec<String>,
 }
 
 #[derive(Debug, Args)]
-pub struct PasswdArgs {
+pub struct UpdateArgs {
     #[command(flatten)]
     pub change: ChangeArgs,
     /// Remove the fixed addresses
     #[arg(long, conflicts_with = "address")]
     pub no_address: bool,
+    /// Remove the user from all groups
+    #[arg(long, conflicts_with = "group")]
+    pub no_group: bool,
 }
 
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
     let changed = match command {
-        UserCommand::Add(args) => set(UserAction::Add, args, false, context)?,
-        UserCommand::Passwd(args) => set(UserAction::Update, args.change, args.no_address, context)?,
+        UserCommand::Add(change) => {
+            name_warning(&change.user.name)
+                .inspect(|warning| context.out.warn(&format!("warning: {warning}")));
+            set(UserAction::Add, UpdateArgs { change, no_address: false, no_group: false }, true, context)?
+        }
+        UserCommand::Passwd(args) => {
+            let keeps_password = args.no_address || !args.change.address.is_empty();
+            set(UserAction::Update, args, !keeps_password, context)?
+        }
+        UserCommand::Set(args) => set(UserAction::Update, args, false, context)?,
+        UserCommand::Disable(NameArgs { name }) => {
+            context.call(call::DisableUser { name: name.to_string() }).map_err(explain_unknown)?
+        }
+        UserCommand::Enable(NameArgs { name }) => {
+            context.call(call::EnableUser { name: name.to_string() }).map_err(explain_unknown)?
+        }
+        UserCommand::Import(args) => return import::execute(args, context),
         UserCommand::Remove(NameArgs { name }) => context.call(call::ChangeUser {
             action: UserAction::Remove,
             name: name.to_string(),
             password_hash: None,
             addresses: None,
+            settings: UserSettings::default(),
             accept_risk: Vec::new(),
         })?,
         UserCommand::List => return list(context),
@@ -84,27 +121,35 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
     context.finish(&changed, text::changed, text::changed_rows)
 }
 
-/// Adds or updates a user. An update that names only addresses keeps the password.
+/// Adds or updates a user. With `needs_password`, asks for the password unless an option supplies it.
 fn set(
     action: UserAction,
-    args: ChangeArgs,
-    no_address: bool,
+    args: UpdateArgs,
+    needs_password: bool,
     context: &Context,
 ) -> Result<UserChanged, UserError> {
-    let ChangeArgs { user: NameArgs { name }, password_file, generate, address, accept_risk } = args;
+    let UpdateArgs { change, no_address, no_group } = args;
+    let ChangeArgs { user: NameArgs { name }, password_file, generate, address, group, expires, accept_risk } =
+        change;
+    let settings =
+        UserSettings { groups: (no_group || !group.is_empty()).then_some(group), disabled: None, expires };
     let addresses = (no_address || !address.is_empty()).then_some(address);
     let generated = generate.then(password::generate);
     let hash = match (&generated, password_file) {
         (Some(password), _) => Some(PasswordHash::of(password)),
         (None, Some(path)) => Some(password::from_file(&path, &context.out)?),
-        (None, None) if action == UserAction::Update && addresses.is_some() => None,
-        (None, None) => Some(ask(action, &name, context)?),
+        (None, None) if needs_password => Some(ask(action, &name, context)?),
+        (None, None) if addresses.is_some() || !settings.is_empty() => None,
+        (None, None) => {
+            return Err(UserError::usage("no change was given").hint("add --group, --expires or --address"));
+        }
     };
     let password_hash = hash.map(|hash| HexSecret(Secret::from_slice(hash.as_bytes())));
-    let request = call::ChangeUser { action, name: name.to_string(), password_hash, addresses, accept_risk };
+    let request =
+        call::ChangeUser { action, name: name.to_string(), password_hash, addresses, settings, accept_risk };
     let changed = context.call(request).map_err(|error| match error.exit == Exit::TimedOut && generate {
         true => error.hint("pontoon user passwd NAME --generate   (the generated password was not printed)"),
-        false => error,
+        false => explain_unknown(error),
     })?;
     Ok(UserChanged { password: generated, ..changed })
 }
@@ -139,4 +184,25 @@ fn list(context: &Context) -> Result<Exit, UserError> {
 
 fn user_name(text: &str) -> Result<UserName, String> {
     UserName::parse(text).map_err(|rule| format!("a user name {rule}"))
+}
+
+fn group_name(text: &str) -> Result<String, String> {
+    check_group_name(text.trim()).map(|()| text.trim().to_owned())
+}
+
+/// Returns a warning about a valid name that is probably a mistake.
+fn name_warning(name: &UserName) -> Option<String> {
+    let is_list = name.as_str().contains([',', ';']);
+    is_list
+        .then(|| format!("the name {:?} has a comma or semicolon: it is one user, not a list", name.as_str()))
+}
+
+/// Explains the error with which a daemon refuses a call or a field that it does not know.
+fn explain_unknown(error: UserError) -> UserError {
+    if error.what != "invalid request" {
+        return error;
+    }
+    UserError::usage("the daemon does not support this command or one of its options; nothing was changed")
+        .why("it runs an older release")
+        .hint("systemctl restart pontoon   (to run the installed release), then pontoon upgrade")
 }

@@ -12,6 +12,9 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 
 /// Clients do not send longer passwords (RFC 2759, 8.1).
 const CHARACTERS_MAX: usize = 256;
+/// A password with fewer characters, or with fewer different ones, draws a warning.
+const ADVISED_CHARACTERS: usize = 12;
+const ADVISED_DIFFERENT: usize = 5;
 /// More bytes than the longest password has in any encoding.
 const INPUT_LEN_MAX: usize = 4_096;
 
@@ -20,7 +23,7 @@ pub fn from_file(path: &Path, out: &Output) -> Result<PasswordHash, UserError> {
     if path == Path::new("-") && io::stdin().is_terminal() {
         return from_terminal(out);
     }
-    text_from_file(path, out).map(|text| hash_of(&text))
+    text_from_file(path, out).map(|text| hash_of(&text, &mut printing(out)))
 }
 
 /// Like `from_file`, but returns the password itself, in UTF-8. A terminal is asked only once.
@@ -38,14 +41,14 @@ pub fn text_from_file(path: &Path, out: &Output) -> Result<Secret, UserError> {
     };
     let bytes = Secret::from(bytes);
     read.map_err(|error| unusable(describe_io_error(&error)))?;
-    validate(bytes.as_bytes(), out).map_err(unusable)
+    validate(bytes.as_bytes(), &mut printing(out)).map_err(unusable)
 }
 
 /// Asks for the password twice, on the terminal that is stdin.
 pub fn from_terminal(out: &Output) -> Result<PasswordHash, UserError> {
     let first = prompt("Password: ")?;
-    let hash =
-        hash(first.as_bytes(), out).map_err(|why| UserError::usage("cannot use the password").why(why))?;
+    let hash = hash(first.as_bytes(), &mut printing(out))
+        .map_err(|why| UserError::usage("cannot use the password").why(why))?;
     if prompt("Repeat the password: ")? != first {
         return Err(UserError::usage("the passwords differ; nothing was changed"));
     }
@@ -80,16 +83,28 @@ pub fn prompt(text: &str) -> Result<Secret, UserError> {
     }
 }
 
-fn hash(input: &[u8], out: &Output) -> Result<PasswordHash, String> {
-    validate(input, out).map(|text| hash_of(&text))
+fn printing(out: &Output) -> impl FnMut(&str) {
+    |warning| out.warn(&format!("warning: {warning}"))
 }
 
-fn hash_of(text: &Secret) -> PasswordHash {
-    PasswordHash::of(&String::from_utf8_lossy(text.as_bytes()))
+/// Validates and hashes a new password.
+pub fn hash(input: &[u8], warn: &mut dyn FnMut(&str)) -> Result<PasswordHash, String> {
+    validate(input, warn).map(|text| hash_of(&text, warn))
+}
+
+fn hash_of(text: &Secret, warn: &mut dyn FnMut(&str)) -> PasswordHash {
+    let text = String::from_utf8_lossy(text.as_bytes());
+    let different = text.char_indices().filter(|&(at, c)| text.find(c) == Some(at)).count();
+    if text.chars().count() < ADVISED_CHARACTERS || different < ADVISED_DIFFERENT {
+        warn(&format!(
+            "the password is short or easy to guess; use at least {ADVISED_CHARACTERS} varied characters, or --generate"
+        ));
+    }
+    PasswordHash::of(&text)
 }
 
 /// Returns the password in UTF-8, without a line end. The error never contains a part of it.
-fn validate(input: &[u8], out: &Output) -> Result<Secret, String> {
+fn validate(input: &[u8], warn: &mut dyn FnMut(&str)) -> Result<Secret, String> {
     let too_long = || format!("it has more than {CHARACTERS_MAX} characters");
     if input.len() >= INPUT_LEN_MAX {
         return Err(too_long());
@@ -109,13 +124,13 @@ fn validate(input: &[u8], out: &Output) -> Result<Secret, String> {
         return Err(too_long());
     }
     if text.trim() != text {
-        out.warn("warning: the white space at the start or end is part of the password");
+        warn("the white space at the start or end is part of the password");
     }
     Ok(Secret::from_slice(text.as_bytes()))
 }
 
 /// Converts UTF-16 with a byte order mark, which Windows PowerShell writes, to UTF-8. Copies any other input.
-fn decode(input: &[u8]) -> Option<Secret> {
+pub fn decode(input: &[u8]) -> Option<Secret> {
     let (unit, rest): (fn([u8; 2]) -> u16, _) = match input {
         [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
         [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
@@ -128,12 +143,10 @@ fn decode(input: &[u8]) -> Option<Secret> {
 
 #[cfg(test)]
 mod tests {
-    use node_api::output::Format;
-
     use super::*;
 
     fn read(input: &[u8]) -> Result<PasswordHash, String> {
-        hash(input, &Output::new(Format::Table, true))
+        hash(input, &mut |_| {})
     }
 
     fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {

@@ -331,6 +331,13 @@ impl Daemon {
         {
             self.spawn("pmtu", pmtu::watch(member(), worker(), address.ip, dialled));
         }
+        if let Some(interfaces) = &self.config.interfaces {
+            let (device, dialled) = (interfaces.outside.device.clone(), self.config.dialled_addresses());
+            self.spawn(
+                "misdialled",
+                tasks::misdialled::watch(device, self.service_addresses(), dialled, observe()),
+            );
+        }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));
         let crls =

@@ -1,6 +1,6 @@
 //! Turns the engine's failures and successes into attempts, events, log lines and counters.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use ipsec::datagram::Datagram;
@@ -47,6 +47,20 @@ pub fn report_unverified(observe: &Observe, action: &Action, datagram: &Datagram
             || outcome(refusal.explain(datagram, &gateway.load()), refusal.reason.text, refusal.notify);
         report_limited(observe, datagram.peer, refusal.reason.cause, explain);
     }
+}
+
+/// Reports an IKE_SA_INIT request to the node's address `own`, instead of one of the `service` addresses.
+pub fn report_misdialled(observe: &Observe, peer: SocketAddr, own: IpAddr, service: &[IpAddr]) {
+    report_limited(observe, peer, Cause::NodeAddress, || {
+        let service: Vec<String> = service.iter().map(IpAddr::to_string).collect();
+        let diagnosis = Diagnosis {
+            address: Some(peer.ip()),
+            offered: Some(format!("gateway address {own}")),
+            accepted: Some(format!("gateway address {}", service.join(" "))),
+            ..Diagnosis::new(Cause::NodeAddress)
+        };
+        outcome(diagnosis, "the peer dialled a node's own address, not a service address", None)
+    });
 }
 
 /// Reports an event that describes a failure.

@@ -76,6 +76,7 @@ impl Event {
                 fields![revision, node, comment, rollback_of]
             }
             Event::User { user, closed, .. } => fields![user, closed],
+            Event::UsersImported { added, updated, closed } => fields![added, updated, closed],
             Event::Admin(event) => event.fields(),
             Event::ConfigExported { revision } => fields![revision],
             Event::Revocations { authority, entries, until, from } => {

@@ -1,5 +1,6 @@
 //! `pontoon diagnose`: gathers the recent connection attempts of all gateways. It needs no quorum.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,7 +20,10 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 impl Handle<call::Attempts> for Daemon {
     async fn handle(&self, call::Attempts { peer }: call::Attempts) -> ControlResult<Attempts> {
         self.member()?;
-        let ask = |member: Member| attempts_of(&self.rpc, member.id, member.name, peer.clone());
+        // Logs print the port too. Attempts have none, because it changes within one.
+        let address = peer.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
+        let wanted = address.map(|address| address.ip().to_string()).or_else(|| peer.clone());
+        let ask = |member: Member| attempts_of(&self.rpc, member.id, member.name, wanted.clone());
         let parts = join_all(self.all_gateways().into_iter().map(ask)).await;
         Ok(Attempts::merge(peer, parts))
     }

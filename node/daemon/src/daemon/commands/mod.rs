@@ -27,6 +27,7 @@ mod sas;
 mod segments;
 pub(crate) mod session_timeout;
 mod sessions;
+mod similar;
 pub mod status;
 mod terminate;
 pub mod upgrade;
@@ -210,6 +211,5 @@ fn unserved_error(segment: Segment) -> UserError {
 
 /// Formats Unix milliseconds as in RFC 3339, up to the last time that it can express.
 fn timestamp(unix_ms: u64) -> String {
-    const TIME_MS_MAX: u64 = 253_402_300_799_999;
-    rfc3339(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
+    rfc3339(UNIX_EPOCH + Duration::from_millis(unix_ms.min(api::sessions::NO_END)))
 }

@@ -78,7 +78,7 @@ impl Daemon {
         Ok(issued)
     }
 
-    async fn record_certificates(&self, records: &[IssuedCertificate]) -> ControlResult<()> {
+    pub(super) async fn record_certificates(&self, records: &[IssuedCertificate]) -> ControlResult<()> {
         let cluster = self.member()?;
         for part in records.chunks(CERTIFICATES_PER_COMMAND_MAX) {
             let at = self.clock.utc().0 / 1_000;

@@ -24,6 +24,8 @@ impl Handle<call::Profile> for Daemon {
         let state = cluster.state();
         self.gateway.clone().follow_off_runtime(state.clone()).await;
         let (gateway, user) = (self.gateway.selected(), request.user.clone());
+        let managed = state.users().get(&UserName::of_login(user.as_bytes()));
+        let is_inactive = managed.is_some_and(|it| !it.is_active(self.clock.utc()));
         let selected = gateway.clone();
         let mut profile = blocking(move || derive(&request, &selected, &state)).await??;
         if profile.needs_certificate() {
@@ -32,6 +34,9 @@ impl Handle<call::Profile> for Daemon {
             profile.add_certificate(issued.contents)?;
         }
         let Written { mut settings, content, key, passphrase } = profile.write();
+        if is_inactive {
+            settings.warnings.push(format!("the user {user} is disabled or has expired"));
+        }
         if !is_confirmed {
             settings
                 .warnings

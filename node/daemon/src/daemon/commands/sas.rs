@@ -25,6 +25,7 @@ const PAGE_SAS: u64 = 1_000;
 impl Handle<call::SasPage> for Daemon {
     async fn handle(&self, call: call::SasPage) -> ControlResult<SasPage> {
         let call::SasPage { peer, first_segment: first } = call;
+        let peer = peer.map(|peer| peer.to_lowercase());
         let cluster = self.member()?;
         let state = cluster.state();
         let last = last_of_page(first, |segment| state.sas().count([segment]).ike);
@@ -42,8 +43,9 @@ impl Handle<call::SasPage> for Daemon {
         }
         let page = Page { state: cluster.state(), gateway: self.gateway.load().clone(), counters };
         let records = segments().flat_map(|segment| page.state.records_of(segment));
-        let records = records
-            .filter(|record| peer.as_ref().is_none_or(|peer| record.peer_id.to_string().contains(peer)));
+        let records = records.filter(|record| {
+            peer.as_ref().is_none_or(|peer| record.peer_id.to_string().to_lowercase().contains(peer))
+        });
         let now = self.clock.utc();
         Ok(SasPage {
             sas: records.map(|record| page.ike_sa(record, now)).collect(),

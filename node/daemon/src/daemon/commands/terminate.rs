@@ -46,7 +46,9 @@ impl Handle<call::TerminateAll> for Daemon {
         if closed == 0 {
             return Err(match selection {
                 SaSelection::Peer(id) => {
-                    UserError::not_found(format!("the peer {id:?} has no established SA"))
+                    let error = UserError::not_found(format!("the peer {id:?} has no established SA"));
+                    let similar = self.handle(call::SimilarPeers { peer: id }).await?;
+                    (similar.question().into_iter().fold(error, UserError::hint))
                         .hint("pontoon sas --peer TEXT   (also finds a part of an identity)")
                 }
                 SaSelection::Connection(name) => {

@@ -11,6 +11,7 @@ pub mod health;
 pub mod hook;
 pub mod host;
 pub mod metering;
+pub mod misdialled;
 pub mod owner_sync;
 pub mod peer_routes;
 pub mod pmtu;

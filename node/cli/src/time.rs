@@ -1,12 +1,60 @@
-//! Parses `--at`, and shows times in the local zone, which `TZ` or `/etc/localtime` defines.
+//! Parses the times in arguments, and shows times in the local zone, which `TZ` or `/etc/localtime` defines.
 
 use chrono::{DateTime, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
+use node_api::Expiry;
+use node_api::sessions::NO_END;
+use node_config::units::duration_ms;
 
 const FORMS: &str = "expected a time such as \"2026-12-24 14:00\", 2026-12-24T14:00:05+01:00 or 2026-12-24";
 
 /// Parses a time into the period that it names, in Unix milliseconds: a day, a minute, a second or a millisecond.
 pub fn period(text: &str) -> Result<(u64, u64), String> {
     period_in(text, &Local)
+}
+
+/// Parses the start of a range into Unix milliseconds: a period's start, or a duration before now.
+pub fn since(text: &str) -> Result<u64, String> {
+    relative(text, &Local::now(), u64::saturating_sub).map(|(from, _)| from)
+}
+
+/// Like `since`, for the end of a range, which includes the period.
+pub fn until(text: &str) -> Result<u64, String> {
+    relative(text, &Local::now(), u64::saturating_sub).map(|(_, to)| to)
+}
+
+/// Parses the end of a validity: `never`, a time, the end of a day, or a duration after now.
+pub fn expiry(text: &str) -> Result<Expiry, String> {
+    const MINUTE_MS: u64 = 60_000;
+    if text.trim().eq_ignore_ascii_case("never") {
+        return Ok(Expiry::Never);
+    }
+    match relative(text, &Local::now(), u64::saturating_add)? {
+        (from, _) if from > NO_END => Err("the time is after the year 9999".into()),
+        (from, to) => Ok(Expiry::AtMs(if to - from > MINUTE_MS { to } else { from })),
+    }
+}
+
+/// Like `period`, and also reads the forms that depend on `now`. `shift` applies a duration to it.
+fn relative(
+    text: &str,
+    now: &DateTime<impl TimeZone>,
+    shift: fn(u64, u64) -> u64,
+) -> Result<(u64, u64), String> {
+    let (text, today) = (text.trim().to_ascii_lowercase(), now.date_naive());
+    if let Some(ms) = duration_ms(&text).or((text == "now").then_some(0)) {
+        let at = shift(now.timestamp_millis().try_into().unwrap_or(0), ms);
+        return Ok((at, at));
+    }
+    let (day, clock) = match text.split_once(' ').unwrap_or((&text, "")) {
+        ("today", clock) => (Some(today), clock),
+        ("yesterday", clock) => (today.pred_opt(), clock),
+        ("tomorrow", clock) => (today.succ_opt(), clock),
+        _ => (matches!(text.find(':'), Some(1 | 2)).then_some(today), text.as_str()),
+    };
+    let absolute = day.map_or_else(|| clock.to_owned(), |day| format!("{day} {clock}"));
+    period_in(&absolute, &now.timezone()).map_err(|why| {
+        if why == FORMS { format!("{FORMS}, or 14:00, today, or a duration such as 2h") } else { why }
+    })
 }
 
 fn period_in(text: &str, local: &impl TimeZone) -> Result<(u64, u64), String> {
@@ -61,6 +109,16 @@ pub fn local(rfc3339: &str) -> String {
     }
 }
 
+/// Names the local zone, for the line below a table.
+pub fn zone() -> String {
+    let linked = || Some(std::fs::read_link("/etc/localtime").ok()?.to_str()?.to_owned());
+    let path = std::env::var("TZ").ok().or_else(linked).unwrap_or_default();
+    match path.rsplit("zoneinfo/").next().unwrap_or_default().trim_start_matches(':') {
+        "" => Local::now().format("UTC%:z").to_string(),
+        name => name.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,6 +149,29 @@ mod tests {
         ] {
             assert!(period_in(text, &zone).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn relative_times_use_the_local_day() {
+        let now = DateTime::parse_from_rfc3339("2026-12-24T00:30:00+01:00").unwrap();
+        let read = |text| relative(text, &now, u64::saturating_sub);
+        for (text, same) in [
+            ("Today", "2026-12-24"),
+            ("yesterday 14:00", "2026-12-23 14:00"),
+            ("9:15", "2026-12-24 09:15"),
+            ("2026-01-02T03:04:05Z", "2026-01-02 04:04:05"),
+        ] {
+            assert_eq!(read(text).unwrap(), period_in(same, &now.timezone()).unwrap(), "{text}");
+        }
+        assert_eq!(read("now").unwrap().0 - read("2h").unwrap().0, 7_200_000);
+        assert!(["", "2", "today x", "soon"].into_iter().all(|text| read(text).is_err()));
+    }
+
+    #[test]
+    fn expiry_includes_a_day_but_not_a_minute() {
+        assert_eq!(expiry("2026-12-24Z"), Ok(Expiry::AtMs(since("2026-12-25Z").unwrap())));
+        assert_eq!(expiry("2026-12-24Z"), expiry("2026-12-25 00:00Z"));
+        assert!(expiry("9999999d").is_err());
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! `pontoon sessions`: lists open and past sessions from the history, and says what the list may lack.
 
-mod time;
-
 use std::collections::HashSet;
 use std::net::IpAddr;
 
@@ -9,15 +7,15 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, cell, or_dash};
 use node_api::rows;
-use node_api::sessions::{Session, SessionQuery, Sessions, SessionsPage};
+use node_api::sessions::{NO_END, Session, SessionQuery, Sessions, SessionsPage};
 use node_config::units::{format_bytes, format_duration};
 use node_control::call;
 
-use super::Context;
+use super::{Context, time};
 
 #[derive(Debug, Args)]
 pub struct SessionsArgs {
-    /// Show only sessions of this identity, written in full
+    /// Show only sessions of this identity, written in full, in any letter case
     #[arg(long, value_name = "ID")]
     pub peer: Option<String>,
     /// Show only sessions with this inner or outer address
@@ -30,24 +28,37 @@ pub struct SessionsArgs {
     /// local time unless it has an offset
     #[arg(long, value_name = "TIME", value_parser = time::period)]
     pub at: Option<(u64, u64)>,
+    /// Show only sessions that were open at or after this time; also 14:00, today, yesterday, or 2h for two hours ago
+    #[arg(long, value_name = "TIME", value_parser = time::since, conflicts_with = "at")]
+    pub since: Option<u64>,
+    /// Show only sessions that were open at or before this time, which is written like --since
+    #[arg(long, value_name = "TIME", value_parser = time::until, conflicts_with = "at")]
+    pub until: Option<u64>,
     /// Show at most this many sessions, latest start first
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: u32,
 }
 
 pub fn execute(args: SessionsArgs, context: &Context) -> Result<Exit, UserError> {
+    let has_end = args.at.is_some() || args.until.is_some();
     let found = fetch(args, context)?;
-    context.out.document(&found, table, rows)?;
+    context.out.document(&found, |found| table(found, has_end), rows)?;
     if context.out.format != Format::Json {
-        notes(&found).iter().for_each(|note| context.out.warn(note));
+        let show: fn(&str) -> String =
+            if context.out.format == Format::Table { time::local } else { str::to_owned };
+        notes(&found, show).iter().for_each(|note| context.out.warn(note));
     }
     Ok(Exit::Done)
 }
 
 /// Reads pages until the limit is reached.
 fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
-    let SessionsArgs { peer, address, port, at, limit } = args;
-    let mut query = SessionQuery { peer, address, port, during_ms: at, limit, before: None };
+    let SessionsArgs { peer, address, port, at, since, until, limit } = args;
+    let range = since.or(until).map(|_| (since.unwrap_or(0), until.unwrap_or(NO_END)));
+    if range.is_some_and(|(from, to)| from > to) {
+        return Err(UserError::usage("--since is later than --until"));
+    }
+    let mut query = SessionQuery { peer, address, port, during_ms: at.or(range), limit, before: None };
     let (mut all, mut seen) = (Sessions::default(), HashSet::new());
     loop {
         let SessionsPage { found, next } = context.call(call::Sessions { query: query.clone() })?;
@@ -67,10 +78,14 @@ fn add_new<T: PartialEq>(list: &mut Vec<T>, mut items: Vec<T>) {
     list.append(&mut items);
 }
 
-fn table(found: &Sessions) -> String {
-    let period = found.at.as_ref().map_or(String::new(), |at| {
-        format!(" between {} and {}", or_dash(&at.from.as_deref().map(time::local)), time::local(&at.to))
-    });
+fn table(found: &Sessions, has_end: bool) -> String {
+    let from = found.at.as_ref().and_then(|at| at.from.as_deref()).map(time::local);
+    let period = match (from, found.at.as_ref().filter(|_| has_end).map(|at| time::local(&at.to))) {
+        (Some(from), Some(to)) => format!(" between {from} and {to}"),
+        (Some(from), None) => format!(" since {from}"),
+        (None, Some(to)) => format!(" before {to}"),
+        (None, None) => String::new(),
+    };
     if found.sessions.is_empty() {
         return format!("no session{period}\n");
     }
@@ -99,7 +114,7 @@ fn table(found: &Sessions) -> String {
         ]);
     }
     let heading = if period.is_empty() { period } else { format!("open{period}:\n") };
-    heading + &table.table()
+    format!("{heading}{}time zone: {}\n", table.table(), time::zone())
 }
 
 /// Returns whether the session is still open, or some of its bytes were not reported.
@@ -114,8 +129,8 @@ fn rows(found: &Sessions) -> Rows {
     )
 }
 
-/// Returns what the list may lack.
-fn notes(found: &Sessions) -> Vec<String> {
+/// Returns what the list may lack. `show` formats a time like the list.
+fn notes(found: &Sessions, show: fn(&str) -> String) -> Vec<String> {
     let mut notes = Vec::new();
     if found.more {
         notes.push(format!(
@@ -137,9 +152,9 @@ fn notes(found: &Sessions) -> Vec<String> {
     }
     notes.extend(found.gaps.iter().map(|gap| match &gap.from {
         Some(from) => {
-            format!("sessions between {} and {} may be missing", time::local(from), time::local(&gap.to))
+            format!("sessions between {} and {} may be missing", show(from), show(&gap.to))
         }
-        None => format!("sessions that ended before {} may be missing", time::local(&gap.to)),
+        None => format!("sessions that ended before {} may be missing", show(&gap.to)),
     }));
     notes.extend(found.unanswered.iter().map(|it| format!("{} was left out: {}", it.node, it.why)));
     notes.extend(

@@ -1,0 +1,258 @@
+//! Reads a list of users from CSV (RFC 4180), with the encodings and separators that spreadsheets use.
+//!
+//! An error names the row and the column but never quotes a cell, because a misplaced separator can put a password there.
+
+use std::collections::HashMap;
+
+use chrono::NaiveDate;
+use crypto::Secret;
+use csv::{ReaderBuilder, StringRecord};
+use ipsec::limits::USER_GROUPS_MAX;
+use node_api::Expiry;
+use node_control::wire::{HexSecret, ImportedUser};
+use raft_state::limits::USERS_PER_COMMAND_MAX;
+
+use super::{group_name, name_warning, password, user_name};
+use crate::time;
+
+const COLUMNS: &str = "the first row must name the columns: name, and any of password, groups, expires, address, state \
+                       and comment";
+const SEPARATORS: [u8; 3] = *b",;\t";
+/// The characters 0x80 to 0x9f of Windows-1252. The others equal their Unicode code points.
+const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+
+#[derive(Debug, Default)]
+pub struct Sheet {
+    pub users: Vec<ImportedUser>,
+    pub warnings: Vec<String>,
+    /// One for each invalid row.
+    pub errors: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Column {
+    Name,
+    Password,
+    Groups,
+    Expires,
+    Address,
+    State,
+    Comment,
+    Unnamed,
+}
+
+impl Sheet {
+    /// Fails if the file as a whole is unusable.
+    pub fn read(bytes: &[u8]) -> Result<Sheet, String> {
+        let mut sheet = Sheet::default();
+        let text = sheet.decode(bytes)?;
+        let rows = rows(text.as_bytes())?;
+        let ((_, header), rows) = rows
+            .split_first()
+            .filter(|(_, rows)| !rows.is_empty())
+            .ok_or_else(|| format!("it has no users; {COLUMNS}"))?;
+        let (columns, mut lines) = (columns(header)?, HashMap::new());
+        for (line, row) in rows {
+            let mut warn = |warning: &str| sheet.warnings.push(format!("line {line}: {warning}"));
+            match user(&columns, row, &mut warn).map(|user| (lines.insert(user.name.clone(), line), user)) {
+                Ok((None, user)) => sheet.users.push(user),
+                Ok((Some(first), _)) => {
+                    sheet.errors.push(format!("line {line}: the name is also in line {first}"))
+                }
+                Err(error) => sheet.errors.push(format!("line {line}, {error}")),
+            }
+        }
+        Ok(sheet)
+    }
+
+    /// Returns the text in UTF-8 with line feeds, without a byte order mark.
+    fn decode(&mut self, bytes: &[u8]) -> Result<Secret, String> {
+        let decoded = password::decode(bytes).filter(|it| !it.as_bytes().contains(&0));
+        let decoded = decoded.ok_or("it is not text in a known encoding; save it as CSV in UTF-8")?;
+        let text = String::from_utf8(decoded.as_bytes().to_vec()).unwrap_or_else(|_| {
+            self.warnings
+                .push("the file is not UTF-8, and was read as Windows-1252 (Western European)".into());
+            let special = |byte: u8| WINDOWS_1252.chars().nth(usize::from(byte.checked_sub(0x80)?));
+            bytes.iter().map(|&byte| special(byte).unwrap_or(byte.into())).collect()
+        });
+        Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n").into_bytes().into())
+    }
+}
+
+/// Returns the rows that are not empty, each with the line in which it starts.
+fn rows(text: &[u8]) -> Result<Vec<(u64, StringRecord)>, String> {
+    // Excel reads the separator from such a first line.
+    let (separator, text) = match text.strip_prefix(b"sep=").and_then(<[u8]>::split_first) {
+        Some((&separator, rest)) => (separator, rest),
+        None => (text.iter().copied().find(|byte| SEPARATORS.contains(byte)).unwrap_or(b','), text),
+    };
+    let mut reader =
+        ReaderBuilder::new().delimiter(separator).has_headers(false).flexible(true).from_reader(text);
+    let (mut rows, mut row) = (Vec::new(), StringRecord::new());
+    loop {
+        let (start, line) = (reader.position().byte() as usize, reader.position().line());
+        if !reader.read_record(&mut row).map_err(|error| error.to_string())? {
+            return Ok(rows);
+        }
+        let raw = &text[start..reader.position().byte() as usize];
+        let line = line + raw.iter().take_while(|&&byte| byte == b'\n').count() as u64;
+        // The reader would take the rest of the file for one cell.
+        if raw.iter().filter(|&&byte| byte == b'"').count() % 2 == 1 {
+            return Err(format!("line {line} has an unpaired quotation mark; write \"a\"\"b\" for a\"b"));
+        }
+        if row.iter().any(|cell| !cell.trim().is_empty()) {
+            rows.push((line, row.clone()));
+        }
+        if rows.len() > 1 + USERS_PER_COMMAND_MAX {
+            return Err(format!("it has more than {USERS_PER_COMMAND_MAX} users; split it"));
+        }
+    }
+}
+
+fn columns(header: &StringRecord) -> Result<Vec<Column>, String> {
+    let mut columns = Vec::new();
+    for (number, heading) in (1..).zip(header) {
+        let column = match heading.trim().to_lowercase().replace([' ', '_', '-'], "").as_str() {
+            "name" | "user" | "username" | "login" => Column::Name,
+            "password" => Column::Password,
+            "groups" | "group" => Column::Groups,
+            "expires" | "expiresat" | "expiry" => Column::Expires,
+            "address" | "addresses" | "fixedaddress" => Column::Address,
+            "state" | "status" => Column::State,
+            "comment" | "note" | "notes" => Column::Comment,
+            other if other.starts_with('#') => Column::Comment,
+            "" => Column::Unnamed,
+            _ => {
+                return Err(format!(
+                    "column {number} has an unknown heading, which a leading # would skip; {COLUMNS}"
+                ));
+            }
+        };
+        if !matches!(column, Column::Comment | Column::Unnamed) && columns.contains(&column) {
+            return Err(format!("column {number} has the same meaning as an earlier one"));
+        }
+        columns.push(column);
+    }
+    if columns.contains(&Column::Name) { Ok(columns) } else { Err(COLUMNS.to_owned()) }
+}
+
+fn user(columns: &[Column], row: &StringRecord, warn: &mut dyn FnMut(&str)) -> Result<ImportedUser, String> {
+    let mut user = ImportedUser::default();
+    // Spreadsheets omit and add empty cells at the end of a row.
+    for at in 0..columns.len().max(row.len()) {
+        let (column, cell) =
+            (columns.get(at).copied().unwrap_or(Column::Unnamed), row.get(at).unwrap_or_default());
+        read_cell(&mut user, column, cell, warn).map_err(|error| format!("column {}: {error}", at + 1))?;
+    }
+    Ok(user)
+}
+
+fn read_cell(
+    user: &mut ImportedUser,
+    column: Column,
+    cell: &str,
+    warn: &mut dyn FnMut(&str),
+) -> Result<(), String> {
+    let items =
+        || cell.split(|c: char| c.is_whitespace() || ",;|".contains(c)).filter(|item| !item.is_empty());
+    match (column, cell.trim()) {
+        (Column::Name, text) => {
+            let name = user_name(text)?;
+            name_warning(&name).inspect(|warning| warn(warning));
+            user.name = name.to_string();
+        }
+        (Column::Password | Column::State | Column::Unnamed, "") | (Column::Comment, _) => {}
+        (Column::Password, _) => {
+            let hash =
+                password::hash(cell.as_bytes(), warn).map_err(|why| format!("invalid password: {why}"))?;
+            user.password_hash = Some(HexSecret(Secret::from_slice(hash.as_bytes())));
+        }
+        (Column::Groups, _) if items().count() > USER_GROUPS_MAX => {
+            return Err(format!("a user is in at most {USER_GROUPS_MAX} groups"));
+        }
+        (Column::Groups, _) => {
+            user.settings.groups = Some(items().map(group_name).collect::<Result<_, _>>()?)
+        }
+        (Column::Expires, text) => user.settings.expires = Some(expiry(text)?),
+        (Column::Address, _) => {
+            let addresses = items().map(str::parse).collect::<Result<_, _>>();
+            user.addresses = Some(addresses.map_err(|_| "expected an IP address")?);
+        }
+        (Column::State, text) => match text.to_lowercase().as_str() {
+            "active" | "enabled" => user.settings.disabled = Some(false),
+            "disabled" => user.settings.disabled = Some(true),
+            _ => return Err("expected active or disabled".into()),
+        },
+        (Column::Unnamed, _) => {
+            return Err("it has no heading; quote a cell that contains the separator".into());
+        }
+    }
+    Ok(())
+}
+
+/// Also reads the local date formats whose order of day and month is certain.
+fn expiry(text: &str) -> Result<Expiry, String> {
+    let has_long_year = text.split(['.', '/']).any(|part| part.len() == 4);
+    let day = ["%d.%m.%Y", "%Y/%m/%d"].iter().find_map(|format| NaiveDate::parse_from_str(text, format).ok());
+    match day.filter(|_| has_long_year) {
+        Some(day) => time::expiry(&day.to_string()),
+        None if text.is_empty() => Ok(Expiry::Never),
+        None if text.contains('/') => {
+            Err("the order of day and month is unknown; format dates as 2026-12-31".into())
+        }
+        None => time::expiry(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLAIN: &str =
+        "name,password,groups,expires\njürgen,\"12 €, \"\"or\"\"; more\",a b,2026-12-31\nbob,,,\n";
+
+    fn read(bytes: &[u8]) -> Result<String, String> {
+        let sheet = Sheet::read(bytes)?;
+        if sheet.errors.is_empty() {
+            Ok(serde_json::to_string(&sheet.users).unwrap())
+        } else {
+            Err(sheet.errors.join("\n"))
+        }
+    }
+
+    #[test]
+    fn forms_of_spreadsheets_give_the_same_users() {
+        let expected = read(PLAIN.as_bytes()).unwrap();
+        let hash = hex::encode(crypto::mschapv2::PasswordHash::of("12 €, \"or\"; more").as_bytes());
+        assert!(expected.contains(&hash) && expected.contains(r#"["a","b"]"#), "{expected}");
+        let tabs = "\u{feff}Groups\tUser name\t# Room\tPassword\tExpires\r\n\
+                    \"a\nb\"\t Jürgen \t7\t\"12 €, \"\"or\"\"; more\"\t2026/12/31\r\n\tBob";
+        for form in [
+            format!("\u{feff}{}", PLAIN.replace('\n', ",,\r\n")).into_bytes(),
+            format!("sep=,\n\n{PLAIN},,,\n").replace('\n', "\r").into_bytes(),
+            tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            b"Name;Password;Group;Expires\r\nJ\xfcrgen;\"12 \x80, \"\"or\"\"; more\";a, b;31.12.2026\r\nbob;;;".to_vec(),
+        ] {
+            assert_eq!(read(&form).as_ref(), Ok(&expected), "{}", String::from_utf8_lossy(&form));
+        }
+    }
+
+    #[test]
+    fn errors_name_the_place_and_quote_no_cell() {
+        for (text, expected) in [
+            ("", "no users"),
+            ("PK\x03\x04\0", "save it as CSV"),
+            ("anna,secret\nbob,secret", "column 1 has an unknown heading"),
+            ("name,user\na,b", "column 2 has the same meaning"),
+            ("name,password\r\n\r\nanna,top,secret\r\n", "line 3, column 3"),
+            ("name,comment\nanna,\"secret\nbob,\n", "line 2 has an unpaired"),
+            ("name\nanna\nbob\nAnna\n*", "line 4: the name is also in line 2\nline 5, column 1"),
+            ("name,expires\nanna,01/02/2027", "order of day and month"),
+            ("name,expires\nanna,01.02.27", "expected a time"),
+            ("name,groups\nanna,secret!", "a group name"),
+        ] {
+            let error = read(text.as_bytes()).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("secret"), "{text:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! What the configuration means for a user: the addresses that can be fixed, and the connections that admit the name.
+
+use std::net::IpAddr;
+
+use crypto::certificate::{IssuerId, TrustStore};
+use ipsec::policy::{Auth, Connection, Gateway, UserName};
+use node_api::error::UserError;
+use node_control::ControlResult;
+
+/// The connections of a configuration that use EAP-MSCHAPv2.
+pub(super) struct PasswordConnections<'a> {
+    gateway: &'a Gateway,
+    connections: Vec<&'a Connection>,
+}
+
+impl<'a> PasswordConnections<'a> {
+    pub fn of(gateway: &'a Gateway) -> PasswordConnections<'a> {
+        let connections =
+            gateway.connections.iter().filter(|it| matches!(it.remote_auth, Auth::Eap)).collect();
+        PasswordConnections { gateway, connections }
+    }
+
+    /// Returns true if a connection that admits the user can lease `address`.
+    pub fn lease(&self, name: &UserName, address: IpAddr) -> bool {
+        self.connections.iter().any(|it| self.gateway.can_lease(it, address) && it.admits_user(name))
+    }
+
+    /// Validates new fixed addresses, and returns them in the order in which they are stored.
+    pub fn check(&self, name: &UserName, mut addresses: Vec<IpAddr>) -> ControlResult<Vec<IpAddr>> {
+        addresses.sort();
+        if !matches!(addresses[..], [] | [_] | [IpAddr::V4(_), IpAddr::V6(_)]) {
+            return Err(UserError::usage("a user has at most one fixed IPv4 and one fixed IPv6 address"));
+        }
+        let Some(address) = addresses.iter().find(|&&address| !self.lease(name, address)) else {
+            return Ok(addresses);
+        };
+        let own = self.connections.iter().filter(|connection| connection.admits_user(name));
+        let pools = own.flat_map(|connection| self.gateway.pools_of(connection));
+        let ranges = pools.flat_map(|pool| pool.leasable(address.is_ipv4()));
+        let mut ranges: Vec<String> =
+            ranges.map(|range| format!("{} to {}", range.first, range.last)).collect();
+        ranges.sort();
+        ranges.dedup();
+        let why = match ranges.is_empty() {
+            true => {
+                "no eap-mschapv2 connection that admits the user has a pool of this address family".to_owned()
+            }
+            false => format!("the user's connections lease {}", ranges.join(", ")),
+        };
+        Err(UserError::usage(format!("{address} is not in a pool of {name}; nothing was changed"))
+            .why(why)
+            .hint("pontoon config show"))
+    }
+
+    pub fn admit(&self, name: &UserName) -> bool {
+        self.connections.iter().any(|connection| connection.admits_user(name))
+    }
+}
+
+/// Describes the connections that admit a name with credentials other than those of `pontoon user` and `pontoon pki`.
+pub(super) fn other_ways_in(gateway: &Gateway, name: &UserName) -> Vec<String> {
+    let describe = |connection: &Connection| {
+        let client = gateway.client_identities(connection, name.as_str())?;
+        let credential = match &connection.remote_auth {
+            Auth::Eap => return None,
+            Auth::Psk => {
+                gateway.client_key(connection, &client).map(|_| "a pre-shared key of [secrets]".to_owned())?
+            }
+            Auth::Radius(radius) => format!("an account on the servers of [radius.{}]", radius.name),
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => trusts_others(gateway, trusted)
+                .then(|| "a certificate or key that the cluster did not issue".to_owned())?,
+        };
+        Some(format!("connection {} still admits {name} with {credential}", connection.name))
+    };
+    gateway.connections.iter().filter_map(describe).collect()
+}
+
+fn trusts_others(gateway: &Gateway, trusted: &TrustStore) -> bool {
+    let own = gateway.issuing_ca.as_ref().map(|ca| ca.id);
+    trusted.certificates().iter().any(|ca| Some(IssuerId::of(ca)) != own)
+        || !trusted.pinned().is_empty()
+        || !trusted.raw_keys().is_empty()
+}

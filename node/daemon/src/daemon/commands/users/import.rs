@@ -1,0 +1,89 @@
+//! `pontoon user import` in the daemon: adds and updates many users in one log entry.
+
+use ipsec::policy::{Gateway, UserName};
+use ipsec::types::Millis;
+use node_api::error::UserError;
+use node_api::{UserAction, UsersImported};
+use node_control::config::blocking;
+use node_control::wire::ImportedUser;
+use node_control::{ControlResult, Handle, call};
+use node_observe::Event;
+use raft::state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
+use raft::state::{Command, State};
+
+use super::{PasswordConnections, commit, notices, parse_name, validate};
+use crate::daemon::Daemon;
+
+const NOTICES_MAX: usize = 20;
+
+impl Handle<call::ImportUsers> for Daemon {
+    async fn handle(&self, call: call::ImportUsers) -> ControlResult<UsersImported> {
+        self.member()?;
+        let cluster = self.upgraded_cluster("pontoon user").await?;
+        let (before, gateway, now) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
+        let checked = gateway.clone();
+        let (command, mut done) = blocking(move || prepare(call, &before, &checked, now)).await??;
+        (done.closed, done.index) = commit(&cluster, command, None).await?;
+        let (added, updated) = (done.added.len(), done.updated.len());
+        self.observe.emit(Event::UsersImported { added, updated, closed: done.closed });
+        let (after, names) = (cluster.state(), [&done.added[..], &done.updated[..]].concat());
+        done.notices = blocking(move || first_notices(names, &after, &gateway, now)).await?;
+        done.unanswered = self.confirm_applied(done.index).await?;
+        Ok(done)
+    }
+}
+
+/// Returns the command, and a result with the names that it adds and updates.
+fn prepare(
+    call::ImportUsers { users, update, accept_risk }: call::ImportUsers,
+    state: &State,
+    gateway: &Gateway,
+    now: Millis,
+) -> ControlResult<(Command, UsersImported)> {
+    let too_large = || {
+        let limits = format!("{USERS_PER_COMMAND_MAX} users and {USERS_COMMAND_LEN_MAX} bytes");
+        UserError::usage(format!("one import has at most {limits}; nothing was changed"))
+            .hint("split the file")
+    };
+    if users.len() > USERS_PER_COMMAND_MAX {
+        return Err(too_large());
+    }
+    let (connections, mut done, mut changes) =
+        (PasswordConnections::of(gateway), UsersImported::default(), Vec::new());
+    for ImportedUser { name, password_hash, keep_password, addresses, settings } in users {
+        let name = parse_name(&name)?;
+        let (action, list, password_hash) = match state.users().get(&name) {
+            Some(_) if update => {
+                (UserAction::Update, &mut done.updated, password_hash.filter(|_| !keep_password))
+            }
+            Some(_) => {
+                return Err(UserError::failed(format!(
+                    "the user {name} already exists; nothing was changed"
+                ))
+                .hint("add --update to change existing users"));
+            }
+            None if password_hash.is_some() => (UserAction::Add, &mut done.added, password_hash),
+            None => {
+                return Err(UserError::usage(format!(
+                    "the new user {name} has no password; nothing was changed"
+                ))
+                .hint("add --generate to print random passwords"));
+            }
+        };
+        let (name, accept_risk) = (name.to_string(), accept_risk.clone());
+        list.push(name.clone());
+        let change = call::ChangeUser { action, name, password_hash, addresses, settings, accept_risk };
+        changes.push(validate(change, state, &connections, now)?);
+    }
+    let command = Command::ChangeUsers(changes);
+    if command.encode().len() > USERS_COMMAND_LEN_MAX { Err(too_large()) } else { Ok((command, done)) }
+}
+
+fn first_notices(names: Vec<String>, state: &State, gateway: &Gateway, now: Millis) -> Vec<String> {
+    let connections = PasswordConnections::of(gateway);
+    let of_user = |name| notices(&UserName::from_stored(name), state, gateway, &connections, now);
+    let mut all = names.into_iter().flat_map(of_user);
+    let mut first: Vec<String> = all.by_ref().take(NOTICES_MAX).collect();
+    first.extend(all.next().map(|_| format!("only the first {NOTICES_MAX} notes are shown")));
+    first
+}
