@@ -106,6 +106,11 @@ fn from_last_release(env: &TestEnv) -> Result {
                 let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
                 ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
                 expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+                let add = ["user", "add", ALICE, "--generate", "--expires", "1d"];
+                expect_exit(cluster.node(first), &add, FAILED, "requires cluster version 3")?;
+                expect_exit(cluster.node(second), &add, USAGE, "older release")?;
+                cluster.node(second).cli_ok(&add[..4])?;
+                expect_text(&cluster.node(second).cli_ok(&["user", "remove", ALICE])?, &["does not revoke"])?;
             }
         }
         ensure!(version(cluster)? == 2, "the new version was activated without `upgrade`");
