@@ -116,6 +116,28 @@ pub fn issue(cluster: ClusterId, ca: &Ca, node: NodeId, key: &PublicKey) -> Resu
     Ok(params.signed_by(key, &issuer).map_err(bad_key)?.der().to_vec())
 }
 
+/// Issues a certificate and its key for the HTTPS API, for `names` and for loopback. `valid_s` is in Unix seconds.
+///
+/// It always has the name `localhost`, so `subject_of` refuses it on a link.
+pub fn issue_for_https(
+    cluster: ClusterId,
+    ca: &Ca,
+    mut names: Vec<String>,
+    valid_s: std::ops::Range<u64>,
+) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), PkiError> {
+    let time = |seconds| rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(seconds);
+    names.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
+    let mut params = CertificateParams::new(names).map_err(bad_key)?;
+    params.distinguished_name = common_name("pontoon API".to_owned());
+    (params.not_before, params.not_after) = (time(valid_s.start), time(valid_s.end));
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.use_authority_key_identifier_extension = true;
+    let (key, issuer) = (generate()?, Issuer::new(ca_params(cluster), key_pair(&ca.key)?));
+    let certificate = params.signed_by(&key, &issuer).map_err(bad_key)?;
+    Ok((certificate.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
+}
+
 /// Returns the subject of a peer's certificate. Does not verify the signature; the TLS handshake does.
 pub fn subject_of(certificate: &CertificateDer<'_>) -> Result<Subject, PkiError> {
     let parsed =

@@ -2,7 +2,7 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let files = ["backup.proto", "command.proto", "snapshot.proto", "users.proto"];
+    let files = ["admin.proto", "backup.proto", "command.proto", "snapshot.proto", "users.proto"];
     let descriptors = protox::compile(files, ["proto"])?;
     prost_build::compile_fds(descriptors)?;
     Ok(())

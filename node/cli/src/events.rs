@@ -16,7 +16,7 @@ pub struct EventsArgs {
     /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Show the events of every node, each with the name of its node
+    /// Show the events of every node, each with the name of its node; implied by --api
     #[arg(long)]
     pub all: bool,
     /// Show only these kinds of event
@@ -32,7 +32,7 @@ impl EventsArgs {
 }
 
 pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> {
-    if args.all {
+    if args.all || context.global.remote.api.is_some() {
         return super::events_all::execute(args, context);
     }
     let mut client = context.client()?;

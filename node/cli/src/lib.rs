@@ -6,6 +6,8 @@
 //!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/reference/commands.md)
 //! ```
 
+mod api;
+mod audit;
 mod backup;
 mod capture;
 mod check;
@@ -40,6 +42,7 @@ mod recover;
 mod redirect;
 #[cfg(test)]
 mod reference;
+mod remote;
 mod rotate;
 mod routes;
 mod run;
@@ -62,7 +65,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Args, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use node_api::Status;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Output, Rows};
@@ -114,6 +118,8 @@ pub struct Global {
     #[arg(long, global = true, env = "PONTOON_SOCKET", value_name = "PATH", default_value = node_toml::CONTROL_SOCKET)]
     #[arg(hide_env = true, hide_default_value = true)]
     pub socket: PathBuf,
+    #[command(flatten)]
+    pub remote: remote::RemoteArgs,
     /// Output format: table, json (with "schema": 1), or tsv (with a header line)
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
     #[arg(hide_possible_values = true)]
@@ -202,6 +208,11 @@ pub enum Command {
     Pki(pki::PkiArgs),
     /// Write the file that configures a user's VPN client
     Profile(profile::ProfileArgs),
+    /// Manage the HTTPS API and its tokens
+    #[command(subcommand)]
+    Api(api::ApiCommand),
+    /// List the changes and the exports of secrets, with their callers
+    Audit(audit::AuditArgs),
     /// Make this node a cluster of one, after the majority is lost for good
     Recover(recover::RecoverArgs),
     /// Write the configuration history, secrets and address leases to an encrypted file
@@ -282,7 +293,10 @@ impl Context {
     }
 
     pub fn client(&self) -> Result<Client, UserError> {
-        Client::connect(&self.global.socket)
+        match self.global.remote.open()? {
+            Some(remote) => Ok(Client::remote(remote)),
+            None => Client::connect(&self.global.socket),
+        }
     }
 }
 
@@ -293,7 +307,7 @@ pub fn main(entries: EntryPoints) -> ExitCode {
 
 /// Like `main`, with explicit arguments.
 pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints) -> Exit {
-    let cli = match Cli::try_parse_from(args) {
+    let cli = match parse_arguments(args.into_iter().collect()) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version output are not errors, and neither is a closed pipe.
@@ -307,6 +321,19 @@ pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints)
         context.out.print_error(&user_error);
         user_error.exit
     })
+}
+
+/// A typed `--socket` overrides `PONTOON_API`, and a typed token is never ignored in favour of the socket.
+fn parse_arguments(args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let matches = Cli::command().try_get_matches_from(args)?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    let is_typed = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    cli.global.remote.api.take_if(|url| !is_typed("api") && (url.is_empty() || is_typed("socket")));
+    if cli.global.remote.api.is_none() && (is_typed("api_token_file") || is_typed("api_ca")) {
+        let kind = clap::error::ErrorKind::MissingRequiredArgument;
+        return Err(Cli::command().error(kind, "--api-token-file and --api-ca need --api"));
+    }
+    Ok(cli)
 }
 
 fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
@@ -337,6 +364,8 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::User(command) => user::execute(command, context),
         Command::Pki(args) => pki::execute(args, context),
         Command::Profile(args) => profile::execute(&args, context),
+        Command::Api(command) => api::execute(command, context),
+        Command::Audit(args) => audit::execute(&args, context),
         Command::Recover(args) => recover::execute(args, context),
         Command::Backup(args) => backup::backup(args, context),
         Command::Restore(args) => backup::restore(&args, context),

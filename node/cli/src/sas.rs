@@ -21,9 +21,12 @@ pub struct SasArgs {
 
 pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, UserError> {
     let mut listing = Listing::new(context.out.format, args.long);
-    Client::sas(&context.global.socket, args.peer, context.timeout(), |page| {
-        context.out.print(&listing.add(page)?)
-    })?;
+    Client::sas(
+        || context.client(),
+        args.peer,
+        context.timeout(),
+        |page| context.out.print(&listing.add(page)?),
+    )?;
     context.out.print(&listing.finish()?)?;
     Ok(Exit::Done)
 }

@@ -11,6 +11,7 @@
 
 pub mod active;
 mod advertise;
+mod api_listener;
 mod containers;
 pub mod crl_cache;
 pub mod crl_points;
@@ -45,6 +46,7 @@ pub mod words;
 pub use advertise::Advertise;
 pub use containers::first_line;
 pub use diagnostic::{Diagnostic, Report};
+pub use files::decode as decode_text;
 pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
 pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
 pub use reader::nearest;

@@ -9,6 +9,7 @@ use node_api::{self as api, millis};
 use raft_base::Engine;
 
 use super::advertise::Advertise;
+pub use super::api_listener::ApiListener;
 use super::history::{self, Retention};
 use super::networks::{address, link_address};
 use crate::diagnostic::{Code, InvalidValue, Report, invalid};
@@ -35,6 +36,10 @@ pub struct NodeConfig {
     pub control_socket: PathBuf,
     /// `None`: no HTTP server (`http = "off"`).
     pub http: Option<SocketAddr>,
+    /// Whether the HTTP server shows the status page, which needs no token.
+    pub status_page: bool,
+    /// `None`: no HTTPS API.
+    pub api: Option<ApiListener>,
     /// `None`: the console's token is derived from the cluster's key.
     pub token_file: Option<PathBuf>,
     /// `None`: the key is generated in `data_dir` at the first start.
@@ -187,12 +192,15 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
 
     let mut control_socket = base.join(CONTROL_SOCKET);
     let (mut http, mut token_file) = (HTTP.parse().ok(), None);
+    let (mut api, mut status_page) = (None, true);
     if let Some(mut control) = file.table("control") {
         control_socket = path(&mut control, "socket", base).unwrap_or(control_socket);
         if let Some(text) = control.string("http") {
             http = http_address(&control, text);
         }
         token_file = path(&mut control, "token_file", base);
+        status_page = control.flag("status_page").is_none_or(|flag| flag.value);
+        api = super::api_listener::read(&mut control, base);
         control.finish();
     }
     let (mut storage_key, mut engine) = (None, Engine::default());
@@ -236,6 +244,8 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
         data_dir,
         control_socket,
         http,
+        status_page,
+        api,
         token_file,
         storage_key,
         engine,
@@ -284,7 +294,10 @@ fn http_address(control: &Reader<'_>, text: Located<String>) -> Option<SocketAdd
     let address: SocketAddr = control.notes.valid(&text.span, text.value.parse().map_err(error))?;
     if !address.ip().is_loopback() {
         let warning = format!("{address} exposes peer and node details without authentication");
-        control.notes.advice(&text.span, warning).help("keep it on 127.0.0.1, or filter the port");
+        control
+            .notes
+            .advice(&text.span, warning)
+            .help("keep it on 127.0.0.1, or filter the port and set status_page = false");
     }
     Some(address)
 }
@@ -380,7 +393,7 @@ fn device_name(text: &str) -> Result<String, InvalidValue> {
     if fits { Ok(text.to_owned()) } else { invalid(format!("{text:?} is not a valid device name"), help) }
 }
 
-fn path(table: &mut Reader<'_>, key: &'static str, base: &Path) -> Option<PathBuf> {
+pub(crate) fn path(table: &mut Reader<'_>, key: &'static str, base: &Path) -> Option<PathBuf> {
     let text = table.string(key)?;
     if text.value.is_empty() || text.value.contains('\0') {
         table.notes.error(Code::Value, &text.span, format!("{key} is not a valid path"));
@@ -553,6 +566,23 @@ profile = "fast"
         assert_eq!(config, None);
         let lines: Vec<_> = report.diagnostics.iter().map(|it| (report.position(it).0, it.code)).collect();
         assert_eq!(lines, [2, 5, 8, 10].map(|line| (line, Code::Conflict)));
+    }
+
+    #[test]
+    fn api_is_off_by_default_and_its_keys_must_fit() {
+        let default = parse(SMALL).0.unwrap();
+        assert!(default.api.is_none() && default.status_page);
+        for (keys, errors) in [
+            ("api = 'off'", 0),
+            ("api = '[::]:9443'\napi_names = ['vpn.example.org', '2001:db8::1']", 0),
+            ("api = '9443'", 1),
+            ("api = '[::]:9443'\napi_names = ['vpn:9443']", 1),
+            ("api = '[::]:9443'\napi_cert = 'a'", 1),
+            ("api = '[::]:9443'\napi_cert = 'a'\napi_key = 'b'\napi_names = ['c']", 1),
+            ("api_cert = 'a'\napi_key = 'b'", 1),
+        ] {
+            assert_eq!(parse(&format!("{SMALL}\n[control]\n{keys}\n")).1.errors(), errors, "{keys}");
+        }
     }
 
     #[test]

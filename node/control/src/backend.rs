@@ -1,6 +1,8 @@
 //! The interface through which the control and HTTP servers use the daemon. Tests use a fake.
 
 use std::any::Any;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crypto::Secret;
@@ -10,13 +12,25 @@ use node_observe::Observe;
 use tokio::time::timeout;
 
 use crate::console::ConsoleBackend;
-use crate::{BoxFuture, Call, Handle, Request, Response, call};
+use crate::{AuditArguments, BoxFuture, Call, Caller, Handle, Request, Response, Row, call};
 
 pub type ControlResult<T> = Result<T, UserError>;
 
 pub trait Backend: ConsoleBackend + Send + Sync + 'static {
-    /// Passes a call to its handler; see `Dispatch`.
+    /// Passes a call to its handler; see `Dispatch`. It is neither authorized nor audited, unlike with `execute_as`.
     fn execute(&self, call: Call) -> BoxFuture<'_, ControlResult<Response>>;
+    /// Runs `work`, the execution of an authorized call. With `arguments`, it is recorded in the audit trail.
+    fn audited<'a>(
+        &'a self,
+        caller: &'a Caller,
+        row: &'a Row,
+        arguments: Option<AuditArguments>,
+        work: BoxFuture<'a, ControlResult<Response>>,
+    ) -> BoxFuture<'a, ControlResult<Response>>;
+    /// Returns the valid API token with this SHA-256 hash. Fails while this node does not know the tokens.
+    fn api_token(&self, hash: &[u8; 32]) -> ControlResult<Option<api::admin::ApiToken>>;
+    /// Returns the TLS configuration for a connection to the HTTPS API at the address `local`.
+    fn api_tls(&self, local: IpAddr) -> BoxFuture<'_, ControlResult<Arc<rustls::ServerConfig>>>;
     /// Executes `call::Restore` with the encoded backup that the connection has received.
     fn restore(&self, content: Secret) -> BoxFuture<'_, ControlResult<api::Initialized>>;
     /// Restarts the daemon in the uninitialized state. Called after the reply to `call::Leave` has been sent.

@@ -4,7 +4,7 @@
 //! and returns its response. Released names and fields are stable.
 //!
 //! A call that changes anything or returns a secret has `audit(…)`, with the arguments to record. It runs only after its
-//! record is committed. `audit_offline(…)` marks a call that also works without a quorum. Never record a secret.
+//! record is committed. `audit_offline(…)` marks a call that must also run without a quorum. Never record a secret.
 //!
 //! Reads are answered from this node's state and never wait for a quorum. Changes return once committed, or with a
 //! `UserError` whose exit code gives the outcome: `NoQuorum` (nothing happened), `TimedOut` (unknown, or still in
@@ -27,7 +27,9 @@ calls! {
         Status -> api::Status, Viewer;
         /// Returns the URL and the token of this node's web console.
         Console -> api::ConsoleLink, Admin, audit_offline();
+        /// Returns the members, with their votes and their progress.
         Members -> api::Members, Viewer;
+        /// Returns the owner of each segment.
         Segments -> api::Segments, Viewer;
         /// Returns each connection as up, down or idle, with its last error on any node.
         Connections -> api::connections::Connections, Viewer;
@@ -66,15 +68,16 @@ calls! {
         CreateToken { ttl_ms: u64, uses: u32, role: api::Vote } -> api::TokenCreated, Admin, audit(ttl_ms, uses, role);
         /// Joins the token's cluster through the member at `address`. Returns once this node is running as a member.
         Join { address: String, token: String } -> api::Joined, Local, audit_offline(address);
+        /// Returns how far this node has caught up with its cluster.
         JoinProgress -> api::JoinProgress, Viewer;
         /// Removes this node from its cluster. After the reply, the daemon restarts in the uninitialized state.
         Leave { deadline_ms: u64, #[serde(default)] accept_risk: Vec<String> } -> api::Left,
-            Admin, audit_offline(accept_risk);
+            Local, audit_offline(accept_risk);
         /// Makes a learner a voter. Returns once it votes. Idempotent.
         PromoteMember { node: String } -> api::Promoted, Admin, audit(node);
         /// Removes a member that is permanently gone.
         RemoveMember { node: String, #[serde(default)] accept_risk: Vec<String> } -> api::Removed,
-            Admin, audit(node, accept_risk);
+            Admin, audit_offline(node, accept_risk);
         /// Replaces the secrets that the cluster generated, or waits for the rotation in progress. With `compromised`, or
         /// a compromised member to `remove`, it also replaces all SAs. After the deadline, it continues in the background.
         Rotate {
@@ -128,6 +131,20 @@ calls! {
         Rekey { sa: api::SaRef } -> api::SaActionResult, Operator, audit(sa);
         /// Initiates a connection. Returns when it is up or the first attempt has failed.
         Initiate { connection: String } -> api::Initiated, Operator, audit(connection);
+
+        /// Creates a token for the HTTPS API.
+        CreateApiToken { name: String, role: api::admin::ApiRole, ttl_ms: u64 } -> api::admin::ApiTokenCreated,
+            Admin, audit(name, role, ttl_ms);
+        /// Lists the API tokens, without their secrets.
+        ListApiTokens -> api::admin::ApiTokens, Admin;
+        /// Removes an API token. Returns when all live nodes refuse it.
+        RevokeApiToken { name: String } -> api::admin::ApiTokenRevoked, Admin, audit(name);
+        /// Describes the token of this request.
+        Whoami -> api::admin::ApiToken, Viewer;
+        /// Returns the CA of this node's HTTPS listener.
+        ApiCa -> api::admin::ApiCa, Viewer;
+        /// Returns the audit trail, optionally from a Unix time on.
+        Audit { since_ms: Option<u64> } -> api::admin::AuditRecords, Admin;
 
         /// Copies the state at one log index, which includes every change that was committed before the call. Fails
         /// without a quorum, unless the risk is accepted.

@@ -1,9 +1,10 @@
-//! The CLI's side of the control socket. Blocking, because the CLI makes one call at a time.
+//! The CLI's side of the control API. Blocking, because the CLI makes one call at a time.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crypto::Secret;
@@ -12,10 +13,20 @@ use node_api::error::{Exit, UserError};
 use serde_json::{Map, Value};
 
 use super::wire::{REPLY_LEN_MAX, Reply, ReplyBody, RequestLine, SasPage, VERSION};
+use crate::https::Remote;
 use crate::{Call, Request, call};
 
 #[derive(Debug)]
-pub struct Client {
+pub struct Client(Transport);
+
+#[derive(Debug)]
+enum Transport {
+    Socket(Socket),
+    Https(Arc<Remote>),
+}
+
+#[derive(Debug)]
+struct Socket {
     stream: BufReader<UnixStream>,
     path: PathBuf,
 }
@@ -24,35 +35,39 @@ impl Client {
     /// Connects to the daemon. The error explains how to start it.
     pub fn connect(path: &Path) -> Result<Client, UserError> {
         match UnixStream::connect(path) {
-            Ok(stream) => Ok(Client { stream: BufReader::new(stream), path: path.to_owned() }),
+            Ok(stream) => Ok(Client(Transport::Socket(Socket {
+                stream: BufReader::new(stream),
+                path: path.to_owned(),
+            }))),
             Err(error) => Err(unreachable_error(path, &error)),
         }
     }
 
+    /// Uses the HTTPS API, which has all calls but those of `Privilege::Local`.
+    pub fn remote(remote: Arc<Remote>) -> Client {
+        Client(Transport::Https(remote))
+    }
+
     /// Sends a request and waits up to `limit` for the reply.
     pub fn call<R: Request>(&mut self, request: R, limit: Duration) -> Result<R::Response, UserError> {
-        let deadline = Instant::now() + limit;
-        self.send(request.into())?;
-        let line = self.receive(Some(deadline))?;
+        let line = self.exchange(request.into(), limit)?;
         match R::parse_reply(&line) {
             Ok(response) => Ok(response),
-            Err(_) => {
-                R::parse_reply(&self.require_success(&line)?).map_err(|error| self.decode_error(&error))
-            }
+            Err(_) => R::parse_reply(&require_success(&line)?).map_err(|error| decode_error(&error)),
         }
     }
 
     /// Passes the IKE SAs to `each`, page by page, and waits up to `limit` for each page. Every page has its own
     /// connection, because `each` may block for longer than the daemon keeps an idle one.
     pub fn sas(
-        path: &Path,
+        connect: impl Fn() -> Result<Client, UserError>,
         peer: Option<String>,
         limit: Duration,
         mut each: impl FnMut(Sas) -> Result<(), UserError>,
     ) -> Result<(), UserError> {
         let mut next = Some(0);
         while let Some(first_segment) = next {
-            let mut client = Client::connect(path)?;
+            let mut client = connect()?;
             let SasPage { sas, next: following } =
                 match client.call(call::SasPage { peer: peer.clone(), first_segment }, limit) {
                     // A daemon of an older release does not know the call.
@@ -75,10 +90,13 @@ impl Client {
         mut each: impl FnMut(Map<String, Value>) -> Result<ControlFlow<()>, UserError>,
     ) -> Result<(), UserError> {
         let deadline = (!follow).then(|| Instant::now() + limit);
-        self.send(Call::Events { follow })?;
+        let Transport::Socket(socket) = &mut self.0 else {
+            return Err(UserError::usage("only the control socket streams events"));
+        };
+        socket.send(Call::Events { follow })?;
         loop {
-            let line = self.receive(deadline)?;
-            match self.decode(&line)? {
+            let line = socket.receive(deadline)?;
+            match decode(&line)? {
                 ReplyBody::Event(event) => {
                     if each(event)?.is_break() {
                         return Ok(());
@@ -90,6 +108,17 @@ impl Client {
         }
     }
 
+    /// Returns the line of the reply.
+    fn exchange(&mut self, call: Call, limit: Duration) -> Result<Vec<u8>, UserError> {
+        let deadline = Instant::now() + limit;
+        match &mut self.0 {
+            Transport::Socket(socket) => socket.send(call).and_then(|()| socket.receive(Some(deadline))),
+            Transport::Https(remote) => remote.call(&call, limit),
+        }
+    }
+}
+
+impl Socket {
     fn send(&mut self, call: Call) -> Result<(), UserError> {
         let line = serde_json::to_vec(&RequestLine { v: VERSION, call });
         let mut line = line.map_err(|error| UserError::failed("cannot serialize the request").why(error))?;
@@ -121,20 +150,6 @@ impl Client {
         }
     }
 
-    /// Returns the error that a reply reports, or else the reply without the fields that a later release has added.
-    fn require_success(&self, line: &[u8]) -> Result<Vec<u8>, UserError> {
-        match self.decode(line)? {
-            success @ ReplyBody::Ok(_) => Ok(success.to_line()),
-            ReplyBody::Fault(user_error) => Err(user_error),
-            ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
-        }
-    }
-
-    fn decode(&self, line: &[u8]) -> Result<ReplyBody, UserError> {
-        let reply: Reply = serde_json::from_slice(line).map_err(|error| self.decode_error(&error))?;
-        Ok(reply.body)
-    }
-
     fn connection_error(&self, error: &io::Error) -> UserError {
         let user_error = UserError::new(
             Exit::Unreachable,
@@ -148,15 +163,29 @@ impl Client {
         }
         .hint("journalctl -u pontoon -n 20")
     }
+}
 
-    fn decode_error(&self, error: &serde_json::Error) -> UserError {
-        UserError::failed("cannot parse the daemon's reply")
-            .why(format!("the CLI and the daemon may be different releases ({error})"))
-            .hint("systemctl restart pontoon   (to run the installed release)")
+/// Returns the error that a reply reports, or else the reply without the fields that a later release has added.
+fn require_success(line: &[u8]) -> Result<Vec<u8>, UserError> {
+    match decode(line)? {
+        success @ ReplyBody::Ok(_) => Ok(success.to_line()),
+        ReplyBody::Fault(user_error) => Err(user_error),
+        ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
     }
 }
 
-fn timeout_error() -> UserError {
+fn decode(line: &[u8]) -> Result<ReplyBody, UserError> {
+    let reply: Reply = serde_json::from_slice(line).map_err(|error| decode_error(&error))?;
+    Ok(reply.body)
+}
+
+fn decode_error(error: &serde_json::Error) -> UserError {
+    UserError::failed("cannot parse the daemon's reply")
+        .why(format!("the CLI and the daemon may be different releases ({error})"))
+        .hint("systemctl restart pontoon   (to run the installed release)")
+}
+
+pub(crate) fn timeout_error() -> UserError {
     UserError::timed_out("the daemon did not reply in time")
         .why("the command may still take effect")
         .hint("pontoon status")

@@ -1,5 +1,5 @@
 //! The HTTP server: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors, a status page at `/`, and
-//! the web `console`.
+//! the web `console`. It also starts the `https` server, which shares that console.
 //!
 //! It is read-only and listens on loopback by default. `/healthz` fails (503) while a critical health code is raised.
 //! `/readyz` fails, with a reason, until the node can receive traffic.
@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 
 use super::console::{Access, Console};
 use super::http_connections;
-use crate::{Backend, Ready, call};
+use crate::{Backend, Ready, call, https};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The status page loads only its style sheet, the console's icon and `FORWARD`.
@@ -33,42 +33,55 @@ const EVENTS_SHOWN: usize = 20;
 
 #[derive(Debug)]
 pub struct Http {
-    listener: TcpListener,
-    requested: SocketAddr,
+    plain: Option<TcpListener>,
+    api: Option<TcpListener>,
 }
 
 struct HttpState {
     backend: Arc<dyn Backend>,
     access: Access,
+    status_page: bool,
 }
 
 impl Http {
-    pub async fn bind(address: SocketAddr) -> Result<Http, StartError> {
-        let listener =
-            TcpListener::bind(address).await.map_err(|error| StartError::bind(address, "tcp", error))?;
-        Ok(Http { listener, requested: address })
+    /// Binds the listeners of HTTP and of the HTTPS API. Either may be off.
+    pub async fn bind(plain: Option<SocketAddr>, api: Option<SocketAddr>) -> Result<Http, StartError> {
+        Ok(Http { plain: listen(plain).await?, api: listen(api).await? })
     }
 
-    /// Returns the bound address, which is useful after binding port 0.
+    /// Returns the bound address of HTTP, which is useful after binding port 0.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.listener.local_addr().ok()
+        self.plain.as_ref()?.local_addr().ok()
     }
 
     /// Serves until the future is dropped.
-    pub async fn serve(self, backend: Arc<dyn Backend>) {
-        let observe = backend.observe().clone();
-        let access = Access::new(self.requested, backend.console_settings().token_file);
+    pub async fn serve(self, backend: Arc<dyn Backend>, status_page: bool) {
+        let on_loopback = self.address().is_some_and(|address| address.ip().is_loopback());
+        let access = Access { on_loopback, token_file: backend.console_settings().token_file };
         let console = Console::new(backend.clone(), access.clone());
-        let site = Arc::new(HttpState { backend, access });
         let router = Router::new()
             .route("/metrics", get(metrics))
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
             .route("/", get(page))
-            .with_state(site)
+            .with_state(Arc::new(HttpState { backend: backend.clone(), access, status_page }))
             .merge(console.router());
-        tokio::join!(http_connections::serve(self.listener, router, observe), console.record_history());
+        let plain = async {
+            let Some(listener) = self.plain else { return };
+            let exchange = |stream| http_connections::plain(stream, router.clone());
+            http_connections::serve(listener, backend.observe(), &exchange).await;
+        };
+        let api = async {
+            let Some(listener) = self.api else { return };
+            https::serve(listener, backend.clone(), console.router()).await;
+        };
+        tokio::join!(plain, api, console.record_history());
     }
+}
+
+async fn listen(address: Option<SocketAddr>) -> Result<Option<TcpListener>, StartError> {
+    let Some(address) = address else { return Ok(None) };
+    TcpListener::bind(address).await.map(Some).map_err(|error| StartError::bind(address, "tcp", error))
 }
 
 async fn metrics(State(site): State<Arc<HttpState>>) -> Response {
@@ -97,6 +110,10 @@ async fn readyz(State(site): State<Arc<HttpState>>) -> (StatusCode, String) {
 }
 
 async fn page(State(site): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
+    if !site.status_page {
+        return (StatusCode::NOT_FOUND, "the status page is off; the console is at /console/\n")
+            .into_response();
+    }
     let status = match site.backend.call(call::Status).await {
         Ok(status) => status,
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.what).into_response(),
@@ -179,10 +196,10 @@ mod tests {
     async fn all_endpoints_respond() {
         let fake = Fake::default();
         let observe = fake.observe.clone();
-        let http = Http::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+        let http = Http::bind(Some(SocketAddr::from(([127, 0, 0, 1], 0))), None).await.unwrap();
         let address = http.address().unwrap();
         let backend = Arc::new(fake);
-        let server = tokio::spawn(http.serve(backend.clone()));
+        let server = tokio::spawn(http.serve(backend.clone(), true));
 
         expect(address, "/metrics", 200, &[OPENMETRICS, "pontoon_build_info"]).await;
         expect(address, "/healthz", 200, &[]).await;
@@ -198,7 +215,7 @@ mod tests {
         expect(address, "/", 200, &["edge-1", "&lt;script&gt;"]).await;
         expect(address, "/other", 404, &[]).await;
 
-        let twice = Http::bind(address).await.unwrap_err();
+        let twice = Http::bind(None, Some(address)).await.unwrap_err();
         assert!(matches!(twice, StartError::PortInUse { .. }), "{twice}");
         server.abort();
     }

@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::BoxFuture;
 use crate::accept::accept;
 
 /// Maximum number of concurrent connections.
@@ -22,14 +23,27 @@ const CONNECTIONS_MAX: usize = 64;
 /// A connection is not evicted before this age, so that a burst of requests queues instead of failing.
 const EVICTION_AGE: Duration = Duration::from_millis(100);
 /// Time for a client to send its complete request header.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the whole exchange, including a client that reads slowly.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request header in bytes.
 const HEADER_LEN_MAX: usize = 64 << 10;
 
+/// The reason why a connection was closed early.
+pub(crate) enum Dropped {
+    Timeout,
+    Error,
+}
+
+/// The work for one connection.
+type Exchange = BoxFuture<'static, Result<(), Dropped>>;
+
 /// Serves until the future is dropped, which closes all connections.
-pub async fn serve(listener: TcpListener, router: Router, observe: Observe) {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    observe: &Observe,
+    exchange: &(dyn Fn(TcpStream) -> Exchange + Sync),
+) {
     let mut tasks = JoinSet::new();
     let mut oldest_first: VecDeque<(Instant, AbortHandle)> = VecDeque::new();
     loop {
@@ -49,21 +63,39 @@ pub async fn serve(listener: TcpListener, router: Router, observe: Observe) {
                 }
             }
         }
-        let task = tasks.spawn(exchange(stream, router.clone(), observe.clone()));
+        let (exchange, observe) = (exchange(stream), observe.clone());
+        let task = tasks.spawn(async move { finish(CONNECTION_TIMEOUT, exchange, &observe).await });
         oldest_first.push_back((Instant::now(), task));
     }
 }
 
-async fn exchange(stream: TcpStream, router: Router, observe: Observe) {
-    let connection = http1::Builder::new()
+/// Serves a connection without TLS.
+pub(crate) fn plain(stream: TcpStream, router: Router) -> Exchange {
+    let connection = builder().serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    Box::pin(async { Ok(connection.await?) })
+}
+
+pub(crate) fn builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_LEN_MAX)
-        .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    match timeout(CONNECTION_TIMEOUT, connection).await {
+        .keep_alive(false);
+    builder
+}
+
+/// Runs `exchange` for at most `limit`, and counts an early end.
+pub(crate) async fn finish(limit: Duration, exchange: Exchange, observe: &Observe) {
+    match timeout(limit, exchange).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) if !error.is_timeout() => observe.metrics().http_dropped("error", 1),
-        Ok(Err(_)) | Err(_) => observe.metrics().http_dropped("timeout", 1),
+        Ok(Err(Dropped::Error)) => observe.metrics().http_dropped("error", 1),
+        Ok(Err(Dropped::Timeout)) | Err(_) => observe.metrics().http_dropped("timeout", 1),
+    }
+}
+
+impl From<hyper::Error> for Dropped {
+    fn from(error: hyper::Error) -> Dropped {
+        if error.is_timeout() { Dropped::Timeout } else { Dropped::Error }
     }
 }

@@ -1,4 +1,4 @@
-//! The local control API between the `pontoon` CLI and the daemon, over a unix socket.
+//! The control API between the `pontoon` CLI and the daemon, over a unix socket or over `https`.
 //!
 //! ```text
 //!   cli ──> client ──(one JSON object per line)──> server ──> Backend (the daemon's actors)
@@ -11,11 +11,13 @@
 pub mod accept;
 mod backend;
 pub mod call;
+mod caller;
 mod client;
 pub mod config;
 pub mod console;
 pub mod http;
-pub mod http_connections;
+mod http_connections;
+pub mod https;
 pub mod radius_restrictions;
 mod route;
 mod row;
@@ -26,8 +28,9 @@ pub mod wire;
 
 pub use backend::{Backend, ControlResult, Ready};
 pub use call::Call;
+pub use caller::Caller;
 pub use client::Client;
 pub use http::Http;
 pub use route::{AnyResponse, BoxFuture, Dispatch, Handle, Request, Response};
-pub use row::{Audit, Privilege, Row};
+pub use row::{Audit, AuditArguments, Privilege, Row};
 pub use server::{Server, ensure_not_running};

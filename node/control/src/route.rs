@@ -98,7 +98,7 @@ macro_rules! calls {
 
             /// Returns the arguments for the audit record, or `None` if this call leaves no record.
             #[allow(unused_variables, reason = "a row records only some of its fields")]
-            pub fn audited(&self) -> Option<Vec<(&'static str, serde_json::Value)>> {
+            pub fn audited(&self) -> Option<$crate::AuditArguments> {
                 match self {
                     $(Self::$name $({ $($field),+ })? $(($only))? => {
                         calls!(@record $([$((stringify!($key), calls!(@json $($value,)? $key))),*] $($condition)?)?)

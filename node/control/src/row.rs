@@ -37,6 +37,15 @@ pub enum Audit {
     Offline,
 }
 
+/// The names and values in the `audit(…)` of a row.
+pub type AuditArguments = Vec<(&'static str, serde_json::Value)>;
+
+impl Privilege {
+    pub fn name(self) -> &'static str {
+        ["viewer", "operator", "admin", "local"][self as usize]
+    }
+}
+
 impl Row {
     /// Returns the name in URLs and audit records, such as `config_apply` or `user/list`.
     pub fn path(&self) -> String {

@@ -4,6 +4,7 @@
 //! connection. Connections beyond the limit also get an error. A disconnect cancels `wait` and `events`, but a change
 //! that has started runs to completion, since its proposal may already be in the log.
 
+use std::any::Any;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use super::wire::{
     HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, RequestLine, VERSION, success_line,
 };
 use crate::accept::accept;
-use crate::{Call, Handle, Request, Response, call};
+use crate::{Call, Caller, Handle, Request, Response, call};
 
 /// Maximum number of concurrent connections, including those that follow events.
 const CONNECTIONS_MAX: usize = 64;
@@ -103,6 +104,8 @@ pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
 }
 
 async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
+    let Ok(credentials) = stream.peer_cred() else { return };
+    let caller = &Caller::Socket { uid: credentials.uid() };
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     let mut backup_parts: Vec<Secret> = Vec::new();
@@ -123,17 +126,21 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
                 | Call::ConfigApply { .. }
                 | Call::ConfigRollback { .. }
                 | Call::SasPage { .. }),
-            ) => send_large(&mut write, backend.execute(call).await).await,
+            ) => send_large(&mut write, backend.execute_as(caller, call).await).await,
             Ok(call @ Call::Wait { .. }) => {
                 tokio::select! {
-                    answer = backend.execute(call) => send_result(&mut write, answer).await,
+                    answer = backend.execute_as(caller, call) => send_result(&mut write, answer).await,
                     () = wait_for_disconnect(&mut read) => return,
                 }
             }
-            Ok(Call::Leave { deadline_ms, accept_risk }) => {
-                let answer = backend.call(call::Leave { deadline_ms, accept_risk }).await;
-                let left = answer.as_ref().is_ok_and(|left| left.cluster.is_some());
-                let sent = send_result(&mut write, answer.map(call::Leave::erase)).await;
+            Ok(call @ Call::Leave { .. }) => {
+                let answer = backend.execute_as(caller, call).await;
+                let left = answer
+                    .as_ref()
+                    .ok()
+                    .and_then(|response| (&**response as &dyn Any).downcast_ref::<node_api::Left>())
+                    .is_some_and(|left| left.cluster.is_some());
+                let sent = send_result(&mut write, answer).await;
                 // Restart only after replying, because the restart closes this connection.
                 if left {
                     backend.restart_after_leave();
@@ -141,7 +148,7 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
                 sent
             }
             Ok(call @ Call::Recover { .. }) => {
-                let answer = backend.execute(call).await;
+                let answer = backend.execute_as(caller, call).await;
                 let recovered = answer.is_ok();
                 let sent = send_result(&mut write, answer).await;
                 if recovered {
@@ -159,12 +166,14 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
                 backup_parts.push(part);
                 send(&mut write, ReplyBody::Ok(Value::Null)).await
             }
-            Ok(Call::Restore) => {
+            Ok(call @ Call::Restore) => {
                 let content = backup_parts.iter().map(Secret::as_bytes).collect::<Vec<_>>().concat();
                 backup_parts.clear();
-                send_result(&mut write, backend.restore(content.into()).await.map(call::Restore::erase)).await
+                let work =
+                    Box::pin(async { backend.restore(content.into()).await.map(call::Restore::erase) });
+                send_result(&mut write, backend.audited(caller, call.row(), call.audited(), work).await).await
             }
-            Ok(call) => send_result(&mut write, backend.execute(call).await).await,
+            Ok(call) => send_result(&mut write, backend.execute_as(caller, call).await).await,
             Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
         };
         if done.is_err() {
@@ -173,17 +182,17 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
     }
 }
 
-/// Rejects calls that need a connection when they are dispatched without one. `serve_connection` executes them.
+/// Rejects calls that need a connection when they are dispatched without one. `serve_connection` or `https` executes them.
 macro_rules! connection_only {
     ($($request:ty),+) => {$(
         impl<B: Backend> Handle<$request> for B {
             async fn handle(&self, _: $request) -> ControlResult<<$request as Request>::Response> {
-                Err(UserError::usage("this call is available only on the control socket"))
+                Err(UserError::usage("this call is not available on this kind of connection"))
             }
         }
     )+};
 }
-connection_only!(call::Events, call::Sas, call::RestorePart, call::Restore);
+connection_only!(call::Events, call::Sas, call::RestorePart, call::Restore, call::Whoami);
 
 /// Reads a line without its newline, or `None` at the end of the stream. It may contain secrets, so it is wiped on
 /// drop.
@@ -229,7 +238,7 @@ fn parse(line: &Secret) -> Result<Call, UserError> {
 }
 
 /// Describes a JSON error by kind and position, without the input, which may be a secret.
-fn without_values(error: &serde_json::Error) -> String {
+pub(crate) fn without_values(error: &serde_json::Error) -> String {
     let kind = match error.classify() {
         serde_json::error::Category::Syntax => "invalid JSON",
         serde_json::error::Category::Eof => "unexpected end of input",

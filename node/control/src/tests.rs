@@ -19,6 +19,7 @@ use crate::radius_restrictions::Support;
 
 mod documents;
 mod fake;
+mod https;
 mod limits;
 mod released;
 mod restore;

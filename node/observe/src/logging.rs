@@ -100,12 +100,13 @@ fn filter(level: &str) -> Result<EnvFilter, UserError> {
         .map_err(|error| UserError::usage(format!("{level:?} is not a valid log level")).why(error))
 }
 
-/// Appends a directive that silences each library which `level` does not name.
+/// Appends a directive that silences each library which `level` does not name, and one that keeps the audit lines.
 fn directives(level: &str) -> String {
     let is_named = |library: &str| level.split(',').any(|it| it.split('=').next() == Some(library));
     let level = if level.is_empty() { "error" } else { level };
     let unnamed = LIBRARIES.into_iter().filter(|library| !is_named(library));
     let level = level.split(',').map(in_current_crate).collect::<Vec<_>>().join(",");
+    let level = if is_named("audit") { level } else { level + ",audit=info" };
     unnamed.fold(level, |all, library| format!("{all},{library}=off"))
 }
 

@@ -143,6 +143,8 @@ metrics! {
     pub history_sessions: Gauge = plain("history_ended_sessions", "Ended sessions in the history");
     http_dropped: Family<Label, Counter> =
         plain("http_dropped_connections", "HTTP connections that were closed early, by reason");
+    api_refused: Family<Label, Counter> =
+        plain("api_refused_requests", "Requests that the HTTPS API refused, by reason");
     health: Family<Label, Gauge> = plain("health", "1 for each health code that is raised");
 }
 
@@ -258,6 +260,10 @@ impl Metrics {
         self.http_dropped.get_or_create(&[("reason", reason)]).inc_by(connections);
     }
 
+    pub fn api_refused(&self, reason: &'static str, requests: u64) {
+        self.api_refused.get_or_create(&[("reason", reason)]).inc_by(requests);
+    }
+
     /// Returns the number of entries dropped at `queue` since startup.
     pub fn dropped_at(&self, queue: Queue) -> u64 {
         self.queue_dropped.get_or_create(&[("queue", queue.name())]).get()
@@ -320,6 +326,9 @@ impl Metrics {
         for side in SIDES {
             self.kernel_forwarded(side, 0, 0);
             self.kernel_forwarding_peers(side, 0);
+        }
+        for reason in ["token", "forbidden", "limit"] {
+            self.api_refused(reason, 0);
         }
         for reason in ["limit", "timeout", "error"] {
             self.http_dropped(reason, 0);

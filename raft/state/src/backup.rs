@@ -12,6 +12,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use super::State;
+use super::audit::AuditTrail;
 use super::certificates::Certificates;
 use super::codec::{DecodeError, cluster_id};
 use super::command::CreateCluster;
@@ -53,6 +54,7 @@ pub struct Backup {
     pub certificates: Certificates,
     pub learned: LearnedRoutes,
     pub redirects: Redirects,
+    pub audit: AuditTrail,
     pub users: Users,
     /// Least recently used first, each with the status `Released(0)`.
     pub leases: Vec<Lease>,
@@ -98,6 +100,7 @@ impl Backup {
             certificates: state.certificates.clone(),
             learned: state.learned.clone(),
             redirects: state.redirects.clone(),
+            audit: state.audit.clone(),
             leases,
         })
     }
@@ -114,6 +117,7 @@ impl Backup {
             certificates: self.certificates.iter().map(Into::into).collect(),
             routes: self.learned.records().collect(),
             redirects: self.redirects.records().collect(),
+            audit: self.audit.iter().cloned().collect(),
             leases: self.leases.iter().map(Into::into).collect(),
         };
         let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes()].concat();
@@ -169,6 +173,8 @@ impl Backup {
         message.certificates.into_iter().try_for_each(|it| certificates.restore(it)).map_err(invalid)?;
         let mut redirects = Redirects::default();
         message.redirects.into_iter().try_for_each(|it| redirects.restore(it)).map_err(invalid)?;
+        let mut audit = AuditTrail::default();
+        message.audit.into_iter().try_for_each(|it| audit.record(it)).map_err(invalid)?;
         let mut learned = LearnedRoutes::default();
         message.routes.into_iter().try_for_each(|it| learned.restore(it)).map_err(invalid)?;
         let leases: Result<Vec<Lease>, DecodeError> =
@@ -182,6 +188,7 @@ impl Backup {
             certificates,
             learned,
             redirects,
+            audit,
             users,
             configurations,
             leases: leases.map_err(invalid)?,
@@ -213,6 +220,7 @@ impl State {
             certificates: backup.certificates.clone(),
             learned: backup.learned.clone(),
             redirects: backup.redirects.clone(),
+            audit: backup.audit.clone(),
             ..State::founded(create, index)?
         })
     }

@@ -137,6 +137,9 @@ impl From<&Command> for pb::Kind {
             Command::SaBatch(changes) => {
                 pb::Kind::SaBatch(pb::SaBatch { changes: changes.iter().map(Change::encode).collect() })
             }
+            Command::CreateApiToken(it) => pb::Kind::CreateApiToken(it.clone()),
+            Command::RevokeApiToken(it) => pb::Kind::RevokeApiToken(it.clone()),
+            Command::Audit(it) => pb::Kind::Audit(it.clone()),
             Command::Redirect(it) => pb::Kind::Redirect(it.into()),
             Command::EndRedirects => pb::Kind::EndRedirects(true),
             Command::Terminate(it) => pb::Kind::Terminate(it.into()),
@@ -253,6 +256,9 @@ impl TryFrom<pb::Kind> for Command {
                     it.changes.iter().map(|change| Change::decode(change).map_err(DecodeError::Record));
                 Command::SaBatch(changes.collect::<Result<_>>()?)
             }
+            pb::Kind::CreateApiToken(it) => Command::CreateApiToken(it),
+            pb::Kind::RevokeApiToken(it) => Command::RevokeApiToken(it),
+            pb::Kind::Audit(it) => Command::Audit(it),
             pb::Kind::Redirect(it) => Command::Redirect(it.try_into()?),
             pb::Kind::EndRedirects(_) => Command::EndRedirects,
             pb::Kind::Terminate(it) => Command::Terminate(it.try_into()?),

@@ -24,6 +24,7 @@ use super::tokens::{CreateToken, TokenUse};
 use super::upload::Part;
 use super::users::{ChangeUser, USER_SETTINGS_VERSION, UserSettings};
 use super::version::ClusterId;
+use crate::proto::admin::{ApiToken, AuditRecord};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
@@ -62,6 +63,11 @@ pub enum Command {
     /// Changes to IKE SAs of any segments, each of which is accepted or refused separately.
     SaBatch(Vec<Change>),
     Terminate(Terminate),
+    CreateApiToken(ApiToken),
+    /// Removes the API token of this name.
+    RevokeApiToken(String),
+    /// Adds a record to the audit trail, or adds its outcome. Idempotent.
+    Audit(AuditRecord),
     Redirect(Redirect),
     EndRedirects,
     ChangeUser(ChangeUser),
@@ -123,6 +129,7 @@ impl Command {
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             Command::RecordCertificates(_) => 2,
             Command::LearnRoutes(_) | Command::ForgetRoutes(_) => 3,
+            Command::CreateApiToken(_) | Command::RevokeApiToken(_) | Command::Audit(_) => 3,
             Command::Redirect(_) | Command::EndRedirects => 3,
             Command::ChangeUsers(_) => USER_SETTINGS_VERSION,
             Command::ChangeUser(change) if change.settings != UserSettings::default() => {
@@ -155,6 +162,9 @@ impl Command {
             Command::Sa(_) => "sa",
             Command::SaBatch(_) => "sa-batch",
             Command::Terminate(_) => "terminate",
+            Command::CreateApiToken(_) => "create-api-token",
+            Command::RevokeApiToken(_) => "revoke-api-token",
+            Command::Audit(_) => "audit",
             Command::Redirect(_) => "redirect",
             Command::EndRedirects => "end-redirects",
             Command::ChangeUser(_) => "change-user",

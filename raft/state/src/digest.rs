@@ -62,6 +62,9 @@ impl RunningDigest {
         toggle(sum, &old.learned.table, &state.learned.table, |name, prefixes| {
             sha256(&[&encode_record(pb::Kind::Routes(super::learned::encode(name, prefixes)))])
         });
+        for (old, new) in old.audit.tables.iter().zip(&state.audit.tables) {
+            toggle(sum, old, new, |_, record| sha256(&[&encode_record(pb::Kind::Audit((**record).clone()))]));
+        }
         toggle(sum, &old.tombstones.table, &state.tombstones.table, |&(index, _), tombstone| {
             sha256(&[&encode_record(pb::Kind::Tombstone((index, tombstone).into()))])
         });

@@ -9,6 +9,7 @@
 //!   rotation    progress of the replacement of the CA and the node keys
 //!   users       managed users                        terminate closing of SAs without their owner
 //!   learned     routes from a routing daemon         redirects rules of `pontoon redirect`
+//!   api_tokens  tokens of the HTTPS API              audit     recent administrative calls
 //!   cookies     IKE_SA_INIT cookie secret            version   cluster name and version
 //!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
@@ -24,6 +25,8 @@
 //! A refused command changes nothing, because it runs on a copy that is then dropped.
 
 pub mod addresses;
+mod api_tokens;
+mod audit;
 mod backup;
 mod blocks;
 mod ca;
@@ -68,6 +71,7 @@ mod tests;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use audit::AuditTrail;
 pub use backup::{BACKUP_LEN_MAX, Backup, BackupError};
 pub use blocks::{BlockRequest, Reserve};
 pub use ca::{Ca, KeyHash};
@@ -86,6 +90,7 @@ pub use members::{Draining, Member, Members, NewMember, NodeId, ProcessStart, Su
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
 pub use peer_text::PeerText;
 pub use pools::{Lease, LeaseStatus, Leases};
+pub use proto::admin::{ApiRole, ApiToken, AuditArgument, AuditBacklog, AuditRecord};
 pub use redirects::{Redirect, RedirectScope, Redirects};
 pub use rotation::{Rotate, Rotation, RotationPhase};
 pub use sas::{ChildSet, SaCount, Sas};
@@ -100,7 +105,7 @@ pub use upload::Part;
 pub use usage::{LeaseCounter, PoolCount, SaCounter};
 pub use users::{ChangeUser, USER_SETTINGS_VERSION, UserAction, UserSettings, Users};
 pub use version::{
-    Cluster, ClusterId, LATEST_VERSION, NEXT_VERSION_COMPILED_IN, supported_version,
+    Cluster, ClusterId, LATEST_VERSION, NEXT_VERSION_COMPILED_IN, check_name, supported_version,
     unsupported_version_message,
 };
 
@@ -118,6 +123,8 @@ pub struct State {
     certificates: Certificates,
     learned: LearnedRoutes,
     redirects: Redirects,
+    api_tokens: api_tokens::ApiTokens,
+    audit: AuditTrail,
     cookies: Cookies,
     tombstones: Tombstones,
     tokens: Tokens,
@@ -235,6 +242,15 @@ impl State {
             }
             Command::SaBatch(changes) => self.change_sas(changes),
             Command::Terminate(terminate) => self.terminate(terminate),
+            Command::CreateApiToken(token) => {
+                self.api_tokens.create(token).map(|()| (Effect::Done, vec![Touched::Tokens]))
+            }
+            Command::RevokeApiToken(name) => {
+                self.api_tokens.revoke(name).map(|()| (Effect::Done, vec![Touched::Tokens]))
+            }
+            Command::Audit(record) => {
+                self.audit.record(record.clone()).map(|()| (Effect::Done, vec![Touched::Audit]))
+            }
             Command::Redirect(rule) => {
                 self.redirects.set(rule.clone()).map(|()| (Effect::Done, vec![Touched::Redirects]))
             }

@@ -56,6 +56,12 @@ pub const LEARNED_ROUTES_MAX: usize = 10_000;
 pub const GUARDED_PER_CHILD_MAX: usize = 2 * LEARNED_ROUTES_MAX;
 pub const GUARDED_TOTAL_MAX: usize = 100_000;
 
+/// API tokens that have not expired.
+pub const API_TOKENS_MAX: usize = 256;
+/// Audit records of administrators, and again of operators; and the length of one in bytes.
+pub const AUDIT_RECORDS_MAX: usize = 10_000;
+pub const AUDIT_RECORD_LEN_MAX: usize = 4_096;
+
 /// Rules of `pontoon redirect`, and the bytes of a rule's peer or connection.
 pub const REDIRECT_RULES_MAX: usize = 64;
 pub const REDIRECT_SCOPE_LEN_MAX: usize = 1_024;

@@ -36,6 +36,7 @@ pub enum Touched {
     /// The learned routes.
     Routes,
     Redirects,
+    Audit,
     Cookies,
     Tokens,
 }

@@ -1,8 +1,10 @@
 //! Serializes the state as a stream of records.
 //!
 //! ```text
-//!   header  cluster  member*  rotation?  segment*  redirect*  ike*  lease*  user*  configuration*  upload*  certificate*  routes*  cookies  tombstone*  token*  end
-//!           '----------------- the digest is over these ------------------------------------------------------------------------------------------------------'
+//!   header
+//!   cluster  member*  rotation?  segment*  redirect*  api_token*  ike*  lease*  user*  configuration*  upload*   ┐ the digest
+//!   certificate*  routes*  cookies  tombstone*  token*  audit*                                                   ┘ is over these
+//!   end
 //! ```
 //!
 //! Each record is a format version byte followed by a protobuf (tags are never reused). Tables appear in the order
@@ -137,7 +139,8 @@ impl State {
         let members = members.chain(self.rotation.record().map(pb::Kind::Rotation));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
         let redirects = self.redirects.records().map(pb::Kind::Redirect);
-        cluster.chain(members).chain(segments).chain(redirects).map(encode_record)
+        let api_tokens = self.api_tokens().iter().cloned().map(pb::Kind::ApiToken);
+        cluster.chain(members).chain(segments).chain(redirects).chain(api_tokens).map(encode_record)
     }
 
     pub(super) fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -147,7 +150,14 @@ impl State {
         let tombstones = tombstones.map(|it| pb::Kind::Tombstone(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
         let routes = self.learned.records().map(pb::Kind::Routes);
-        certificates.chain(routes).chain(cookies).chain(tombstones).chain(tokens).map(encode_record)
+        let audit = self.audit.iter().cloned().map(pb::Kind::Audit);
+        certificates
+            .chain(routes)
+            .chain(cookies)
+            .chain(tombstones)
+            .chain(tokens)
+            .chain(audit)
+            .map(encode_record)
     }
 }
 
@@ -262,6 +272,8 @@ impl SnapshotDecoder {
                 Ok(Some(_)) | Err(_) => Err("parts that are not those of an unfinished upload"),
             },
             pb::Kind::Certificate(it) => state.certificates.restore(it),
+            pb::Kind::ApiToken(it) => state.api_tokens.insert(it).map_err(|_| "an invalid API token"),
+            pb::Kind::Audit(it) => state.audit.record(it).map_err(|_| "an invalid audit record"),
             pb::Kind::Redirect(it) => state.redirects.restore(it),
             pb::Kind::Routes(it) => state.learned.restore(it),
             pb::Kind::Cookies(it) => {

@@ -9,7 +9,7 @@ impl State {
     ///
     /// The SAs, leases, users and configurations are kept. All SAs are stale, because the old cluster may have used them
     /// beyond this state and may still do so. The new cluster has its founder's version, which excludes the releases
-    /// that ignore stale SAs. Other members, join tokens and the cookie secret are dropped.
+    /// that ignore stale SAs. Other members, all tokens and the cookie secret are dropped.
     pub fn successor(&self, create: &CreateCluster, index: u64, era: u64) -> Result<State, Refusal> {
         assert!(index > self.applied && era != self.stale.era, "a successor follows a discontinuity");
         let mut state = State {
@@ -21,6 +21,7 @@ impl State {
             certificates: self.certificates.clone(),
             learned: self.learned.clone(),
             redirects: self.redirects.clone(),
+            audit: self.audit.clone(),
             tombstones: self.tombstones.clone(),
             stale: self.stale.clone(),
             ..State::founded(create, index)?

@@ -91,7 +91,7 @@ pub fn unsupported_version_message(version: u32) -> String {
 }
 
 /// Checks that a name is short, printable and without spaces, because names appear in tables and metric labels.
-pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
+pub fn check_name(name: &str) -> Result<(), Refusal> {
     let valid = !name.is_empty() && name.len() <= NAME_LEN_MAX && name.bytes().all(|c| c.is_ascii_graphic());
     if valid { Ok(()) } else { Err(Refusal::BadName) }
 }

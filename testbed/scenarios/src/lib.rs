@@ -13,6 +13,7 @@ macro_rules! scenarios {
 
 mod address_change;
 mod alerts;
+mod api;
 mod baseline;
 mod bgp;
 mod blocked_log;
@@ -231,6 +232,7 @@ pub fn all() -> Vec<Scenario> {
         console_operator::LIST,
         health::LIST,
         settings::LIST,
+        api::LIST,
         alerts::LIST,
         dashboard::LIST,
         startup::LIST,

@@ -113,9 +113,15 @@ fn from_last_release(env: &TestEnv) -> Result {
                 expect_text(&cluster.node(second).cli_ok(&["user", "remove", ALICE])?, &["does not revoke"])?;
             }
         }
+        let create_token = ["api", "token", "create", "a", "--role", "viewer"];
+        expect_exit(cluster.node(first), &create_token, 1, "pontoon upgrade")?;
         ensure!(version(cluster)? == 2, "the new version was activated without `upgrade`");
         cluster.node(second).cli_ok(&["upgrade"])?;
         ensure!(version(cluster)? == CURRENT, "the current version is not active");
+        // The records of version 2 have waited on their nodes.
+        eventually(TIMEOUT, || {
+            expect_text(&cluster.node(third).cli_ok(&["audit"])?, &["create_api_token", "upgrade"])
+        })?;
         let applied = run_on_file(cluster.node(third), &["config", "apply"], &new_key)?;
         let notice = format!("rules of cluster version {CURRENT}");
         ensure!(applied.code == Some(0) && applied.stdout.contains(&notice), "{applied:?}");

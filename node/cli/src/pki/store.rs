@@ -70,6 +70,7 @@ impl Store {
         if let Some(directory) = directory {
             let issuer = match list(name, false, context) {
                 Ok(listed) => listed.issuer,
+                Err(error) if context.global.remote.api.is_some() => return Err(error),
                 // A daemon of an older release does not know the call.
                 Err(error) if matches!(error.exit, Exit::Unreachable | Exit::Usage) => None,
                 Err(error) => return Err(error),

@@ -47,14 +47,9 @@ impl Access {
         if self.is_open(headers) {
             return Ok(true);
         }
-        let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        match authorization.and_then(|value| value.split_once(' ')) {
-            // `Secret` compares in constant time.
-            Some((scheme, offered)) if scheme.eq_ignore_ascii_case("bearer") => {
-                Ok(Secret::from_slice(offered.as_bytes()) == self.token(cluster_key).await?)
-            }
-            _ => Ok(false),
-        }
+        let Some(offered) = crate::https::bearer(headers) else { return Ok(false) };
+        // `Secret` compares in constant time.
+        Ok(Secret::from_slice(offered.as_bytes()) == self.token(cluster_key).await?)
     }
 
     fn requires_token(&self) -> bool {
@@ -83,6 +78,7 @@ pub async fn link(backend: &dyn Backend) -> ControlResult<api::ConsoleLink> {
         UserError::failed("this node has no console")
             .why("its node.toml has http = \"off\"")
             .hint("set http = \"127.0.0.1:9477\" under [control], and restart the node")
+            .hint("or open the address of `api` in a browser, and enter an API token")
     })?;
     let access = Access::new(address, settings.token_file);
     let token =

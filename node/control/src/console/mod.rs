@@ -116,6 +116,10 @@ impl Console {
 }
 
 async fn guard(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
+    // The HTTPS server has checked an API token. Every role may read these documents.
+    if request.extensions().get::<crate::Caller>().is_some() {
+        return next.run(request).await;
+    }
     let admitted = console.access.admits(request.headers(), &console.backend.fingerprint_key()).await;
     match admitted {
         Ok(true) => next.run(request).await,
@@ -190,13 +194,8 @@ fn failure(error: &UserError) -> Response {
 }
 
 fn json(status: StatusCode, body: &impl Serialize) -> Response {
-    let headers = [
-        (header::CONTENT_TYPE, "application/json"),
-        (header::CACHE_CONTROL, "no-store"),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ];
     match serde_json::to_vec(body) {
-        Ok(body) => (status, headers, body).into_response(),
+        Ok(body) => crate::https::json(status, body),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

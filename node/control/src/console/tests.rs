@@ -65,7 +65,9 @@ impl Site {
         let (fake, listener) = (Arc::new(Fake::default()), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let site = Site { address: listener.local_addr().unwrap(), token: link(&*fake).await.unwrap().token };
         let router = Console::new(fake.clone(), access).router();
-        tokio::spawn(http_connections::serve(listener, router, fake.observe.clone()));
+        let (observe, exchange) =
+            (fake.observe.clone(), move |stream| http_connections::plain(stream, router.clone()));
+        tokio::spawn(async move { http_connections::serve(listener, &observe, &exchange).await });
         site
     }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::config::{ConfigSource, ConfigStore};
 use crate::route::route;
 use crate::wire::SasPage;
-use crate::{AnyResponse, BoxFuture, Response};
+use crate::{AnyResponse, AuditArguments, BoxFuture, Caller, Response, Row};
 
 /// A fake daemon with one node, one tunnel and an in-memory configuration history.
 #[derive(Debug, Default)]
@@ -58,6 +58,24 @@ impl Backend for Fake {
             // Any other call fails with its own description, which shows what has arrived.
             other => reply::<()>(Err(UserError::not_found(format!("{other:?}")))),
         }
+    }
+
+    fn audited<'a>(
+        &'a self,
+        _: &'a Caller,
+        _: &'a Row,
+        _: Option<AuditArguments>,
+        work: BoxFuture<'a, ControlResult<Response>>,
+    ) -> BoxFuture<'a, ControlResult<Response>> {
+        work
+    }
+
+    fn api_token(&self, _: &[u8; 32]) -> ControlResult<Option<api::admin::ApiToken>> {
+        Ok(None)
+    }
+
+    fn api_tls(&self, _: std::net::IpAddr) -> BoxFuture<'_, ControlResult<Arc<rustls::ServerConfig>>> {
+        Box::pin(async { Err(UserError::failed("the fake has no certificate")) })
     }
 
     fn restart_after_leave(&self) {}

@@ -11,7 +11,7 @@ fn list(path: &std::path::Path) -> Vec<usize> {
         pages.push(page.sas.len());
         Ok(())
     };
-    Client::sas(path, None, Duration::from_secs(5), each).unwrap();
+    Client::sas(|| Client::connect(path), None, Duration::from_secs(5), each).unwrap();
     pages
 }
 

@@ -9,6 +9,7 @@
 //! Steps that can fail for external reasons (no TUN, port in use, disk) come first, so that such errors are reported
 //! immediately and before any state changes.
 
+mod api_certificate;
 pub mod commands;
 pub mod confinement;
 pub mod failover;
@@ -69,6 +70,8 @@ pub struct Daemon {
     node: Arc<Node>,
     pub links: TlsLinks,
     pub fingerprint_key: Secret,
+    api_certificates: api_certificate::ApiCertificates,
+    audit: commands::audit::Auditor,
     steering_up: Arc<AtomicBool>,
     /// Set when the handover of a stop begins, so that routers remove the node while it still relays.
     stopping: AtomicBool,
@@ -143,6 +146,8 @@ async fn run_daemon(
     let (filter_handle, filter_requests) = FilterHandle::new();
     let gateway = CurrentGateway::new(config.clone(), CrlCache::open(&config.data_dir));
     let daemon = Arc::new(Daemon {
+        audit: commands::audit::Auditor::new(&config.data_dir),
+        api_certificates: Default::default(),
         node: Node::new(
             config,
             gateway,
@@ -171,6 +176,7 @@ async fn run_daemon(
             }
             SavedGuard::remove(&daemon.config.data_dir);
             daemon.remove_leftovers();
+            daemon.audit.backlog.clear().await;
             // Store this before the control socket accepts `init` or `join`.
             *daemon.membership.lock().await = Some(uninitialized);
             None
@@ -323,7 +329,6 @@ impl Daemon {
         self.serve_attempts();
         self.serve_connections();
         self.serve_forwarded();
-        self.serve_applied();
         self.serve_session_timeouts();
         self.serve_captures();
         self.spawn("radius", dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()));
@@ -350,6 +355,9 @@ impl Daemon {
     async fn spawn_services(self: &Arc<Self>) -> Result<(), UserError> {
         self.serve_events();
         self.serve_log_level();
+        self.serve_applied();
+        let daemon = self.clone();
+        self.spawn("audit", async move { daemon.audit.backlog.run(daemon.member.clone()).await });
         let context = HealthContext {
             member: self.member.clone(),
             worker: self.worker.clone(),
@@ -378,12 +386,16 @@ impl Daemon {
             self.spawn("watchdog", watchdog);
         }
 
+        if let Some(files) = self.api_files() {
+            self.api_certificates.load(files).await?;
+        }
         let control =
             control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;
         self.spawn("control", control.serve(self.clone()));
-        if let Some(address) = self.config.http {
-            let http = Http::bind(address).await.map_err(|error| error.user_error())?;
-            self.spawn("http", http.serve(self.clone()));
+        let (plain, api) = (self.config.http, self.config.api.as_ref().map(|api| api.address));
+        if plain.or(api).is_some() {
+            let http = Http::bind(plain, api).await.map_err(|error| error.user_error())?;
+            self.spawn("http", http.serve(self.clone(), self.config.status_page));
         }
         Ok(())
     }

@@ -210,7 +210,7 @@ impl Supervisor {
                 Touched::Redirects => self.broadcast(|| Message::RedirectsChanged).await,
                 Touched::Users => {}
                 Touched::Configuration => self.follow_configuration().await,
-                Touched::Certificates | Touched::Routes => {}
+                Touched::Certificates | Touched::Routes | Touched::Audit => {}
                 Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
             }
         }

@@ -1,5 +1,6 @@
 //! Test fixture that applies each command to two replicas and checks all invariants.
 
+mod admin;
 mod backup;
 mod batch;
 mod golden;

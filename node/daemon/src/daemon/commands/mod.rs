@@ -1,7 +1,9 @@
 //! Implements the control API and HTTP endpoints. Answers queries from this node's state, proposes changes to the log,
 //! and sends commands to segment actors.
 
+mod api_tokens;
 mod applied;
+pub(super) mod audit;
 mod backup;
 mod capture;
 pub mod config;
@@ -34,6 +36,8 @@ pub mod upgrade;
 mod usage;
 mod users;
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::Secret;
@@ -41,10 +45,14 @@ use crypto::prf::Prf;
 use ipsec::types::Segment;
 use node_api as api;
 use node_api::error::UserError;
-use node_control::{Backend, BoxFuture, Call, ControlResult, Dispatch as _, Handle, Ready, Response, call};
+use node_control::{
+    AuditArguments, Backend, BoxFuture, Call, Caller, ControlResult, Dispatch as _, Handle, Ready, Response,
+    Row, call,
+};
 use node_observe::{Event, Observe, rfc3339};
 use raft::Cluster;
 use raft::state::{Member, NodeId, State};
+use tokio_rustls::rustls;
 
 use self::status::Overview;
 use crate::cluster::stats::StatsRequest;
@@ -57,6 +65,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl Backend for Daemon {
     fn execute(&self, call: Call) -> BoxFuture<'_, ControlResult<Response>> {
         call.dispatch(self)
+    }
+
+    fn audited<'a>(
+        &'a self,
+        caller: &'a Caller,
+        row: &'a Row,
+        arguments: Option<AuditArguments>,
+        work: BoxFuture<'a, ControlResult<Response>>,
+    ) -> BoxFuture<'a, ControlResult<Response>> {
+        Box::pin(self.run_audited(caller, row, arguments, work))
+    }
+
+    fn api_token(&self, hash: &[u8; 32]) -> ControlResult<Option<api::admin::ApiToken>> {
+        self.find_api_token(hash)
+    }
+
+    fn api_tls(&self, local: IpAddr) -> BoxFuture<'_, ControlResult<Arc<rustls::ServerConfig>>> {
+        Box::pin(self.api_tls_config(local))
     }
 
     fn restore(&self, content: Secret) -> BoxFuture<'_, ControlResult<api::Initialized>> {

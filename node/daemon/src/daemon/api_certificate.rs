@@ -1,0 +1,155 @@
+//! The certificate of the HTTPS API: from `api_cert` and `api_key`, or else issued by the cluster's current CA.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crypto::Secret;
+use crypto::container::{Contents, pem, put_leaf_first};
+use node_api::admin::ApiCa;
+use node_api::error::{UserError, describe_io_error};
+use node_control::{ControlResult, Handle, call};
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::Mutex;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::version::TLS13;
+
+use crate::daemon::Daemon;
+
+/// The files are read again for a connection that arrives this long after the last reading.
+const RELOAD_AFTER: Duration = Duration::from_secs(5);
+const FILE_LEN_MAX: u64 = 1 << 20;
+/// Certificates are issued anew in each period, and are valid from the previous period to the next.
+const PERIOD_S: u64 = 90 * 86_400;
+/// Number of local addresses whose certificates are kept. A browser's exception holds for one certificate.
+const ADDRESSES_MAX: usize = 64;
+
+#[derive(Default)]
+pub struct ApiCertificates {
+    loaded: Mutex<Option<Loaded>>,
+    issued: Mutex<Issued>,
+}
+
+struct Loaded {
+    config: Arc<ServerConfig>,
+    read_at: Instant,
+    has_failed: bool,
+}
+
+#[derive(Default)]
+struct Issued {
+    ca: Vec<u8>,
+    period: u64,
+    by_address: HashMap<IpAddr, Arc<ServerConfig>>,
+}
+
+impl ApiCertificates {
+    /// Returns the TLS configuration with `api_cert` and `api_key`. Fails only if they have never been usable.
+    pub async fn load(&self, files: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
+        let mut loaded = self.loaded.lock().await;
+        let (config, has_failed) = match &*loaded {
+            None => (read_config(files).await?, false),
+            Some(last) if last.read_at.elapsed() < RELOAD_AFTER => return Ok(last.config.clone()),
+            Some(last) => match read_config(files).await {
+                Ok(config) => (config, false),
+                Err(error) => {
+                    if !last.has_failed {
+                        tracing::warn!(why = error.why, "{}; keeping the previous certificate", error.what);
+                    }
+                    (last.config.clone(), true)
+                }
+            },
+        };
+        Ok(loaded.insert(Loaded { config, read_at: Instant::now(), has_failed }).config.clone())
+    }
+}
+
+impl Daemon {
+    /// Returns the TLS configuration for a connection to the address `local`.
+    pub(super) async fn api_tls_config(&self, local: IpAddr) -> ControlResult<Arc<ServerConfig>> {
+        if let Some(files) = self.api_files() {
+            return self.api_certificates.load(files).await;
+        }
+        let mut issued = self.api_certificates.issued.lock().await;
+        let (state, period) = (self.member()?.state(), self.clock.utc().0 / 1_000 / PERIOD_S);
+        let cluster = state.cluster().ok_or_else(no_state)?;
+        if issued.ca != cluster.ca.certificate
+            || issued.period != period
+            || issued.by_address.len() > ADDRESSES_MAX
+        {
+            *issued = Issued { ca: cluster.ca.certificate.clone(), period, by_address: HashMap::new() };
+        }
+        if let Some(config) = issued.by_address.get(&local) {
+            return Ok(config.clone());
+        }
+        let mut names = vec![self.config.name.clone(), local.to_string()];
+        names.extend(self.config.api.iter().flat_map(|api| api.names.clone()));
+        let valid_s = period.saturating_sub(1) * PERIOD_S..(period + 2) * PERIOD_S;
+        let (certificate, key) = raft::pki::issue_for_https(cluster.id, &cluster.ca, names, valid_s)
+            .map_err(|error| UserError::failed("cannot issue the API's certificate").why(error))?;
+        let config = server_config(vec![certificate], key)?;
+        issued.by_address.insert(local, config.clone());
+        Ok(config)
+    }
+
+    pub(super) fn api_files(&self) -> Option<&[PathBuf; 2]> {
+        self.config.api.as_ref()?.files.as_ref()
+    }
+}
+
+impl Handle<call::ApiCa> for Daemon {
+    async fn handle(&self, _: call::ApiCa) -> ControlResult<ApiCa> {
+        let der = match self.api_files() {
+            Some([chain, _]) => {
+                let ca = read(chain).await?.certificates.pop().filter(|last| last.is_ca);
+                let missing =
+                    || UserError::not_found("this node has an api_cert, and that file contains no CA");
+                ca.ok_or_else(missing)?.as_der().to_vec()
+            }
+            None => self.member()?.state().cluster().ok_or_else(no_state)?.ca.certificate.clone(),
+        };
+        Ok(ApiCa { pem: String::from_utf8_lossy(pem("CERTIFICATE", &der).as_bytes()).into_owned() })
+    }
+}
+
+fn no_state() -> UserError {
+    UserError::failed("this node has not received the cluster state yet")
+}
+
+async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
+    let chain = read(chain).await?.certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
+    let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
+    server_config(chain, der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?)
+}
+
+async fn read(path: &std::path::Path) -> ControlResult<Contents> {
+    let unusable =
+        |why: String| UserError::usage(format!("cannot use {} for the API", path.display())).why(why);
+    let mut bytes = Vec::new();
+    let read =
+        async { tokio::fs::File::open(path).await?.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).await };
+    if read.await.map_err(|error| unusable(describe_io_error(&error)))? as u64 > FILE_LEN_MAX {
+        return Err(unusable(format!("it exceeds {FILE_LEN_MAX} bytes")));
+    }
+    let mut contents =
+        Contents::open(Secret::from(bytes).as_bytes(), None).map_err(|it| unusable(it.to_string()))?;
+    put_leaf_first(&mut contents.certificates);
+    Ok(contents)
+}
+
+fn server_config(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> ControlResult<Arc<ServerConfig>> {
+    ServerConfig::builder_with_provider(raft::pki::provider())
+        .with_protocol_versions(&[&TLS13])
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map(Arc::new)
+        .map_err(|error| {
+            UserError::usage("api_cert and api_key are not a certificate and its key").why(error)
+        })
+}
