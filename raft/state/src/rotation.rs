@@ -186,6 +186,10 @@ impl State {
         match phase {
             RotationPhase::Pin | RotationPhase::Retire => {
                 self.tokens = Tokens::default();
+                // The stolen node could read API tokens in requests, and commit tokens of its own.
+                if rotation.compromised {
+                    self.api_tokens = Default::default();
+                }
                 let Rotation { generation, round, compromised, .. } = *rotation;
                 *rotation = Rotation { generation, phase, round, compromised, ..Rotation::default() };
             }

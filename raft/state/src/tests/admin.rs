@@ -79,6 +79,16 @@ fn tokens_are_unique_and_bounded_until_they_expire() {
 }
 
 #[test]
+fn only_a_compromise_revokes_all_tokens() {
+    let mut world = world();
+    world.apply_ok(create_token("desk", 1));
+    for (rotate, left) in [(Rotate::Begin, 1), (Rotate::Compromised(None), 0)] {
+        world.apply_ok(Command::Rotate(rotate));
+        assert_eq!(world.state.api_tokens().len(), left);
+    }
+}
+
+#[test]
 fn outcome_is_final_and_operators_displace_only_operators() {
     let mut trail = AuditTrail::default();
     let done = AuditRecord { by_operator: false, ..drain(0) };

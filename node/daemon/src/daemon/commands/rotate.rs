@@ -141,7 +141,7 @@ fn exposed_secrets(state: &State, gateway: &Gateway) -> Vec<api::SecretToChange>
     }
     all.push(item(
         "node-files",
-        "API tokens that the node has seen, and any control.token_file or control.api_key that it had",
+        "API tokens, which are all revoked, and any control.token_file or control.api_key that the node had",
     ));
     all
 }
