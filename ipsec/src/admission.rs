@@ -21,6 +21,7 @@ pub enum Denial {
     Address,
     LocalAddress,
     Group,
+    Filter,
     Method,
     Secret,
     Lease,
@@ -46,6 +47,7 @@ impl Denial {
             Denial::Address => "remote.address does not match the peer",
             Denial::LocalAddress => "local.address does not match the tunnel's service address",
             Denial::Group => "the user is in none of remote.groups",
+            Denial::Filter => "the user's Filter-Id needs access = \"rules\"",
             Denial::Method => "the connection requires another authentication method",
             Denial::Secret => "the peer's secret was removed",
             Denial::Lease => "the inner address is outside the connection's pool",
@@ -188,6 +190,9 @@ fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Res
             authorities.revalidate(path, utc.0 / 1_000).map_err(Denial::Certificate)
         }
         (Auth::Radius(radius), _, Some(session)) if session.radius == radius.name => {
+            if !connection.has_rules && !session.groups.filter_ids.is_empty() {
+                return Err(Denial::Filter);
+            }
             connection.admits_class(&session.class).then_some(()).ok_or(Denial::Group)
         }
         // The new IKE SA of a rekey collision gets the session only together with the children.
@@ -235,7 +240,7 @@ fn secret_kind(connection: &Connection) -> Option<SecretKind> {
 }
 
 /// Returns true if the address ranges of `allowed` together contain `selector`, each with all its protocols and ports.
-fn is_covered(selector: &Selector, allowed: &[Selector]) -> bool {
+pub(crate) fn is_covered(selector: &Selector, allowed: &[Selector]) -> bool {
     if allowed.contains(selector) {
         return true;
     }

@@ -266,6 +266,10 @@ pub const EAP_TLS_PER_SEGMENT: usize = 1 << 20;
 pub const CLASSES_LEN_MAX: usize = 3_072;
 /// The Class attributes that count in a revision of cluster version 1 or 2.
 pub const CLASSES_BEFORE_V3: usize = 4;
+/// The networks of all access rules, each counted once for each group of its rule.
+pub const ACCESS_ENTRIES_MAX: usize = 100_000;
+/// The destinations of denied packets that a Child SA remembers.
+pub const DENIED_DESTINATIONS: usize = 4;
 /// IKE SAs per segment that are closed at a time because their certificates are no longer valid. One CRL may revoke
 /// many, and each costs a commit and a message.
 pub const TERMINATE_BATCH_MAX: usize = 4;

@@ -2,6 +2,7 @@
 //!
 //! The node builds a `Gateway` from the replicated configuration. Peers cannot change it.
 
+pub mod access;
 mod additional;
 mod client;
 mod dn;
@@ -65,6 +66,7 @@ pub struct Gateway {
     pub connections: Vec<Connection>,
     pub pools: Vec<Pool>,
     pub snat: snat::Snat,
+    pub access: Arc<access::Rules>,
     /// The kernel table that gets the networks of the tunnels that are up.
     pub publish_table: Option<u8>,
     pub secrets: Vec<SharedSecret>,
@@ -125,6 +127,8 @@ pub struct Connection {
     pub criteria: Criteria,
     pub remote_auth: Auth<Arc<TrustStore>>,
     pub ppk: Ppk,
+    /// `access = "rules"`: peers may send only what the access rules allow.
+    pub has_rules: bool,
     /// Acceptable IKE suites, best first; each a full product (a proposal of the peer may mix).
     pub ike: Vec<IkeProposal>,
     /// The names of its pools. Empty if peers lease no address.

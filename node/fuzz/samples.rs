@@ -76,6 +76,7 @@ fn asks() -> Vec<Vec<u8>> {
         peer: "192.0.2.1:4500".parse().expect("an address"),
         packets_in: 1,
         octets_in: 2,
+        denied: 0,
         packets_out: 3,
         octets_out: 4,
         inbound_idle_ms: Some(5),

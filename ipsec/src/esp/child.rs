@@ -13,6 +13,7 @@ use crypto::cipher::{OpenKey, Protection, SealKey};
 
 use super::block::SeqAllocator;
 use super::claim::Claim;
+use super::denied::Denied;
 use super::lifetime::{Age, Limits};
 use super::pmtu::{IPV4_MTU_MIN, Outer, PATH_MTU_MAX, REPORT_LIFETIME_MS};
 use super::probe::Probes;
@@ -30,6 +31,7 @@ pub struct ChildStats {
     pub octets_in: AtomicU64,
     pub packets_out: AtomicU64,
     pub octets_out: AtomicU64,
+    pub denied: Denied,
     /// The next outbound sequence number.
     pub next_number: AtomicU64,
     /// The highest sequence number that counts as received, by this owner or an earlier one.
@@ -59,6 +61,7 @@ pub struct MigratedChild {
     pub peer: SocketAddr,
     pub packets_in: u64,
     pub octets_in: u64,
+    pub denied: u64,
     pub packets_out: u64,
     pub octets_out: u64,
     /// The time since the last valid packet arrived.
@@ -120,6 +123,7 @@ impl ChildStats {
     pub fn resume(&self, migrated: &MigratedChild, now: Millis) {
         self.packets_in.store(migrated.packets_in, Relaxed);
         self.octets_in.store(migrated.octets_in, Relaxed);
+        self.denied.packets.store(migrated.denied, Relaxed);
         self.packets_out.store(migrated.packets_out, Relaxed);
         self.octets_out.store(migrated.octets_out, Relaxed);
         self.edge.store(migrated.window.edge.0, Relaxed);
@@ -202,6 +206,7 @@ impl Child {
             peer: self.path.peer,
             packets_in: stats.packets_in.load(Relaxed),
             octets_in: self.octets_in,
+            denied: stats.denied.packets.load(Relaxed),
             packets_out: stats.packets_out.load(Relaxed),
             octets_out: self.octets_out,
             inbound_idle_ms: (last_inbound_ms != 0).then(|| now.since(Millis(last_inbound_ms))),

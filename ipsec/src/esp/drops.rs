@@ -44,6 +44,8 @@ labelled! {
         NoSocket = "no_socket",
         /// The node has no lease. It must not process packets, because another node may have taken over.
         NoLease = "no_lease",
+        /// The access rules do not allow the inner packet.
+        Access = "access",
     }
     /// Returns the metric label.
     pub fn label;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   SPI ─> segment served? ─> Child SA ─> replay check ─> verify, decrypt in place ─> update window
-//!     ─> trailer ─> selectors ─> ECN ─> deliver
+//!     ─> trailer ─> selectors ─> access rules ─> ECN ─> deliver
 //! ```
 //!
 //! The window, the peer's address and the last-received time change only after the ICV is verified. Every rejected
@@ -18,9 +18,10 @@ use super::lifetime::Age;
 use super::mss::Clamp;
 use super::table::{Event, Table, raise};
 use super::tunnel;
-use super::{DropReason, Flow, IcmpError};
+use super::{DropReason, Flow, IcmpError, access};
+use crate::policy::access::Target;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
-use crate::types::{EspSeq, Millis, Segment};
+use crate::types::{ChildSpi, EspSeq, Millis, Segment};
 use crate::wire;
 
 /// One packet of a batch. `range` is its location in the arena, starting at the SPI.
@@ -53,13 +54,13 @@ impl Table {
         deliver: &mut impl FnMut(&[u8], Range<usize>),
     ) {
         self.released.clear();
-        let mut audited = false;
+        let (mut audited, mut allowed) = (false, None);
         for arrival in arrivals {
             let Some(packet) = arena.get_mut(arrival.range.clone()) else {
                 self.drops.count(DropReason::Malformed);
                 continue;
             };
-            match self.open_one(now, origin, arrival, packet) {
+            match self.open_one(now, origin, arrival, packet, &mut allowed) {
                 Ok(None) => {}
                 Ok(Some(inner)) => {
                     let start = arrival.range.start;
@@ -82,6 +83,7 @@ impl Table {
     }
 
     /// Opens one packet and returns the range of the inner packet within it, or `None` for a fragment that is held.
+    /// `allowed` is the last match of a `to` rule in this batch, which saves the lookup for the rest of a burst.
     //= IK-97
     //= CL-44
     fn open_one(
@@ -90,6 +92,7 @@ impl Table {
         origin: Origin,
         arrival: &Arrival,
         packet: &mut [u8],
+        allowed: &mut Option<(ChildSpi, Target)>,
     ) -> Result<Option<Range<usize>>, DropReason> {
         let header = wire::esp::Packet::new(packet).map_err(|_| DropReason::Malformed)?;
         let spi = header.spi();
@@ -131,7 +134,11 @@ impl Table {
 
         let inner = tunnel::read_trailer(plain)?;
         let inner = &mut plain[..inner];
-        let mut flow = Flow::of(inner).map_err(|_| DropReason::Malformed)?;
+        let own = Flow::of(inner).map_err(|_| DropReason::Malformed)?;
+        let mut flow = own;
+        if child.installed.permit.is_some() && access::payload_at(inner).is_none() {
+            return Err(child.stats.denied.record(&flow));
+        }
         let is_tracked = flow.is_fragment && needs_ports(child, &flow);
         if is_tracked {
             flow = self.fragments.resolve(Some(child.ike), &flow, now);
@@ -144,6 +151,14 @@ impl Table {
         if let Err(reason) = child.selectors.admit_inbound(&flow) {
             let is_admitted = |error: &IcmpError| child.selectors.admit_inbound(&error.reply).is_ok();
             IcmpError::of(inner, &flow).filter(is_admitted).ok_or(reason)?.rewrite_source(inner);
+        }
+        if let Some(permit) = &child.installed.permit {
+            let target = Target::of(&flow);
+            if *allowed == Some((spi, target)) || permit.may_reach(target) {
+                *allowed = Some((spi, target));
+            } else if !access::is_answer(permit, &child.selectors, inner, &own, &flow) {
+                return Err(child.stats.denied.record(&flow));
+            }
         }
         tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
         while is_tracked && let Some(fragment) = self.fragments.release(Some(child.ike), &flow) {
@@ -167,7 +182,11 @@ impl Table {
 
 /// Returns whether the ports decide if the Child SA admits the later fragments of this datagram.
 fn needs_ports(child: &Child, flow: &Flow) -> bool {
-    child.selectors.admit_inbound(&Flow { ports: Ports::Hidden, ..*flow }) == Err(DropReason::Fragment)
+    let later = Flow { ports: Ports::Hidden, ..*flow };
+    match child.selectors.admit_inbound(&later) {
+        Ok(()) => child.installed.permit.as_ref().is_some_and(|it| !it.may_reach(Target::of(&later))),
+        Err(reason) => reason == DropReason::Fragment,
+    }
 }
 
 /// Reports a stranded peer after a takeover with `replay = "strict"`, if a packet dropped as a replay is authentic. An
@@ -234,7 +253,11 @@ fn audit(reason: DropReason, packet: &[u8], peer: SocketAddr) -> Option<Event> {
     let (child, number) = (header.spi(), header.seq_low());
     match reason {
         DropReason::UnknownSpi => Some(Event::UnknownSpi { child, peer }),
-        DropReason::Dummy | DropReason::NotOwner | DropReason::Ecn | DropReason::Claim => None,
+        DropReason::Dummy
+        | DropReason::NotOwner
+        | DropReason::Ecn
+        | DropReason::Claim
+        | DropReason::Access => None,
         _ => Some(Event::Audit { reason, child, number, peer }),
     }
 }

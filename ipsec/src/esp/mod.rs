@@ -17,6 +17,7 @@
 //! | `lifetime` | the volume limits of an SA |
 //! | `flow`, `selectors`, `routes` | inner header parsing, selector matching, SA lookup |
 //! | `fragments`, `icmp_error` | matching by the first fragment, and by the quoted packet |
+//! | `access`, `denied` | the access rules, and the packets that they deny |
 //! | `tunnel`, `pmtu` | trailer, ECN, lengths, fragmentation, ICMP errors |
 //! | `probe` | which outer packets have DF |
 //! | `mss` | clamping of the TCP maximum segment size |
@@ -36,8 +37,10 @@ mod routes;
 pub mod selectors;
 pub mod tunnel;
 
+mod access;
 mod child;
 mod claim;
+mod denied;
 mod drops;
 mod fragments;
 mod icmp_error;
@@ -56,6 +59,7 @@ mod samples;
 mod tests;
 
 pub use child::{AdvancedEdges, Child, ChildStats, MigratedChild};
+pub use denied::Denied;
 pub use drops::{DropReason, Drops};
 pub use flow::Flow;
 pub use fragments::FragmentTracker;

@@ -31,6 +31,7 @@ use super::routes::Routes;
 use super::selectors::Selectors;
 use super::{DropReason, Drops, Flow, FragmentTracker, Tally};
 use crate::policy::Sizing;
+use crate::policy::access::Permit;
 use crate::policy::{Routing, Selector};
 use crate::record::{Block, ChildRecord, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
@@ -60,6 +61,8 @@ pub struct Install {
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
     pub rekey_octets: u64,
     pub sizing: Sizing,
+    /// The access rules for inbound packets. With `None`, only the selectors apply.
+    pub permit: Option<Permit>,
     /// The initial replay window. Used only if the Child SA is not installed yet.
     pub replay: Replay,
     /// Counters shared with other threads.
@@ -78,6 +81,7 @@ impl Install {
             path,
             rekey_octets: 0,
             sizing: Sizing::default(),
+            permit: None,
             replay: Replay::Fresh,
             stats: Arc::default(),
             tally: None,

@@ -17,7 +17,7 @@ use crate::policy::Identity;
 use crate::proto::handover as pb;
 use crate::radius::Granted;
 use crate::record::codec::{ike_keys, need, read_ike_keys, secret};
-use crate::record::{DecodeError, IkeSuite, Path, Side};
+use crate::record::{DecodeError, IkeSuite, Path, RadiusGroups, Side};
 use crate::types::{MessageId, Millis, Spi};
 use crate::wire;
 
@@ -297,6 +297,8 @@ impl From<&Authorization> for pb::Authorization {
             user: it.user.clone(),
             addresses: it.granted.addresses.iter().map(ToString::to_string).collect(),
             class: it.granted.class.clone(),
+            groups_verified: it.granted.groups.verified,
+            filter_ids: it.granted.groups.filter_ids.clone(),
             session_timeout_s: it.granted.session_timeout_s,
             idle_s: it.granted.idle_s,
             interim_s: it.granted.interim_s,
@@ -314,6 +316,7 @@ impl TryFrom<pb::Authorization> for Authorization {
             addresses: addresses.map_err(|_| DecodeError("an inner address"))?,
             pools: [it.ipv4_pool, it.ipv6_pool],
             class: it.class,
+            groups: RadiusGroups { verified: it.groups_verified, filter_ids: it.filter_ids },
             session_timeout_s: it.session_timeout_s,
             idle_s: it.idle_s,
             interim_s: it.interim_s,
@@ -391,6 +394,7 @@ mod tests {
             addresses: vec!["10.99.0.7".parse().unwrap(), "2001:db8::7".parse().unwrap()],
             pools: [None, None],
             class: vec![vec![1, 2]],
+            groups: RadiusGroups::default(),
             session_timeout_s: Some(3_600),
             idle_s: None,
             interim_s: Some(60),

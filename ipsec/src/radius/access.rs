@@ -6,6 +6,7 @@ use crypto::Secret;
 
 use super::packet::PacketBuilder;
 use super::{AUTHENTICATOR_LEN, Reply, Request, Restrictions, SessionInfo, TooLong, attribute, code};
+use crate::record::RadiusGroups;
 
 /// The maximum length of the server's EAP messages, so that each fits in one unfragmented IKE message on any path.
 const EAP_LEN_MAX: u32 = 1_100;
@@ -58,6 +59,8 @@ pub struct Granted {
     pub pools: [Option<String>; 2],
     /// The Class attributes, to be echoed in accounting requests.
     pub class: Vec<Vec<u8>>,
+    /// Set when the user is admitted.
+    pub groups: RadiusGroups,
     /// The Session-Timeout, in seconds.
     pub session_timeout_s: Option<u32>,
     /// The Idle-Timeout, in seconds, if it is enforced.
@@ -113,6 +116,7 @@ impl From<&Reply<'_>> for Accept {
             granted: Granted {
                 addresses: v4.take(1).chain(v6.take(1)).collect(),
                 pools: [None, None],
+                groups: RadiusGroups::default(),
                 class: reply.values(attribute::CLASS).map(<[u8]>::to_vec).collect(),
                 session_timeout_s: reply.number(attribute::SESSION_TIMEOUT),
                 idle_s: None,

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use super::{Reply, SERVICE_FRAMED, attribute};
+use crate::policy::access::Rules;
 
 /// An attribute type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,10 +35,13 @@ pub struct Restrictions {
     idle_s: Option<u32>,
     /// Pool names. These are enforced if the user's connection has that pool.
     pools: Vec<(Attribute, Vec<u8>)>,
+    /// The values of Filter-Id, which is also in `unsupported` until `take_groups` succeeds.
+    filter_ids: Vec<Vec<u8>>,
 }
 
 use Attribute::{Standard, Vendor};
 
+const FILTER_ID: u8 = 11;
 const FRAMED_PROTOCOL: u8 = 7;
 const FRAMED_POOL: u8 = 88;
 const FRAMED_IPV6_POOL: u8 = 100;
@@ -92,7 +96,7 @@ named! {
     Standard(attribute::SERVICE_TYPE) => "Service-Type",
     Standard(FRAMED_PROTOCOL) => "Framed-Protocol",
     Standard(attribute::FRAMED_IP_ADDRESS) => "Framed-IP-Address",
-    Standard(11) => "Filter-Id",
+    Standard(FILTER_ID) => "Filter-Id",
     Standard(14) => "Login-IP-Host",
     Standard(15) => "Login-Service",
     Standard(16) => "Login-TCP-Port",
@@ -166,6 +170,18 @@ impl Restrictions {
         [named(FRAMED_POOL).or(named(FRAMED_IPV6_POOL)), named(FRAMED_IPV6_POOL).or(named(FRAMED_POOL))]
     }
 
+    /// Returns the groups that the Filter-Id attributes name, which then count as enforced. Returns none if one of them is
+    /// not a group of `rules`.
+    pub fn take_groups(&mut self, rules: &Rules, ignored: &[Attribute]) -> Vec<String> {
+        let known = |id: &Vec<u8>| String::from_utf8(id.clone()).ok().filter(|name| rules.knows(name));
+        let groups: Option<Vec<String>> = self.filter_ids.iter().map(known).collect();
+        let Some(groups) = groups.filter(|_| !ignored.contains(&Standard(FILTER_ID))) else {
+            return Vec::new();
+        };
+        self.unsupported.retain(|it| *it != Standard(FILTER_ID));
+        groups
+    }
+
     fn add(&mut self, kind: u8, value: &[u8]) {
         let number = <[u8; 4]>::try_from(value).ok().map(u32::from_be_bytes);
         let harmless = match kind {
@@ -179,6 +195,10 @@ impl Restrictions {
             attribute::SESSION_TIMEOUT | attribute::FRAMED_IP_ADDRESS => number.is_some(),
             attribute::FRAMED_IPV6_ADDRESS => value.len() == 16,
             FRAMED_POOL | FRAMED_IPV6_POOL => return self.pools.push((Standard(kind), value.to_vec())),
+            FILTER_ID => {
+                self.filter_ids.push(value.to_vec());
+                false
+            }
             attribute::VENDOR_SPECIFIC => return self.unsupported.extend(vendor_restrictions(value)),
             _ => HARMLESS.contains(&kind),
         };

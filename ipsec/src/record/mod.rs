@@ -30,7 +30,7 @@ pub use codec::DecodeError;
 pub use follow_up::{AgreedSa, AwaitedFollowUp, FollowUp, PendingSa, SharedSecrets};
 pub use refusal::Refusal;
 pub use sealed::Sealed;
-pub use session::Session;
+pub use session::{RadiusGroups, Session};
 pub use used_secret::UsedSecret;
 
 use std::net::{IpAddr, SocketAddr};

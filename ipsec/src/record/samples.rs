@@ -71,6 +71,7 @@ pub fn session() -> Session {
         radius: "corp".into(),
         user: b"anna".to_vec(),
         class: vec![vec![1, 2, 3], vec![4]],
+        groups: Default::default(),
         since: Millis(1_700_000_000_000),
         until: Some(Millis(1_700_000_600_000)),
         idle_ms: None,

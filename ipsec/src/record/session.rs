@@ -17,6 +17,7 @@ pub struct Session {
     pub user: Vec<u8>,
     /// The Class attributes, echoed in every accounting request.
     pub class: Vec<Vec<u8>>,
+    pub groups: RadiusGroups,
     /// UTC, chosen by the proposer.
     pub since: Millis,
     /// The end of the session, if the server set one.
@@ -29,6 +30,15 @@ pub struct Session {
     pub port: Option<u32>,
 }
 
+/// What a RADIUS login contributes to the access rules. It has its default before cluster version 3.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RadiusGroups {
+    /// The attributes belong to the authenticated user, and not to a name that was only claimed.
+    pub verified: bool,
+    /// The groups that Filter-Id attributes have named.
+    pub filter_ids: Vec<String>,
+}
+
 impl From<&Session> for pb::Session {
     fn from(it: &Session) -> Self {
         pb::Session {
@@ -37,6 +47,8 @@ impl From<&Session> for pb::Session {
             radius: it.radius.clone(),
             user: it.user.clone(),
             class: it.class.clone(),
+            groups_verified: it.groups.verified,
+            filter_ids: it.groups.filter_ids.clone(),
             since: it.since.0,
             until: it.until.map(|until| until.0),
             idle_ms: it.idle_ms,
@@ -54,6 +66,7 @@ impl From<pb::Session> for Session {
             radius: it.radius,
             user: it.user,
             class: it.class,
+            groups: RadiusGroups { verified: it.groups_verified, filter_ids: it.filter_ids },
             since: Millis(it.since),
             until: it.until.map(Millis),
             idle_ms: it.idle_ms,
@@ -67,6 +80,14 @@ impl From<pb::Session> for Session {
 mod tests {
     use crate::golden;
     use crate::record::{IkeRecord, samples};
+
+    #[test]
+    fn golden_groups() {
+        let groups = super::RadiusGroups { verified: true, filter_ids: vec!["guests".into()] };
+        let session = Some(Box::new(super::Session { groups, ..samples::session() }));
+        let record = IkeRecord { session, ..samples::record(7) };
+        assert_eq!(IkeRecord::decode(&golden::same("session-groups.v3.bin", &record.encode())), Ok(record));
+    }
 
     #[test]
     fn golden_session() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crypto::Secret;
 use ipsec::client::{Client, Supplicant};
+use ipsec::policy::access::{self, Group, Rules};
 use ipsec::policy::{Dialect, IdPattern, Pool};
 use ipsec::radius::{Accept, AccessResponse, Granted, Restrictions};
 use ipsec::wire::{Eap, EapCode, EapType};
@@ -163,10 +164,10 @@ fn unverified_name_selects_no_connection_and_gets_no_fixed_address() {
     }
 }
 
-/// Returns the restrictions of an Access-Accept with this Framed-Pool.
-fn framed_pool(name: &str) -> Restrictions {
+/// Returns the restrictions of an Access-Accept with these values of one attribute.
+fn restricted_by(kind: u8, values: &[&str]) -> Restrictions {
     let (mut lab, corp, mut server) = world();
-    server.grants = vec![(88, name.as_bytes().to_vec())];
+    server.grants = values.iter().map(|it| (kind, it.as_bytes().to_vec())).collect();
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     loop {
         assert!(!request.is_empty(), "no Access-Accept");
@@ -184,7 +185,7 @@ fn framed_pool(name: &str) -> Restrictions {
 #[test]
 fn certificate_does_not_get_the_group_or_pool_of_the_claimed_name() {
     let refused = Some("the group or pool belongs to an unverified name: see names_verified");
-    let restrictions = framed_pool("staff");
+    let restrictions = restricted_by(88, &["staff"]);
     for (method, names_verified, group, has_two_pools, refusal) in [
         (TLS, false, Some("admins"), false, refused),
         (TLS, false, None, true, refused),
@@ -208,6 +209,35 @@ fn certificate_does_not_get_the_group_or_pool_of_the_claimed_name() {
         let (client, _) = negotiate_with(&mut lab, &corp, &[method], &[method], &restrictions);
         let expected = (refusal.is_none(), Vec::from_iter(refusal));
         assert_eq!((client.is_up(), lab.refusals()), expected, "{method} {group:?} {has_two_pools}");
+    }
+}
+
+#[test]
+fn access_groups_come_only_from_verified_names_and_attributes() {
+    for (method, filter_ids, has_rules, required, expected) in [
+        (MSCHAPV2, &["Web"][..], true, None, Some("admins named web")),
+        (PEAP, &["web"], true, None, Some("admins web")),
+        (TLS, &[], true, None, Some("")),
+        (TLS, &["web"], true, None, None),
+        (MSCHAPV2, &["web"], false, None, None),
+        (MSCHAPV2, &["web", "unknown"], true, None, None),
+        (MSCHAPV2, &["web"], true, Some("web"), None),
+    ] {
+        let (mut lab, corp, _) = world();
+        let groups = [("admins", None), ("web", None), ("named", Some(IdPattern(format!("*{ANNA}"))))]
+            .map(|(name, id)| Group { name: name.to_owned(), ids: Vec::from_iter(id) });
+        lab.gateway.access = Arc::new(Rules::new(groups.into(), Vec::new(), lab.gateway.matching));
+        lab.gateway.dialect = Dialect::V3;
+        let connection = &mut lab.gateway.connections[0];
+        connection.remote_id = IdPattern("*".to_owned()).into();
+        connection.has_rules = has_rules;
+        connection.criteria.groups.extend(required.map(str::to_owned));
+        negotiate_with(&mut lab, &corp, &[method], &[method], &restricted_by(11, filter_ids));
+        let found = lab.records.values().next().map(|record| {
+            let peer = access::Peer::of(record, None, &lab.gateway.connections[0], &lab.gateway);
+            lab.gateway.access.permit(&peer).groups().join(" ")
+        });
+        assert_eq!(found.as_deref(), expected, "{method} {filter_ids:?} {has_rules} {required:?}");
     }
 }
 

@@ -4,6 +4,7 @@
 use crypto::Secret;
 use ipsec::admission::{self, Deletion, Denial};
 use ipsec::client::Config;
+use ipsec::policy::access::Peer;
 use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Identity, Matching, RemoteAddress, SharedSecret};
 use ipsec::types::Millis;
 
@@ -61,6 +62,20 @@ fn removal_of_the_used_secret_closes_the_sa() {
     let deletion = |gateway| admission::deletion(&gateway, &lab.only(), Millis(0));
     assert_eq!(deletion(keeping(&[&anna])), None);
     assert_eq!(deletion(keeping(&[&bert])), Some(Deletion::Ike(Denial::Secret)));
+}
+
+#[test]
+fn key_of_another_peer_proves_no_identity_for_groups() {
+    for (name, is_proven) in [("anna", true), ("bert", false)] {
+        let secrets = vec![secret(&["gw.example.org", "anna@example.org"], PSK)];
+        let mut lab = Lab::with(with(Matching::Best, Gateway { secrets, ..policy() }));
+        lab.connect(client_config(name));
+        let record = lab.only();
+        assert_eq!(
+            Peer::of(&record, None, &lab.gateway.connections[0], &lab.gateway).id.is_some(),
+            is_proven
+        );
+    }
 }
 
 #[test]

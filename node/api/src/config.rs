@@ -56,6 +56,9 @@ pub struct ConfigDiff {
     /// `None` from a daemon of an older release.
     #[serde(default)]
     pub impact: Option<ConfigImpact>,
+    /// Who gains or loses access, if either configuration enforces access rules.
+    #[serde(default)]
+    pub access: Vec<crate::access::AccessChange>,
     /// The reasons for which `apply` would refuse the file.
     #[serde(default)]
     pub conflicts: Vec<String>,

@@ -19,6 +19,8 @@ pub struct Attempts {
     pub peer: Option<String>,
     /// Newest first.
     pub attempts: Vec<Attempt>,
+    /// The tunnels of `peer` with packets that the access rules have denied.
+    pub denied: Vec<crate::access::DeniedTraffic>,
     /// Older matching attempts that exceed the limits of this document.
     pub omitted: u64,
     /// Refused packets from unverified addresses that were only counted, since the nodes started.

@@ -3,6 +3,7 @@
 //! Field names and meanings are stable: only add to them. Units are in the field names (`_s`, `_ms`), SPIs are
 //! lower-case hex, and times are RFC 3339 in UTC. `Document` prepends `"schema": 1`.
 
+pub mod access;
 pub mod admin;
 pub mod capture;
 mod config;

@@ -200,7 +200,7 @@ pub fn diff_text(diff: &ConfigDiff) -> String {
         revision => format!("against revision {revision}"),
     };
     let refused: String = diff.conflicts.iter().map(|text| format!("cannot be enforced {text}\n")).collect();
-    let impact = impact_text(diff.impact);
+    let impact = impact_text(diff.impact) + &super::access::changes_text(&diff.access);
     format!("{}{}: {against}\n{impact}{refused}", changes(&diff.changes), change_count(diff.changes.len()))
 }
 

@@ -23,11 +23,16 @@ pub fn execute(args: DiagnoseArgs, context: &Context) -> Result<Exit, UserError>
     for missing in &found.missing_nodes {
         context.out.warn(&format!("warning: the attempts of {} are missing: {}", missing.node, missing.why));
     }
-    Ok(if found.peer.is_some() && found.attempts.is_empty() { Exit::NotFound } else { Exit::Done })
+    Ok(if found.peer.is_some() && found.attempts.is_empty() && found.denied.is_empty() {
+        Exit::NotFound
+    } else {
+        Exit::Done
+    })
 }
 
 fn text(found: &Attempts) -> String {
     let mut text = match (&found.peer, found.attempts.is_empty()) {
+        (Some(_), true) if !found.denied.is_empty() => "no recent attempts\n".to_owned(),
         (Some(peer), true) => checklist(peer),
         (Some(_), false) => found.attempts.iter().map(paragraph).collect::<Vec<_>>().join("\n"),
         (None, true) => "no failed attempts since the nodes started\n".to_owned(),
@@ -44,7 +49,7 @@ fn text(found: &Attempts) -> String {
             found.unrecorded
         );
     }
-    text
+    text + &super::access::denied_text(&found.denied)
 }
 
 fn checklist(peer: &str) -> String {

@@ -6,6 +6,7 @@
 //!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/reference/commands.md)
 //! ```
 
+mod access;
 mod api;
 mod audit;
 mod backup;
@@ -204,6 +205,8 @@ pub enum Command {
     /// Manage users: their passwords, groups and expiry
     #[command(subcommand)]
     User(user::UserCommand),
+    /// Show what a user may reach, or the rule that allows one destination
+    Access(access::AccessArgs),
     /// Create a CA, and issue, renew and revoke certificates
     Pki(pki::PkiArgs),
     /// Write the file that configures a user's VPN client
@@ -362,6 +365,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Check(args) => check::execute(&args, context),
         Command::Config(command) => config::execute(command, context),
         Command::User(command) => user::execute(command, context),
+        Command::Access(args) => access::execute(args, context),
         Command::Pki(args) => pki::execute(args, context),
         Command::Profile(args) => profile::execute(&args, context),
         Command::Api(command) => api::execute(command, context),

@@ -29,6 +29,7 @@ use crate::model::{Located, Table, Value};
 use crate::notes::{Format, Notes};
 use crate::reader::{Reader, nearest};
 
+mod access;
 mod certificates;
 mod domains;
 mod enforceable;
@@ -161,6 +162,7 @@ impl<'a> Compiler<'a> {
                     .map(|connection| (span, connection))
             })
             .collect();
+        let access = Arc::new(self.access(&mut file, &connections));
         file.finish();
         self.enforceable(&connections, &pools);
         let (spans, connections): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
@@ -172,6 +174,7 @@ impl<'a> Compiler<'a> {
             connections,
             pools,
             snat,
+            access,
             publish_table,
             secrets,
             ppks,
@@ -186,6 +189,7 @@ impl<'a> Compiler<'a> {
         };
         let gateway = gateway.indexed();
         self.check_secrets(&gateway, &spans);
+        self.check_shared_secrets(&gateway, &spans);
         self.check_links(&gateway, &spans);
         self.check_ppks(&gateway, &spans);
         self.check_shadowing(&gateway, &spans);
@@ -235,6 +239,7 @@ impl<'a> Compiler<'a> {
         let remote = self.remote(&mut table, known);
         let ike = self.proposals(&mut table, "ike", suites::ike, modern_ike, IkeProposal::is_legacy);
         let ppk = self.ppk(&mut table);
+        let has_rules = self.has_rules(&mut table);
         let sizing = self.sizing(&mut table);
         let criteria = self.criteria(&mut table);
         let pools = self.pool_names(&mut table, pools);
@@ -316,6 +321,7 @@ impl<'a> Compiler<'a> {
             },
             remote_auth,
             ppk,
+            has_rules,
             ike,
             pools,
             unique,

@@ -108,6 +108,18 @@ pub fn selector(text: &str) -> Result<Selector, InvalidValue> {
     with_ports(selector, ports)
 }
 
+/// Writes a selector as a configuration has it: a host without a prefix length, and the protocol by its name.
+pub fn selector_text(selector: &Selector) -> String {
+    let mut text = selector.to_string();
+    if selector.start == selector.end {
+        text = text.replacen(&format!("/{}", width(selector.start)), "", 1);
+    }
+    match PROTOCOLS.iter().find(|(_, number)| *number == selector.protocol) {
+        Some((name, number)) => text.replace(&format!("[{number}"), &format!("[{name}")),
+        None => text,
+    }
+}
+
 /// Splits a selector into its addresses and the text in brackets, which is empty without them.
 pub(crate) fn split_selector(text: &str) -> Result<(&str, &str), InvalidValue> {
     let Some((addresses, rest)) = text.split_once('[') else { return Ok((text, "")) };

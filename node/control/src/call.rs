@@ -48,6 +48,8 @@ calls! {
         Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage, Viewer;
         /// Returns the recent attempts of `peer` on all nodes, or the failed attempts of all peers.
         Attempts { peer: Option<String> } -> api::diagnose::Attempts, Viewer;
+        /// Returns what a user or another peer may reach, or the rules that allow one destination.
+        Access { user: String, destination: Option<String> } -> api::access::Access, Viewer;
         /// Sends this node's events before the response; see `Client::events`.
         Events { follow: bool } -> (), Local;
         /// Returns the events of all nodes that follow `cursor`; for the default cursor, all that the nodes still have.

@@ -48,6 +48,11 @@ pub trait ConfigStore: Backend {
         &self,
         revision: u64,
     ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
+    /// Returns who would gain or lose access under a policy.
+    fn access_changes(
+        &self,
+        new: Arc<Gateway>,
+    ) -> impl Future<Output = ControlResult<Vec<api::access::AccessChange>>> + Send;
     /// Returns the members that are not known to check RADIUS restrictions.
     fn restriction_support(&self) -> impl Future<Output = ControlResult<Support>> + Send;
     /// Returns the values of this node's timing profile.
@@ -123,8 +128,9 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
         let Change { previous, changes, gateway, .. } = Change::new(self, source.into()).await?;
-        let api::ConfigPreview { impact, conflicts } = self.config_preview(gateway).await?;
-        Ok(api::ConfigDiff { revision: previous, changes, impact: Some(impact), conflicts })
+        let api::ConfigPreview { impact, conflicts } = self.config_preview(gateway.clone()).await?;
+        let access = self.access_changes(gateway).await?;
+        Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts })
     }
 }
 

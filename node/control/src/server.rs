@@ -125,6 +125,8 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
                 call @ (Call::ConfigDiff { .. }
                 | Call::ConfigApply { .. }
                 | Call::ConfigRollback { .. }
+                | Call::Access { .. }
+                | Call::Attempts { .. }
                 | Call::SasPage { .. }),
             ) => send_large(&mut write, backend.execute_as(caller, call).await).await,
             Ok(call @ Call::Wait { .. }) => {

@@ -71,6 +71,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
+        permit: None,
         replay: Replay::Fresh,
         stats: Arc::default(),
         tally: None,

@@ -10,7 +10,7 @@ use testbed_support::exec::{self, Daemon};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result, Stop};
 
-const PORT: &str = "5201";
+pub const PORT: &str = "5201";
 
 /// Time allowed for the server to start listening.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -36,6 +36,7 @@
 //! is more meaningful, and a ratio within one run more so. Contenders alternate, A B A B. Every result is a median with
 //! its minimum and maximum, and each table is followed by the machine's load average.
 
+mod access;
 mod affinity;
 mod alarms;
 mod authentication;

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! That is the case `history`, which alone runs by default. `no-history` is the same without the session history, and
-//! `dpd` measures liveness checks instead (`liveness`).
+//! `dpd` measures liveness checks instead (`liveness`). `access` measures the cost of access rules.
 
 use std::time::{Duration, Instant};
 
@@ -24,14 +24,14 @@ use super::plot::{self, Panel, Series};
 use super::samples::Samples;
 use super::site::gateway;
 use super::table::{Table, quantile, short, sorted};
-use super::{liveness, nodes};
+use super::{access, liveness, nodes};
 
 /// Has more addresses than `--tunnels` allows.
-const POOL: &str = "10.96.0.0/11";
+pub const POOL: &str = "10.96.0.0/11";
 /// Set-ups between two progress lines.
 const PROGRESS_STEP: usize = 20_000;
 /// Echoes per second while the cost of a packet is measured.
-const LOAD_RATE: u32 = 20_000;
+pub const LOAD_RATE: u32 = 20_000;
 /// A census ends when no further tunnel has answered for this long.
 pub const PATIENCE: Duration = Duration::from_secs(15);
 /// The pause after each phase, so that its work is not charged to the next.
@@ -44,6 +44,7 @@ const AFTER_SETUPS: Duration = Duration::from_secs(60);
 const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
+const ACCESS: &str = "access";
 
 const SETUPS: &str = "set-ups per second";
 const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
@@ -70,13 +71,22 @@ const RETRIED: &str = "tunnels that needed a retry afterwards";
 pub const LOST: &str = "tunnels lost afterwards";
 
 pub fn cases() -> Vec<&'static str> {
-    vec![HISTORY, NO_HISTORY, DPD]
+    vec![HISTORY, NO_HISTORY, DPD, ACCESS]
 }
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let counts = options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000]);
     let named: Vec<&str> = cases().into_iter().filter(|case| options.names(case)).collect();
-    let cases = if named.is_empty() { vec![HISTORY] } else { named };
+    let mut cases = if named.is_empty() { vec![HISTORY] } else { named };
+    let mut tables = Vec::new();
+    if cases.pop_if(|case| *case == ACCESS).is_some() {
+        for count in options.tunnels(&[100], &[10_000]) {
+            tables.push(access::run(env, options, count)?);
+        }
+        if cases.is_empty() {
+            return Ok(tables);
+        }
+    }
     let mut samples = Samples::new(&["program", "case", "tunnels", "figure"]);
     for &count in &counts {
         for &case in &cases {
@@ -99,7 +109,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     if cases.contains(&HISTORY) {
         options.write("scale.svg", &draw(&samples, &counts)?)?;
     }
-    Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).collect())
+    Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).chain(tables).collect())
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.

@@ -11,6 +11,7 @@ macro_rules! scenarios {
     };
 }
 
+mod access;
 mod address_change;
 mod alerts;
 mod api;
@@ -161,6 +162,7 @@ pub fn all() -> Vec<Scenario> {
         eap_mschapv2::LIST,
         diagnose::LIST,
         users::LIST,
+        access::LIST,
         eap_tls::LIST,
         profiles::LIST,
         same_as_strongswan::LIST,

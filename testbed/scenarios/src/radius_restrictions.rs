@@ -25,7 +25,7 @@ const NODE_INSIDE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 2);
 const FILTER: &str = "Filter-Id = \"guests\"";
 const RULE: &str = "NAS-Filter-Rule = \"deny in ip from any to any\"";
 
-fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
+pub(super) fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     FreeRadius::require()?;
     Charon::require_passwords()?;
     Ok(Gateway { radius: vec![SERVER.to_string()], ..certified_gateway(env, root, Key::P256)? })

@@ -14,6 +14,7 @@ use crate::record::samples::net;
 use crate::record::{Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
+mod access;
 mod owning;
 mod vectors;
 

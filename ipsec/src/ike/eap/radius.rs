@@ -338,6 +338,7 @@ impl Authorization {
             radius: radius.clone(),
             user: user.clone(),
             class: granted.class.clone(),
+            groups: granted.groups.clone(),
             since: now,
             //= RA-9
             until: granted
@@ -441,6 +442,10 @@ fn admit<'a>(
     {
         let why = "the group or pool belongs to an unverified name: see names_verified";
         return Err(Cause::UserNotAdmitted.because(why));
+    }
+    granted.groups.verified = is_v3 && radius.verifies_groups(conversation.method);
+    if connection.has_rules && granted.groups.verified {
+        granted.groups.filter_ids = restrictions.take_groups(&ctx.gateway.access, &policy.ignored);
     }
     let admitted = Some(Authorization { radius: conversation.radius.clone(), user, granted });
     // Before version 3 a name selects no pool, so it is enforced only if there is no choice.

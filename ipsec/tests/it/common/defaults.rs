@@ -42,6 +42,7 @@ pub fn policy() -> Gateway {
             remote_id: IdPattern("*@example.org".into()).into(),
             remote_auth: Auth::Psk,
             ppk: Ppk::default(),
+            has_rules: false,
             ike: vec![ike(Cipher::AesGcm256, Group::Curve25519), ike(Cipher::AesGcm128, Group::Ecp256)],
             criteria: ipsec::policy::Criteria::default(),
             pools: vec!["staff".into()],

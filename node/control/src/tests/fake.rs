@@ -155,6 +155,13 @@ impl ConfigStore for Fake {
         Ok(self.config_source(Some(revision))?.about)
     }
 
+    async fn access_changes(
+        &self,
+        _: Arc<ipsec::policy::Gateway>,
+    ) -> ControlResult<Vec<api::access::AccessChange>> {
+        Ok(Vec::new())
+    }
+
     async fn restriction_support(&self) -> ControlResult<Support> {
         Ok(Default::default())
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use ipsec::esp::ChildStats;
 use ipsec::types::{ChildSpi, Segment};
 use node_config::active::host::Host;
+use node_config::networks::selector_text;
 use prost::Message;
 use raft::state::NodeId;
 use raft::transport::LinkError;
@@ -53,6 +54,8 @@ impl ChildCounters {
             packets_out: stats.packets_out.load(Relaxed),
             octets_out: stats.octets_out.load(Relaxed),
             next_number: stats.next_number.load(Relaxed),
+            denied: stats.denied.packets.load(Relaxed),
+            denied_to: stats.denied.destinations().iter().map(selector_text).collect(),
         }
     }
 }
@@ -183,6 +186,7 @@ mod tests {
             packets_out: 3,
             octets_out: 4,
             next_number: 5,
+            ..ChildCounters::default()
         };
         let figures = NodeStats {
             role: role_number(Role::Leader),

@@ -381,6 +381,7 @@ mod tests {
             radius: "corp".into(),
             user: b"anna".to_vec(),
             class: Vec::new(),
+            groups: Default::default(),
             since: Millis(SystemClock.utc().0 - 60_000),
             until: None,
             idle_ms: None,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ipsec::admission::{self, Denial};
 use ipsec::esp::{Install, Replay};
+use ipsec::policy::access::{Peer, Permit};
 use ipsec::policy::{Gateway, Routing, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis};
@@ -22,6 +23,7 @@ pub(super) struct Installed {
     /// The Child SAs whose routing is not the default.
     routed: Vec<(ChildSpi, Routing)>,
     sizing: Sizing,
+    permit: Option<Permit>,
 }
 
 impl Installed {
@@ -41,7 +43,12 @@ impl Installed {
             let routing = state.learned().added_to(routing, &record.connection, &child.name);
             (routing != Routing::default()).then_some((child.spi_in, routing))
         };
+        let permit = connection
+            .and_then(Result::ok)
+            .filter(|it| it.has_rules)
+            .map(|it| gateway.access.permit(&Peer::of(record, state.user_of(record), it, gateway)));
         Installed {
+            permit,
             routed: record.children.iter().filter_map(route).collect(),
             record: record.clone(),
             sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
@@ -77,6 +84,7 @@ impl Installed {
                     before.record.path == record.path
                         && before.routed == self.routed
                         && before.sizing == self.sizing
+                        && before.permit == self.permit
                 })
             {
                 continue;
@@ -97,6 +105,7 @@ impl Installed {
                 path: record.path,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
                 sizing: self.sizing,
+                permit: self.permit.clone(),
                 replay: Replay::Fresh,
                 stats: stats.get_or_create(child.spi_in),
                 tally: connection.map(|connection| tallies.of(&connection.name)),

@@ -210,6 +210,7 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
         routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
+        permit: None,
         replay: Replay::Fresh,
         stats: Arc::default(),
         tally: None,

@@ -152,7 +152,7 @@ impl AttemptLog {
         drop(lists);
         found.sort_by_key(|(position, ..)| std::cmp::Reverse(*position));
         let attempts = found.into_iter().map(|(_, entry, verified)| entry.into_api(node, verified)).collect();
-        Attempts { peer: peer.map(str::to_owned), attempts, omitted, unrecorded, missing_nodes: Vec::new() }
+        Attempts { peer: peer.map(str::to_owned), attempts, omitted, unrecorded, ..Attempts::default() }
     }
 }
 

@@ -260,6 +260,7 @@ fn session_indices_follow_a_rekey() {
         radius: "corp".into(),
         user: b"Carol".to_vec(),
         class: Vec::new(),
+        groups: Default::default(),
         since: Millis(0),
         until: None,
         idle_ms: None,

@@ -14,6 +14,7 @@ use ipsec::admission::{self, Deletion};
 use ipsec::policy::Gateway;
 use ipsec::record::Phase;
 use ipsec::types::Millis;
+use node_api::access::AccessChange;
 use node_api::error::{Exit, UserError};
 use node_api::{ConfigHistory, ConfigImpact, ConfigPreview, ConfigRevision, SaRef, Timing};
 use node_config::GatewaySource;
@@ -155,6 +156,15 @@ impl ConfigStore for Daemon {
         let index = cluster.state().applied();
         self.confirm(&cluster, revision, index, enforce_timeout(stored.source.size())).await?;
         Ok(stored.about)
+    }
+
+    async fn access_changes(&self, new: Arc<Gateway>) -> ControlResult<Vec<AccessChange>> {
+        let (state, old, utc) = (self.member()?.state(), self.gateway.load().clone(), self.clock.utc());
+        blocking(move || {
+            let new = Gateway { addresses: old.addresses.clone(), ..Arc::unwrap_or_clone(new) };
+            super::access::changes::between([&old, &new], &state, utc)
+        })
+        .await
     }
 
     async fn restriction_support(&self) -> ControlResult<Support> {

@@ -25,7 +25,8 @@ impl Handle<call::Attempts> for Daemon {
         let wanted = address.map(|address| address.ip().to_string()).or_else(|| peer.clone());
         let ask = |member: Member| attempts_of(&self.rpc, member.id, member.name, wanted.clone());
         let parts = join_all(self.all_gateways().into_iter().map(ask)).await;
-        Ok(Attempts::merge(peer, parts))
+        let denied = self.denied_traffic(wanted.as_deref()).await?;
+        Ok(Attempts { denied, ..Attempts::merge(peer, parts) })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Implements the control API and HTTP endpoints. Answers queries from this node's state, proposes changes to the log,
 //! and sends commands to segment actors.
 
+mod access;
 mod api_tokens;
 mod applied;
 pub(super) mod audit;

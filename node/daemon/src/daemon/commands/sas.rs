@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use ipsec::esp::DropReason;
 use ipsec::policy::Gateway;
 use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Side};
 use ipsec::types::{ChildSpi, Millis, Segment};
@@ -123,7 +124,7 @@ fn child_sa(
     stale: bool,
     counted: Option<&ChildCounters>,
 ) -> api::ChildSa {
-    let counted = counted.copied().unwrap_or_default();
+    let counted = counted.cloned().unwrap_or_default();
     let to_strings =
         |selectors: &[ipsec::policy::Selector]| selectors.iter().map(ToString::to_string).collect();
     api::ChildSa {
@@ -146,7 +147,10 @@ fn child_sa(
         bytes_out: counted.octets_out,
         next_number: counted.next_number.max(child.block.first.0),
         reserved: child.granted.0,
-        drops: Default::default(),
+        drops: (counted.denied > 0)
+            .then(|| (DropReason::Access.label().to_owned(), counted.denied))
+            .into_iter()
+            .collect(),
     }
 }
 

@@ -108,7 +108,10 @@ fn local_stats(
         applied: state.applied(),
         served: bitmap(|segment| mailboxes.get(segment).is_some()),
         leaving: bitmap(|segment| mailboxes.is_leaving(segment)),
-        children: children.filter_map(|child| of_child(child.spi_in)).collect(),
+        children: children
+            .filter_map(|child| of_child(child.spi_in))
+            .filter(|child| !wanted.only_denied || child.denied > 0)
+            .collect(),
         checks_restrictions: true,
         holds_addresses: mailboxes.holds_addresses(),
         isolated,

@@ -88,6 +88,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         radius: "corp".into(),
         user: b"Alice".to_vec(),
         class: vec![b"abc".to_vec()],
+        groups: Default::default(),
         since: SystemClock.utc(),
         until: None,
         idle_ms: None,

@@ -1,0 +1,118 @@
+//! Lists what a peer may reach, for `pontoon access` and `config diff`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::mem::discriminant;
+
+use super::{Peer, Rules};
+use crate::admission::is_covered;
+use crate::policy::{Auth, Connection, Gateway, Identity, ManagedUser, Matching, Selector};
+
+/// One destination that a peer may reach, or one network that may reach the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant<'a> {
+    /// `None` on a connection with `access = "all"`.
+    pub rule: Option<&'a str>,
+    /// It is an entry of `from`.
+    pub is_from: bool,
+    pub selector: Selector,
+}
+
+impl Grant<'_> {
+    /// Returns `is_from` and the selector of those `grants` that `others` do not contain completely.
+    pub fn beyond(grants: &[Grant<'_>], others: &[Grant<'_>]) -> BTreeSet<(bool, Selector)> {
+        let [own, known] = [grants, others]
+            .map(|list| list.iter().map(|it| (it.is_from, it.selector)).collect::<BTreeSet<_>>());
+        // Whatever `to` contains, a peer may also answer.
+        let covering = [false, true].map(|is_from| {
+            others.iter().filter(|it| is_from || !it.is_from).map(|it| it.selector).collect::<Vec<_>>()
+        });
+        let differing = own.difference(&known).copied();
+        differing.filter(|(is_from, it)| !is_covered(it, &covering[usize::from(*is_from)])).collect()
+    }
+}
+
+impl Rules {
+    /// Returns the entries of the rules of these groups, in the order of the file.
+    pub fn grants(&self, groups: &[&str]) -> Vec<Grant<'_>> {
+        let lists = groups.iter().filter_map(|name| self.of_group.get(&self.number(name)?));
+        let mut grants = Vec::new();
+        for at in lists.flatten().collect::<BTreeSet<_>>() {
+            let (own, rule) = (&self.rules[*at], Some(self.rules[*at].name.as_str()));
+            grants.extend(own.to.iter().map(|&selector| Grant { rule, is_from: false, selector }));
+            grants.extend(own.from.iter().map(|&selector| Grant { rule, is_from: true, selector }));
+        }
+        grants
+    }
+}
+
+impl Gateway {
+    /// Returns what a member of `groups` may reach within the `local_ts` of `connection`.
+    pub fn grants(&self, connection: &Connection, groups: &[String]) -> Vec<Grant<'_>> {
+        let service = connection.service_addresses(self);
+        let networks: BTreeSet<Selector> = connection
+            .children
+            .iter()
+            .flat_map(|child| child.local_selectors(service).into_owned())
+            .collect();
+        if !connection.has_rules {
+            return networks
+                .into_iter()
+                .map(|selector| Grant { rule: None, is_from: false, selector })
+                .collect();
+        }
+        let groups: Vec<&str> = groups.iter().map(String::as_str).chain([super::EVERYONE]).collect();
+        let mut grants = Vec::new();
+        for grant in self.access.grants(&groups) {
+            let within = networks.iter().filter_map(|network| network.intersect(&grant.selector));
+            grants.extend(within.map(|selector| Grant { selector, ..grant }));
+        }
+        grants.dedup();
+        grants
+    }
+
+    /// Returns the connections on which a peer that is not connected could log in, each with what it would prove.
+    ///
+    /// Only credentials that the cluster knows count, if there are any: a connection for certificates or RADIUS often
+    /// admits every name. `has_certificate` is true if the cluster has issued one for the name.
+    pub fn logins<'a>(
+        &self,
+        id: &'a Identity,
+        user: Option<&'a ManagedUser>,
+        has_certificate: bool,
+    ) -> Vec<(&Connection, Peer<'a>)> {
+        let has_password = user.is_some() || self.password(id).is_some();
+        let has_key = user.is_none() && self.psk(id).is_some();
+        let is_external = !(has_password || has_key || has_certificate);
+        let has_credential = |it: &&Connection| match it.remote_auth {
+            Auth::Eap => has_password,
+            Auth::Psk => has_key,
+            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && it.admits_type(id),
+            Auth::Radius(_) => is_external,
+        };
+        let mut admitting: Vec<&Connection> =
+            self.connections.iter().filter(has_credential).filter(|it| it.admits(id)).collect();
+        if self.matching == Matching::Best {
+            admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
+        }
+        let mut logins: Vec<(&Connection, Peer<'a>)> = Vec::new();
+        for connection in admitting {
+            if !logins.iter().any(|(earlier, _)| takes_peers_of(earlier, connection)) {
+                let groups = user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect();
+                let is_certified = connection.remote_auth.trust_store().is_some();
+                logins.push((connection, Peer { id: Some(id), is_certified, groups }));
+            }
+        }
+        logins
+    }
+}
+
+/// Returns true if only the order decides between two connections that admit the same identity.
+fn takes_peers_of(earlier: &Connection, later: &Connection) -> bool {
+    let [first, second] = [earlier, later].map(|it| {
+        let authorities = it.remote_auth.trust_store().map(|store| store.certificates());
+        let criteria = (&it.criteria.groups, &it.criteria.local_addresses, it.criteria.preference);
+        (discriminant(&it.remote_auth), authorities, criteria, &it.local_id, &it.remote_address, &it.ike)
+    });
+    first == second
+}

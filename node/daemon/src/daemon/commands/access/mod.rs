@@ -1,0 +1,138 @@
+//! `pontoon access`: what a peer may reach under this node's active configuration.
+
+pub(super) mod changes;
+mod denied;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use ipsec::admission;
+use ipsec::esp::flow::protocol::{TCP, UDP};
+use ipsec::policy::access::{Grant, Peer};
+use ipsec::policy::{Auth, Gateway, IdPattern, Identity, ManagedUser, Selector, UserName};
+use ipsec::record::{IkeRecord, Phase};
+use ipsec::types::Millis;
+use node_api::access::{Access, AccessGrant, ConnectionAccess};
+use node_api::error::UserError;
+use node_config::networks::{selector, selector_text};
+use node_control::config::blocking;
+use node_control::{ControlResult, Handle, call};
+use raft::state::{PeerText, State};
+
+use crate::daemon::Daemon;
+
+/// The connections of a peer, each with the peer's groups on it.
+type Memberships = BTreeSet<(String, Vec<String>)>;
+
+/// Determines the memberships of peers at one time.
+struct Peers<'a> {
+    state: &'a State,
+    utc: Millis,
+}
+
+impl Handle<call::Access> for Daemon {
+    async fn handle(&self, call: call::Access) -> ControlResult<Access> {
+        let (state, gateway, utc) = (self.member()?.state(), self.gateway.load().clone(), self.clock.utc());
+        blocking(move || describe(call, &Peers { state: &state, utc }, &gateway)).await?
+    }
+}
+
+fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> ControlResult<Access> {
+    let call::Access { user, destination } = call;
+    let wanted = destination.as_deref().map(parse_destination).transpose()?;
+    let is_wanted = |it: &Selector| wanted.iter().flatten().any(|wanted| wanted.intersect(it).is_some());
+    let (text, name) = (PeerText::new(&user), UserName::of_login(user.as_bytes()));
+    let (managed, own) = (peers.state.users().get(&name), peers.state.records_of_user(&name));
+    let tunnels = peers.state.records().filter(|record| own.contains(&record.spi) || text.matches(record));
+    let mut memberships: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
+    let (connected, mut notices) = (!memberships.is_empty(), Vec::new());
+    if !connected {
+        let typed = || gateway.matching.identity(&IdPattern(user.clone()));
+        let id = managed.map(|it| it.name.identity()).or_else(typed);
+        memberships = id.map(|id| peers.of_name(&id, managed, gateway)).unwrap_or_default();
+    }
+    match managed {
+        Some(it) if !it.is_active(peers.utc) => {
+            notices.push("the user is disabled or has expired".to_owned())
+        }
+        _ if !memberships.is_empty() => {}
+        Some(_) => notices.push("no connection admits the user".to_owned()),
+        None => {
+            let error = UserError::not_found(format!(
+                "there is no user {user:?}, and no connection admits that name"
+            ));
+            return Err(error.hint("pontoon user list"));
+        }
+    }
+    let unknown = managed.into_iter().flat_map(|it| &it.groups).filter(|group| !gateway.access.knows(group));
+    notices.extend(unknown.map(|group| format!("no rule names the user's group {group}")));
+    let mut connections = Vec::new();
+    for (name, groups) in memberships {
+        let Some(connection) = gateway.connection(&name) else { continue };
+        if !connected && matches!(connection.remote_auth, Auth::Radius(_)) {
+            notices.push(format!("on {name}, groups from RADIUS are known only while the user is connected"));
+        }
+        let mut grants = gateway.grants(connection, &groups);
+        if wanted.is_some() {
+            grants.retain(|it| !it.is_from && is_wanted(&it.selector));
+            let service = connection.service_addresses(gateway);
+            if !connection.children.iter().any(|child| child.local_selectors(service).iter().any(is_wanted)) {
+                notices.push(format!("the destination is outside local_ts of {name}"));
+            }
+        }
+        let show = |Grant { rule, is_from, selector }: Grant<'_>| AccessGrant {
+            rule: rule.map(str::to_owned),
+            direction: direction(is_from).to_owned(),
+            network: selector_text(&selector),
+        };
+        connections.push(ConnectionAccess {
+            connection: name,
+            groups,
+            grants: grants.into_iter().map(show).collect(),
+        });
+    }
+    let allowed = wanted.map(|_| connections.iter().any(|it| !it.grants.is_empty()));
+    Ok(Access { user, connected, destination, allowed, connections, notices })
+}
+
+/// Returns the selectors that a destination stands for. A port without a protocol is one of TCP or UDP.
+fn parse_destination(text: &str) -> ControlResult<Vec<Selector>> {
+    if let Ok(it) = text.parse::<SocketAddr>() {
+        let port = Selector { start_port: it.port(), end_port: it.port(), ..Selector::host(it.ip()) };
+        return Ok([TCP, UDP].map(|protocol| Selector { protocol, ..port }).into());
+    }
+    let is_single = |it: &Selector| it.start == it.end && (it.any_port() || it.start_port == it.end_port);
+    selector(text).ok().filter(is_single).map(|it| vec![it]).ok_or_else(|| {
+        UserError::usage(format!("{text:?} is not an address with an optional port"))
+            .hint("10.10.0.5, 10.10.0.5:443, '[2001:db8::5]:443' or '10.10.0.5[udp/53]'")
+    })
+}
+
+fn direction(is_from: bool) -> &'static str {
+    if is_from { "from" } else { "to" }
+}
+
+impl Peers<'_> {
+    /// Returns nothing unless the tunnel is established and `gateway` admits it.
+    fn of_tunnel(&self, record: &IkeRecord, gateway: &Gateway) -> Memberships {
+        let (Phase::Established, Ok(connection)) =
+            (record.phase, admission::admit(gateway, record, self.utc))
+        else {
+            return Memberships::new();
+        };
+        let peer = Peer::of(record, self.state.user_of(record), connection, gateway);
+        [(connection.name.clone(), gateway.access.permit(&peer).groups())].into()
+    }
+
+    /// Returns the memberships that a login would have.
+    fn of_name(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
+        if user.is_some_and(|it| !it.is_active(self.utc)) {
+            return Memberships::new();
+        }
+        let name = UserName::of_login(&id.data);
+        let mut issued = self.state.certificates().of_user(&name);
+        let has_certificate = issued.any(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
+        let logins = gateway.logins(id, user, has_certificate);
+        logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
+    }
+}
