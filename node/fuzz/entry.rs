@@ -32,7 +32,7 @@ use crate::segment::migration::wire::{Kind, MigrateRequest, Part, Segments};
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
-pub const ALL: [EntryPoint; 11] = [
+pub const ALL: [EntryPoint; 12] = [
     ("node_toml", node_toml),
     ("gateway_toml", gateway_toml),
     ("swanctl_conf", swanctl_conf),
@@ -40,6 +40,7 @@ pub const ALL: [EntryPoint; 11] = [
     ("list_address", list_address),
     ("ldap", ldap),
     ("control", control),
+    ("api", api),
     ("mesh", mesh),
     ("bundle", crate::cluster::mesh::bundle::fuzz::run),
     ("asks", asks),
@@ -131,6 +132,17 @@ pub fn control(data: &[u8]) {
     if let Ok(call) = serde_json::from_slice::<Call>(data) {
         let octets = serde_json::to_vec(&call).expect("a parsed call serializes");
         serde_json::from_slice::<Call>(&octets).expect("a serialized call parses");
+    }
+}
+
+/// Parses an API request: its path after `/v1/`, a space, and its body. The role is checked by the path, so no body may
+/// select another call.
+pub fn api(data: &[u8]) {
+    let (path, body) = data.split_at(data.iter().position(|byte| *byte == b' ').unwrap_or(data.len()));
+    let path = String::from_utf8_lossy(path);
+    if let Ok(call) = node_control::https::decode(&path, body) {
+        assert_eq!(call.row().path(), path);
+        let _ = call.audited();
     }
 }
 
