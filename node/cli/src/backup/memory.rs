@@ -16,7 +16,7 @@ pub fn require(bytes: usize, task: &str) -> Result<(), UserError> {
         return Ok(());
     }
     Err(UserError::failed(format!("not enough memory to {task}; nothing was changed"))
-        .why(format!("that needs {} MiB of free memory", bytes.div_ceil(1 << 20)))
+        .why(format!("that needs {} MiB in addition to the program itself", bytes.div_ceil(1 << 20)))
         .hint(
             "free some memory, or raise the limit of this command (ulimit, MemoryMax, the container's limit)",
         ))
