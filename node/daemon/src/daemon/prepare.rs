@@ -46,7 +46,10 @@ pub fn prepare(file: &Path, config: &NodeConfig, report: &dyn Fn(String)) -> Res
     if let Some(key) = &config.storage_key {
         step(key, &|key| create_key(config).and_then(|()| user.copy_key(key)));
     }
-    for path in [Some(file), config.token_file.as_deref()].into_iter().flatten() {
+    // Certificates elsewhere belong to another program, whose directories may hold further keys.
+    let is_beside = |path: &&Path| path.parent() == file.parent() && !path.is_symlink();
+    let api_files = config.api.iter().flat_map(|api| api.files.iter().flatten()).map(PathBuf::as_path);
+    for path in api_files.filter(is_beside).chain([file]).chain(config.token_file.as_deref()) {
         step(path, &|path| user.allow(path, READ));
     }
     match failures.is_empty() {

@@ -44,6 +44,8 @@ cp "$files"/* /etc/pontoon/
 rm -rf /etc/systemd/system /usr/local/bin/pontoon /var/lib/systemd/credential.secret
 mount -t tmpfs tmpfs /lib/systemd/system
 cp -RL --remove-destination "$package"/usr/. /usr/
+mkdir /lib/systemd/system/service.d
+printf '[Service]\nStandardOutput=append:/run/units.log\n' > /lib/systemd/system/service.d/log.conf
 for target in testbed sysinit basic shutdown umount network-online multi-user; do
     printf '[Unit]\nDefaultDependencies=no\n' > /lib/systemd/system/$target.target
 done
@@ -118,7 +120,7 @@ impl Systemd {
 
     /// Like `run`, for a script that ends at its first failure.
     pub fn shell(&self, script: &str) -> Result<String> {
-        self.run(&["sh", "-ec", script])
+        self.run(&["sh", "-ec", script]).context(exec::tail(&self.log(), 8))
     }
 
     /// Returns the path by which the testbed reaches an absolute path of the container.
@@ -128,7 +130,7 @@ impl Systemd {
 
     /// Returns the output of systemd and its units.
     pub fn log(&self) -> String {
-        self.daemon.log()
+        self.daemon.log() + &std::fs::read_to_string(self.path("/run/units.log")).unwrap_or_default()
     }
 
     /// Returns a property of the gateway's unit.
@@ -144,7 +146,7 @@ impl Systemd {
             ensure!(
                 value == wanted,
                 "{name} is {value}, not {wanted}; end of the log:\n{}",
-                exec::tail(&self.daemon.log(), 15)
+                exec::tail(&self.log(), 15)
             );
             Ok(())
         })
