@@ -164,6 +164,11 @@ fn hook(env: &TestEnv) -> Result {
         cluster.restart_with_node_toml(edge, |text| text.replace("[outside]", &with_hook))?;
     }
     cluster.form(3, &Gateway::default().toml())?;
+    // The next holder has executed itself again, and must still reach its hook runner.
+    for edge in cluster.edges().skip(1) {
+        cluster.leave(edge)?;
+        cluster.join(edge)?;
+    }
     cluster.wait_rebalanced()?;
     ensure!(cluster.holder()? == Edge::named("edge-1")?, "a join has moved the address");
     let client = cluster.start_client(&Settings::default())?;
