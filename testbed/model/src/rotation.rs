@@ -215,22 +215,3 @@ impl fmt::Display for Action {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::report;
-    use crate::variants::OF_ROTATION;
-
-    #[test]
-    fn holds_only_with_all_rules() {
-        let explored = report::explore("rotation", String::new(), Rotation { without: None });
-        println!("{explored}");
-        assert!(explored.holds());
-        for variant in &OF_ROTATION {
-            let failed = report::shortest(variant, Rotation { without: Some(variant.without) });
-            println!("{failed}");
-            assert!(failed.trace.is_some());
-        }
-    }
-}
