@@ -16,10 +16,9 @@ use crate::record::{AuthLifetime, ChildPhase, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment};
 use crate::wire::{Notify, NotifyType, Payloads};
 
-use super::Context;
-use super::exchange::OutgoingRequest;
 use super::informational::liveness_request;
 use super::nodes::Nodes;
+use super::{Action, Context, Endpoint, Notice, NoticeKind};
 
 /// Returns the lifetime of a peer-initiated IKE SA and the notify that announces it, if `connection` has `reauth`.
 pub(super) fn require(connection: &Connection, utc: Millis) -> Option<(AuthLifetime, Notify)> {
@@ -32,19 +31,39 @@ pub(super) fn require(connection: &Connection, utc: Millis) -> Option<(AuthLifet
     Some((AuthLifetime { until, renew_at }, Notify::new(NotifyType::AUTH_LIFETIME, seconds.to_be_bytes())))
 }
 
-/// Returns the time (UTC) at which to announce a lifetime that was set after IKE_AUTH, to a peer that we cannot dial.
-pub(super) fn announce_at(record: &IkeRecord, ctx: &Context<'_>) -> Option<Millis> {
+/// Returns the time (UTC) from which the owner of `record` must ask for its replacement. The segment that initiates a
+/// connection needs no request for its own IKE SAs, nor for those of a connection that it keeps up.
+pub(super) fn request_at(record: &IkeRecord, ctx: &Context<'_>) -> Option<Millis> {
     let at = record.auth_lifetime?.renew_at.filter(|_| record.phase == Phase::Established)?;
-    ctx.gateway.connection(&record.connection)?.initiation_target().is_err().then_some(at)
+    let connection = ctx.gateway.connection(&record.connection)?;
+    let is_watched =
+        connection.starts_always() || record.segment() == Segment::of_connection(&record.connection);
+    (connection.initiation_target().is_err() || !is_watched).then_some(at)
 }
 
-/// Returns the INFORMATIONAL request that asks the peer to authenticate again now (RFC 4478, 2), and the step that
-/// records it. Its response needs no more handling than that of a liveness check.
-pub(super) fn announce(lifetime: AuthLifetime) -> (Step, OutgoingRequest) {
-    const SECONDS: u32 = (AUTH_LIFETIME_MS_MIN / 1_000) as u32;
-    let mut request = liveness_request();
-    request.payloads.push(Notify::new(NotifyType::AUTH_LIFETIME, SECONDS.to_be_bytes()));
-    (Step::LimitAuth(AuthLifetime { renew_at: None, ..lifetime }), request)
+impl Endpoint {
+    /// Asks for a new authentication: the segment that initiates the connection, or else the peer (RFC 4478, 2).
+    pub(super) fn request_reauth(
+        &mut self,
+        record: &Arc<IkeRecord>,
+        ctx: &mut Context<'_>,
+    ) -> Option<Action> {
+        const SECONDS: u32 = (AUTH_LIFETIME_MS_MIN / 1_000) as u32;
+        // A notice can be lost, and a change refused.
+        let sa = self.sas.get_mut(&record.spi)?;
+        sa.timers.reauth = Some(ctx.now.after(AUTH_LIFETIME_MS_MIN));
+        sa.schedule(record, ctx);
+        if ctx.gateway.connection(&record.connection)?.initiation_target().is_ok() {
+            let notice =
+                Notice { connection: record.connection.clone(), spi: record.spi, kind: NoticeKind::Opened };
+            return Some(Action::Notice(Box::new(notice)));
+        }
+        // The response needs no more handling than that of a liveness check.
+        let mut request = liveness_request();
+        request.payloads.push(Notify::new(NotifyType::AUTH_LIFETIME, SECONDS.to_be_bytes()));
+        let step = Step::LimitAuth(AuthLifetime { renew_at: None, ..record.auth_lifetime? });
+        self.request_with(record, vec![step], request, ctx)
+    }
 }
 
 /// Schedules our reauthentication by the shorter of `own_ms` (0: none) and any AUTH_LIFETIME in `payloads`. Returns

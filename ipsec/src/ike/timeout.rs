@@ -15,9 +15,7 @@ use super::informational::{delete_children, delete_ike};
 use super::rekey_ike::awaits_collision_result;
 use super::sa::Sa;
 use super::terminate::closing_steps;
-use super::{
-    Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike, reauth,
-};
+use super::{Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike};
 
 impl Endpoint {
     pub(super) fn sa_timeout(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
@@ -135,9 +133,8 @@ impl Endpoint {
             self.sas.get_mut(&record.spi)?.wake();
             return None;
         }
-        if let Some(lifetime) = record.auth_lifetime.filter(|_| passed(sa.timers.reauth)) {
-            let (step, request) = reauth::announce(lifetime);
-            return self.request_with(record, vec![step], request, ctx);
+        if passed(sa.timers.reauth) {
+            return self.request_reauth(record, ctx);
         }
         let ending: Vec<(ChildSpi, CloseReason)> = record
             .children

@@ -36,7 +36,7 @@ pub(super) struct Timers {
     pub ike: Lifetime,
     /// The end of the RADIUS session, of the authentication lifetime or of the managed user, whichever comes first.
     pub end: Option<(Millis, CloseReason)>,
-    /// The time at which the peer is asked to authenticate again.
+    /// The time at which to ask for a new authentication.
     pub reauth: Option<Millis>,
     pub idle: IdleTimer,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
@@ -127,7 +127,7 @@ impl Timers {
         self.end = end
             .filter(|_| record.phase == Phase::Established)
             .map(|(until, why)| (ctx.now.after(until.since(ctx.utc)), why));
-        self.reauth = reauth::announce_at(record, ctx).map(|at| ctx.now.after(at.since(ctx.utc)));
+        self.reauth = reauth::request_at(record, ctx).map(|at| ctx.now.after(at.since(ctx.utc)));
         self.follow_up = record
             .follow_up
             .as_ref()

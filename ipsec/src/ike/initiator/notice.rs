@@ -21,7 +21,7 @@ pub struct Notice {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoticeKind {
-    /// The peer has opened the IKE SA.
+    /// The peer has opened the IKE SA. Also sent when that SA is due for a new authentication.
     Opened,
     /// The peer does not answer our request on it.
     Unresponsive,
