@@ -170,6 +170,8 @@ fn store(env: &TestEnv) -> Result {
     connected.ping()?;
     connected.node.wait_health("history-stopped", Some(""), TIMEOUT)?;
     wait_for(&connected.node, &[], |found| found["gaps"][0].is_object())?;
+    // Beside TSV, the note on the gap is in UTC too.
+    expect_exit(&connected.node, &["-o", "tsv", "sessions"], 0, "Z may be missing")?;
     std::fs::remove_file(data.join("filler")).context("filler")?;
     wait_for(&connected.node, &[], |found| {
         let [new, old] = [0, 1].map(|at| &found["sessions"][at]);

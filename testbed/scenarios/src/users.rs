@@ -271,8 +271,6 @@ fn find_alice(office: &Office, node: &Pontoon) -> Result {
         eventually(TIMEOUT, || expect_text(&node.cli_ok(&command)?, &[expected]))?;
     }
     expect_exit(node, &["sessions", "--since", "1h", "--until", "2h"], USAGE, "later than")?;
-    // Beside TSV, the note on the start of the history is in UTC too.
-    expect_exit(node, &["-o", "tsv", "sessions", "--since", "2h"], 0, "Z may be missing")?;
 
     let own = cluster.leader()?.outside();
     client.load(&Connection { remote_address: Some(own.into()), ..Connection::ipv4_client("astray") })?;

@@ -92,8 +92,9 @@ pub struct UpdateArgs {
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
     let changed = match command {
         UserCommand::Add(change) => {
-            name_warning(&change.user.name)
-                .inspect(|warning| context.out.warn(&format!("warning: {warning}")));
+            if let Some(warning) = name_warning(&change.user.name) {
+                context.out.warn(&format!("warning: {warning}"));
+            }
             set(UserAction::Add, UpdateArgs { change, no_address: false, no_group: false }, true, context)?
         }
         UserCommand::Passwd(args) => {

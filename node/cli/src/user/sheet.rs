@@ -1,10 +1,10 @@
 //! Reads a list of users from CSV (RFC 4180), with the encodings and separators that spreadsheets use.
 //!
-//! An error names the row and the column but never quotes a cell, because a misplaced separator can put a password there.
+//! An error names the line and the column but never quotes a cell, because a misplaced separator can put a password there.
 
 use std::collections::HashMap;
 
-use chrono::NaiveDate;
+use chrono::{Datelike as _, NaiveDate};
 use crypto::Secret;
 use csv::{ReaderBuilder, StringRecord};
 use ipsec::limits::USER_GROUPS_MAX;
@@ -158,7 +158,9 @@ fn read_cell(
     match (column, cell.trim()) {
         (Column::Name, text) => {
             let name = user_name(text)?;
-            name_warning(&name).inspect(|warning| warn(warning));
+            if let Some(warning) = name_warning(&name) {
+                warn(&warning);
+            }
             user.name = name.to_string();
         }
         (Column::Password | Column::State | Column::Unnamed, "") | (Column::Comment, _) => {}
@@ -192,15 +194,17 @@ fn read_cell(
 
 /// Also reads the local date formats whose order of day and month is certain.
 fn expiry(text: &str) -> Result<Expiry, String> {
-    let has_long_year = text.split(['.', '/']).any(|part| part.len() == 4);
-    let day = ["%d.%m.%Y", "%Y/%m/%d"].iter().find_map(|format| NaiveDate::parse_from_str(text, format).ok());
-    match day.filter(|_| has_long_year) {
-        Some(day) => time::expiry(&day.to_string()),
-        None if text.is_empty() => Ok(Expiry::Never),
-        None if text.contains('/') => {
-            Err("the order of day and month is unknown; format dates as 2026-12-31".into())
-        }
-        None => time::expiry(text),
+    const FORMATS: [&str; 7] =
+        ["%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d %B %Y", "%d-%B-%Y", "%B %d, %Y"];
+    let readings = FORMATS.iter().filter_map(|format| NaiveDate::parse_from_str(text, format).ok());
+    // A year of two digits could also be a day.
+    let mut days: Vec<NaiveDate> = readings.filter(|day| day.year() >= 100).collect();
+    days.dedup();
+    match days[..] {
+        [] if text.is_empty() => Ok(Expiry::Never),
+        [] => time::expiry(text),
+        [day] => time::expiry(&day.to_string()),
+        _ => Err("the order of day and month is unknown; format dates as 2026-12-31".into()),
     }
 }
 
@@ -230,6 +234,8 @@ mod tests {
         for form in [
             format!("\u{feff}{}", PLAIN.replace('\n', ",,\r\n")).into_bytes(),
             format!("sep=,\n\n{PLAIN},,,\n").replace('\n', "\r").into_bytes(),
+            PLAIN.replace("2026-12-31", "12/31/2026").into_bytes(),
+            PLAIN.replace("2026-12-31", "31 Dec 2026").into_bytes(),
             tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
             b"Name;Password;Group;Expires\r\nJ\xfcrgen;\"12 \x80, \"\"or\"\"; more\";a, b;31.12.2026\r\nbob;;;".to_vec(),
         ] {
