@@ -13,7 +13,9 @@ use http_body_util::BodyExt as _;
 use node_api as api;
 use node_api::error::{Exit, UserError};
 use raft_base::blocking::run_blocking;
+use schemars::generate::SchemaSettings;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::{DOCUMENT_START, Slot, openapi};
@@ -82,11 +84,36 @@ pub fn decode(path: &str, body: &[u8]) -> ControlResult<Call> {
     let body: &[u8] = if is_empty && !row.has_arguments { b"null" } else { body };
     let open = format!("{{\"{}\":\n", path.replace('/', "\":{\""));
     let text = Secret::from([open.as_bytes(), body, "}".repeat(path.split('/').count()).as_bytes()].concat());
-    serde_json::from_slice(text.as_bytes()).map_err(|error| match error.to_string().split_once(" at line") {
-        // Other messages quote the input, which may be a secret.
-        Some((message, _)) if message.starts_with("missing field") => invalid(message.to_owned()),
-        _ => invalid(without_values(&error)),
-    })
+    let call: Call = serde_json::from_slice(text.as_bytes()).map_err(|error| {
+        match error.to_string().split_once(" at line") {
+            // Other messages quote the input, which may be a secret.
+            Some((message, _)) if message.starts_with("missing field") => invalid(message.to_owned()),
+            _ => invalid(without_values(&error)),
+        }
+    })?;
+    // A type that responses also use ignores unknown fields. In a request, a misspelt one could widen a selection.
+    let arguments: Value = serde_json::from_slice(body).map_err(|error| invalid(without_values(&error)))?;
+    let mut settings = SchemaSettings::draft2020_12();
+    settings.inline_subschemas = true;
+    let schema = (row.request)(&mut settings.into_generator());
+    match has_only_known_fields(&arguments, schema.as_value()) {
+        true => Ok(call),
+        false => Err(invalid("a field is unknown".to_owned())),
+    }
+}
+
+fn has_only_known_fields(value: &Value, schema: &Value) -> bool {
+    if let Some(alternatives) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
+        return alternatives.iter().any(|schema| has_only_known_fields(value, schema));
+    }
+    match value {
+        Value::Array(items) => items.iter().all(|item| has_only_known_fields(item, &schema["items"])),
+        Value::Object(fields) => fields.iter().all(|(name, value)| {
+            let field = schema["properties"].get(name).unwrap_or(&schema["additionalProperties"]);
+            field.is_object() && has_only_known_fields(value, field)
+        }),
+        _ => true,
+    }
 }
 
 fn find(path: &str) -> ControlResult<&'static Row> {

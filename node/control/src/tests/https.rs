@@ -45,12 +45,28 @@ fn each_path_selects_its_own_call() {
 }
 
 #[test]
+fn nested_arguments_are_accepted() {
+    for (path, body) in [
+        ("redirect", r#"{"rule":{"to":"a","selection":{"peer":"b"}}}"#),
+        ("capture", r#"{"capture":{"id":1,"peer":"a","keys":false},"stop":false,"received":{"edge-1":2}}"#),
+        ("log", r#"{"change":{"set":"info"},"all":true}"#),
+        ("config_diff", r#"{"source":{"toml":"","files":{"a":"00"}}}"#),
+        ("sessions", r#"{"query":{"limit":1,"during_ms":[1,2]}}"#),
+        ("user/change", r#"{"action":"update","name":"a","settings":{"groups":["b"]}}"#),
+    ] {
+        assert_eq!(decode(path, body.as_bytes()).expect(body).row().path(), path);
+    }
+}
+
+#[test]
 fn invalid_bodies_are_refused_without_being_quoted() {
     for (path, body) in [
         ("status", r#"null, "config_export": "hunter2""#),
         ("status", r#"{"hunter2":1}"#),
         ("drain", r#"{"deadline_ms":"hunter2"}"#),
         ("undrain", r#"{"hunter2":1}"#),
+        ("redirect", r#"{"rule":{"to":"a","hunter2":{"peer":"b"}}}"#),
+        ("capture", r#"{"capture":{"id":1,"peer":"a","keys":false,"hunter2":1},"stop":false,"received":{}}"#),
         ("user", r#"{"list":{}}"#),
     ] {
         let error = decode(path, body.as_bytes()).unwrap_err();
