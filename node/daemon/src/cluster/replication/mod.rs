@@ -47,6 +47,7 @@ struct History {
     /// The commit index at the last observation.
     committed: u64,
     targets: BTreeMap<NodeId, Target>,
+    voters: Vec<NodeId>,
 }
 
 #[derive(Debug)]
@@ -85,6 +86,14 @@ impl ReplicaStats {
 }
 
 impl ReplicationMonitor {
+    /// Forgets the target of each new voter. The leader promotes only a learner that has caught up, so the time that
+    /// its join took is no lag.
+    pub fn follow_voters(&self, voters: &[NodeId]) {
+        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut history.voters, voters.to_vec());
+        history.targets.retain(|node, _| before.contains(node) || !voters.contains(node));
+    }
+
     /// Records one round of responses from `members` and returns those that responded but lag.
     pub fn observe(
         &self,

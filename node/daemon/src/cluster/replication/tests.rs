@@ -61,6 +61,19 @@ fn member_without_link_from_leader_lags_even_on_an_idle_log() {
 }
 
 #[test]
+fn slow_join_is_no_lag_after_the_promotion() {
+    let mut script = Script::new();
+    script.monitor.follow_voters(&MEMBERS[..2]);
+    assert_eq!(script.hold(&responses([12, 12, 0], [12, 12, 0])), [(3, Lag::Behind(12))]);
+    script.monitor.follow_voters(&MEMBERS);
+    let behind = responses([14, 14, 13], [14, 14, 13]);
+    assert_eq!(script.observe(&behind), []);
+    script.hold(&behind);
+    script.monitor.follow_voters(&MEMBERS);
+    assert_eq!(script.observe(&behind), [(3, Lag::Behind(1))]);
+}
+
+#[test]
 fn stalled_members_lag_until_they_catch_up() {
     for (case, logged, applied, expected) in [
         ("log stalls", [12, 12, 10], [12, 12, 10], &[(3, Lag::Behind(2))][..]),

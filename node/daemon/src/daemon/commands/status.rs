@@ -45,9 +45,11 @@ impl Overview {
             nodes.push(cluster.node());
         }
         let stats = stats::gather_from(nodes.iter().copied(), rpc, wanted, stats::RPC_TIMEOUT).await;
+        let raft = cluster.status();
+        replication.follow_voters(&raft.voters);
         Overview {
             state: cluster.state(),
-            raft: cluster.status(),
+            raft,
             lagging: replication.observe(&nodes, &stats, Instant::now(), cluster.timing().lag_max()),
             stats,
             started: cluster.is_started(),
