@@ -7,7 +7,7 @@ use node_api::{rows, table, variant_name};
 use node_config::units::grouped;
 use node_control::call;
 
-use super::Context;
+use super::{Context, time};
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let document = context.call(call::Connections)?;
@@ -21,11 +21,11 @@ fn text(document: &Connections) -> String {
     if document.connections.is_empty() {
         return "no connection is configured\n".to_owned();
     }
-    let describe = |error: &ConnectionError| format!("{}  {}", error.at, error.why);
+    let describe = |error: &ConnectionError| format!("{}  {}", time::local(&error.at), error.why);
     let rows = table!(for it in &document.connections =>
         "connection" = it.name,
         "state" = variant_name(&it.state),
-        "since" = format!("{}{}", it.since, if it.since_exact { "" } else { " or earlier" }),
+        "since" = format!("{}{}", time::local(&it.since), if it.since_exact { "" } else { " or earlier" }),
         "ike sas>" = grouped(it.ike_sas),
         "child sas>" = grouped(it.child_sas),
         "last error" = or_dash(&it.last_error.as_ref().map(describe)),

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use ipsec::policy::{Connection, Gateway, Start};
 use ipsec::record::Phase;
+use node_api::Unanswered;
 use node_api::connections::{ConnectionStatus, Connections};
 use node_control::{ControlResult, Handle, call};
 use node_observe::{HealthCode, Observe};
@@ -22,9 +23,12 @@ const NAMED_MAX: usize = 20;
 impl Handle<call::Connections> for Daemon {
     async fn handle(&self, _: call::Connections) -> ControlResult<Connections> {
         let cluster = self.member()?;
-        let others = self.all_gateways().into_iter().filter(|member| member.id != cluster.node()).collect();
-        let (reports, unanswered) =
+        let others = self.all_gateways().into_iter().filter(|member| member.id != cluster.node());
+        let (older, others): (Vec<_>, Vec<_>) = others.partition(|member| member.max_version < 3);
+        let (reports, mut unanswered) =
             self.fan_out_documents::<(), Vec<ConnectionStatus>>(others, Method::Connections, |_| ()).await;
+        let why = "it runs an older release";
+        unanswered.extend(older.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
         let connections = list(&self.observe, &self.gateway.load(), &cluster);
         let mut document = Connections { connections, unanswered };
         reports.iter().for_each(|(_, report)| document.merge(report));
