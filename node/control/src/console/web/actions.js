@@ -27,7 +27,7 @@ const ACTIONS = {
     run: (node) => call("undrain", { node }).then(() => ["The node can own segments again."]),
   },
   close: {
-    verb: "Close",
+    verb: "Close tunnel",
     effect: "The IKE SA and its Child SAs are deleted. The peer can connect again.",
     run: (sa) => call("terminate", { sa }).then(() => ["The tunnel is closed."]),
   },

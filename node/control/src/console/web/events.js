@@ -112,6 +112,7 @@ function wording(event) {
     case "ike up": return say("ok", `${peer} connected`, connection, fields.peer_address);
     case "ike down": return say("plain", `${peer} disconnected`, connection, why);
     case "ike refused": return say("warning", `${peer ?? fields.peer_address} was refused`, why);
+    case "ike start-failed": return say("warning", `Cannot establish ${connection}`, why, fields.notify);
     case "ike rekeyed": return say("plain", `${peer} has a new IKE SA`, connection);
     case "ike moved": return say("plain", `${peer} moved to ${fields.new_address}`, `from ${fields.old_address}`);
     case "ike child-up": return say("plain", `Child SA ${fields.name} of ${peer} is up`, fields.suite);

@@ -167,7 +167,7 @@ function tunnelRows(sa) {
       return /** @type {[string, string]} */ (["Child SA", text]);
     }),
   ]);
-  const close = !isGone && actionButton("close", spi, `the tunnel of ${sa.peer_id} from ${sa.peer_address}`);
+  const close = !isGone && actionButton("close", spi, `of ${sa.peer_id} from ${sa.peer_address}`);
   const controls = html("p", "controls", close, link("sessions", { peer: sa.peer_id }, "Sessions of this peer"));
   return [row, html("tr", "details", html("td", { colspan: 8 }, details, controls))];
 }
