@@ -134,7 +134,11 @@ fn roles(env: &TestEnv) -> Result {
     remote(&cluster, third, "admin", "config show", NO_QUORUM)?;
     cluster.heal()?;
     eventually(TIMEOUT, || remote(&cluster, third, "admin", "status", DANGEROUS))?;
-    replace_certificates(&mut cluster, third)
+    replace_certificates(&mut cluster, third)?;
+
+    // A node that has left cannot commit the outcome.
+    cluster.node(third).cli_ok(&["leave"])?;
+    expect_text(&trail(cluster.node(first))?, &["token:admin edge-3 rotate done", "uid:0 edge-3 leave done"])
 }
 
 /// Runs the manual's commands for another machine.
