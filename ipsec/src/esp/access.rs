@@ -32,6 +32,8 @@ pub(super) fn payload_at(packet: &[u8]) -> Option<usize> {
         let len = match next {
             protocol::ROUTING => return None,
             protocol::HOP_BY_HOP | protocol::DESTINATION => 8 + usize::from(*packet.get(at + 1)?) * 8,
+            // Offset 8 overlaps the TCP flags (RFC 1858, 4), whatever protocol this fragment names (RFC 8200, 4.5).
+            protocol::FRAGMENT if matches!(packet.get(at + 2..at + 4)?, [0, 8..=15]) => return None,
             protocol::FRAGMENT => 8,
             _ => return Some(at),
         };

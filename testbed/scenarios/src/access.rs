@@ -40,7 +40,7 @@ fn browse(namespace: &Netns) -> Result {
 }
 
 fn denied(node: &Pontoon, peer: &str) -> Result<Value> {
-    Ok(node.json(&["diagnose", peer])?["denied"][0].take())
+    Ok(node.json(&["diagnose", peer])?["denied"][0].clone())
 }
 
 /// Waits until `probe` fails because the gateway denies a packet of `peer` to `destination`.

@@ -154,6 +154,21 @@ fn fragments_follow_their_first_fragment() {
 }
 
 #[test]
+fn fragment_cannot_overwrite_the_checked_flags() {
+    let malformed = Err(DropReason::Malformed);
+    for (family, protocol, expected) in [(0, 6, malformed), (1, 6, malformed), (1, 17, DENIED)] {
+        let ([own, _, admin, _], (mut us, mut peer)) = (HOSTS[family], restricted());
+        let first = fragment(own, admin, 6, 0, &header(22, 0x10));
+        assert!(us.open(&peer.seal(&first).unwrap()).is_ok());
+        let overlapping = fragment(own, admin, protocol, 1, &header(22, 0x02)[8..]);
+        let index = peer.table.select(&Flow::of(&first).unwrap()).unwrap();
+        let mut slot = [0; 200];
+        let len = peer.table.sealer(index, NOW).unwrap().seal(&overlapping, &mut slot).unwrap();
+        assert_eq!(us.open(&slot[..len]).map(drop), expected, "{own}, protocol {protocol}");
+    }
+}
+
+#[test]
 fn each_packet_of_a_batch_gets_the_rules_of_its_own_sa() {
     let [own, server, admin, _] = HOSTS[0];
     let ((mut us, mut peer), mut second) = (restricted(), Endpoint::new(path()));
