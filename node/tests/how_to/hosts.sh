@@ -2,7 +2,7 @@
 # page.sh reads this file in new user, network, mount and PID namespaces.
 
 # Seconds after which a step is considered hung. No step waits for this time to pass.
-STEP_LIMIT=300
+STEP_LIMIT=180
 
 for program in ip sysctl ping hostname script swanctl /usr/lib/ipsec/charon openssl $needs; do
     command -v $program > /dev/null || unavailable "$program is not installed"

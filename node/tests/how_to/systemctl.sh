@@ -9,7 +9,8 @@ daemon-reload) exit ;;
 "stop "*)
     [ -e "$pid_file" ] || exit 0
     kill "$(< "$pid_file")"
-    tail --pid "$(< "$pid_file")" -s 0.1 -f /dev/null
+    # The process stays a zombie until the step ends.
+    while grep -qs '^State:.[^Z]' "/proc/$(< "$pid_file")"/task/*/status; do sleep 0.1; done
     exec rm "$pid_file"
     ;;
 "restart "*)
