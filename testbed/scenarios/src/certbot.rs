@@ -72,7 +72,9 @@ fn commands() -> Result<Vec<String>> {
     let page = std::fs::read_to_string(root().join("docs/clients/certificates.md"))?;
     let dist = root().join("node/dist").display().to_string();
     let lines = page.lines().filter(|line| line.starts_with("certbot "));
-    Ok(lines.map(|line| line.replace("/usr/share/pontoon", &dist)).collect())
+    let commands: Vec<String> = lines.map(|line| line.replace("/usr/share/pontoon", &dist)).collect();
+    ensure!(commands.len() == 2, "the manual has the commands {commands:?}");
+    Ok(commands)
 }
 
 /// Starts pebble, which validates HTTP challenges, and a name server that resolves every name to 127.0.0.1.

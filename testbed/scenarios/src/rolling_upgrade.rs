@@ -71,7 +71,7 @@ fn from_first_release(env: &TestEnv) -> Result {
             Gateway::default().toml().replacen("version = 1", "version = 1\nselection = \"best\"", 1);
         let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
         ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
-        cluster.node(first).apply(&Gateway::default().toml())?;
+        cluster.node(first).apply(&format!("{}# a new revision\n", Gateway::default().toml()))?;
         replace_build(cluster, probes, second, Build::Current)?;
         ensure!(version(cluster)? == 1, "the new version was activated without `upgrade`");
         cluster.node(second).cli_ok(&["upgrade"])?;

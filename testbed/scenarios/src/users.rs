@@ -140,7 +140,7 @@ fn lifecycle(env: &TestEnv) -> Result {
         screen.contains("changed the password") && !screen.contains(NEW_PASSWORD),
         "the terminal shows {screen}"
     );
-    second.apply(&office.gateway.toml())?;
+    second.apply(&format!("{}# a new revision\n", office.gateway.toml()))?;
     office.expect_refused(ALICE, PASSWORD)?;
     office.expect_refused(ALICE, "the password in [secrets]")?;
     let rollback = third.json(&["config", "rollback", "1"])?;
