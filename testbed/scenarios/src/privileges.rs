@@ -67,6 +67,7 @@ fn check_confined(pid: u32) -> Result {
         let Ok(status) = std::fs::read_to_string(thread?.path().join("status")) else { continue };
         expect_text(&status, &["CapPrm:\t0000000000003402", "NoNewPrivs:\t1", "Seccomp:\t2"])?;
     }
+    expect_text(&std::fs::read_to_string(format!("/proc/{pid}/comm"))?, &["pontoon"])?;
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
     expect_text(&limits.split_whitespace().collect::<Vec<_>>().join(" "), &["core file size 0 0"])
 }

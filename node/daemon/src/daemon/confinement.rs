@@ -44,6 +44,8 @@ pub fn confine(config: &mut NodeConfig) -> Result<Confinement, UserError> {
     let marker = format!("{process}{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(rules));
     let mut done = Confinement { marker, ..Confinement::default() };
     done.note("core dumps are not disabled", sandbox::disable_core_dumps());
+    // A process that was executed as /proc/self/exe is called "exe".
+    done.note("cannot set the process name", rustix::thread::set_name(c"pontoon").map_err(io::Error::from));
     match env::var(INHERITED) {
         Ok(marker) if marker == done.marker => return Ok(done),
         Ok(marker) if marker.starts_with(&process) => {
