@@ -4,12 +4,13 @@
 //! step to this node, but every node applies all of them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
 
 use ipsec::types::Millis;
 use node_api::Share;
 
-use crate::{Cause, lock};
+use crate::{Cause, Event, Events, TimestampedEvent, lock};
 
 /// After a longer pause, the next assignment starts another handover.
 const PAUSE_MS_MAX: u64 = 5_000;
@@ -48,9 +49,42 @@ impl MoveLog {
     }
 }
 
+/// Returns the event of the last handover to this node. The rebalancing that directly follows a failover, often of one
+/// segment, does not displace it.
+pub fn last_handover(events: &Events) -> Option<Arc<TimestampedEvent>> {
+    let (mut last, mut settled_at) = (None, UNIX_EPOCH);
+    for stamped in events.past() {
+        let Event::Handover { cause, .. } = stamped.event else { continue };
+        if cause == Cause::Failure {
+            settled_at = stamped.at + Duration::from_millis(PAUSE_MS_MAX);
+        }
+        if cause != Cause::Rebalance || stamped.at >= settled_at {
+            last = Some(stamped);
+        }
+    }
+    last
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rebalancing_after_a_failover_does_not_hide_it() {
+        let (events, time) = (Events::default(), |seconds: u64| UNIX_EPOCH + Duration::from_secs(seconds));
+        for (at, cause, shown) in [
+            (1, Cause::Rebalance, 1),
+            (2, Cause::Failure, 2),
+            (3, Cause::Rebalance, 2),
+            (7, Cause::Rebalance, 7),
+        ] {
+            let (to, detect_ms, commit_ms, resume_ms) = (String::new(), 0.0, 0.0, 0.0);
+            let event =
+                Event::Handover { from: None, to, segments: 1, cause, detect_ms, commit_ms, resume_ms };
+            events.push(TimestampedEvent { at: time(at), event });
+            assert_eq!(last_handover(&events).unwrap().at, time(shown));
+        }
+    }
 
     #[test]
     fn handover_ends_with_a_pause_or_the_return_of_its_source() {

@@ -201,7 +201,7 @@ fn fingerprint_key(cluster: &raft::state::Cluster) -> Secret {
 
 /// Returns the most recent handover to this node, with the segments that other nodes have received in it.
 fn last_handover(observe: &Observe) -> Option<api::Handover> {
-    observe.events().past().iter().rev().find_map(|stamped| match &stamped.event {
+    node_observe::moves::last_handover(observe.events()).and_then(|stamped| match &stamped.event {
         Event::Handover { from, to, segments, cause, detect_ms, commit_ms, resume_ms } => {
             let shares = from.as_ref().and_then(|from| observe.moves().shares(from, to, *cause));
             let shares = shares.unwrap_or_else(|| vec![api::Share { node: to.clone(), segments: *segments }]);
