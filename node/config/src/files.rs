@@ -69,10 +69,7 @@ impl Files {
         &IncludeRules { files_max, depth_max, is_strict }: &IncludeRules,
     ) -> Vec<PathBuf> {
         let directory = glob::Pattern::escape(&from.parent().unwrap_or(Path::new("")).to_string_lossy());
-        // As in glob(3), `**` is `*`. The crate would descend through symbolic links, in exponential time if they loop.
-        let mut flat: Vec<char> = pattern.chars().collect();
-        flat.dedup_by(|next, previous| *next == '*' && *previous == '*');
-        let whole = Path::new(&directory).join(String::from_iter(flat));
+        let whole = Path::new(&directory).join(pattern);
         let options =
             glob::MatchOptions { require_literal_leading_dot: is_strict, ..glob::MatchOptions::new() };
         let found = glob::glob_with(&whole.to_string_lossy(), options).map_err(|why| {

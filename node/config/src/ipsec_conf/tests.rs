@@ -77,17 +77,6 @@ fn defaults_are_those_of_the_starter() {
 }
 
 #[test]
-fn two_asterisks_in_an_include_match_one_level() {
-    let files = [
-        ("ipsec.conf", "include **/*.inc\n"),
-        ("ipsec.secrets", SECRETS),
-        ("a/site.inc", SITE),
-        ("a/b/deep.inc", "invalid"),
-    ];
-    read_files(&files).has("connections.site", &[("local.auth", "psk")]);
-}
-
-#[test]
 fn settings_are_translated() {
     for (added, path, expected) in [
         ("auto=start", "children.site.start", "always"),
