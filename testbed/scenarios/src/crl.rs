@@ -153,6 +153,14 @@ fn delta(env: &TestEnv) -> Result {
     wait_crl_active(&fixture, 2)?;
     wait_until!(TIMEOUT, fixture.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains")?;
 
+    // So does an unchanged file, which makes no revision. The CRL would otherwise not be due for an hour.
+    let lasting = (valid.0, valid.0 + 86_400);
+    for (number, revoked) in [(4, &[7, 8, 20][..]), (5, &[7, 8, 20, 21])] {
+        crls.publish(DELTA_PATH, root.delta_crl((number, 1), revoked, &[], lasting));
+        fixture.cluster.any()?.apply(&gateway.toml())?;
+        wait_crl_active(&fixture, revoked.len() as u64)?;
+    }
+
     drop(crls);
     fixture.cluster.kill_all()?;
     fixture.cluster.restart_all()?;

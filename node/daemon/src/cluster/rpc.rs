@@ -51,6 +51,8 @@ pub enum Method {
     Settings = 27,
     /// Distributes downloaded CRLs (`revocation`).
     Crl = 8,
+    /// Makes all CRLs and OCSP responses due, after a `config apply` that stored no revision (`revocation`).
+    RefreshRevocations = 28,
     /// Requests the OCSP status that a node has verified (`revocation::ocsp`).
     Ocsp = 24,
     /// Requests a node's recent events (`daemon::commands::events`).

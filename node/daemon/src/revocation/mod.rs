@@ -38,12 +38,12 @@ use node_config::url::{HttpUrl, LdapUrl};
 use node_observe::{Event, Observe};
 use raft::Cluster;
 use raft::state::NodeId;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::Rpc;
+use crate::cluster::rpc::{Method, Rpc};
 use crate::cluster::time::ClusterClock;
 use crate::segment::Message;
 use crate::segment::supervisor::Mailboxes;
@@ -170,6 +170,8 @@ pub struct CrlUpdater {
     /// Notified when a new CRL takes effect.
     updated: Arc<Notify>,
     ocsp_failures: ocsp::Failures,
+    /// Changes when the revision in force is applied again.
+    reapplied: watch::Receiver<()>,
 }
 
 /// The result of a background task.
@@ -213,6 +215,7 @@ pub async fn run(
         fetch_order: Box::new(fetch_order),
         failures: updater.ocsp_failures.clone(),
         updated: updated.clone(),
+        reapplied: updater.reapplied.clone(),
     };
     tokio::select! {
         () = updater.run() => {}
@@ -232,6 +235,11 @@ impl CrlUpdater {
         fetch_order: impl Fn() -> FetchOrder + Send + 'static,
     ) -> CrlUpdater {
         share::register_handler(&rpc, gateway.crl_cache().clone());
+        let (reapply, reapplied) = watch::channel(());
+        rpc.register(Method::RefreshRevocations, move |_, (): ()| {
+            reapply.send_replace(());
+            async {}
+        });
         CrlUpdater {
             rpc,
             gateway,
@@ -248,6 +256,7 @@ impl CrlUpdater {
             revision: 0,
             updated: Arc::default(),
             ocsp_failures: ocsp::Failures::default(),
+            reapplied,
         }
     }
 
@@ -259,6 +268,10 @@ impl CrlUpdater {
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => self.reconfigured(),
+                Ok(()) = self.reapplied.changed() => {
+                    self.make_all_due();
+                    self.reconfigured();
+                }
                 _ = ticker.tick() => {}
                 requests = cache.learned().requests() => requests.into_iter().for_each(|it| self.on_request(it)),
                 Some(Ok(finished)) = self.tasks.join_next() => self.on_task_finished(finished),
@@ -293,8 +306,7 @@ impl CrlUpdater {
             sources.iter().flat_map(|source| &source.urls).map(String::as_str).collect();
         // At start-up, keep the state: other nodes may know that the CRLs are fresh.
         if self.revision > 0 && self.revision != gateway.revision {
-            self.cache().mark_unconfirmed();
-            self.fetches.retain(|_, state| state.started_at.is_some() && !self.waiting.is_empty());
+            self.make_all_due();
         }
         self.revision = gateway.revision;
         self.fetches.retain(|url, _| urls.contains(url.as_str()));
@@ -303,6 +315,11 @@ impl CrlUpdater {
         }
         self.track(&sources);
         (self.sync_round, self.next_sync) = (0, Instant::now());
+    }
+
+    fn make_all_due(&mut self) {
+        self.cache().mark_unconfirmed();
+        self.fetches.retain(|_, state| state.started_at.is_some() && !self.waiting.is_empty());
     }
 
     /// Adds a fetch state for each URL that has none.

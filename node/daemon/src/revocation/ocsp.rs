@@ -21,7 +21,7 @@ use node_config::crl_cache::CrlCache;
 use node_config::crl_points::{POINTS_MAX, Request};
 use node_config::url::HttpUrl;
 use node_observe::{Event, Observe};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -66,6 +66,7 @@ impl Failures {
 }
 
 pub(super) struct OcspClient {
+    pub reapplied: watch::Receiver<()>,
     pub rpc: Rpc,
     pub gateway: CurrentGateway,
     pub observe: Observe,
@@ -90,10 +91,11 @@ impl OcspClient {
         let (client, permits) = (Arc::new(self), Arc::new(Semaphore::new(AUTHENTICATIONS_MAX)));
         let (mut authentications, mut refresh) = (JoinSet::new(), JoinSet::new());
         let (mut enforced, mut ticker) = (client.gateway.enforced(), crate::runtime::aligned_ticker(TICK));
-        let mut saved = Vec::new();
+        let (mut saved, mut reapplied) = (Vec::new(), client.reapplied.clone());
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => client.reconfigured(),
+                Ok(()) = reapplied.changed() => client.reconfigured(),
                 requests = client.cache().responders().requests() => for request in requests {
                     authentications.spawn(client.clone().answer(request, permits.clone()));
                 },

@@ -30,6 +30,7 @@ use raft::{Cluster, ProposeError};
 
 use super::timestamp;
 use crate::cluster::propose::{proposal_error, propose};
+use crate::cluster::rpc::Method;
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::daemon::Daemon;
@@ -155,6 +156,8 @@ impl ConfigStore for Daemon {
         let (cluster, stored) = (self.member()?, self.config_source(Some(revision))?);
         let index = cluster.state().applied();
         self.confirm(&cluster, revision, index, enforce_timeout(stored.source.size())).await?;
+        // A node that does not respond copies the new CRLs from the others.
+        self.fan_out::<(), ()>(self.all_gateways(), Method::RefreshRevocations, |_| ()).await;
         Ok(stored.about)
     }
 
