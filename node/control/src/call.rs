@@ -10,6 +10,7 @@
 //! `UserError` whose exit code gives the outcome: `NoQuorum` (nothing happened), `TimedOut` (unknown, or still in
 //! progress), `NotFound`, `Usage` or `Dangerous`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use node_api as api;
@@ -195,7 +196,9 @@ calls! {
             #[serde(default)]
             accept_risk: Vec<String>,
         } -> api::UsersImported, Operator,
-            audit(count = users.len(), update, accept_risk, names = Vec::from_iter(users.iter().map(|it| &it.name)));
+            audit(count = users.len(), update, accept_risk, names = Vec::from_iter(users.iter().map(|it| &it.name)),
+                passwords = users.iter().filter(|it| it.password_hash.is_some()).count(),
+                groups = BTreeSet::from_iter(users.iter().flat_map(|it| it.settings.groups.iter().flatten())));
     }
 }
 

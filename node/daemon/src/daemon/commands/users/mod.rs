@@ -94,6 +94,10 @@ impl Daemon {
         let user = after.users().get(&name).or(old);
         let user =
             user.ok_or_else(|| UserError::failed("the user was added, and removed again at the same time"))?;
+        let mut notices = notices(&name, &after, &gateway, &connections, now);
+        if old.is_none() && after.certificates().of_user(&name).any(|it| it.revoked_at.is_none()) {
+            notices.push(format!("{name} already has a certificate, which removing the user would revoke"));
+        }
         Ok(api::UserChanged {
             action,
             user: self.describe_user(user, &after, &connections),
@@ -103,7 +107,7 @@ impl Daemon {
             closed,
             revoked: revoked.map(|all| all.iter().map(|it| hex::encode(&it.serial)).collect()),
             index,
-            notices: notices(&name, &after, &gateway, &connections, now),
+            notices,
             unanswered: self.confirm_applied(index).await?,
             password: None,
         })
