@@ -46,7 +46,7 @@ esac
 
 [ ! -e "$pid_file" ] || exit 0
 cd /
-$start >> "$log" 2>&1 &
+exec $start >> "$log" 2>&1 &
 echo $! > "$pid_file"
 # Ends with an error if the daemon exits. hosts.sh limits the time.
 until $ready &> /dev/null; do
