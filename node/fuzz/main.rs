@@ -6,8 +6,10 @@
 #[allow(dead_code, clippy::unwrap_used, reason = "tests use more of it")]
 #[path = "../../ipsec/tests/it/common"]
 mod common {
+    mod defaults;
     pub mod gateway;
     pub mod lab;
+    pub mod view;
     pub mod world;
 }
 #[path = "../../ipsec/fuzz/entry.rs"]
