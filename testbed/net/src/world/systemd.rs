@@ -98,7 +98,7 @@ impl Systemd {
         })?;
         let systemd = Systemd { daemon, init_pid };
         eventually(TIMEOUT, || systemd.run(&["systemctl", "is-active", "testbed.target"]))?;
-        let postinst = std::fs::read_to_string(root().join("node/dist/debian/postinst"))?;
+        let postinst = std::fs::read_to_string(package.with_extension("postinst"))?;
         systemd.run(&["sh", "-c", &postinst, "postinst", "configure"])?;
         // The limits under net.core apply to the whole host, so they stay as they are.
         systemd.run(&[
@@ -154,13 +154,16 @@ impl Systemd {
 }
 
 /// Unpacks the Debian package into `dir` and returns its path, if one was built after the last change to the sources.
-/// Otherwise links the test build, the units and the sysctl file there, at the package's paths.
+/// Otherwise links the test build, the units and the sysctl file there, at the package's paths. The script that
+/// completes the installation is written beside `dir`.
 pub fn unpack(dir: &Path) -> Result<Option<PathBuf>> {
     let program = pontoon::program()?;
     for entry in std::fs::read_dir(program.with_file_name("../debian")).into_iter().flatten() {
         let deb = entry?.path();
         if deb.extension().is_some_and(|extension| extension == "deb") && is_current(&deb)? {
             exec::run(Command::new("dpkg-deb").arg("--extract").arg(&deb).arg(dir))?;
+            let postinst = exec::run(Command::new("dpkg-deb").arg("--info").arg(&deb).arg("postinst"))?;
+            std::fs::write(dir.with_extension("postinst"), postinst)?;
             return Ok(Some(deb));
         }
     }
@@ -170,13 +173,14 @@ pub fn unpack(dir: &Path) -> Result<Option<PathBuf>> {
         (dist.join("pontoon.service"), UNIT),
         (dist.join("pontoon-guard.service"), "/usr/lib/systemd/system/pontoon-guard.service"),
         (dist.join("pontoon-sysctl.conf"), SYSCTL_FILE),
-        (dist.join("pontoon-sysusers.conf"), "/usr/lib/sysusers.d/pontoon.conf"),
+        (dist.join("sysusers.d/pontoon.conf"), "/usr/lib/sysusers.d/pontoon.conf"),
     ] {
         let link = dir.join(&path[1..]);
         std::fs::create_dir_all(link.parent().unwrap_or(dir))
             .and_then(|()| symlink(source, &link))
             .context(path)?;
     }
+    std::fs::write(dir.with_extension("postinst"), "systemd-sysusers pontoon.conf")?;
     Ok(None)
 }
 
