@@ -56,7 +56,7 @@ pub struct ConfigDiff {
     /// `None` from a daemon of an older release.
     #[serde(default)]
     pub impact: Option<ConfigImpact>,
-    /// Who gains or loses access, if either configuration enforces access rules.
+    /// The peers that gain or lose access, if either configuration enforces access rules.
     #[serde(default)]
     pub access: Vec<crate::access::AccessChange>,
     /// The reasons for which `apply` would refuse the file.

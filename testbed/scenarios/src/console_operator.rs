@@ -73,7 +73,7 @@ psk = "{PSK}"
     )
 }
 
-/// Loads the page anew, as the recipient of a URL does.
+/// Reloads the page, so that only its URL determines the view.
 fn open(browser: &mut Browser, url: &str) -> Result {
     browser.open("about:blank")?;
     browser.open(url)

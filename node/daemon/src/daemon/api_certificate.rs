@@ -23,7 +23,7 @@ use crate::daemon::Daemon;
 /// The files are read again for a connection that arrives this long after the last reading.
 const RELOAD_AFTER: Duration = Duration::from_secs(5);
 const FILE_LEN_MAX: u64 = 1 << 20;
-/// Certificates are issued anew in each period, and are valid from the previous period to the next.
+/// A new certificate is issued in each period, and is valid from the previous period to the next.
 const PERIOD_S: u64 = 90 * 86_400;
 /// Number of local addresses whose certificates are kept. A browser's exception holds for one certificate.
 const ADDRESSES_MAX: usize = 64;
