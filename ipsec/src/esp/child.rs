@@ -21,6 +21,7 @@ use super::replay::{Window, WindowState};
 use super::selectors::Selectors;
 use super::table::{Event, Install, Replay, TableError, raise};
 use crate::mutants::Mutant;
+use crate::policy::access::Target;
 use crate::record::{ChildPhase, Path};
 use crate::types::{ChildSpi, EspSeq, Millis, Spi};
 
@@ -81,6 +82,8 @@ pub struct Child {
     pub(super) seal: Option<SealKey>,
     pub(super) numbers: SeqAllocator,
     pub(super) selectors: Selectors,
+    /// The last destination that a `to` rule of the installed permit contained. It needs no further lookup.
+    pub(super) last_allowed: Option<Target>,
     pub(super) limits: Limits,
     pub(super) confirmed: bool,
     pub(super) reported: Age,
@@ -155,6 +158,7 @@ impl Child {
             seal: None,
             numbers: SeqAllocator::new(),
             selectors: Selectors::new(&record.local_ts, &record.remote_ts),
+            last_allowed: None,
             limits: Limits::new(&suite, install.rekey_octets),
             confirmed: false,
             reported: Age::Fresh,

@@ -21,7 +21,7 @@ use super::tunnel;
 use super::{DropReason, Flow, IcmpError, access};
 use crate::policy::access::Target;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
-use crate::types::{ChildSpi, EspSeq, Millis, Segment};
+use crate::types::{EspSeq, Millis, Segment};
 use crate::wire;
 
 /// One packet of a batch. `range` is its location in the arena, starting at the SPI.
@@ -54,13 +54,13 @@ impl Table {
         deliver: &mut impl FnMut(&[u8], Range<usize>),
     ) {
         self.released.clear();
-        let (mut audited, mut allowed) = (false, None);
+        let mut audited = false;
         for arrival in arrivals {
             let Some(packet) = arena.get_mut(arrival.range.clone()) else {
                 self.drops.count(DropReason::Malformed);
                 continue;
             };
-            match self.open_one(now, origin, arrival, packet, &mut allowed) {
+            match self.open_one(now, origin, arrival, packet) {
                 Ok(None) => {}
                 Ok(Some(inner)) => {
                     let start = arrival.range.start;
@@ -83,7 +83,6 @@ impl Table {
     }
 
     /// Opens one packet and returns the range of the inner packet within it, or `None` for a fragment that is held.
-    /// `allowed` is the last match of a `to` rule in this batch, which saves the lookup for the rest of a burst.
     //= IK-97
     //= CL-44
     fn open_one(
@@ -92,7 +91,6 @@ impl Table {
         origin: Origin,
         arrival: &Arrival,
         packet: &mut [u8],
-        allowed: &mut Option<(ChildSpi, Target)>,
     ) -> Result<Option<Range<usize>>, DropReason> {
         let header = wire::esp::Packet::new(packet).map_err(|_| DropReason::Malformed)?;
         let spi = header.spi();
@@ -154,8 +152,8 @@ impl Table {
         }
         if let Some(permit) = &child.installed.permit {
             let target = Target::of(&flow);
-            if *allowed == Some((spi, target)) || permit.may_reach(target) {
-                *allowed = Some((spi, target));
+            if child.last_allowed == Some(target) || permit.may_reach(target) {
+                child.last_allowed = Some(target);
             } else if !access::is_answer(permit, &child.selectors, inner, &own, &flow) {
                 return Err(child.stats.denied.record(&flow));
             }

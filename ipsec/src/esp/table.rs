@@ -502,6 +502,7 @@ impl Table {
         }
         let stats = child.stats.clone();
         child.installed = Install { stats, ..install };
+        child.last_allowed = None;
         child.set_path(path);
     }
 

@@ -1,8 +1,8 @@
 //! The case `access` of `scale`: one node with many tunnels, whose connection alternates between `"all"` and `"rules"`.
 //!
 //! The rules are the worst that prefixes allow: they use all 33 that contain the server, each with other ports, and only
-//! the last one searched matches. Every peer is in every group. Successive echoes use different tunnels, so each needs a
-//! whole lookup; a TCP stream needs one for each batch.
+//! the last one searched matches. Every peer is in every group. A tunnel's echoes alternate between two addresses, so each
+//! needs a whole lookup; a TCP stream needs only one.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -26,6 +26,8 @@ use super::{nodes, site};
 
 const RULES: u32 = 1_000;
 const GROUPS: u32 = 32;
+/// A second address of the server, in the same /31.
+const NEIGHBOUR: Ipv4Addr = Ipv4Addr::from_bits(SERVER.to_bits() ^ 1);
 /// The pause after a new revision, so that its work is not measured.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -49,6 +51,11 @@ pub fn run(env: &TestEnv, options: &Options, count: usize) -> Result<Table> {
 
     let population = Population::start(&cluster.client)?;
     connect(env, &population, count)?;
+    cluster.server.ip(&format!("address add {NEIGHBOUR}/32 dev eth0"))?;
+    population.run(|clients| {
+        clients.alternate_with(NEIGHBOUR);
+        Ok(())
+    })?;
     for mode in modes() {
         switch(mode)?;
         let mut replies = 0;
@@ -96,5 +103,6 @@ fn configuration(mode: &str) -> String {
             &format!("[access.r{rule}]\ngroups = 'g{group}'\nto = '{network}/{prefix}[{protocol}/{port}]'\n");
     }
     let (tcp, udp) = (iperf::PORT, echo::PORT);
-    toml + &format!("[access.measured]\ngroups = 'g9'\nto = ['{SERVER}[tcp/{tcp}]', '{SERVER}[udp/{udp}]']\n")
+    let to = format!("'{SERVER}[tcp/{tcp}]', '{SERVER}[udp/{udp}]', '{NEIGHBOUR}[udp/{udp}]'");
+    toml + &format!("[access.measured]\ngroups = 'g9'\nto = [{to}]\n")
 }

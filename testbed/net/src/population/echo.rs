@@ -1,6 +1,6 @@
 //! Sends UDP echoes through the clients' tunnels: as a load, to find tunnels that no longer work, and to time outages.
 
-use std::net::{IpAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use node_io::client_driver::{Inbound, udp_packet};
@@ -53,6 +53,11 @@ impl Clients {
         let order: Vec<usize> = (0..rate as usize * seconds as usize).map(|n| n * STRIDE % count).collect();
         self.echo_series(&order, rate)?;
         Ok(self.replies - before)
+    }
+
+    /// From now on, each tunnel sends its echoes to the server and to `other` in turn.
+    pub fn alternate_with(&mut self, other: Ipv4Addr) {
+        self.destinations = vec![[SERVER, other]; self.last_reply.len()];
     }
 
     /// Sends an echo through every tunnel, and repeats those without a reply until no further tunnel has answered for
@@ -187,7 +192,11 @@ impl Clients {
 
     fn send_echo(&mut self, at: usize) {
         if let Some(&IpAddr::V4(inner)) = self.pool.driver.clients()[at].addresses().first() {
-            let request = udp_packet(inner, SocketAddrV4::new(SERVER, echo::PORT), REQUEST_LEN);
+            let destination = self.destinations.get_mut(at).map_or(SERVER, |both| {
+                both.reverse();
+                both[0]
+            });
+            let request = udp_packet(inner, SocketAddrV4::new(destination, echo::PORT), REQUEST_LEN);
             self.pool.driver.send_inner(at, &request);
         }
     }

@@ -4,6 +4,7 @@
 
 mod echo;
 
+use std::net::Ipv4Addr;
 use std::sync::mpsc;
 use std::time::Instant;
 
@@ -29,7 +30,8 @@ impl Population {
     /// Starts the thread in `namespace`, without clients.
     pub fn start(namespace: &Netns) -> Result<Population> {
         let pool = ClientPool::open(namespace)?;
-        let mut clients = Clients { pool, last_reply: Vec::new(), replies: 0, watch: None };
+        let mut clients =
+            Clients { pool, last_reply: Vec::new(), destinations: Vec::new(), replies: 0, watch: None };
         let (jobs, queue) = mpsc::channel::<Job>();
         let _thread = Repeater::start(namespace, move || match queue.try_recv() {
             Ok(job) => job(&mut clients),
@@ -55,6 +57,8 @@ pub struct Clients {
     pool: ClientPool,
     /// One entry for each client.
     last_reply: Vec<Option<Instant>>,
+    /// Each client's last and next destination. Empty if all echoes go to the server.
+    destinations: Vec<[Ipv4Addr; 2]>,
     /// The number of echo replies so far.
     replies: u64,
     watch: Option<Watch>,
