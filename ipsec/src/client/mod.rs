@@ -308,8 +308,9 @@ impl Client {
             gateway: config.gateway,
             config,
             init: None,
-            sas: Vec::new(),
-            children: Vec::new(),
+            // A load generator holds a million clients, and a first push would reserve room for four.
+            sas: Vec::with_capacity(1),
+            children: Vec::with_capacity(1),
             addresses: Vec::new(),
             nat_t: false,
             mobility: Mobility::Disabled,

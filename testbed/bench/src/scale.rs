@@ -1,7 +1,7 @@
 //! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster, with DPD off.
 //!
 //! ```text
-//!   connect ─> history ─> census ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
+//!   connect ─> history ─> census ─> idle ─> load ─> kill, return and drain of a follower ─> census ─> `sas`
 //! ```
 //!
 //! That is the case `history`, which alone runs by default. `no-history` is the same without the session history, and
@@ -195,11 +195,6 @@ fn measure(
     record(PACKET, usage.process_cpu_s * 1e6 / (2.0 * replies));
     record(MACHINE_PACKET, usage.machine_cpu_s * 1e6 / (2.0 * replies));
     record(LOAD_LOSS, 100.0 - 100.0 * replies / (f64::from(LOAD_RATE) * f64::from(seconds)));
-
-    match time_sas(&cluster, count) {
-        Ok(time) => record(SAS, time.as_secs_f64()),
-        Err(stop) => env.note(format_args!("{count} tunnels, no time for `pontoon sas`: {stop}")),
-    }
     record(FALSE_TAKEOVERS, nodes::takeovers(&cluster)?);
 
     for _ in 0..options.rounds(1, 3) {
@@ -208,6 +203,11 @@ fn measure(
     let census = population.run(|clients| clients.census(PATIENCE))?;
     record(RETRIED, census.retried as f64);
     record(LOST, census.lost as f64);
+    // Last, because the listing of a million tunnels may exhaust the machine's memory.
+    match time_sas(&cluster, count) {
+        Ok(time) => record(SAS, time.as_secs_f64()),
+        Err(stop) => env.note(format_args!("{count} tunnels, no time for `pontoon sas`: {stop}")),
+    }
     Ok(())
 }
 
