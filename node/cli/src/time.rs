@@ -9,7 +9,7 @@ const FORMS: &str = "expected a time such as \"2026-12-24 14:00\", 2026-12-24T14
 
 /// Parses a time into the period that it names, in Unix milliseconds: a day, a minute, a second or a millisecond.
 pub fn period(text: &str) -> Result<(u64, u64), String> {
-    period_in(text, &Local)
+    relative(text, &Local::now(), u64::saturating_sub).map(|(from, to)| (from, to.max(from + 1)))
 }
 
 /// Parses the start of a range into Unix milliseconds: a period's start, or a duration before now.
@@ -34,7 +34,7 @@ pub fn expiry(text: &str) -> Result<Expiry, String> {
     }
 }
 
-/// Like `period`, and also reads the forms that depend on `now`. `shift` applies a duration to it.
+/// Like `period_in`, and also reads the forms that depend on `now`. `shift` applies a duration to it.
 fn relative(
     text: &str,
     now: &DateTime<impl TimeZone>,
@@ -172,6 +172,12 @@ mod tests {
         assert_eq!(expiry("2026-12-24Z"), Ok(Expiry::AtMs(since("2026-12-25Z").unwrap())));
         assert_eq!(expiry("2026-12-24Z"), expiry("2026-12-25 00:00Z"));
         assert!(expiry("9999999d").is_err());
+    }
+
+    #[test]
+    fn at_takes_relative_times_and_is_never_empty() {
+        let length_ms = |text| period(text).map(|(from, to)| to - from);
+        assert_eq!(["yesterday 14:00", "2h"].map(length_ms), [Ok(60_000), Ok(1)]);
     }
 
     #[test]

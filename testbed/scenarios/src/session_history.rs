@@ -131,7 +131,7 @@ fn store(env: &TestEnv) -> Result {
     let mobile = Connection { mobike: true, ..Connection::client(ALICE) };
     let mut connected = Connected::in_world(world, &Gateway::default(), &mobile)?;
     connected.ping()?;
-    expect_exit(&connected.node, &["sessions", "--at", "yesterday"], 2, "expected a time")?;
+    expect_exit(&connected.node, &["sessions", "--at", "recently"], 2, "expected a time")?;
 
     // A second IKE SA of the same identity supersedes the first, which is reported once. Its settings differ, because
     // strongSwan would otherwise reuse the first.
