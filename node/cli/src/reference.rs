@@ -42,17 +42,19 @@ fn reference() -> String {
     for (exit, meaning) in EXIT_CODES {
         page += &format!("| {} | {meaning} |\n", exit.code());
     }
-    page.extend(descendants(&root).into_iter().map(section));
+    page.extend(descendants(&root).into_iter().map(|command| section(command, &root)));
     page
 }
 
-fn section(command: &Command) -> String {
+fn section(command: &Command, root: &Command) -> String {
     let name = command.get_bin_name().unwrap();
     let level = "#".repeat(name.split(' ').count());
     let about = markdown(command.get_long_about().or(command.get_about()));
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    let own = table(command.get_arguments().filter(|arg| !arg.is_global_set()));
+    let is_global =
+        |arg: &Arg| arg.is_global_set() && root.get_arguments().any(|it| it.get_id() == arg.get_id());
+    let own = table(command.get_arguments().filter(|arg| !is_global(arg)));
     format!("\n{level} {name}\n\n{about}.\n\n```text\n{}\n```\n{own}", usage.join("\n"))
 }
 
@@ -82,7 +84,9 @@ fn row(arg: &Arg) -> String {
     }
     let default = match arg.get_default_values() {
         [] if arg.is_required_set() => "required".to_owned(),
-        [value] if arg.get_action().takes_values() => format!("`{}`", value.display()),
+        [value] if arg.get_action().takes_values() && !meaning.contains("[default:") => {
+            format!("`{}`", value.display())
+        }
         _ => String::new(),
     };
     format!("| {short}`{arg}` | {default} | {meaning} |\n")
