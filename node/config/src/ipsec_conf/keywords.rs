@@ -99,7 +99,7 @@ const CONN: Table = &[
     ("keyingtries", Ignored(&["%forever", "0"], "an initiated connection is retried until it is established")),
     ("rekeyfuzz", Ignored(&["100%"], "rekeys are spread over the last tenth of their interval")),
     ("lifepackets marginpackets", Ignored(&["0"], PACKETS)),
-    ("inactivity", Ignored(&["0"], "idle Child SAs are not closed")),
+    ("inactivity", Ignored(&["0"], "idle Child SAs are not closed; in a gateway.toml, `idle` closes idle tunnels")),
     ("replay_window", Ignored(&["-1"], "the replay window is large and cannot be disabled")),
     ("reqid", Ignored(&["0"], "pontoon uses a TUN device, not kernel IPsec policies")),
     ("dpdtimeout modeconfig xauth xauth_identity", Ignored(&["pull"], ONLY_IKEV1)),

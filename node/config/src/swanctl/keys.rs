@@ -124,7 +124,7 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.children.*.policies_fwd_out", &["no"], KERNEL),
     ("connections.*.children.*.dpd_action", &[], Mapped("start")),
     ("connections.*.children.*.ipcomp", &["no"], Ignored("packets are not compressed")),
-    ("connections.*.children.*.inactivity", &["0"], Ignored("idle Child SAs are not closed")),
+    ("connections.*.children.*.inactivity", &["0"], Ignored("idle Child SAs are not closed; in a gateway.toml, `idle` closes idle tunnels")),
     ("connections.*.children.*.reqid", &["0"], KERNEL),
     ("connections.*.children.*.priority", &["0"], KERNEL),
     ("connections.*.children.*.interface", &[], KERNEL),
