@@ -49,7 +49,7 @@ const ACCESS: &str = "access";
 const SETUPS: &str = "set-ups per second";
 const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
 const SETUP_BATCH: &str = "set-ups per log entry";
-const HISTORY_LAG: &str = "history complete after the set-ups, s";
+const HISTORY_LAG: &str = "history without backlog after the set-ups, s";
 const HISTORY_DROPS: &str = "updates dropped by the history";
 pub const IDLE: &str = "idle CPU per node, % of a core";
 pub const MEMORY: &str = "resident memory per node, MiB";
@@ -66,6 +66,7 @@ const SILENCES: [&str; 4] = [
     "silence at a drain, ms",
     "silence without a fault, ms",
 ];
+const FALSE_ALARMS: &str = "false alarms of a lost quorum";
 const LOST_BEFORE: &str = "tunnels lost before any fault";
 const RETRIED: &str = "tunnels that needed a retry afterwards";
 pub const LOST: &str = "tunnels lost afterwards";
@@ -203,6 +204,9 @@ fn measure(
     let census = population.run(|clients| clients.census(PATIENCE))?;
     record(RETRIED, census.retried as f64);
     record(LOST, census.lost as f64);
+    // Of the first node, which is never restarted.
+    let alarms = cluster.any()?.log().matches("raised code=no-quorum").count();
+    record(FALSE_ALARMS, alarms as f64);
     // Last, because the listing of a million tunnels may exhaust the machine's memory.
     match time_sas(&cluster, count) {
         Ok(time) => record(SAS, time.as_secs_f64()),
@@ -324,7 +328,11 @@ fn layout(case: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
         .note(format!("lost: no reply to repeated echoes for {} s", PATIENCE.as_secs()));
     let setups = [SETUPS, SETUP_CPU, SETUP_BATCH, HISTORY_LAG, HISTORY_DROPS, SETUP_SILENCE];
     let costs = [IDLE, MEMORY, TUNNEL_MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
-    (table, [&setups[..], &costs, &SILENCES, &[FALSE_TAKEOVERS, LOST_BEFORE, RETRIED, LOST]].concat())
+    (
+        table,
+        [&setups[..], &costs, &SILENCES, &[FALSE_TAKEOVERS, FALSE_ALARMS, LOST_BEFORE, RETRIED, LOST]]
+            .concat(),
+    )
 }
 
 fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {

@@ -84,36 +84,33 @@ pub fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
     bits.get(usize::from(segment.0 / 8)).is_some_and(|octet| octet & (1 << (segment.0 % 8)) != 0)
 }
 
-/// Gathers the statistics of all members that respond within `timeout`, including this node. A member that
-/// takes longer to compute its digest is listed with an empty one.
+/// Gathers the statistics of all members that respond within `timeout`, including this node.
 pub async fn gather(
     cluster: &Cluster,
     rpc: &Rpc,
     wanted: &StatsRequest,
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
-    let state = cluster.state();
-    let members = || state.members().iter().map(|member| member.id);
-    if !wanted.digest {
-        return gather_from(members(), rpc, wanted, timeout).await;
-    }
-    let plain = StatsRequest { digest: false, ..*wanted };
-    let (mut all, with_digests) = tokio::join!(
-        gather_from(members(), rpc, &plain, timeout),
-        gather_from(members(), rpc, wanted, timeout)
-    );
-    all.extend(with_digests);
-    all
+    let members: Vec<NodeId> = cluster.state().members().iter().map(|member| member.id).collect();
+    gather_from(members.into_iter(), rpc, wanted, timeout).await
 }
 
-/// Gathers the statistics of those `nodes` that respond within `timeout`.
+/// Gathers the statistics of those `nodes` that respond within `timeout`. A node that takes longer to compute its digest
+/// is listed with an empty one.
 pub async fn gather_from(
     nodes: impl Iterator<Item = NodeId>,
     rpc: &Rpc,
     wanted: &StatsRequest,
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
-    call_all(nodes, rpc, Method::Stats, *wanted, timeout).await
+    if !wanted.digest {
+        return call_all(nodes, rpc, Method::Stats, *wanted, timeout).await;
+    }
+    let (nodes, plain) = (Vec::from_iter(nodes), StatsRequest { digest: false, ..*wanted });
+    let ask = |request| call_all(nodes.clone(), rpc, Method::Stats, request, timeout);
+    let (mut all, with_digests) = tokio::join!(ask(plain), ask(*wanted));
+    all.extend(with_digests);
+    all
 }
 
 /// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
@@ -148,12 +145,35 @@ pub async fn call_all<A: Message + Default + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::rpc::tests::TestNetwork;
     use crate::test_support::assert_golden;
 
     impl NodeStats {
         pub(crate) fn with_role(role: Role) -> NodeStats {
             NodeStats { role: role_number(role), ..NodeStats::default() }
         }
+    }
+
+    #[tokio::test]
+    async fn node_with_a_slow_digest_counts_as_up() {
+        let network = TestNetwork::default();
+        let [local, _] = [(1, false), (2, true)].map(|(node, is_slow)| {
+            let rpc = network.connect(NodeId(node));
+            rpc.register(Method::Stats, move |_, wanted: StatsRequest| async move {
+                if !wanted.digest {
+                    return NodeStats::default();
+                }
+                if is_slow {
+                    std::future::pending::<()>().await;
+                }
+                NodeStats { digest: vec![9; 32], ..NodeStats::default() }
+            });
+            rpc
+        });
+        let wanted = StatsRequest { digest: true, ..StatsRequest::default() };
+        let all = gather_from((1..=3).map(NodeId), &local, &wanted, RPC_TIMEOUT).await;
+        let has_digest = all.iter().map(|(node, stats)| (node.0, stats.known_digest().is_some()));
+        assert_eq!(Vec::from_iter(has_digest), [(1, true), (2, false)]);
     }
 
     #[test]
