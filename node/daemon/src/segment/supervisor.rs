@@ -169,31 +169,31 @@ impl Supervisor {
         self.reconcile_all().await;
         loop {
             tokio::select! {
-                            Ok(()) = enforced.changed() => {
-                                self.reconcile_all().await;
-                                self.broadcast(|| Message::Reconfigured).await;
-                            }
-                            notification = next_applied(&mut applied) => match notification {
-                                Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
-                                Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
-                                    self.reconcile_all().await;
-                                    self.follow_configuration().await;
-                                    self.broadcast(|| Message::TouchedAll).await;
-            if !self.context.cluster.state().redirects().rules().is_empty() {
-            self.broadcast(|| Message::RedirectsChanged).await;
-            }
-                                }
-                                Err(RecvError::Closed) => return,
-                            },
-                            Some(request) = requests.recv() => self.handle_request(request).await,
-                            Some(ended) = self.actors.join_next_with_id() => {
-                                let (id, how) = match ended {
-                                    Ok((id, ())) => (id, None),
-                                    Err(error) => (error.id(), Some(error.to_string())),
-                                };
-                                self.on_actor_exit(id, how).await;
-                            }
+                Ok(()) = enforced.changed() => {
+                    self.reconcile_all().await;
+                    self.broadcast(|| Message::Reconfigured).await;
+                }
+                notification = next_applied(&mut applied) => match notification {
+                    Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
+                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
+                        self.reconcile_all().await;
+                        self.follow_configuration().await;
+                        self.broadcast(|| Message::TouchedAll).await;
+                        if !self.context.cluster.state().redirects().rules().is_empty() {
+                            self.broadcast(|| Message::RedirectsChanged).await;
                         }
+                    }
+                    Err(RecvError::Closed) => return,
+                },
+                Some(request) = requests.recv() => self.handle_request(request).await,
+                Some(ended) = self.actors.join_next_with_id() => {
+                    let (id, how) = match ended {
+                        Ok((id, ())) => (id, None),
+                        Err(error) => (error.id(), Some(error.to_string())),
+                    };
+                    self.on_actor_exit(id, how).await;
+                }
+            }
         }
     }
 
