@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
-use super::world::SERVER;
+use super::fixtures::peered::Peered;
 
 const CHUNK_LEN: usize = 128 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,14 +31,17 @@ impl Streams {
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
             .context("limit of open files")?;
-        let listener = server.within(|| TcpListener::bind((SERVER, 0)))?.context("listen")?;
-        let address = listener.local_addr()?;
+        let listener = server.within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)))?.context("listen")?;
+        let port = listener.local_addr()?.port();
         let mut pairs = Vec::new();
         for &source in sources {
             let near = client.within(|| Socket::new(Domain::IPV4, Type::STREAM, None))??;
             near.bind(&SocketAddr::from((source, 0)).into()).context(source)?;
-            near.connect_timeout(&address.into(), CONNECT_TIMEOUT)
-                .context(format!("connect from {source}"))?;
+            near.connect_timeout(
+                &SocketAddr::from((Peered::destination(source), port)).into(),
+                CONNECT_TIMEOUT,
+            )
+            .context(format!("connect from {source}"))?;
             let far = Socket::from(listener.accept()?.0);
             pairs.push(if download { (far, near) } else { (near, far) });
         }

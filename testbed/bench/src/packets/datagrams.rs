@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use node_io::{Outside, RecvBatch, Route, SendBatch, UdpSocket};
+use testbed_net::fixtures::peered::Peered;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
@@ -22,8 +23,6 @@ pub struct Load {
     pub per_second: u32,
     /// The datagrams that are sent as one aggregate.
     pub burst: u32,
-    /// The server's address.
-    pub server: Ipv4Addr,
 }
 
 impl Load {
@@ -35,9 +34,10 @@ impl Load {
         sources: &[Ipv4Addr],
         download: bool,
     ) -> Result<Repeater> {
+        let destinations: Vec<_> = sources.iter().copied().map(Peered::destination).collect();
         let (sender, from, to) = match download {
-            true => (server, vec![self.server], sources.to_vec()),
-            false => (host, sources.to_vec(), vec![self.server]),
+            true => (server, destinations, sources.to_vec()),
+            false => (host, sources.to_vec(), destinations),
         };
         let open = |address: Ipv4Addr| UdpSocket::open_sender(address.into()).context(address);
         let mut sockets = sender.within(move || from.into_iter().map(open).collect::<Result<Vec<_>>>())??;

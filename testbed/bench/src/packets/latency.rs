@@ -3,7 +3,7 @@
 //! The worker must be the only bottleneck. The flood therefore reaches it in aggregates, which are cheap to send, leaves
 //! it as single packets, and is counted and discarded by the bridges.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use testbed_net::fixtures::peered::{Peered, PeeredSpec};
@@ -23,23 +23,20 @@ const ECHO_INTERVAL: Duration = Duration::from_millis(1);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The flood grows by half until the gateway carries less than this share of it.
 const CARRIED_SHARE: f64 = 0.8;
-/// A second address of the server. The peer queues by destination, so with one address the echoes would wait behind the
-/// flood before they reach the gateway.
-const FLOODED: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 99);
 
 pub(super) fn run(bench: &mut Bench<'_>, program: &str) -> Result {
     let spec = PeeredSpec { workers: Some(1), tunnels: 2, ..PeeredSpec::LONE };
-    let peered = Peered::connect_to(bench.env, spec, bench.options.baseline.as_deref())?;
+    // In a peer without a fair queue, the echoes would wait behind the flood before they reach the gateway.
+    let peered = Peered::connect_to(bench.env, spec, Some(&bench.measured))?;
     let gateway = &peered.gateway;
     gateway.machine(gateway.holder()?).turn_offloads_off(&[OUTER_DEVICE, INNER_DEVICE])?;
     gateway.fabric.add_rule("iifname { in-edge-1, out-edge-1 } meta length > 1000 counter drop")?;
-    gateway.server.address("eth0", &format!("{FLOODED}/24"))?;
     let pids = nodes::pids(gateway)?;
     let _split = Split::new(&pids, &nodes::pids(&peered.peer)?)?;
     let count = bench.time.div_duration_f64(ECHO_INTERVAL) as usize;
     let idle = round_trips(&peered, count)?;
     for (direction, download) in bench.options.select(&DIRECTIONS) {
-        let mut load = Load { len: LARGE_LEN, per_second: 100_000, burst: 44, server: FLOODED };
+        let mut load = Load { len: LARGE_LEN, per_second: 100_000, burst: 44 };
         let (_flood, carried, busy) = loop {
             let flood = load.start(peered.host(), &gateway.server, &[Peered::source(2)], download)?;
             let before = gateway.fabric.matched_frames()?;

@@ -8,13 +8,14 @@ mod latency;
 mod wireguard;
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use testbed_net::client::ESP;
 use testbed_net::fixtures::peered::{Peered, PeeredSpec};
 use testbed_net::streams::Streams;
-use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::Cluster;
+use testbed_net::world::{TestEnv, pontoon};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 use testbed_support::{ensure, exec};
@@ -33,7 +34,7 @@ use super::table::{Table, short};
 const LARGE_LEN: usize = 1_400;
 const TCP_PAYLOAD_LEN: u64 = LARGE_LEN as u64 - 52;
 /// The rate is fixed, because an unthrottled sender would take the CPUs from the peer.
-const SMALL: Load = Load { len: 64, per_second: 30_000, burst: 1, server: testbed_net::world::SERVER };
+const SMALL: Load = Load { len: 64, per_second: 30_000, burst: 1 };
 /// Time for streams to leave slow start.
 const WARM_UP: Duration = Duration::from_millis(300);
 const WARM_UP_PER_STREAM: Duration = Duration::from_micros(700);
@@ -72,7 +73,7 @@ pub fn cases() -> Vec<&'static str> {
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let (rounds, time) = (options.rounds(1, 3), Duration::from_secs(options.seconds(1, 1).into()));
     let samples = Samples::new(&["program", "case", "bytes", "direction", "figure"]);
-    let mut bench = Bench { env, options, time, samples };
+    let mut bench = Bench { env, options, measured: pontoon::program()?, time, samples };
     let mut tables = Vec::new();
     for (name, case) in options.select(&CASES) {
         baseline::alternate(options, rounds, |program| bench.run(program, name, case).context(name))?;
@@ -90,6 +91,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 struct Bench<'a> {
     env: &'a TestEnv,
     options: &'a Options,
+    measured: PathBuf,
     time: Duration,
     samples: Samples,
 }
