@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::adapter::Log;
 use crate::blocking::run_blocking;
-use crate::cluster::{Cluster, Inner, WeakCluster};
+use crate::cluster::{COMPACTION_TIMEOUT, Cluster, Inner, WeakCluster};
 use crate::store::credentials;
 use crate::store::seal::Superseded;
 
@@ -43,7 +43,7 @@ const FIRST_ROTATION_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Generation {
     /// The last index that may be sealed with an older generation.
-    since: u64,
+    pub since: u64,
     /// `None` with a key outside the data directory.
     before: Option<Superseded>,
 }
@@ -131,10 +131,7 @@ impl Cluster {
     pub async fn end_old_generations(&self, current: &Generation) -> Result<(), String> {
         // Write an entry, so that a new snapshot can be taken and the log purged up to the rotation.
         self.barrier().await.map_err(|error| error.to_string())?;
-        let applied = self.status().applied.unwrap_or(0);
-        self.compact(applied.saturating_sub(current.since)).await.map_err(|error| error.to_string())?;
-        let log = self.inner.log.upgrade().ok_or("the log is closed")?;
-        Log::new(log).flush_purge().await.map_err(|error| error.to_string())?;
+        self.purge_durably(current.since).await?;
         if current.before.as_ref().is_some_and(Superseded::is_in_use) {
             return Err("a snapshot is still being read or written with the old keys".into());
         }
@@ -148,5 +145,25 @@ impl Cluster {
             Ok(false) => Err("the newest snapshot still needs the old keys".into()),
             Err(error) => Err(error.to_string()),
         }
+    }
+
+    /// Takes a snapshot beyond `index`, and removes the entries up to that index from the disk.
+    ///
+    /// The range must not derive from `status`, whose applied index can lag behind a finished barrier.
+    async fn purge_durably(&self, index: u64) -> Result<(), String> {
+        let log = || self.inner.log.upgrade().ok_or("the log is closed");
+        // A new leader may have truncated the log.
+        let last = log()?.bounds().last.map_or(0, |last| last.index);
+        let (raft, upto, covered) = (&self.inner.raft, last.min(index), last.min(index + 1));
+        let purge = async {
+            raft.snapshot().await?;
+            raft.snapshot_covers(covered, COMPACTION_TIMEOUT).await?;
+            raft.purge(upto, COMPACTION_TIMEOUT).await
+        };
+        purge.await.map_err(|error| error.to_string())?;
+        if log()?.bounds().purged.is_none_or(|purged| purged.index < upto) {
+            return Err("the log still needs the old keys".into());
+        }
+        Log::new(log()?).flush_purge().await.map_err(|error| error.to_string())
     }
 }

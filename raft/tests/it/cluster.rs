@@ -164,6 +164,25 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
 }
 
 #[test]
+fn no_entry_outlives_its_storage_key() {
+    let _alone = serial();
+    let dir = tempfile::tempdir().unwrap();
+    with_node(init_cluster(dir.path(), Engine::Wal), async |cluster| {
+        for round in 0..60 {
+            let mut writers = tokio::task::JoinSet::new();
+            for cluster in std::iter::repeat_n(cluster.clone(), [0, 0, 4, 16][round % 4]) {
+                writers.spawn(async move { while cluster.barrier().await.is_ok() {} });
+            }
+            let generation = cluster.begin_generation().await.unwrap();
+            cluster.end_old_generations(&generation).await.unwrap();
+            assert!(cluster.status().purged >= Some(generation.since), "round {round}");
+            writers.shutdown().await;
+        }
+    });
+    with_node(restart(dir.path()), async |cluster| cluster.barrier().await.unwrap());
+}
+
+#[test]
 fn two_processes_never_open_one_directory() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
