@@ -168,7 +168,7 @@ impl Inbound {
             Refusal::new(LinkRefusal::Handshake, why)
         };
         let (me, configs) = self.shared.identity().ok_or_else(|| {
-            Refusal::new(LinkRefusal::Uninitialized, "this node is not a member of a cluster")
+            Refusal::new(LinkRefusal::Uninitialized, "this node is starting or has not joined a cluster")
         })?;
         dial::configure_socket(&tcp, self.shared.timing.bulk.dead_after).map_err(failed)?;
         let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(failed)?;
