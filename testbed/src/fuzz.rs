@@ -26,15 +26,25 @@ pub fn run(names: &[String], seconds: u32) -> Result<bool> {
     targets.sort();
     let known: Vec<&String> = targets.iter().map(|(name, _)| name).collect();
     ensure!(names.iter().all(|name| known.contains(&name)), "unknown target; available: {known:?}");
-    let mut build =
-        cargo::command(&["build", "--quiet", "--workspace", "--bin", "fuzz", "--features", "node/fuzz"]);
-    build.env("RUSTC_WORKSPACE_WRAPPER", root().join("node/fuzz/instrument"));
-    ensure!(build.status().context("cargo")?.success(), "the fuzzer does not build");
+    ensure!(instrumented("build").status().context("cargo")?.success(), "the fuzzer does not build");
     let mut passed = true;
     for (name, corpus) in targets.iter().filter(|(name, _)| names.is_empty() || names.contains(name)) {
         passed &= fuzz(name, corpus, seconds)?;
     }
     Ok(passed)
+}
+
+/// Type-checks the fuzzer, which no other build includes. Skipped without a C++ compiler.
+pub fn check() -> Result {
+    exec::require("c++")?;
+    exec::run(&mut instrumented("check")).map(drop)
+}
+
+fn instrumented(verb: &str) -> Command {
+    let mut command =
+        cargo::command(&[verb, "--quiet", "--workspace", "--bin", "fuzz", "--features", "node/fuzz"]);
+    command.env("RUSTC_WORKSPACE_WRAPPER", root().join("node/fuzz/instrument"));
+    command
 }
 
 fn fuzz(name: &str, corpus: &Path, seconds: u32) -> Result<bool> {

@@ -5,8 +5,8 @@
 //!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
 //! ```
 //!
-//! Only `--full` runs the steps in brackets, the longer simulation and the advisory check. No result of the quick tier
-//! depends on the speed of the host. A step that fails does not stop later ones. The last line is
+//! Only `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. No result
+//! of the quick tier depends on the speed of the host. A step that fails does not stop later ones. The last line is
 //! `N passed, N failed, N skipped`.
 
 mod deny;
@@ -23,7 +23,7 @@ use testbed_support::{cargo, ensure, exec, root};
 use self::run::{Run, Shard};
 use crate::suite::{Mode, Suite, Test};
 use crate::tiers::{self, is_exclusive, is_quick};
-use crate::{compose, mutants, package, spec};
+use crate::{compose, fuzz, mutants, package, spec};
 
 const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variables: &[], verbose: false };
 
@@ -105,6 +105,7 @@ fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) ->
     run.step("manual", manual);
     if full {
         run.step("advisories", deny::advisories);
+        run.step("fuzzer", fuzz::check);
     }
     let clippy = ["--all-targets", "--quiet", "--", "-D", "warnings"];
     run.step("clippy", || quietly(&mut cargo::workspace("clippy", &clippy)));
