@@ -115,23 +115,31 @@ fn refused(env: &TestEnv) -> Result {
     cluster.wait_rebalanced()?;
     let (node, before) = (cluster.follower()?, Epochs::of(cluster)?);
     let suspicions = || cluster.total("pontoon_false_suspicions_total", "");
-    let (suspected, mark) = (suspicions()?, cluster.node(cluster.leader()?).log().len());
-    // To the other nodes, the first path now looks as it would after a crash.
+    let (suspected, used) = (suspicions()?, leader_path(cluster, node)?);
+    // To the other nodes, that path now looks as it would after a crash.
     let rules = format!(
         "add table inet test; add chain inet test input {{ type filter hook input priority 0; }}; \
          add rule inet test input ip daddr {0} tcp dport 7400 reject with tcp reset; \
          add rule inet test input ip daddr {0} udp dport 7400 reject",
-        node.link()
+        used.address(node)
     );
     cluster.machine(node).run("nft", &[&rules])?;
     eventually(TIMEOUT, || cluster.node(node).health_text("path-down"))?;
     wait_spare(cluster, 1)?;
     fixture.ping()?;
-    let log = cluster.node(cluster.leader()?).log();
-    let moved = format!("address={}:7400", LinkPath::Second.address(node));
-    ensure!(log.get(mark..).is_some_and(|log| log.contains(&moved)), "the leader's link did not move");
+    ensure!(leader_path(cluster, node)? != used, "the leader's link did not move");
     ensure!(suspicions()? == suspected, "{node} was considered gone");
     before.check_unchanged(cluster)
+}
+
+/// Returns the path of the leader's latest link to `edge`. A joining node accepts its first link on either path.
+fn leader_path(cluster: &Cluster, edge: Edge) -> Result<LinkPath> {
+    let path_in = |line: &str| {
+        let is_named = |path: &LinkPath| line.contains(&format!("address={}:7400", path.address(edge)));
+        [LinkPath::First, LinkPath::Second].into_iter().find(is_named)
+    };
+    let log = cluster.node(cluster.leader()?).log();
+    log.lines().rev().filter(|line| line.contains("link up")).find_map(path_in).context("no link came up")
 }
 
 /// The counters that a takeover or an election would raise.
