@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use node_observe::Observe;
+use raft_base::task::SpawnBoxed;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -64,7 +65,7 @@ pub(crate) async fn serve(
             }
         }
         let (exchange, observe) = (exchange(stream), observe.clone());
-        let task = tasks.spawn(async move { finish(CONNECTION_TIMEOUT, exchange, &observe).await });
+        let task = tasks.spawn_boxed(async move { finish(CONNECTION_TIMEOUT, exchange, &observe).await });
         oldest_first.push_back((Instant::now(), task));
     }
 }

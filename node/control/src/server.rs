@@ -70,7 +70,7 @@ impl Server {
             let backend = backend.clone();
             match permits.clone().try_acquire_owned() {
                 Ok(permit) => {
-                    tokio::spawn(async move {
+                    raft_base::task::spawn(async move {
                         serve_connection(stream, &*backend).await;
                         drop(permit);
                     });

@@ -1,10 +1,23 @@
 //! Runs blocking work, such as reading the log, writing a snapshot or computing a digest, without stalling the runtime.
 
+use std::any::Any;
+
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
 /// The nice value that background threads add to that of the process.
 pub const BACKGROUND_NICENESS: i32 = 10;
+
+/// Work and its result without their types, so that the code for tasks and threads is compiled once (see `task`).
+type Work = Box<dyn FnOnce() -> Output + Send>;
+type Output = Box<dyn Any + Send>;
+
+/// Like `tokio::task::spawn_blocking`, but starts `work` only when awaited.
+pub async fn run_on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    tokio::task::spawn_blocking(erase(work)).await.map(restore)
+}
 
 /// Runs `work` on a blocking thread. On a single-threaded runtime, which only tests and the simulation use, runs it
 /// inline to keep the order of events deterministic.
@@ -13,7 +26,7 @@ pub async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, JoinError> {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => Ok(work()),
-        _ => tokio::task::spawn_blocking(work).await,
+        _ => run_on_thread(work).await,
     }
 }
 
@@ -25,7 +38,11 @@ pub async fn run_in_background<T: Send + 'static>(
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(move || {
+    tokio::task::spawn_blocking(at_low_priority(erase(work))).await.map(restore)
+}
+
+fn at_low_priority(work: Work) -> Work {
+    Box::new(move || {
         let mut work = Some(work);
         // An unprivileged thread cannot raise its priority again, so one of tokio's pool will not do.
         let result = std::thread::scope(|scope| {
@@ -39,5 +56,12 @@ pub async fn run_in_background<T: Send + 'static>(
         // Without a further thread, this one does the work.
         result.or_else(|| work.map(|work| work())).expect("one of the two threads has done the work")
     })
-    .await
+}
+
+fn erase<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Work {
+    Box::new(move || Box::new(work()))
+}
+
+fn restore<T: 'static>(output: Output) -> T {
+    *output.downcast().expect("the output has the type that the work returned")
 }

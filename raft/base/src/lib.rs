@@ -2,6 +2,7 @@
 
 pub mod blocking;
 mod refusal;
+pub mod task;
 pub mod timing;
 
 pub use refusal::LinkRefusal;

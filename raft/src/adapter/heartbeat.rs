@@ -22,7 +22,7 @@ pub(super) struct HeartbeatTicker(JoinHandle<()>);
 
 impl HeartbeatTicker {
     pub fn start(raft: &Raft, timing: Timing, continuity: Arc<Continuity>) -> HeartbeatTicker {
-        HeartbeatTicker(tokio::spawn(run(raft.clone(), timing, continuity)))
+        HeartbeatTicker(crate::task::spawn(run(raft.clone(), timing, continuity)))
     }
 }
 

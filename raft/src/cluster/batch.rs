@@ -99,7 +99,7 @@ impl Queue {
             let (batch, left_over) = self.fill(first);
             let Some(cluster) = cluster.upgrade() else { return };
             let (started, is_shared) = (Instant::now(), batch.iter().filter(|it| it.is_urgent).count() > 1);
-            let _ = timeout(PREVIOUS_WAIT_MAX, tokio::spawn(propose(cluster, batch))).await;
+            let _ = timeout(PREVIOUS_WAIT_MAX, crate::task::spawn(propose(cluster, batch))).await;
             if is_shared && left_over.is_none() {
                 sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }

@@ -5,6 +5,7 @@ use super::{recovery, *};
 use crate::blocking::run_in_background;
 use crate::continuity::{Continuity, save_vote};
 use crate::store::Vote;
+use crate::task::SpawnBoxed;
 
 pub(crate) async fn start(
     options: &Options,
@@ -85,16 +86,16 @@ pub(crate) async fn start(
         dir,
     });
     let mut tasks = JoinSet::new();
-    tasks.spawn(maintenance::take_snapshots(Arc::downgrade(&inner)));
-    tasks.spawn(recovery::run(Arc::downgrade(&inner)));
+    tasks.spawn_boxed(maintenance::take_snapshots(Arc::downgrade(&inner)));
+    tasks.spawn_boxed(recovery::run(Arc::downgrade(&inner)));
     let members = inner.published.members_changed();
     let raft_members = inner.raft.membership_changes();
-    tasks.spawn(track_membership(Arc::downgrade(&inner), members, raft_members));
+    tasks.spawn_boxed(track_membership(Arc::downgrade(&inner), members, raft_members));
     let cluster = Cluster { inner };
     let Identity { cluster: id, node, .. } = *cluster.identity();
     let membership = cluster.membership();
-    tokio::spawn(changes.run(cluster.downgrade()));
-    tasks.spawn(maintenance::rotate_keys(cluster.downgrade()));
+    crate::task::spawn(changes.run(cluster.downgrade()));
+    tasks.spawn_boxed(maintenance::rotate_keys(cluster.downgrade()));
     *cluster.inner.tasks.lock().await = tasks;
     options.links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
     Ok(cluster)

@@ -96,7 +96,7 @@ async fn accept_all(
         match handshakes.try_acquire(from.ip()) {
             Some(handshake) => {
                 let inbound = Inbound { shared: shared.clone(), from, joins: joins.clone() };
-                tokio::spawn(inbound.receive(tcp, handshake));
+                crate::task::spawn(inbound.receive(tcp, handshake));
             }
             None => shared.refuse(LinkRefusal::Busy, from, "too many concurrent connections"),
         }

@@ -172,7 +172,7 @@ async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connec
         lanes.nudge();
         // A switch of paths uses up much of a leader's lease, so do not wait for the next periodic heartbeat.
         if let Some(cluster) = shared.cluster().filter(|_| addresses::parse(&lanes.peer.address).len() > 1) {
-            tokio::spawn(async move { cluster.send_heartbeat().await });
+            crate::task::spawn(async move { cluster.send_heartbeat().await });
         }
     }
     if lane == Lane::Append {

@@ -211,7 +211,7 @@ impl ConnectionServer {
     async fn in_background(&self, id: u64, work: impl Future<Output = Body> + Send + 'static) {
         let Ok(permit) = self.in_flight.clone().acquire_owned().await else { return };
         let (responses, lane) = (self.responses.clone(), self.lane);
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             send(&responses, lane, id, work.await).await;
             drop(permit);
         });

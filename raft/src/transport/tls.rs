@@ -487,7 +487,7 @@ impl LinksContext {
     /// Notifies Raft that entries can be sent to `node` again, which ends its backoff.
     pub fn notify_reachable(&self, node: NodeId) {
         if let Some(cluster) = self.cluster() {
-            tokio::spawn(async move { cluster.reachable_again(node).await });
+            crate::task::spawn(async move { cluster.reachable_again(node).await });
         }
     }
 
@@ -531,7 +531,7 @@ struct Task(JoinHandle<()>);
 
 impl Task {
     fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(tokio::spawn(task))
+        Task(crate::task::spawn(task))
     }
 }
 

@@ -62,8 +62,11 @@ pub(super) async fn serve(
     }
     let work = Box::pin(execute(backend, caller, row, body, slot));
     // A disconnect cancels a read, but a change runs to completion.
-    let result =
-        if reads { work.await } else { tokio::spawn(work).await.unwrap_or_else(|it| Err(internal(it))) };
+    let result = if reads {
+        work.await
+    } else {
+        raft_base::task::spawn(work).await.unwrap_or_else(|it| Err(internal(it)))
+    };
     result.map_or_else(
         |error| failure(status_of(error.exit), &error),
         |document| json(StatusCode::OK, document),

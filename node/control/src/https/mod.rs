@@ -98,7 +98,7 @@ async fn exchange(stream: TcpStream, backend: Arc<dyn Backend>, router: Router) 
         ended = &mut connection => return Ok(ended?),
         Some(slot) = slot.recv() => slot,
     };
-    tokio::spawn(async move {
+    raft_base::task::spawn(async move {
         http_connections::finish(
             REQUEST_TIMEOUT,
             Box::pin(async { Ok(connection.await?) }),

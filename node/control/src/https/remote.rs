@@ -122,7 +122,7 @@ impl Remote {
 
 async fn exchange(stream: TlsStream<TcpStream>, request: Request<Body>) -> io::Result<(StatusCode, Bytes)> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    tokio::spawn(connection);
+    raft_base::task::spawn(connection);
     let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
     Ok((head.status, axum::body::to_bytes(Body::new(body), REPLY_LEN_MAX).await.map_err(io::Error::other)?))
 }

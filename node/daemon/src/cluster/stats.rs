@@ -13,6 +13,7 @@ use node_config::active::host::Host;
 use node_config::networks::selector_text;
 use prost::Message;
 use raft::state::NodeId;
+use raft::task::SpawnBoxed;
 use raft::transport::LinkError;
 use raft::{Cluster, Role};
 use tokio::task::JoinSet;
@@ -126,7 +127,7 @@ pub async fn call_all<A: Message + Default + 'static>(
     let mut requests = JoinSet::new();
     for node in nodes {
         let rpc = rpc.clone();
-        requests.spawn(async move {
+        requests.spawn_boxed(async move {
             let started = tokio::time::Instant::now();
             let mut figures = rpc.call::<A>(node, method, &request, timeout).await;
             if matches!(figures, Err(LinkError::Failed(_))) {

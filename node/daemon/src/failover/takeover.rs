@@ -23,6 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use ipsec::types::{Incarnation, Millis};
 use node_io::clock::{Clock, SystemClock};
 use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
+use raft::task::SpawnBoxed;
 use raft::{Cluster, ProposeError, Role};
 use tokio::task::JoinSet;
 
@@ -141,7 +142,7 @@ impl Takeovers {
                 let due = *resign_at.get_or_insert_with(|| Instant::now() + RESIGN_AFTER);
                 if Instant::now() >= due {
                     resign_at = Some(Instant::now() + RESIGN_RETRY);
-                    tokio::spawn(resign(self.cluster.clone(), self.rpc.clone()));
+                    raft::task::spawn(resign(self.cluster.clone(), self.rpc.clone()));
                 }
                 continue;
             }
@@ -154,7 +155,7 @@ impl Takeovers {
                 .collect::<Vec<_>>()
             {
                 let takeovers = self.clone();
-                tasks.spawn(attempt(node, async move {
+                tasks.spawn_boxed(attempt(node, async move {
                     takeovers.take_over(node, Reason::Silent, voters_since).await
                 }));
             }
@@ -164,7 +165,7 @@ impl Takeovers {
                 if in_progress.insert(node) {
                     tracing::warn!(%node, "the planned move from a node that is cut off has stalled: fencing it");
                     let takeovers = self.clone();
-                    tasks.spawn(attempt(node, async move {
+                    tasks.spawn_boxed(attempt(node, async move {
                         takeovers.take_over(node, Reason::Stalled, voters_since).await
                     }));
                 }
@@ -174,7 +175,7 @@ impl Takeovers {
             for node in self.monitor.fenced_peers().into_iter().chain(here) {
                 if in_progress.insert(node) {
                     let takeovers = self.clone();
-                    tasks.spawn(attempt(node, async move { takeovers.unfence(node).await }));
+                    tasks.spawn_boxed(attempt(node, async move { takeovers.unfence(node).await }));
                 }
             }
         }

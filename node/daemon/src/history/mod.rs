@@ -98,8 +98,8 @@ impl History {
                 rpc: rpc.clone(),
                 clock: clock.clone(),
             };
-            tokio::spawn(exchange.clone().push(outbox));
-            tokio::spawn(async move { exchange.copy(&signals.copy_due).await });
+            raft::task::spawn(exchange.clone().push(outbox));
+            raft::task::spawn(async move { exchange.copy(&signals.copy_due).await });
         }
         let (history, observe) = (self.clone(), observe.clone());
         rpc.register(Method::History, move |_, request| {

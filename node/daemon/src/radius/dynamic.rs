@@ -27,6 +27,7 @@ use node_api::error::Exit;
 use node_config::active::CurrentGateway;
 use node_control::ControlResult;
 use node_observe::Observe;
+use raft::task::SpawnBoxed;
 use tokio::net::UdpSocket;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -106,7 +107,7 @@ pub async fn serve<S: Sessions>(
             match UdpSocket::bind((address, PORT)).await {
                 Ok(socket) => {
                     refused.remove(&address);
-                    open.insert(address, listeners.spawn(listen(socket, address, handler.clone())));
+                    open.insert(address, listeners.spawn_boxed(listen(socket, address, handler.clone())));
                 }
                 Err(error) if refused.insert(address) => {
                     tracing::warn!(%address, port = PORT, %error, "cannot listen for RADIUS Disconnect and CoA requests");
@@ -148,7 +149,7 @@ async fn listen<S: Sessions>(socket: UdpSocket, local: IpAddr, handler: Arc<Requ
             Ok(Disposition::Wait) => continue,
             Ok(Disposition::Execute(demand, radius)) => {
                 let (handler, socket) = (handler.clone(), socket.clone());
-                in_progress.spawn(async move {
+                in_progress.spawn_boxed(async move {
                     let answer = handler.execute(&demand, &radius, local).await;
                     // If the response is lost, the server retransmits.
                     let _ = socket.send_to(&answer, from).await;

@@ -15,6 +15,7 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use node_config::crl_cache::CRL_LEN_MAX;
 use node_config::url::{HttpUrl, TEXT_LEN_MAX};
+use raft::task::SpawnBoxed;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -123,7 +124,7 @@ async fn exchange(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // Dropping the set aborts the connection task on return.
     let mut background = JoinSet::new();
-    background.spawn(connection);
+    background.spawn_boxed(connection);
     let mut request = Request::get(&address.path).header(header::HOST, &address.authority);
     for (name, value) in [(header::USER_AGENT, "pontoon"), (header::CONNECTION, "close")] {
         request = request.header(name, value);

@@ -38,6 +38,7 @@ use node_config::url::{HttpUrl, LdapUrl};
 use node_observe::{Event, Observe};
 use raft::Cluster;
 use raft::state::NodeId;
+use raft::task::SpawnBoxed;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -379,7 +380,7 @@ impl CrlUpdater {
         // A conditional request is useful only if the CRL is cached.
         let known = cached.map(|_| state.version.clone()).unwrap_or_default();
         let (url, source) = (url.to_owned(), source.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let result = catch_panic(fetch_one(url.clone(), known, source, cache)).await;
             TaskResult::Fetched { url, result }
         });
@@ -393,7 +394,7 @@ impl CrlUpdater {
         let (node, from) = fetch_order.others[sync_source(self.sync_round, fetch_order.others.len())].clone();
         self.sync_round = self.sync_round.wrapping_add(1);
         let (rpc, cache, gateway) = (self.rpc.clone(), self.cache().clone(), gateway.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let sync = async move {
                 share::sync_from(&rpc, node, &cache, &gateway).await.map_err(|it| it.to_string())
             };
@@ -477,7 +478,7 @@ impl CrlUpdater {
 async fn catch_panic<T: Send + 'static>(
     work: impl Future<Output = Result<T, String>> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::spawn(work).await.unwrap_or_else(|error| Err(error.to_string()))
+    raft::task::spawn(work).await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 async fn fetch_one(
@@ -497,7 +498,7 @@ async fn fetch_one(
         Fetched::NotModified => Ok((StoreOutcome::Same, known)),
         Fetched::File { octets, version } => {
             let take = move || cache.store(&url, &octets, &source.certificates);
-            let outcome = tokio::task::spawn_blocking(take).await.map_err(|error| error.to_string())?;
+            let outcome = raft::blocking::run_on_thread(take).await.map_err(|error| error.to_string())?;
             outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
         }
     }

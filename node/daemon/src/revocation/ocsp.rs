@@ -21,6 +21,7 @@ use node_config::crl_cache::CrlCache;
 use node_config::crl_points::{POINTS_MAX, Request};
 use node_config::url::HttpUrl;
 use node_observe::{Event, Observe};
+use raft::task::SpawnBoxed;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -97,12 +98,12 @@ impl OcspClient {
                 Ok(()) = enforced.changed() => client.reconfigured(),
                 Ok(()) = reapplied.changed() => client.reconfigured(),
                 requests = client.cache().responders().requests() => for request in requests {
-                    authentications.spawn(client.clone().answer(request, permits.clone()));
+                    authentications.spawn_boxed(client.clone().answer(request, permits.clone()));
                 },
                 _ = ticker.tick() => if refresh.is_empty() {
                     let gateway = client.gateway.load().clone();
                     client.cache().save_responders(&gateway, &mut saved);
-                    refresh.spawn(client.clone().refresh(client.served(&gateway)));
+                    refresh.spawn_boxed(client.clone().refresh(client.served(&gateway)));
                 },
                 Some(_) = authentications.join_next() => {}
                 Some(_) = refresh.join_next() => {}

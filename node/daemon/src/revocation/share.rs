@@ -95,7 +95,7 @@ pub async fn sync_from(
             };
             let (cache, url, source) = (cache.clone(), info.url.clone(), source.clone());
             let outcome =
-                tokio::task::spawn_blocking(move || cache.store(&url, &octets, &source.certificates)).await;
+                raft::blocking::run_on_thread(move || cache.store(&url, &octets, &source.certificates)).await;
             match outcome {
                 Ok(Ok(StoreOutcome::New)) => changed.push(info.url.clone()),
                 Ok(Ok(StoreOutcome::Same)) => {}

@@ -55,7 +55,7 @@ where
 
 /// Not generic, because monomorphizing this for each actor adds a tenth to the crate's compile time.
 fn spawn_supervised(name: &'static str, stop: watch::Receiver<bool>, actor: BoxFuture<'static, ()>) {
-    tokio::spawn(async move {
+    raft::task::spawn(async move {
         let result = tokio::spawn(actor).await;
         if *stop.borrow() {
             return;

@@ -14,6 +14,7 @@ pub mod notifications;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use node_api::error::{StartError, UserError};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -63,7 +64,7 @@ impl RaftRuntime {
 
     /// Runs `work`, and any tasks that it spawns, on the Raft runtime.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
-        match self.0.spawn(work).await {
+        match self.0.spawn(work.boxed()).await {
             Ok(done) => done,
             // Must be a panic, not a cancellation: the runtime outlives all callers.
             Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// Looks up the target of a redirect in the background. The engine's loop limit bounds these lookups.
 pub(super) fn start(name: PeerName) {
-    tokio::spawn(refresh(vec![name], Arc::new(Semaphore::new(1))));
+    raft::task::spawn(refresh(vec![name], Arc::new(Semaphore::new(1))));
 }
 
 /// Looks one name up and stores the result in all its uses. After a failure the name has no address.

@@ -30,6 +30,7 @@ use node_io::clock::{Clock, SystemClock};
 use node_observe::attempts::report_unverified;
 use node_observe::ike_events;
 use raft::state::{BlockRequest, Command, NodeId, Refusal, Reserve, State, Touched};
+use raft::task::SpawnBoxed;
 use raft::{Applied, ProposeError};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
@@ -244,7 +245,7 @@ impl SegmentActor {
         let Some(standby) = self.context.cluster.state().segment(self.guard.segment).standby else { return };
         let rpc = self.context.rpc.clone();
         let half_open = half_open_sync::HalfOpen::new(self.guard.segment, &fresh);
-        tokio::spawn(async move {
+        raft::task::spawn(async move {
             let result: Result<half_open_sync::HalfOpenAck, _> =
                 rpc.call(standby, Method::HalfOpenSync, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
             if let Err(error) = result {
@@ -365,7 +366,7 @@ impl SegmentActor {
 
     fn await_crls(&mut self, wait: Box<CrlWait>) {
         let cache = self.context.gateway.crl_cache().clone();
-        self.commits.spawn(async move {
+        self.commits.spawn_boxed(async move {
             cache.fetch(&wait.missing).await;
             Completion::Crls(wait)
         });
@@ -373,7 +374,7 @@ impl SegmentActor {
 
     fn query_radius(&mut self, query: RadiusQuery) {
         let client = self.context.radius.clone();
-        self.commits.spawn(async move {
+        self.commits.spawn_boxed(async move {
             Completion::Radius { ticket: query.ticket, result: client.authenticate(&query).await }
         });
     }
@@ -383,7 +384,7 @@ impl SegmentActor {
         let (spi, addresses) = (change.spi, addresses_of(&change));
         let Some(reservation) = self.context.reservations.reserve(addresses.clone()) else {
             let reservations = self.context.reservations.clone();
-            self.commits.spawn(async move {
+            self.commits.spawn_boxed(async move {
                 reservations.released(&addresses).await;
                 Completion::AddressConflict(spi)
             });
@@ -395,7 +396,7 @@ impl SegmentActor {
         let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
         let routing = adds_child.then(|| (self.context.rpc.clone(), self.context.gateway.load().clone()));
         let events = PendingReport::new(&self.context.observe, receipt, events, ike_events::report_all);
-        self.commits.spawn(async move {
+        self.commits.spawn_boxed(async move {
             let started_at = Instant::now();
             let outcome = match cluster.commit(change, replies).await {
                 Ok((index, datagrams)) => {
@@ -487,7 +488,7 @@ impl SegmentActor {
         let children = self.wanted.drain().map(|(_, wanted)| wanted).take(RESERVE_BATCH_MAX).collect();
         let command = Command::Reserve(Reserve { guard: self.guard, children });
         let cluster = self.context.cluster.clone();
-        self.commits.spawn(async move {
+        self.commits.spawn_boxed(async move {
             // Whatever the outcome, the worker repeats any request that was not granted.
             if let Err(error) = cluster.propose(command).await {
                 tracing::debug!(%error, "cannot reserve sequence numbers");

@@ -33,7 +33,7 @@ pub async fn send(rpc: &Rpc, state: &State, notice: Notice) -> Result<NoticeResp
 /// Like `send`, in the background.
 pub(super) fn post(context: &NodeContext, notice: Notice) {
     let (rpc, state, spi) = (context.rpc.clone(), context.cluster.state(), notice.spi);
-    tokio::spawn(async move {
+    raft::task::spawn(async move {
         if let Err(error) = send(&rpc, &state, notice).await {
             tracing::debug!(%spi, %error, "cannot send a notice about an IKE SA");
         }

@@ -23,6 +23,7 @@ use node_io::clock::{Clock, SystemClock};
 use node_observe::{self as observe, Event};
 use raft::Applied;
 use raft::state::{Assign, Cause, Command, Grant, NodeId, Touched};
+use raft::task::SpawnBoxed;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot};
 use tokio::task::{Id, JoinSet};
@@ -223,7 +224,7 @@ impl Supervisor {
         if self.context.gateway.load().revision == 0 {
             follow.await;
         } else {
-            tokio::spawn(follow);
+            raft::task::spawn(follow);
         }
     }
 
@@ -321,7 +322,7 @@ impl Supervisor {
             self.last_start = tokio::time::Instant::now();
         }
         let actor = SegmentActor::start(self.context.clone(), inherited, self.last_start, receiver);
-        let task = self.actors.spawn(self.context.hangs.clone().watch_actor(segment, actor));
+        let task = self.actors.spawn_boxed(self.context.hangs.clone().watch_actor(segment, actor));
         self.segments.insert(task.id(), (segment, epoch));
         self.running.insert(segment, epoch);
         self.mailboxes.set(segment, Some(mailbox));
@@ -346,7 +347,7 @@ impl Supervisor {
         tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), "segment actor exited unexpectedly");
         self.context.observe.metrics().actor_restarts.inc();
         self.stop(segment).await;
-        tokio::spawn(self.reclaim(segment, epoch, Cause::ActorFailed));
+        raft::task::spawn(self.reclaim(segment, epoch, Cause::ActorFailed));
     }
 
     /// Proposes assigning the segment to this node until this node or the leader has given it a new epoch.
@@ -388,14 +389,14 @@ impl Supervisor {
                     self.mailboxes.set(segment, None);
                     self.closed.insert(segment, epoch);
                     self.mailboxes.set_leaving(segment, true);
-                    parts.spawn(async move {
+                    parts.spawn_boxed(async move {
                         let (answer, part) = oneshot::channel();
                         mailbox.send(Message::Close { to, answer }).await;
                         part.await.ok()
                     });
                 }
                 self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
-                tokio::spawn(async move {
+                raft::task::spawn(async move {
                     let parts: Vec<Part> = parts.join_all().await.into_iter().flatten().collect();
                     // The requester may be gone; closed segments are reclaimed when they are found closed.
                     let _ = answer.send(parts);
@@ -417,9 +418,9 @@ impl Supervisor {
                     // Only an administrator's move pins a segment against balancing.
                     let is_pinned = state.segment(segment).cause == Cause::Moved;
                     let cause = if is_pinned { Cause::Moved } else { Cause::Rebalanced };
-                    again.spawn(self.reclaim(segment, epoch, cause));
+                    again.spawn_boxed(self.reclaim(segment, epoch, cause));
                 }
-                tokio::spawn(async move {
+                raft::task::spawn(async move {
                     again.join_all().await;
                     let _ = answer.send(());
                 });

@@ -116,7 +116,7 @@ impl SourceNat {
         let Some(task) = self.with_blocks().cloned() else { return };
         let Ok(Some((to, _))) = task.with_tracker(|tracker| Ok(tracker.moving.take())).await else { return };
         // Spawned, because a cancelled request would lose its entries.
-        let flush = tokio::spawn(async move { task.flush(to).await });
+        let flush = raft::task::spawn(async move { task.flush(to).await });
         if !matches!(timeout(LAST_COPY_TIMEOUT, flush).await, Ok(Ok(true))) {
             tracing::warn!(%to, "the newest translated connections reach the target of a move late");
         }
@@ -178,7 +178,7 @@ impl Task {
             }
             snat::unsuitable_setting(&config, &wanted).map_or(Ok(()), |text| Err(io::Error::other(text)))
         };
-        tokio::task::spawn_blocking(work).await?
+        raft::blocking::run_on_thread(work).await?
     }
 
     fn report(&self, result: io::Result<()>) {
@@ -197,7 +197,7 @@ impl Task {
     ) -> io::Result<T> {
         let (cluster, mut slot) = (self.context.member.wait().await, self.tracker.clone().lock_owned().await);
         let monitor = self.context.monitor.clone();
-        let done = tokio::task::spawn_blocking(move || {
+        let done = raft::blocking::run_on_thread(move || {
             let tracker = slot.as_mut().filter(|it| !it.snat.is_empty()).ok_or(io::ErrorKind::NotFound)?;
             tracker.follow(&cluster)?;
             monitor.set_pinned(tracker.pinned());

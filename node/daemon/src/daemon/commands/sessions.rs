@@ -89,7 +89,7 @@ impl Daemon {
     pub(in crate::daemon) fn start_history(&self, context: &NodeContext) {
         self.history.start(&self.config, &context.cluster, &self.rpc, &self.clock, &self.observe);
         if !self.config.is_witness() {
-            tokio::spawn(
+            raft::task::spawn(
                 self.history.clone().follow_port_blocks(self.gateway.clone(), context.cluster.downgrade()),
             );
             let metering = metering::run(context.clone(), self.mailboxes.clone());

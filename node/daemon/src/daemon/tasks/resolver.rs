@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use ipsec::policy::{Gateway, PeerName};
 use node_config::active::CurrentGateway;
+use raft::task::SpawnBoxed;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -48,7 +49,7 @@ pub async fn run(gateway: CurrentGateway) {
                 let is_requested = name.uses.iter().any(PeerName::is_pending);
                 if name.is_due(is_requested) {
                     let limit = if is_requested { &requested } else { &background };
-                    let task = lookups.spawn(refresh(name.uses.clone(), limit.clone()));
+                    let task = lookups.spawn_boxed(refresh(name.uses.clone(), limit.clone()));
                     name.last = Some((Instant::now(), task));
                 }
             }

@@ -275,7 +275,7 @@ impl Accounts {
         let ended = ids.iter().filter(|id| !self.sessions.contains_key(id)).map(|id| id.0).collect();
         let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
         let rpc = context.rpc.clone();
-        let task = tokio::spawn(async move {
+        let task = raft::task::spawn(async move {
             rpc.call::<AccountingAck>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
         });
         self.sync_task = Some((standby, task));
@@ -336,7 +336,7 @@ impl TrackedSession {
         let (radius, mut account) = (self.radius.clone(), self.account.clone());
         let (before, children) = (self.base_usage, self.children.clone());
         let now = context.cluster_clock.utc();
-        self.send_task = Some(tokio::spawn(async move {
+        self.send_task = Some(raft::task::spawn(async move {
             tokio::time::sleep(SETTLE_DELAY).await;
             account.set_usage(total(before, children.values()));
             if let Some(earlier) = earlier {

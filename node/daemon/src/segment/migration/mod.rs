@@ -141,7 +141,9 @@ impl Migrator {
                 // Spawned so that the move completes even if the caller stops waiting.
                 let migrator = self.clone();
                 let given =
-                    tokio::spawn(async move { migrator.transfer(NodeId(give.to), segments, cause).await });
+                    raft::task::spawn(
+                        async move { migrator.transfer(NodeId(give.to), segments, cause).await },
+                    );
                 given.await.map_err(|error| error.to_string())?
             }
             wire::Kind::Open(segments) => self.open(from, &segments.read().ok_or_else(unreadable)?).await,

@@ -113,7 +113,7 @@ impl Sessions {
         let (mailboxes, observe) = (self.mailboxes.clone(), self.observe.clone());
         let session =
             Session::new(poll.capture.clone(), via, Arc::new(ClusterRecords(cluster)), mailboxes, observe);
-        tokio::spawn(session.run(self.worker.clone(), queue));
+        raft::task::spawn(session.run(self.worker.clone(), queue));
         running.insert(poll.capture.id, polls.clone());
         Ok(polls)
     }

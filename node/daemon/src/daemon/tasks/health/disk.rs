@@ -17,7 +17,7 @@ const FREE_BYTES_MIN: u64 = 1 << 20;
 pub(super) async fn watch(observe: Observe, data_dir: PathBuf) {
     loop {
         let path = data_dir.clone();
-        match tokio::task::spawn_blocking(move || rustix::fs::statvfs(&path)).await {
+        match raft::blocking::run_on_thread(move || rustix::fs::statvfs(&path)).await {
             Ok(Ok(stats)) => {
                 let free = stats.f_bavail.saturating_mul(stats.f_frsize);
                 // Some file systems report no size at all.

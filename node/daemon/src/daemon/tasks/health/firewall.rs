@@ -15,7 +15,7 @@ pub async fn watch(mut check: FirewallCheck, routes: &Mutex<RouteManager>, obser
         tokio::time::sleep(INTERVAL).await;
         let networks = routes.lock().await.networks().to_vec();
         let mut next = check.clone();
-        match tokio::task::spawn_blocking(move || next.update(&networks).map(|()| next)).await {
+        match raft::blocking::run_on_thread(move || next.update(&networks).map(|()| next)).await {
             Ok(Ok(updated)) => check = updated,
             // `guard-missing` reports a kernel without nf_tables.
             Ok(Err(error)) => tracing::debug!(%error, "cannot read the host's firewall"),
