@@ -1,5 +1,6 @@
-//! Checks of the repository itself: source rules and cargo features.
+//! Checks of the repository itself: source rules, cargo features and generated code.
 #![allow(clippy::unwrap_used)]
 
 mod features;
+mod generated;
 mod tidy;

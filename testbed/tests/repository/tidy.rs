@@ -67,6 +67,7 @@ fn sources() -> Vec<Source> {
     for name in CRATES {
         files_below(&root.join(name), "rs", &mut paths).expect("the directory is readable");
     }
+    paths.retain(|path| !path.parent().is_some_and(|folder| folder.ends_with("generated")));
     assert!(paths.len() > 20, "too few source files found");
     let texts: Vec<String> =
         paths.iter().map(|path| std::fs::read_to_string(path).expect("the file is UTF-8")).collect();

@@ -1,7 +1,0 @@
-//! Generates the types of `src/proto.rs`.
-
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo::rerun-if-changed=../proto/crl.proto");
-    let descriptors = protox::compile(["crl.proto"], ["../proto"])?;
-    Ok(prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?)
-}
