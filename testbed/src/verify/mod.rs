@@ -1,7 +1,7 @@
 //! `cargo verify`: the steps of the two test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests]
+//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests, demo]
 //!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
 //! ```
 //!
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
-use testbed_support::outcome::Result;
+use testbed_support::outcome::{Result, Stop};
 use testbed_support::released::Release;
 use testbed_support::{cargo, ensure, exec, root};
 
@@ -79,6 +79,9 @@ pub fn verify(options: Options) -> Result<bool> {
         let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
         run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
     }
+    if options.full && !options.without_scenarios {
+        run.step("demo", demo);
+    }
     run.finish()
 }
 
@@ -117,6 +120,14 @@ fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) ->
         run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
     }
     full.then(|| run.prepare("release build", package::release_program))?
+}
+
+/// Runs the README's `cargo demo`, whose build is less optimised than that of the tests. Skipped without namespaces.
+fn demo() -> Result {
+    let tun = "--user --map-root-user --net ip tuntap add mode tun";
+    exec::run(Command::new("unshare").args(tun.split(' ')))
+        .map_err(|_| Stop::Skipped("cannot create a TUN device in a user namespace".into()))?;
+    cargo::run(cargo::command(&["demo"]).env("CARGO_TARGET_DIR", cargo::target_dir()?.join("demo")))
 }
 
 /// Checks the JSDoc types of the console's JavaScript. Skipped without the TypeScript compiler.
