@@ -10,7 +10,7 @@ const ORDERS: [(&str, &str); 2] = [
     ("node/daemon/src/", "proto runtime cluster failover radius history snat segment revocation daemon"),
     (
         "raft/src/",
-        "blocking timing state proto metrics progress pki store types transport continuity adapter cluster join",
+        "blocking task timing state proto metrics progress pki store types transport continuity adapter cluster join",
     ),
 ];
 
