@@ -4,6 +4,7 @@
 //! every datagram has `ECHO_TIMEOUT` to return.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
@@ -20,6 +21,9 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The server's receive buffer, capped by `net.core.rmem_max`. Packets held during a planned move arrive in one burst.
 const RECV_BUFFER_LEN: usize = 4 << 20;
+
+/// Shared by all series. Two series may get the same source port, and checker I7 counts equal datagrams as duplicates.
+static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// Runs a UDP echo server until the result is dropped.
 pub fn serve(namespace: &Netns) -> Result<Repeater> {
@@ -62,7 +66,7 @@ fn count_lost(to: IpAddr, from: Option<IpAddr>, count: u32) -> Result<u32> {
         let next = start + INTERVAL * sent;
         if sending && now >= next {
             // An error may be the ICMP rejection of an earlier datagram; it counts as a loss.
-            let _ = socket.send(&sent.to_be_bytes());
+            let _ = socket.send(&NEXT_NUMBER.fetch_add(1, Ordering::Relaxed).to_be_bytes());
             sent += 1;
             give_up = now + ECHO_TIMEOUT;
             continue;
