@@ -253,25 +253,21 @@ impl Family {
             ]
         };
         let segment_0 = [&Expression::zero_key()[..], &[Expression::In(OWNED)]].concat();
+        // The kernel resets the priority when it forwards the packet.
+        let segment = libc::NFT_META_PRIORITY as u32;
+        let find_segment = |map| vec![destination(), Expression::Map(map), Expression::SetMeta(segment)];
         let accept_owned = |map| {
             let set_host_type = Expression::SetPacketType(PACKET_HOST);
-            vec![
-                destination(),
-                Expression::Map(map),
-                // The kernel resets the priority when it forwards the packet.
-                Expression::SetMeta(libc::NFT_META_PRIORITY as u32),
-                Expression::Meta(libc::NFT_META_PRIORITY as u32),
-                Expression::In(OWNED),
-                set_host_type,
-                Expression::Accept,
-            ]
+            let if_owned =
+                vec![Expression::Meta(segment), Expression::In(OWNED), set_host_type, Expression::Accept];
+            [find_segment(map), if_owned].concat()
         };
         vec![
             rule([echo(), segment_0, vec![Expression::Accept]].concat()),
             rule([echo(), vec![Expression::Drop]].concat()),
             rule(accept_owned(self.hosts)),
             // A host entry of another node's segment overrides a network of an owned segment.
-            rule(vec![destination(), Expression::In(self.hosts), Expression::Drop]),
+            rule([find_segment(self.hosts), vec![Expression::Drop]].concat()),
             rule(accept_owned(self.sites)),
         ]
     }

@@ -50,6 +50,7 @@ pub enum Expression {
     AtLeast(Vec<u8>),
     AtMost(Vec<u8>),
     Load(Vec<u8>),
+    /// Looks the register up in a set. Before Linux 6.5, the set must not be a map.
     In(&'static str),
     NotIn(&'static str),
     /// Replaces the register with the map's value for it. `nft` aborts when it lists a rule with one lookup feeding

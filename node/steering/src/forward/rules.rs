@@ -4,7 +4,7 @@
 //!   outside, inside   not to this device's MAC ─> accept      a probe ─> returned to a member, else dropped
 //!                     from a member's MAC ─> accept           `lease` is empty ─> accept
 //!     outside         unfragmented ESP to a service address ─> owners_outside[SPI byte] ─> transmitted
-//!     inside          prefixes4, prefixes6: longest match ─> routed into the TUN? ─> owners_inside[segment] ─> transmitted
+//!     inside          prefixes4, prefixes6: longest match ─> owners_inside[segment] ─> routed into the TUN? ─> transmitted
 //!   refresh (on lo)   the daemon's frame ─> restarts the timeout of the element in `lease`
 //! ```
 //!
@@ -36,6 +36,7 @@ pub(super) const MEMBERS: &str = "members";
 const LEASE: &str = "lease";
 const REFRESH: &str = "refresh";
 const TO_OWNER: &str = "to_owner";
+const CHECK_ROUTE: &str = "check_route";
 
 /// The value of `Target::Relay`, which is the key of no segment.
 const RELAY: [u8; 4] = [0xff; 4];
@@ -191,19 +192,16 @@ fn esp(port: &Port, address: IpAddr) -> [Change; 2] {
 fn inner(port: &Port, tun: &str) -> Vec<Change> {
     let side = Ingress::Inside;
     let reset = [Load(vec![0; 4]), SetMeta(SEGMENT)];
-    let address = [
-        // The first lookup spares the packets of this node's own segments the route lookup.
-        Meta(SEGMENT),
-        In(owners(side)),
-        DestinationDevice,
-        Expression::is_device(tun),
-        Meta(SEGMENT),
-        Map(owners(side)),
-        SET_DESTINATION_MAC,
-    ];
+    let address = [Meta(SEGMENT), Map(owners(side)), SET_DESTINATION_MAC];
+    let is_tunnelled = [DestinationDevice, Expression::is_device(tun)];
+    // The route is looked up last, which spares the packets of this node's own segments. A frame with another route gets
+    // its destination back: `admission` has passed only those to this device.
     let mut content = vec![
+        Change::Target { name: CHECK_ROUTE },
+        rule(CHECK_ROUTE, &[&is_tunnelled, &[Count(side.name())], &transmit(port)]),
+        rule(CHECK_ROUTE, &[&[Load(port.mac.into()), SET_DESTINATION_MAC]]),
         Change::Target { name: TO_OWNER },
-        rule(TO_OWNER, &[&address, &reset, &[Count(side.name())], &transmit(port)]),
+        rule(TO_OWNER, &[&address, &reset, &[Goto(CHECK_ROUTE)]]),
         rule(TO_OWNER, &[&reset]),
     ];
     for family in [IPV4, IPV6] {
