@@ -2,9 +2,9 @@
 //!
 //! Every route that pontoon adds carries `ROUTE_PROTOCOL`, so that a restarted daemon can find stale routes.
 
+pub(crate) mod dump;
 pub mod policy;
 
-use std::future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use ipsec::policy::Network;
 use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::RouteNetlinkMessage::{GetAddress, GetRoute, NewAddress, NewRoute};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::{
@@ -99,8 +100,9 @@ pub struct NetlinkError {
 impl Netlink {
     /// Connects in the network namespace of the calling thread. Requires a tokio runtime.
     pub fn open() -> Result<Netlink, NetlinkError> {
-        let (connection, handle, _) = rtnetlink::new_connection()
+        let (mut connection, handle, _) = rtnetlink::new_connection()
             .map_err(|source| NetlinkError { operation: "open a netlink socket".into(), source })?;
+        connection.set_forward_done(true);
         Ok(Netlink { handle, connection: tokio::spawn(connection) })
     }
 
@@ -134,15 +136,11 @@ impl Netlink {
 
     /// Returns the addresses of all devices.
     pub async fn addresses(&self) -> Result<Vec<Address>, NetlinkError> {
-        let messages: Vec<AddressMessage> = self
-            .handle
-            .address()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|error| request_error("list the addresses".into(), error))?;
-        Ok(messages.iter().filter_map(read_address).collect())
+        let read = |message| match message {
+            NewAddress(message) => read_address(&message),
+            _ => None,
+        };
+        self.dump("addresses", GetAddress(AddressMessage::default()), read).await
     }
 
     /// Like `addresses`, without those that give the device `tun` a subnet: the link addresses, which move between nodes.
@@ -217,14 +215,13 @@ impl Netlink {
             [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()]
         {
             let family = request.header.address_family;
-            let collect = |message: RouteMessage| {
-                if message.header.address_family == family {
-                    routes.extend(read_route(&message).into_iter().filter(&wanted));
+            let read = |message| match message {
+                NewRoute(message) if message.header.address_family == family => {
+                    read_route(&message).into_iter().filter(&wanted).collect()
                 }
-                future::ready(Ok(()))
+                _ => Vec::new(),
             };
-            let dump = self.handle.route().get(request).execute().try_for_each(collect);
-            dump.await.map_err(|error| request_error("list the routes".into(), error))?;
+            routes.extend(self.dump("routes", GetRoute(request), read).await?);
         }
         Ok(routes)
     }

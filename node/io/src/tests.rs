@@ -14,7 +14,7 @@ use super::offload::tests::{Packet, naive, pushed, split};
 use super::*;
 
 /// Runs a test on a thread in a new network namespace, with loopback up.
-fn in_namespace(name: &str, test: fn()) {
+pub(crate) fn in_namespace(name: &str, test: fn()) {
     let thread = std::thread::spawn(move || {
         // SAFETY: no pointers are passed, and only this thread is affected, which ends with the test.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {

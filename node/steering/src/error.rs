@@ -45,8 +45,8 @@ pub enum SteeringError {
     #[error("{network} contains {ip}, an address of this node")]
     ContainsNodeAddress { network: Network, ip: IpAddr },
     /// A capability is missing.
-    #[error("not permitted to {doing}: {capability} is missing")]
-    NotPermitted { doing: String, capability: &'static str },
+    #[error("not permitted to {doing}: {capability} is missing: {source}")]
+    NotPermitted { doing: String, capability: &'static str, source: io::Error },
     /// The kernel rejected a netlink request.
     #[error(transparent)]
     Netlink(NetlinkError),
@@ -106,6 +106,7 @@ impl SteeringError {
             io::ErrorKind::PermissionDenied => SteeringError::NotPermitted {
                 doing: "create a packet filter".into(),
                 capability: "CAP_NET_ADMIN",
+                source,
             },
             _ => SteeringError::Filter(source),
         }
@@ -115,7 +116,7 @@ impl SteeringError {
     pub(super) fn packet(doing: String, source: io::Error) -> SteeringError {
         match source.kind() {
             io::ErrorKind::PermissionDenied => {
-                SteeringError::NotPermitted { doing, capability: "CAP_NET_RAW" }
+                SteeringError::NotPermitted { doing, capability: "CAP_NET_RAW", source }
             }
             _ => SteeringError::Packet { doing, source },
         }
@@ -126,9 +127,11 @@ impl From<NetlinkError> for SteeringError {
     fn from(error: NetlinkError) -> SteeringError {
         // EACCES is not about capabilities: IPv6 is disabled on the device.
         match error.source.raw_os_error() {
-            Some(libc::EPERM) => {
-                SteeringError::NotPermitted { doing: error.operation, capability: "CAP_NET_ADMIN" }
-            }
+            Some(libc::EPERM) => SteeringError::NotPermitted {
+                doing: error.operation,
+                capability: "CAP_NET_ADMIN",
+                source: error.source,
+            },
             _ => SteeringError::Netlink(error),
         }
     }

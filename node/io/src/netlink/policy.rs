@@ -1,12 +1,10 @@
 //! Policy routing: rules (ip-rule(8)), and routes with their next hops in any table.
 
-use std::future;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use ipsec::policy::Network;
-use rtnetlink::IpVersion;
 use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::RouteNetlinkMessage::{GetRoute, GetRule, NewRoute, NewRule};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHopFlags,
     RouteScope, RouteVia,
@@ -50,13 +48,14 @@ pub struct TableRoute {
 impl Netlink {
     /// Returns pontoon's rules.
     pub async fn rules(&self) -> Result<Vec<Rule>, NetlinkError> {
-        let mut request = self.handle.rule().get(IpVersion::V4);
-        request.message_mut().header.family = AddressFamily::Unspec;
-        match request.execute().try_collect::<Vec<RuleMessage>>().await {
-            Ok(messages) => Ok(messages.iter().filter_map(read_rule).collect()),
+        let read = |message| match message {
+            NewRule(message) => read_rule(&message),
+            _ => None,
+        };
+        match self.dump("routing rules", GetRule(RuleMessage::default()), read).await {
             // A kernel without policy routing has no rules.
-            Err(error) if errno(&error) == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
-            Err(error) => Err(request_error("list the routing rules".into(), error)),
+            Err(error) if error.source.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
+            result => result,
         }
     }
 
@@ -83,15 +82,12 @@ impl Netlink {
         &self,
         wanted: impl Fn(&TableRoute, u8) -> bool,
     ) -> Result<Vec<TableRoute>, NetlinkError> {
-        let mut routes = Vec::new();
-        let collect = |message: RouteMessage| {
+        let read = |message| {
+            let NewRoute(message) = message else { return None };
             let protocol = message.header.protocol.into();
-            routes.extend(read_table_route(message).filter(|route| wanted(route, protocol)));
-            future::ready(Ok(()))
+            read_table_route(message).filter(|route| wanted(route, protocol))
         };
-        let dump = self.handle.route().get(RouteMessage::default()).execute().try_for_each(collect);
-        dump.await.map_err(|error| request_error("list the routes".into(), error))?;
-        Ok(routes)
+        self.dump("routes", GetRoute(RouteMessage::default()), read).await
     }
 
     /// Adds a route, or replaces the one in its table with the same network and metric.

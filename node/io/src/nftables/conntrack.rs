@@ -77,11 +77,7 @@ impl Conntrack {
     }
 
     pub fn entries(&mut self) -> io::Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        self.0.visit(message(MSG_GET, DUMP, libc::AF_UNSPEC, |_| {}), |reply| {
-            entries.extend(read(reply, false))
-        })?;
-        Ok(entries)
+        self.0.collect(message(MSG_GET, DUMP, libc::AF_UNSPEC, |_| {}), |reply| read(reply, false))
     }
 
     /// Returns how many first packets the kernel has dropped because their reply tuple was in use. The count wraps.

@@ -11,6 +11,7 @@ use super::{
     HEADER_LEN, LIST_ELEM, LIST_ELEMENTS, LIST_SET, LIST_TABLE, OBJ_DATA, OBJ_NAME, OBJ_TABLE, OBJ_TYPE,
     OBJECT_COUNTER, RULE_CHAIN, RULE_EXPRESSIONS, RULE_TABLE, TABLE_NAME, Table, word,
 };
+use crate::netlink::dump::DUMP_ATTEMPTS;
 
 pub(super) const DUMP: u16 = libc::NLM_F_DUMP as u16;
 pub(super) const ACK: u16 = libc::NLM_F_ACK as u16;
@@ -122,24 +123,40 @@ impl Table {
 
     /// Sends a request with `DUMP` or `ACK` and returns the attributes of each reply.
     pub(super) fn query(&mut self, request: Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
-        let mut replies = Vec::new();
-        self.visit(request, |reply| replies.push(reply.to_vec()))?;
-        Ok(replies)
+        self.collect(request, |reply| Some(reply.to_vec()))
     }
 
-    /// Like `query`, without keeping the replies.
-    pub(super) fn visit(&mut self, mut request: Vec<u8>, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+    /// Like `query`, and keeps only what `read` finds in the replies. Repeats a dump that a transaction has interrupted.
+    pub(super) fn collect<T>(
+        &mut self,
+        mut request: Vec<u8>,
+        mut read: impl FnMut(&[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        let mut found = Vec::new();
+        for _ in 0..DUMP_ATTEMPTS {
+            found.clear();
+            if self.visit(&mut request, |reply| found.extend(read(reply)))? {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Sends the request once. Returns false if the kernel has marked a reply as inconsistent.
+    fn visit(&mut self, request: &mut [u8], mut each: impl FnMut(&[u8])) -> io::Result<bool> {
         self.sequence = self.sequence.wrapping_add(1);
         request[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
-        self.socket.send(&request)?;
+        self.socket.send(request)?;
+        let mut is_consistent = true;
         let mut datagram = vec![0; DATAGRAM_LEN_MAX];
         loop {
             let len = self.socket.read(&mut datagram)?;
             for reply in messages(&datagram[..len]).filter(|reply| word(reply, 8) == Some(self.sequence)) {
                 let kind = libc::c_int::from(u16::from_ne_bytes([reply[4], reply[5]]));
+                is_consistent &= u16::from_ne_bytes([reply[6], reply[7]]) & libc::NLM_F_DUMP_INTR as u16 == 0;
                 if kind == libc::NLMSG_DONE || kind == libc::NLMSG_ERROR {
                     return match word(reply, NLMSG_HEADER_LEN).unwrap_or(0) as i32 {
-                        0 => Ok(()),
+                        0 => Ok(is_consistent),
                         error => Err(io::Error::from_raw_os_error(-error)),
                     };
                 }
@@ -193,4 +210,29 @@ pub(super) fn attributes(mut rest: &[u8], wanted: u16) -> impl Iterator<Item = &
         Some((u16::from_ne_bytes([c, d]) & libc::NLA_TYPE_MASK as u16, value))
     });
     all.filter(move |(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nftables::Expression;
+
+    #[test]
+    fn dump_is_repeated_after_a_transaction() {
+        crate::tests::in_namespace("dump_is_repeated_after_a_transaction", || {
+            const RULES: usize = 3_000;
+            let [mut reader, mut writer] = ["test"; 2].map(|name| Table::persistent(name).unwrap());
+            let rule = |chain| Change::Rule { chain, expressions: vec![Expression::Accept] };
+            let chains = ["removed", "kept"].map(|name| Change::Target { name });
+            writer.replace(&chains).unwrap();
+            writer.commit(&[vec![rule("removed")], vec![rule("kept"); RULES]].concat()).unwrap();
+            // The kernel continues a dump by position, so this removal makes it skip a rule.
+            let mut removal = Some(Change::Flush { chain: "removed" });
+            let found = reader.collect(reader.message(libc::NFT_MSG_GETRULE, DUMP, |_| {}), |reply| {
+                writer.commit(removal.take().as_slice()).unwrap();
+                (text(reply, RULE_CHAIN) == "kept").then_some(())
+            });
+            assert_eq!(found.unwrap().len(), RULES);
+        });
+    }
 }
