@@ -22,6 +22,7 @@ pub mod file;
 pub mod filter;
 pub mod icmp;
 pub mod init_watch;
+pub mod ipv6_forwarding;
 pub mod linkwatch;
 mod mmsg;
 pub mod netlink;

@@ -70,7 +70,7 @@ health_codes! {
     NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
     NodeCutOff, "node-cut-off", Warning, "run `pontoon status` on that node, and correct what it reports";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
-    CheckFailed, "check-failed", Warning, "check the switch port, its MTU and the routes; after a deliberate change, delete the file `checks` in data_dir and restart the node";
+    CheckFailed, "check-failed", Warning, "restore a missing route; for lost probes, check the switch port and its MTU; after a deliberate change, delete the file `checks` in data_dir and restart the node";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
     LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/operate/disasters.md)";

@@ -175,7 +175,7 @@ impl Steering {
         if let Some(fault) = errors.into_iter().next() {
             return Err(fault);
         }
-        sysctl::check(&config)?;
+        sysctl::prepare(&config)?;
         let shared = devices.iter().filter(|device| device.mode == Mode::SharedMac);
         let shared: BTreeSet<&str> = shared.map(|device| device.link.name.as_str()).collect();
         let filter = match shared.is_empty() {

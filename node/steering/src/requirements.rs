@@ -45,15 +45,12 @@ pub fn capabilities() -> Vec<Requirement> {
 /// Checks the sysctls for `config`, or without one for a device that is created with the defaults.
 pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
     let any = Config::of_devices("default", "default", "default", Mode::Announce);
-    check_sysctls(config.unwrap_or(&any), &sysctl::read)
+    check_sysctls(&manual_sysctls(config.unwrap_or(&any)), &sysctl::read)
 }
 
 /// Changes the sysctls that `sysctls` reports as unmet, until the next boot. Returns the changes as `key=value`.
 pub fn correct_sysctls(config: &Config) -> Result<Vec<String>, String> {
-    sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)])
-        .iter()
-        .filter_map(sysctl::Sysctl::correct)
-        .collect()
+    manual_sysctls(config).iter().filter_map(sysctl::Sysctl::correct).collect()
 }
 
 /// Checks the host's addresses against the service addresses, and returns only what is unmet.
@@ -118,15 +115,21 @@ fn check_capabilities(status: &str, unprivileged_from: Option<u32>) -> Vec<Requi
     CAPABILITIES.map(check).to_vec()
 }
 
+/// Returns the settings that the daemon needs and does not make itself.
+///
 /// The pools are not known here. IPv4 is taken as needed, and IPv6 only if `config` has such an address: `config apply`
 /// refuses an IPv6 pool that a node cannot forward.
-fn check_sysctls(config: &Config, read: Read<'_>) -> Vec<Requirement> {
+fn manual_sysctls(config: &Config) -> Vec<sysctl::Sysctl> {
+    let required = sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)]);
+    required.into_iter().filter(|setting| !setting.is_automatic()).collect()
+}
+
+fn check_sysctls(settings: &[sysctl::Sysctl], read: Read<'_>) -> Vec<Requirement> {
     let check = |setting: &sysctl::Sysctl| match setting.advice(read) {
         None => Requirement::Met { text: format!("{} is suitable", setting.key()) },
         Some(advice) => unmet(advice.to_string(), advice.fix, setting.impact != Impact::Cluster),
     };
-    let mut checks: Vec<Requirement> =
-        sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)]).iter().map(check).collect();
+    let mut checks: Vec<Requirement> = settings.iter().map(check).collect();
     checks.dedup();
     checks
 }
@@ -188,6 +191,9 @@ mod tests {
     #[test]
     fn kernel_defaults_fail_or_warn_depending_on_configuration() {
         let config = |mode| Config::of_devices("pontoon0", "eth0", "eth0", mode);
+        let check_sysctls = |config: &Config, read: Read<'_>| {
+            check_sysctls(&sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)]), read)
+        };
         // IPv4 forwarding twice, (IPv6 forwarding, disable_ipv6,) (drop_unicast twice,) arp_ignore, arp_announce, rp_filter.
         assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(0))), "FFwwo");
         assert_eq!(states(&check_sysctls(&config(Mode::SharedMac), &|_| Some(0))), "FFooFFo");

@@ -106,7 +106,7 @@ impl RouteManager {
     /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
         check::networks(&self.netlink, networks, &self.config).await?;
-        sysctl::check_forwarding(&self.config, networks.iter().map(|network| network.address))?;
+        sysctl::prepare_forwarding(&self.config, networks.iter().map(|network| network.address))?;
         let outcome = self.install(networks, true).await?;
         if let (Some(_), Some(error)) = (outcome.guard, outcome.errors.into_iter().next()) {
             return Err(error.into());

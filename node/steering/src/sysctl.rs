@@ -6,6 +6,8 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 
+use node_io::ipv6_forwarding;
+
 use super::{Config, Mode, SteeringError};
 
 /// An unsuitable sysctl value, with its consequence and fix.
@@ -133,18 +135,31 @@ pub(super) fn required(config: &Config, inner: impl IntoIterator<Item = IpAddr>)
     list
 }
 
-/// Returns an error for the first setting that prevents the node from working.
-pub(super) fn check(config: &Config) -> Result<(), SteeringError> {
-    required(config, []).iter().find_map(Sysctl::error).map_or(Ok(()), Err)
+/// Turns on IPv6 forwarding if the inside needs it. Returns an error for the first setting that prevents the node from
+/// working.
+pub(super) fn prepare(config: &Config) -> Result<(), SteeringError> {
+    ensure(config, &required(config, []))
 }
 
-/// Returns an error unless the kernel forwards the address families of `addresses`.
-pub(super) fn check_forwarding(
+/// Like `prepare`, for the forwarding of the address families of `addresses`.
+pub(super) fn prepare_forwarding(
     config: &Config,
     addresses: impl Iterator<Item = IpAddr>,
 ) -> Result<(), SteeringError> {
-    let mut settings = required(config, addresses).into_iter().filter(|it| it.impact == Impact::Forwarding);
-    settings.find_map(|setting| setting.error()).map_or(Ok(()), Err)
+    let mut settings = required(config, addresses);
+    settings.retain(|setting| setting.impact == Impact::Forwarding);
+    ensure(config, &settings)
+}
+
+fn ensure(config: &Config, settings: &[Sysctl]) -> Result<(), SteeringError> {
+    if settings.iter().any(Sysctl::is_automatic) {
+        match ipv6_forwarding::enable(&config.tun) {
+            Ok(changes) if changes.is_empty() => {}
+            Ok(changes) => tracing::info!(sysctls = changes.join(" "), "turned on IPv6 forwarding"),
+            Err(error) => tracing::warn!(%error, "cannot turn on IPv6 forwarding"),
+        }
+    }
+    settings.iter().find_map(Sysctl::error).map_or(Ok(()), Err)
 }
 
 /// Returns the settings that work for one node but not for a cluster.
@@ -157,6 +172,12 @@ impl Sysctl {
     /// Returns the key in sysctl(8) notation.
     pub(super) fn key(&self) -> String {
         self.key_of(&self.device)
+    }
+
+    /// Returns whether the daemon makes this setting itself. No sysctl file can turn on IPv6 forwarding and keep SLAAC.
+    pub(super) fn is_automatic(&self) -> bool {
+        (self.rule.family, self.rule.name) == (FORWARDING6.family, FORWARDING6.name)
+            && ipv6_forwarding::can_enable()
     }
 
     /// Returns `None` if the setting is suitable. A device that does not exist yet will inherit `default`.
@@ -294,9 +315,11 @@ mod tests {
     }
 
     #[test]
-    fn the_shipped_file_meets_every_requirement_in_every_mode() {
+    fn the_shipped_file_meets_every_requirement_but_ipv6_forwarding() {
         let file = include_str!("../../dist/pontoon-sysctl.conf");
         let mut settings: Vec<(&str, u32)> = file.lines().filter_map(assignment).collect();
+        assert!(settings.iter().all(|(key, _)| !key.contains("ipv6")));
+        settings.push(("net.ipv6.conf.all.forwarding", 1));
         // The kernel copies `ip_forward` to every device.
         assert!(settings.contains(&("net.ipv4.ip_forward", 1)));
         settings.extend([("net.ipv4.conf.eth1.forwarding", 1), ("net.ipv4.conf.pontoon0.forwarding", 1)]);

@@ -64,10 +64,10 @@ fn refused(env: &TestEnv) -> Result {
     let diff = run_on_file(node, &["config", "diff"], &with_site(SITE))?;
     ensure!(diff.stdout.contains("cannot be enforced on edge-3"), "diff does not warn: {diff:?}");
 
-    let forwarding = |value| cluster.machine(third).sysctl("net.ipv6.conf.all.forwarding", value);
-    forwarding("0")?;
-    expect_refused(&apply("fd00:20::/64")?, &["on edge-3: ", "net.ipv6.conf.all.forwarding"])?;
-    forwarding("1")?;
+    let disable_ipv6 = |value| cluster.machine(third).sysctl("net.ipv6.conf.pontoon0.disable_ipv6", value);
+    disable_ipv6("1")?;
+    expect_refused(&apply("fd00:20::/64")?, &["on edge-3: ", "disable_ipv6"])?;
+    disable_ipv6("0")?;
     let revision = &node.json(&["status"])?["config_revision"];
     ensure!(revision == 3, "a refused file was committed: revision {revision}");
     fixture.ping()

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use node_io::ipv6_forwarding;
 use node_io::netlink::{Netlink, NetlinkError};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,7 @@ impl Host {
         let no_ipv6 = match setting(["ipv6", "all", "forwarding"]) {
             None => Some("the kernel has no IPv6".to_owned()),
             Some(_) => setting_is(["ipv6", "all", "forwarding"], "0")
+                .filter(|_| !ipv6_forwarding::can_enable())
                 .or_else(|| setting_is(["ipv6", &config.tun, "disable_ipv6"], "1")),
         };
         Ok(Host {

@@ -327,9 +327,29 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         }
         // These overlap the link's subnet without cutting off any of the node's addresses.
         routes.set(&[network("10.10.0.128/25"), network("10.0.0.0/8")]).await.unwrap();
-        run("sysctl -qw net.ipv6.conf.all.forwarding=0");
+        run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=1"));
         let error = routes.set(&[network("2001:db8:99::/64")]).await.unwrap_err();
-        assert!(error.to_string().contains("net.ipv6.conf.all.forwarding"), "{error}");
+        assert!(error.to_string().contains("disable_ipv6"), "{error}");
+    });
+}
+
+#[test]
+fn ipv6_forwarding_starts_with_the_first_ipv6_network_and_keeps_router_advertisements() {
+    in_test_env(async |_| {
+        let _tun = open_tun();
+        run("sysctl -qw net.ipv6.conf.all.forwarding=0 net.ipv6.conf.in0.accept_ra=0");
+        let settings = || {
+            ["all/forwarding", "out0/accept_ra", "in0/accept_ra", &format!("{TUN}/accept_ra")].map(|key| {
+                std::fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{key}")).unwrap().trim().to_owned()
+            })
+        };
+        let mut config = config();
+        config.inside.addresses.retain(|address| address.ip.is_ipv4());
+        let (_steering, mut routes) = Steering::up(config).await.unwrap();
+        routes.set(&[network("10.99.0.0/16")]).await.unwrap();
+        assert_eq!(settings(), ["0", "1", "0", "1"]);
+        routes.set(&[network("2001:db8:99::/64")]).await.unwrap();
+        assert_eq!(settings(), ["1", "2", "0", "1"]);
     });
 }
 

@@ -113,6 +113,7 @@ async fn read_links(netlink: &Netlink, interfaces: &Interfaces) -> Result<[Link;
         let Some(device) = netlink.link(&side.device).await? else { continue };
         let (index, link) = (device.index, &mut links[at]);
         *link = Link { index, mtu: device.mtu, monitored: side.monitor.clone(), ..Link::default() };
+        link.advertisements_fix = node_io::ipv6_forwarding::advertisements_fix(&side.device);
         if at > 0 && side.device == interfaces.outside.device {
             continue;
         }

@@ -57,6 +57,8 @@ pub struct Link {
     pub routes: BTreeSet<String>,
     /// Those beyond the limit of `routes`. A new route can displace a checked one, which is then not missing.
     pub unchecked_routes: Arc<BTreeSet<String>>,
+    /// The sysctl to set, if IPv6 forwarding makes the device ignore router advertisements.
+    pub advertisements_fix: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

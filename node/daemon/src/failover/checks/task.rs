@@ -138,7 +138,8 @@ impl Checks {
             tokio::time::sleep(PROMPT).await;
             self.sides.iter_mut().for_each(|side| side.probes.read_prompt_replies());
         }
-        let problems: Vec<String> = own.iter().filter_map(|result| describe(result, &state)).collect();
+        let problems: Vec<String> =
+            own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
         let must_compare = !problems.is_empty() || self.hold.is_held();
         let is_due = |node| !self.addresses.contains_key(node) && self.round.is_multiple_of(ADDRESS_ROUNDS);
         let asked: Vec<&Member> =
@@ -234,7 +235,7 @@ impl Checks {
 }
 
 /// Describes a problem. A node that is cut off explains the failed checks towards it, and raises its own alarm.
-fn describe(result: &CheckResult, state: &State) -> Option<String> {
+fn describe(result: &CheckResult, state: &State, network: &dyn Network) -> Option<String> {
     let address = result.is_problem().then_some(&result.target)?;
     let side = if result.side == 0 { "outside" } else { "inside" };
     let target = match result.kind() {
@@ -243,7 +244,12 @@ fn describe(result: &CheckResult, state: &State) -> Option<String> {
         }
         CheckKind::NextHop => format!("the next hop {address}"),
         CheckKind::Monitor => format!("the monitored address {address}"),
-        CheckKind::Route => return Some(format!("{side}: the route to {address} is gone")),
+        CheckKind::Route => {
+            let fix = network.link(result.side as usize).advertisements_fix.filter(|_| address == "::/0");
+            let cause = fix
+                .map(|fix| format!(": with IPv6 forwarding, router advertisements need `sysctl -w {fix}`"));
+            return Some(format!("{side}: the route to {address} is gone{}", cause.unwrap_or_default()));
+        }
     };
     Some(match result.outcome() {
         CheckOutcome::LargeLost => format!("{side}: full-sized probes to {target} are lost"),
