@@ -54,12 +54,8 @@ pub fn worker_of(segment: Segment, workers: usize) -> usize {
 const UDP_HEADER: u32 = 8;
 const MARKER: u32 = 4;
 
-/// What a program does with the packet's segment.
-#[derive(Clone, Copy)]
-enum Action<'a> {
-    Keep(&'a KeptSegments),
-    Steer { workers: usize },
-}
+/// The word of scratch memory that holds the segment.
+const SEGMENT: u32 = 0;
 
 /// The offsets at which a program finds the parts of a UDP datagram.
 #[derive(Clone, Copy)]
@@ -70,29 +66,26 @@ struct Offsets {
 }
 
 /// Builds the filter for a socket. `marked` is true for UDP 4500, where IKE follows the non-ESP marker.
+///
+/// While a filter is replaced, both count towards `net.core.optmem_max`, which is 20 KiB before Linux 6.8.
 pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &KeptSegments) -> Vec<SockFilter> {
     let mut code = Program::default();
-    if let Some(bits) = kept.unicast {
-        code.op(LOAD_WORD, PACKET_TYPE);
-        let unicast = program(kind, ipv6, marked, &KeptSegments { bits, unicast: None });
-        let multicast = code.branch(JUMP_EQUAL, PACKET_MULTICAST, |code| code.0.extend(unicast));
-        code.resolve(multicast);
-    }
     match (kind, ipv6) {
         // A raw IPv4 socket sees the IP header, which may have options.
         (Kind::Esp, false) => {
             code.op(LOAD_X_IP_HEADER, 0);
             code.op(LOAD_BYTE_X, 0);
-            code.keep(kept);
         }
-        (Kind::Esp, true) => {
-            code.op(LOAD_BYTE, 0);
-            code.keep(kept);
-        }
-        (Kind::Udp, _) => {
-            code.udp(Offsets { ipv6, source_port: 0, payload: UDP_HEADER }, marked, Action::Keep(kept))
-        }
+        (Kind::Esp, true) => code.op(LOAD_BYTE, 0),
+        (Kind::Udp, _) => code.udp(Offsets { ipv6, source_port: 0, payload: UDP_HEADER }, marked),
     }
+    code.op(STORE, SEGMENT);
+    if let Some(bits) = &kept.unicast {
+        code.op(LOAD_WORD, PACKET_TYPE);
+        let multicast = code.branch(JUMP_EQUAL, PACKET_MULTICAST, |code| code.keep(bits));
+        code.resolve(multicast);
+    }
+    code.keep(&kept.bits);
     code.0
 }
 
@@ -106,7 +99,13 @@ impl Steering {
     pub fn by_segment(ipv6: bool, marked: bool, workers: usize) -> Steering {
         let mut code = Program::default();
         let source_port = NETWORK_HEADER + if ipv6 { 40 } else { 20 };
-        code.udp(Offsets { ipv6, source_port, payload: 0 }, marked, Action::Steer { workers });
+        code.udp(Offsets { ipv6, source_port, payload: 0 }, marked);
+        // The equivalent of `worker_of`.
+        code.op(MULTIPLY, SPREAD.into());
+        code.op(AND, 0xff);
+        code.op(MULTIPLY, workers as u32);
+        code.op(SHIFT_RIGHT, 8);
+        code.op(RETURN_A, 0);
         Steering(code.0)
     }
 
@@ -152,40 +151,33 @@ impl Program {
         self.0[jump] = SockFilter::new(JUMP, 0, 0, over as u32);
     }
 
-    /// Emits the code for a UDP datagram (RFC 3948, 2).
-    fn udp(&mut self, offsets: Offsets, marked: bool, action: Action<'_>) {
+    /// Emits the code that loads the segment of a UDP datagram into A (RFC 3948, 2; RFC 7296, 3.1).
+    fn udp(&mut self, offsets: Offsets, marked: bool) {
+        let mut found = Vec::new();
         if marked {
             self.op(LOAD_WORD, offsets.payload);
-            let ike = self.branch(JUMP_EQUAL, 0, |code| {
-                code.op(LOAD_BYTE, offsets.payload);
-                code.finish(action);
-            });
-            self.resolve(ike);
+            found.push(self.load_unless(JUMP_EQUAL, offsets.payload));
         }
-        self.ike(offsets.payload + if marked { MARKER } else { 0 }, offsets, action);
-    }
-
-    /// Emits the code for an IKE message whose header is at offset `at` (RFC 7296, 3.1).
-    fn ike(&mut self, at: u32, offsets: Offsets, action: Action<'_>) {
-        self.op(LOAD_BYTE, at + IKE_AT_FLAGS as u32);
+        let ike = offsets.payload + if marked { MARKER } else { 0 };
+        self.op(LOAD_BYTE, ike + IKE_AT_FLAGS as u32);
         self.op(AND, u32::from(IKE_FLAG_INITIATOR));
         // The peer is the responder of this IKE SA: our SPI is the initiator's.
-        let from_initiator = self.branch(JUMP_GREATER, 0, |code| {
-            code.op(LOAD_BYTE, at);
-            code.finish(action);
-        });
-        self.resolve(from_initiator);
-        let spi_r = at + IKE_AT_SPI_R as u32;
+        found.push(self.load_unless(JUMP_GREATER, ike));
+        let spi_r = ike + IKE_AT_SPI_R as u32;
         for half in [spi_r, spi_r + 4] {
             self.op(LOAD_WORD, half);
-            let zero = self.branch(JUMP_EQUAL, 0, |code| {
-                code.op(LOAD_BYTE, spi_r);
-                code.finish(action);
-            });
-            self.resolve(zero);
+            found.push(self.load_unless(JUMP_EQUAL, spi_r));
         }
-        self.hash(at, offsets);
-        self.finish(action);
+        self.hash(ike, offsets);
+        found.into_iter().for_each(|jump| self.resolve(jump));
+    }
+
+    /// Unless the comparison of A with zero is true, loads the byte at `at` and jumps.
+    fn load_unless(&mut self, comparison: u16, at: u32) -> PendingJump {
+        self.0.push(SockFilter::new(comparison, 2, 0, 0));
+        self.op(LOAD_BYTE, at);
+        self.op(JUMP, 0);
+        PendingJump(self.0.len() - 1)
     }
 
     /// Emits the equivalent of `Segment::of_initiator`.
@@ -219,38 +211,22 @@ impl Program {
         self.op(AND, 0xff);
     }
 
-    /// Ends the program, with the segment in A.
-    fn finish(&mut self, action: Action<'_>) {
-        match action {
-            Action::Keep(kept) => self.keep(kept),
-            // The equivalent of `worker_of`.
-            Action::Steer { workers } => {
-                self.op(MULTIPLY, SPREAD.into());
-                self.op(AND, 0xff);
-                self.op(MULTIPLY, workers as u32);
-                self.op(SHIFT_RIGHT, 8);
-                self.op(RETURN_A, 0);
-            }
-        }
-    }
-
-    /// Ends the program: accepts the packet if the segment in A is in `kept`.
-    fn keep(&mut self, kept: &KeptSegments) {
-        const SEGMENT: u32 = 0;
-        self.op(STORE, SEGMENT);
+    /// Ends the program: accepts the packet if the bit of the segment in `SEGMENT` is set in `kept`.
+    fn keep(&mut self, kept: &[u32; 8]) {
+        self.op(LOAD_STORED, SEGMENT);
         self.op(AND, 31);
         self.op(A_TO_X, 0);
         self.op(LOAD_STORED, SEGMENT);
         self.op(SHIFT_RIGHT, 5);
         // Emit one comparison and jump for each word of the set.
-        let words = kept.bits.len();
-        for (word, _) in kept.bits.iter().enumerate() {
+        let words = kept.len();
+        for (word, _) in kept.iter().enumerate() {
             let after = words - 1 - word;
             // Skip the remaining comparisons, the drop, and the loads (two instructions each) of the preceding words.
             self.0.push(SockFilter::new(JUMP_EQUAL, (after + 1 + 2 * word) as u8, 0, word as u32));
         }
         self.op(RETURN, 0);
-        for (word, bits) in kept.bits.iter().enumerate() {
+        for (word, bits) in kept.iter().enumerate() {
             self.op(LOAD, *bits);
             self.op(JUMP, 2 * (words - 1 - word) as u32);
         }

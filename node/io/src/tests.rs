@@ -332,6 +332,17 @@ in_namespace! { what_a_filter_throws_away_was_not_lost {
     assert_eq!((socket.drops().get(Drop::Filtered), socket.drops().total()), (2, 2));
 }}
 
+in_namespace! { largest_filter_is_replaced_within_the_option_memory_of_older_kernels {
+    // Those kernels have the setting only in the first namespace.
+    if let Err(error) = std::fs::write("/proc/sys/net/core/optmem_max", "20480") {
+        return eprintln!("skipped: cannot set optmem_max: {error}");
+    }
+    let mut socket = UdpSocket::open(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 4500)).unwrap();
+    for segment in [7, 8].map(Segment) {
+        socket.set_filter(&KeptSegments::of([segment].into_iter()).or_unicast(Segment::all()), true).unwrap();
+    }
+}}
+
 in_namespace! { a_device_is_ours_alone_and_vanishes_with_us {
     let device = TunDevice::open(&TunOptions::new("pontoon0", 1_400)).unwrap();
     assert!(device.index().unwrap() > 0);
