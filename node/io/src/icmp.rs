@@ -26,7 +26,7 @@ pub struct IcmpSocket {
 }
 
 impl IcmpSocket {
-    /// Needs CAP_NET_RAW and a tokio runtime. The address need not be assigned yet.
+    /// Needs CAP_NET_RAW and a tokio runtime. Before Linux 5.17, an IPv4 address must be assigned already.
     pub fn open(local: IpAddr) -> io::Result<IcmpSocket> {
         let ipv6 = local.is_ipv6();
         let address = SocketAddr::new(local, 0);

@@ -9,7 +9,8 @@ use super::Outside;
 use super::mmsg::Kind;
 use super::socket::{Bound, OpenError};
 
-/// Binds a protocol 50 socket to `local`, which need not be assigned to a device yet. Ports in routes are ignored.
+/// Binds a protocol 50 socket to `local`. Ports in routes are ignored. The address need not be assigned to a device yet,
+/// except for IPv4 before Linux 5.17.
 pub fn open_esp(local: IpAddr) -> Result<impl Outside, OpenError> {
     Bound::open(Kind::Esp, SocketAddr::new(local, 0))
 }

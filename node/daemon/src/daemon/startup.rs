@@ -1,13 +1,15 @@
 //! Opens the kernel resources of a node, derives each subsystem's options from `node.toml`, and explains start-up failures.
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 use node_api::error::{StartError, UserError};
 use node_config::{self as config, Interfaces, NodeConfig};
 use node_datapath::{self as datapath, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
-use node_io::{OpenError, Steering, TunDevice, TunOptions, UdpSocket, open_esp};
+use node_io::netlink::Netlink;
+use node_io::{OpenError, Outside, Steering, TunDevice, TunOptions, UdpSocket, open_esp};
 use node_steering as steering;
 use raft::transport::TlsLinks;
 
@@ -22,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Starts the datapath, retrying while the previous process's resources are in use. The kernel releases its TUN device
 /// and sockets a few milliseconds after `kill -9` returns, and a supervisor may restart the daemon sooner.
 pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
-    retry_while_in_use(async || open_datapath(config)).await
+    retry_while_in_use(async || open_datapath(config).await).await
 }
 
 async fn retry_while_in_use<T>(open: impl AsyncFn() -> Result<T, StartError>) -> Result<T, StartError> {
@@ -39,7 +41,7 @@ async fn retry_while_in_use<T>(open: impl AsyncFn() -> Result<T, StartError>) ->
 
 /// Opens a TUN queue and the sockets of all service addresses for each worker, and starts the workers. A witness has no
 /// workers.
-fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
+async fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
     let Some(Interfaces { outside, inside, tun }) = &config.interfaces else {
         return start_workers(Vec::new());
     };
@@ -64,8 +66,8 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
         }
         let local = SocketAddr::new(address.ip, 0);
         for worker in &mut workers {
-            let socket = open_esp(address.ip).map_err(|OpenError { source, .. }| match source.kind() {
-                std::io::ErrorKind::PermissionDenied => StartError::NoCapability {
+            let socket = bind_esp(address.ip, tun).await.map_err(|source| match source.kind() {
+                io::ErrorKind::PermissionDenied => StartError::NoCapability {
                     capability: "CAP_NET_RAW",
                     what_for: "receiving IP protocol 50 (ESP)".into(),
                 },
@@ -75,6 +77,23 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
         }
     }
     start_workers(workers)
+}
+
+/// Opens a socket for protocol 50. Before Linux 5.17, a raw IPv4 socket ignores IP_FREEBIND, so the TUN gets the address
+/// for the time of the call. Steering installs it for good after it has checked the host.
+async fn bind_esp(ip: IpAddr, tun: &str) -> io::Result<impl Outside + use<>> {
+    let open = || open_esp(ip).map_err(|error| error.source);
+    match open() {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+            let netlink = Netlink::open().map_err(io::Error::other)?;
+            let tun = netlink.link(tun).await.map_err(io::Error::other)?.ok_or(error)?.index;
+            netlink.add_host_address(tun, ip).await.map_err(io::Error::other)?;
+            let socket = open();
+            netlink.remove_host_address(tun, ip).await.map_err(io::Error::other)?;
+            socket
+        }
+        opened => opened,
+    }
 }
 
 fn start_workers(workers: Vec<Worker>) -> Result<(DatapathHandle, Reports), StartError> {
