@@ -121,7 +121,7 @@ chmod +x /usr/local/bin/pontoon"#
 
 /// Runs the script `setup`, starts the released program with its unit, and connects a client.
 fn start_released(env: &TestEnv, world: &World, setup: &str) -> Result<(Systemd, Charon)> {
-    let (program, unit) = (Release::LAST.program()?, Release::LAST.file("node/dist/pontoon.service")?);
+    let (program, unit) = (Release::SECOND.program()?, Release::SECOND.file("node/dist/pontoon.service")?);
     let systemd = boot(env, world, NODE)?;
     std::fs::copy(program, systemd.path("/usr/bin/pontoon.old"))?;
     std::fs::write(systemd.path(&format!("{UNIT}.old")), unit)?;

@@ -15,7 +15,9 @@ scenarios! {
     "upgrade::next_version" => upgrade,
     /// a cluster of the first release is upgraded node by node under load: 0 lost, 0 duplicated
     "upgrade::from_first_release" => from_first_release,
-    /// nodes of the last release run beside current ones under load, and open their data again: 0 lost
+    /// nodes of the second release run beside current ones under load, and open their data again: 0 lost
+    "upgrade::from_second_release" => from_second_release,
+    /// the same for the last release
     "upgrade::from_last_release" => from_last_release,
 }
 
@@ -82,37 +84,21 @@ fn from_first_release(env: &TestEnv) -> Result {
     })
 }
 
-fn from_last_release(env: &TestEnv) -> Result {
-    let old = Build::Released(Release::LAST);
-    Release::LAST.program()?;
-    let spec = ClusterSpec { build: old, ..ClusterSpec::relaxed() };
-    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
-    let tunnels = Tunnels::connect(&fixture.client, 8)?;
-    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
+fn from_second_release(env: &TestEnv) -> Result {
+    let new_key = format!("{}\n[pools.server]\nfrom_radius = true\n", Gateway::default().toml());
+    let check_mixed = |cluster: &Cluster| {
+        let [first, second, _] = edges(cluster)?;
+        let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
+        ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
+        expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        let add = ["user", "add", ALICE, "--generate", "--expires", "1d"];
+        expect_exit(cluster.node(first), &add, FAILED, "requires cluster version 3")?;
+        expect_exit(cluster.node(second), &add, USAGE, "older release")?;
+        cluster.node(second).cli_ok(&add[..4])?;
+        expect_text(&cluster.node(second).cli_ok(&["user", "remove", ALICE])?, &["does not revoke"])
+    };
+    from_release(env, Release::SECOND, check_mixed, |cluster| {
         let [first, second, third] = edges(cluster)?;
-        let new = Build::Current;
-        let new_key = format!("{}\n[pools.server]\nfrom_radius = true\n", Gateway::default().toml());
-        for (step, (edge, build)) in
-            [(third, new), (first, new), (third, old), (second, new), (third, new)].into_iter().enumerate()
-        {
-            replace_build(cluster, probes, edge, build)?;
-            // Each release applies what the other commits, and answers its requests.
-            cluster.node(edge).apply(&format!("{}\n# step {step}\n", Gateway::default().toml()))?;
-            for edge in [first, second, third] {
-                let sas = cluster.node(edge).json(&["sas"])?;
-                ensure!(sas["sas"].as_array().map(Vec::len) == Some(8), "{edge} lists {sas}");
-            }
-            if step == 1 {
-                let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
-                ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
-                expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
-                let add = ["user", "add", ALICE, "--generate", "--expires", "1d"];
-                expect_exit(cluster.node(first), &add, FAILED, "requires cluster version 3")?;
-                expect_exit(cluster.node(second), &add, USAGE, "older release")?;
-                cluster.node(second).cli_ok(&add[..4])?;
-                expect_text(&cluster.node(second).cli_ok(&["user", "remove", ALICE])?, &["does not revoke"])?;
-            }
-        }
         let create_token = ["api", "token", "create", "a", "--role", "viewer"];
         expect_exit(cluster.node(first), &create_token, 1, "pontoon upgrade")?;
         ensure!(version(cluster)? == 2, "the new version was activated without `upgrade`");
@@ -125,6 +111,53 @@ fn from_last_release(env: &TestEnv) -> Result {
         let applied = run_on_file(cluster.node(third), &["config", "apply"], &new_key)?;
         let notice = format!("rules of cluster version {CURRENT}");
         ensure!(applied.code == Some(0) && applied.stdout.contains(&notice), "{applied:?}");
+        Ok(())
+    })
+}
+
+fn from_last_release(env: &TestEnv) -> Result {
+    from_release(
+        env,
+        Release::LAST,
+        |_| Ok(()),
+        |cluster| {
+            cluster.any()?.cli_ok(&["upgrade"])?;
+            ensure!(version(cluster)? == CURRENT, "the current version is not active");
+            Ok(())
+        },
+    )
+}
+
+/// Replaces the program of each node under load, with one step back. `check_mixed` runs while only the second node has
+/// the release, and `finish` when none has.
+fn from_release(
+    env: &TestEnv,
+    release: Release,
+    check_mixed: impl Fn(&Cluster) -> Result,
+    finish: impl Fn(&Cluster) -> Result,
+) -> Result {
+    let (old, new) = (Build::Released(release), Build::Current);
+    release.program()?;
+    let spec = ClusterSpec { build: old, ..ClusterSpec::relaxed() };
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
+    let tunnels = Tunnels::connect(&fixture.client, 8)?;
+    run_under_load(env, &mut fixture, &tunnels, |cluster, probes| {
+        let [first, second, third] = edges(cluster)?;
+        for (step, (edge, build)) in
+            [(third, new), (first, new), (third, old), (second, new), (third, new)].into_iter().enumerate()
+        {
+            replace_build(cluster, probes, edge, build)?;
+            // Each release applies what the other commits, and answers its requests.
+            cluster.node(edge).apply(&format!("{}\n# step {step}\n", Gateway::default().toml()))?;
+            for edge in [first, second, third] {
+                let sas = cluster.node(edge).json(&["sas"])?;
+                ensure!(sas["sas"].as_array().map(Vec::len) == Some(8), "{edge} lists {sas}");
+            }
+            if step == 1 {
+                check_mixed(cluster)?;
+            }
+        }
+        finish(cluster)?;
         wait_all_alive(probes)
     })
 }

@@ -15,8 +15,10 @@ impl Release {
     /// Cluster version 1.
     pub const FIRST: Release = Release("adc68ef");
     /// Cluster version 2.
-    pub const LAST: Release = Release("6f17aac");
-    pub const ALL: [Release; 2] = [Release::FIRST, Release::LAST];
+    pub const SECOND: Release = Release("6f17aac");
+    /// 0.2.0, with cluster version 3.
+    pub const LAST: Release = Release("91ce7d2");
+    pub const ALL: [Release; 3] = [Release::FIRST, Release::SECOND, Release::LAST];
 
     /// Returns the `pontoon` that `build` made, or for the last release the one that `PONTOON_RELEASED` names. Skips the
     /// scenario if there is none.
@@ -33,15 +35,7 @@ impl Release {
         if self.program().is_ok() {
             return Ok(());
         }
-        let (Release(commit), dir) = (self, self.dir());
-        fs::create_dir_all(&dir).context(dir.display())?;
-        let archive = dir.join("source.tar");
-        exec::run(
-            Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()),
-        )
-        .map_err(|_| Stop::Skipped(format!("this checkout's history lacks the released commit {commit}")))?;
-        // The releases share a build directory, so their files need the current time for cargo to see a change.
-        exec::run(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&dir))?;
+        let dir = self.unpack()?;
         // With this workspace's profiles and build directory, cargo reuses the dependencies that have not changed.
         let (theirs, ours) =
             (fs::read_to_string(dir.join("Cargo.toml"))?, include_str!("../../../Cargo.toml"));
@@ -51,9 +45,25 @@ impl Release {
             [&theirs[..profiles(&theirs)?], &ours[profiles(ours)?..]].concat(),
         )?;
         let mut build = cargo::command(&["build", "--locked", "--package", "node", "--target-dir", "target"]);
+        // The wrapper gives the release's own crates other file names than ours, which may have the same version.
+        build.env("RUSTC_WORKSPACE_WRAPPER", "/usr/bin/env").env("PONTOON_COMMIT", self.0);
         build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()?).env("CARGO_INCREMENTAL", "0");
         exec::run(build.current_dir(&dir))?;
         fs::copy(dir.join("target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
+    }
+
+    /// Writes the sources of the release to a directory, and returns it. Skips if the checkout lacks the commit.
+    pub fn unpack(self) -> Result<PathBuf> {
+        let (Release(commit), dir) = (self, self.dir());
+        fs::create_dir_all(&dir).context(dir.display())?;
+        let archive = dir.join("source.tar");
+        exec::run(
+            Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()),
+        )
+        .map_err(|_| Stop::Skipped(format!("this checkout's history lacks the released commit {commit}")))?;
+        // The releases share a build directory, so their files need the current time for cargo to see a change.
+        exec::run(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&dir))?;
+        Ok(dir)
     }
 
     /// Returns the text of a file of the release. Skips if the checkout lacks the commit.
