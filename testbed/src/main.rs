@@ -4,6 +4,7 @@
 //! of features. The exit code is 0 on success, 1 on failure, and 2 for a usage error.
 
 mod compose;
+mod distributions;
 mod fuzz;
 mod mutants;
 mod netns;
@@ -55,6 +56,13 @@ enum Command {
     },
     /// Build the Debian package in target/debian
     PackageDeb,
+    /// Test the package on stock distributions in virtual machines
+    Distributions {
+        #[arg(value_parser = distributions::ALL.map(|it| it.name))]
+        name: Option<String>,
+        /// Cases of node/tests/distributions/cases.sh, in its order
+        cases: Vec<String>,
+    },
     /// Show which requirements have code and tests
     Spec {
         /// List every requirement, not only the totals
@@ -110,7 +118,8 @@ fn run(command: Command) -> Result<bool> {
         Command::Mutate => mutants::run(&Suite::build(&["--tests"])?).map(|()| true),
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
         Command::Compose { act: action } => run_compose(action).map(|()| true),
-        Command::PackageDeb => package::deb().map(|()| true),
+        Command::PackageDeb => package::deb().inspect(|path| println!("{}", path.display())).map(|_| true),
+        Command::Distributions { name, cases } => distributions::run(name.as_deref(), &cases),
         Command::Spec { all } => {
             let coverage = spec::cover(&root())?;
             print!("{}", coverage.table(all));

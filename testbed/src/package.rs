@@ -4,21 +4,37 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use testbed_support::outcome::{Context, Result};
+use testbed_support::released::Release;
 use testbed_support::{cargo, exec, root};
 
 /// The version of cargo-deb to install if there is none on `PATH`.
 const CARGO_DEB_VERSION: &str = "3.8.0";
 
-/// Builds the package in `target/debian`. cargo-deb prints its path.
-pub fn deb() -> Result {
-    let cargo_deb = cargo_deb()?;
-    let program = release_program()?;
-    generate_assets(&program, &program.with_file_name("dist"))?;
-    let arguments = ["--package", "node", "--no-build", "--locked", "--strip"];
-    cargo::run(Command::new(cargo_deb).args(arguments).current_dir(root()))
+/// Builds the package in `target/debian`, and returns its path.
+pub fn deb() -> Result<PathBuf> {
+    release_program()?;
+    pack(&root(), &cargo::target_dir()?)
+}
+
+/// Builds the package of an earlier release, with its own files and a development build of its program.
+pub fn released_deb(release: Release) -> Result<PathBuf> {
+    release.build()?;
+    let source = release.unpack()?;
+    let target = source.join("target");
+    fs::create_dir_all(target.join("release"))?;
+    fs::copy(release.program()?, target.join("release/pontoon")).context(target.display())?;
+    pack(&source, &target)
+}
+
+/// Packs the workspace `source`, whose program is in `target`, and returns the path that cargo-deb prints.
+fn pack(source: &Path, target: &Path) -> Result<PathBuf> {
+    generate_assets(&target.join("release/pontoon"), &target.join("release/dist"))?;
+    let mut command = Command::new(cargo_deb()?);
+    command.args(["--package", "node", "--no-build", "--locked", "--strip"]).stderr(Stdio::inherit());
+    Ok(exec::tail(&exec::run(command.current_dir(source).env("CARGO_TARGET_DIR", target))?, 1).into())
 }
 
 /// Builds `pontoon` as users install it, and returns its path. A release build cannot contain fault injection.
@@ -45,7 +61,7 @@ fn generate_assets(program: &Path, dir: &Path) -> Result {
 }
 
 /// Returns the path of cargo-deb. Installs it under `target/tools` if it is missing.
-fn cargo_deb() -> Result<PathBuf> {
+pub fn cargo_deb() -> Result<PathBuf> {
     if let Some(installed) = exec::find("cargo-deb") {
         return Ok(installed);
     }

@@ -1,5 +1,5 @@
 # Builds the network of the manual's examples, and defines `run` for its hosts, each of which has one persistent shell.
-# page.sh reads this file in new user, network, mount and PID namespaces.
+# It is read in the namespaces of isolate.sh.
 
 # Seconds after which a step is considered hung. No step waits for this time to pass.
 STEP_LIMIT=180
@@ -35,13 +35,15 @@ mkdir -p "$WORLD"/etc/{bash_completion.d,bird,swanctl,sysctl.d,systemd/system}
 echo 'include conf.d/*.conf' > "$WORLD/etc/swanctl/swanctl.conf"
 echo 'kernel-libipsec { load = yes }' > "$WORLD/etc/strongswan.d/charon/kernel-libipsec.conf"
 
-# Runs the commands that ask for a password on a terminal, and types one until they exit.
+# Runs the commands that ask for a password on a terminal, and types one until they exit. TIMING replaces the default
+# timing profile.
 pontoon() {
     case $* in
+    setup*) command pontoon "$@" ${TIMING:+--timing $TIMING} ;;
     *--password-file*) command pontoon "$@" ;;
     'user add'* | 'user passwd'* | profile*)
         for _ in {1..600}; do echo 'a password for alice' && sleep 0.2 || break; done 2> /dev/null |
-            script --quiet --return --command "$WORLD/bin/pontoon ${*@Q}" /dev/null
+            script --quiet --return --command "$(type -P pontoon) ${*@Q}" /dev/null
         ;;
     *) command pontoon "$@" ;;
     esac

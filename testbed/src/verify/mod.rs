@@ -1,7 +1,7 @@
 //! `cargo verify`: the steps of the two test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests, demo]
+//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests, VMs, demo]
 //!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
 //! ```
 //!
@@ -23,7 +23,7 @@ use testbed_support::{cargo, ensure, exec, root};
 use self::run::{Run, Shard};
 use crate::suite::{Mode, Suite, Test};
 use crate::tiers::{self, is_exclusive, is_quick};
-use crate::{compose, fuzz, mutants, package, spec};
+use crate::{compose, distributions, fuzz, mutants, package, spec};
 
 const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variables: &[], verbose: false };
 
@@ -80,6 +80,9 @@ pub fn verify(options: Options) -> Result<bool> {
         run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
     }
     if options.full && !options.without_scenarios {
+        for distribution in distributions::ALL {
+            run.step(distribution.name, || distribution.test(&[]));
+        }
         run.step("demo", demo);
     }
     run.finish()
@@ -118,6 +121,10 @@ fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) ->
     run.step("simulation", || simulate(full));
     if full && !without_scenarios {
         run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
+        run.step("disk images", || {
+            distributions::ALL.into_iter().try_for_each(|it| it.image().map(drop))?;
+            package::cargo_deb().map(drop)
+        });
     }
     full.then(|| run.prepare("release build", package::release_program))?
 }

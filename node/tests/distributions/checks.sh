@@ -1,0 +1,73 @@
+# Functions for the shells of the hosts. Within `eventually`, only the last status of a function counts.
+
+fail() { echo "$1" >&2 && exit 1; }
+
+# eventually COMMAND...: waits until the command succeeds. After 90 s it runs once more, with its output.
+eventually() {
+    local end=$((SECONDS + 90))
+    until "$@" &> /dev/null; do
+        if ((SECONDS > end)); then "$@" && return || fail "still failing: $*"; fi
+        sleep 1
+    done
+}
+
+# Not even a notice is allowed, because `relaying` is one.
+is_healthy() {
+    local text
+    text=$(pontoon status) && echo "$text" && [[ $text == *'Health: ok'* ]]
+}
+
+has_slaac() {
+    ip -6 address show dev eth0 dynamic | grep 2001:db8:1: && ping -c 1 -W 2 2001:db8:ffff::80
+}
+
+# metric NAME: prints the value of the node's series `pontoon_NAME`.
+metric() {
+    local fd
+    exec {fd}<> /dev/tcp/127.0.0.1/9477
+    printf 'GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n' >&$fd
+    awk -v name="pontoon_$1" '$1 == name { print $2; found = 1 } END { exit !found }' <&$fd
+}
+
+at_least() { (($(metric "$1") >= $2)); }
+
+# sa CONNECTION EXPRESSION: prints a Python expression over the fields of the connection's only IKE SA.
+sa() {
+    pontoon -o json sas | python3 -c 'import json, sys
+[sa] = [sa for sa in json.load(sys.stdin)["sas"] if sa["connection"] == sys.argv[1]]
+print(eval(sys.argv[2], sa))' "$@"
+}
+
+owners() { pontoon -o tsv segments | awk '$1 ~ /^[0-9]+$/ { print $1, $2 }'; }
+
+is_balanced() { owners | awk '{ count[$2]++ } END { exit count["gw1"] < 85 || count["gw2"] < 85 || count["gw3"] < 85 }'; }
+
+# place SEGMENT NODE...: succeeds if the cluster is balanced with these owners, and otherwise moves the segments.
+# Rebalancing may undo a move, so the node gives another segment in exchange.
+place() {
+    local kept=" $* " owner other result=0
+    is_balanced || return
+    while (($#)); do
+        owner=$(owners | awk -v segment="$1" '$1 == segment { print $2 }')
+        if [ "$owner" != "$2" ]; then
+            other=$(owners | awk -v node="$2" -v kept="$kept" '$2 == node && !index(kept, " " $1 " ") { print $1 }' | shuf -n 1)
+            pontoon segments move "$1" "$2" && pontoon segments move "$other" "$owner"
+            result=1
+        fi
+        shift 2
+    done
+    return $result
+}
+
+# traffic ADDRESS: 20 pings get one reply each, and a download is intact.
+traffic() {
+    eventually ping -c 1 -W 1 "$1"
+    ping -q -c 20 -i 0.1 -W 5 "$1" | tee ping.out
+    grep -q ' 20 received, 0% packet loss' ping.out
+    curl --silent --show-error --max-time 60 "http://$1/download" | cmp - download
+}
+
+# has_replies COUNT: the ping that writes to the file `replies` has had this many.
+has_replies() { (($(grep -c 'bytes from' replies) >= $1)); }
+
+export -f fail eventually is_healthy sa owners is_balanced place traffic has_replies

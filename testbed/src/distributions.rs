@@ -1,0 +1,71 @@
+//! `cargo distributions`: tests the Debian package on stock systems in virtual machines, with the scripts in
+//! `node/tests/distributions`.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use testbed_support::outcome::{Context, Result, Stop};
+use testbed_support::released::Release;
+use testbed_support::summary::{Item, summarise};
+use testbed_support::{cargo, ensure, exec, root};
+
+use crate::package;
+
+/// The exit code with which a script reports that the machine lacks something.
+const UNAVAILABLE: i32 = 77;
+
+/// The lines of a failed run's transcript that the summary repeats.
+const REPEATED_LINES: usize = 20;
+
+pub const ALL: [Distribution; 2] = [
+    Distribution { name: "debian-12", suite: "bookworm", network_manager: "ifupdown" },
+    Distribution { name: "debian-13", suite: "trixie", network_manager: "networkd" },
+];
+
+#[derive(Clone, Copy, Debug)]
+pub struct Distribution {
+    pub name: &'static str,
+    suite: &'static str,
+    network_manager: &'static str,
+}
+
+/// Runs `cases`, or all, on the named distribution, or on each. Returns whether none failed.
+pub fn run(name: Option<&str>, cases: &[String]) -> Result<bool> {
+    let chosen = ALL.into_iter().filter(|it| name.is_none_or(|name| name == it.name));
+    Ok(summarise(&chosen.map(|it| Item::new(it.name, it.test(cases))).collect::<Vec<_>>()))
+}
+
+impl Distribution {
+    /// Returns the directory of the disk image, which is built at the first call on a machine.
+    pub fn image(self) -> Result<PathBuf> {
+        exec::require("qemu-system-x86_64")?;
+        self.script("image", |command| command.arg(self.suite)).map(PathBuf::from)
+    }
+
+    /// Builds what is missing, and runs `cases`, or all.
+    pub fn test(self, cases: &[String]) -> Result {
+        let (image, released, current) =
+            (self.image()?, package::released_deb(Release::LAST)?, package::deb()?);
+        exec::settle_disk();
+        let arguments = [&image, Path::new(self.network_manager), &current, &released];
+        self.script("run", |command| command.args(arguments).args(cases)).map(drop)
+    }
+
+    /// Runs a script with its output in a file, and returns the last line.
+    fn script(self, name: &str, arguments: impl FnOnce(&mut Command) -> &mut Command) -> Result<String> {
+        let log = cargo::target_dir()?.join(format!("{}-{name}.log", self.name));
+        println!("   {}: {name}.sh writes to {}", self.name, log.display());
+        // QEMU opens the file again, so both must append.
+        let file = File::options().create(true).append(true).open(&log).context(log.display())?;
+        file.set_len(0)?;
+        let mut command = Command::new(root().join(format!("node/tests/distributions/{name}.sh")));
+        let status = arguments(&mut command).stdout(file.try_clone()?).stderr(file).status().context(name)?;
+        let text = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+        if status.code() == Some(UNAVAILABLE) {
+            return Err(Stop::Skipped(exec::tail(&text, 1)));
+        }
+        ensure!(status.success(), "{} ends with:\n{}", log.display(), exec::tail(&text, REPEATED_LINES));
+        Ok(exec::tail(&text, 1))
+    }
+}
