@@ -13,9 +13,11 @@ mod name;
 mod name_constraints;
 mod ocsp;
 pub(crate) mod path;
+mod policies;
 mod raw_key;
 mod restrictions;
 mod revocation;
+mod rules;
 mod statuses;
 mod trust;
 
@@ -32,13 +34,18 @@ pub use name::{NameAttribute, name_attributes, name_text, same_name};
 pub use ocsp::{OcspError, OcspRequest, OcspStatus};
 pub use raw_key::RawKey;
 pub use revocation::{Coverage, CrlError, IssuerId, RevocationList, Revocations, Unchecked};
+pub use rules::{PathRules, Tolerated};
 pub use statuses::{Responders, RevocationSources, Statuses};
 pub use trust::{
     CertificationPath, ChainError, MissingCrl, PathLink, PeerRules, RevocationPolicy, TrustStore,
 };
 
-use crate::hash::sha1;
+use self::name::NameId;
+use crate::hash::{sha1, sha256};
 use crate::signature::{PrivateKeyError, SigningKey, VerifyingKey};
+
+/// How far the clock of a CA or an OCSP responder may be ahead.
+const CLOCK_SKEW_S: i64 = 300;
 
 /// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
@@ -47,7 +54,10 @@ pub struct Certificate {
     /// DER of the subject's distinguished name.
     pub subject: Vec<u8>,
     pub issuer: Vec<u8>,
-    /// Without leading zeros.
+    id: IssuerId,
+    subject_id: NameId,
+    issuer_id: NameId,
+    /// Without leading zeros, except for one that marks a negative number.
     pub serial: Vec<u8>,
     pub names: Vec<AlternativeName>,
     /// SubjectKeyIdentifier.
@@ -145,7 +155,10 @@ impl Certificate {
         Ok(Certificate {
             subject: certificate.subject().as_raw().to_vec(),
             issuer: certificate.issuer().as_raw().to_vec(),
-            serial: revocation::trimmed(certificate.raw_serial()).to_vec(),
+            id: IssuerId(sha256(&[certificate.subject().as_raw(), spki])),
+            subject_id: NameId::of(certificate.subject().as_raw()),
+            issuer_id: NameId::of(certificate.issuer().as_raw()),
+            serial: der::serial(certificate.raw_serial()),
             names,
             key_id,
             key: VerifyingKey::from_spki(spki),
@@ -179,7 +192,12 @@ impl Certificate {
 
     /// Returns whether subject and issuer are equal, as in a root certificate.
     pub fn is_self_issued(&self) -> bool {
-        self.subject == self.issuer
+        self.names_issuer(self)
+    }
+
+    /// Returns whether `ca` has the name of the issuer (RFC 5280, 7.1).
+    pub fn names_issuer(&self, ca: &Certificate) -> bool {
+        self.issuer_id == ca.subject_id
     }
 
     /// Returns the distribution points that can be fetched: those with an HTTP or HTTPS URL.
@@ -193,7 +211,7 @@ impl Certificate {
 
     /// Returns whether `ca` has the name of the issuer and made the signature.
     pub fn is_issued_by(&self, ca: &Certificate) -> bool {
-        self.issuer == ca.subject && der::Signed::read(&self.der).is_some_and(|signed| signed.is_from(ca))
+        self.names_issuer(ca) && der::Signed::read(&self.der).is_some_and(|signed| signed.is_from(ca))
     }
 
     fn key_strength(&self) -> Strength {

@@ -100,7 +100,7 @@ pub fn is_irregular_pem(file: &[u8]) -> bool {
 /// If the first certificate is the issuer of another, moves each certificate before its issuer and returns true.
 pub fn put_leaf_first(chain: &mut [Certificate]) -> bool {
     let is_issuer = |ca: &Certificate, of: &[Certificate]| {
-        of.iter().any(|it| it.issuer == ca.subject && !it.is_self_issued())
+        of.iter().any(|it| it.names_issuer(ca) && !it.is_self_issued())
     };
     if chain.first().is_none_or(|first| !is_issuer(first, chain)) {
         return false;

@@ -36,7 +36,7 @@ pub struct PathProfile {
     pub authentication: Option<Strength>,
     /// The certificate policies that hold for the whole path.
     pub policies: Vec<String>,
-    /// The CA subject that was required, and found, when the path was validated.
+    /// The subject of a CA on the path: the one that was required, or else that of the peer's issuer if it was not configured.
     pub ca_name: Option<Vec<u8>>,
 }
 

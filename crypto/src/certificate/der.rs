@@ -8,6 +8,10 @@ use x509_parser::prelude::FromDer;
 use super::Certificate;
 use crate::signature::Scheme;
 
+/// The longest serial number whose sign counts. Longer ones are random, so no two differ only in their sign. Some CAs
+/// encode them without the sign octet, and the stored paths of earlier releases have no sign.
+const SIGNED_SERIAL_LEN_MAX: usize = 7;
+
 pub(super) struct Signed<'a> {
     /// The full encoding and the content of the signed data, and of `signatureAlgorithm`.
     pub data: (&'a [u8], &'a [u8]),
@@ -59,6 +63,31 @@ pub(super) fn explicit<'a>(rest: &mut &'a [u8], number: u32) -> Option<&'a [u8]>
     (any.class() == Class::ContextSpecific && any.tag() == Tag(number)).then_some(())?;
     *rest = after;
     Some(any.data)
+}
+
+/// Consumes a `GeneralName`. Returns the tag number of its form, and its content.
+pub(super) fn general_name<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let all: &'a [u8] = rest;
+    let (after, any) = Any::from_der(all).ok()?;
+    *rest = after;
+    (any.class() == Class::ContextSpecific).then_some((any.tag().0, any.data))
+}
+
+/// Converts the content of an `INTEGER` to the form of [`Certificate::serial`].
+pub(super) fn serial(content: &[u8]) -> Vec<u8> {
+    match content {
+        [0x80..=0xff, ..] if content.len() <= SIGNED_SERIAL_LEN_MAX => [&[0], content].concat(),
+        _ => super::revocation::trimmed(content).to_vec(),
+    }
+}
+
+/// Encodes a result of `serial`.
+pub(super) fn encode_serial(serial: &[u8]) -> Vec<u8> {
+    match serial {
+        [0, negative @ ..] => encode(2, negative),
+        [1..0x80, ..] => encode(2, serial),
+        _ => encode(2, &[&[0], serial].concat()),
+    }
 }
 
 /// Consumes an `Extension`. Returns the content of its identifier, whether it is critical, and its value.

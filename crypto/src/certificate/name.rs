@@ -2,8 +2,12 @@
 
 use std::fmt::Write as _;
 
+use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, X509Name};
 use x509_parser::x509::AttributeTypeAndValue;
+
+use super::der::encode;
+use crate::hash::sha256;
 
 /// Short names of attribute types (RFC 4514, 3). Other types are shown as OIDs.
 const SHORT_NAMES: [(&str, &str); 11] = [
@@ -28,6 +32,41 @@ pub struct NameAttribute {
     /// The ASN.1 tag number of its value.
     pub tag: u32,
     pub value: Vec<u8>,
+}
+
+/// The hash of a name without differences in string type, case and spacing (RFC 5280, 7.1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NameId([u8; 32]);
+
+impl NameId {
+    /// A name or value that cannot be decoded equals only the same bytes.
+    pub fn of(der: &[u8]) -> NameId {
+        let Some(name) = read(der) else { return NameId(sha256(&[&[0], der])) };
+        let canonical = |attribute: &AttributeTypeAndValue<'_>| {
+            let (tag, bytes) = (attribute.attr_value().header.tag().0, attribute.as_slice());
+            let value =
+                folded(tag, bytes).map_or_else(|| encode(4, bytes), |text| encode(12, text.as_bytes()));
+            [encode(6, attribute.attr_type().as_bytes()), value].concat()
+        };
+        let mut all = Vec::new();
+        for rdn in name.iter_rdn() {
+            let mut attributes: Vec<Vec<u8>> = rdn.iter().map(canonical).collect();
+            attributes.sort();
+            all.extend(encode(0x31, &attributes.concat()));
+        }
+        NameId(sha256(&[&all]))
+    }
+}
+
+/// Returns the text of an attribute in lower case and with single spaces. `tag` is its string type.
+pub(super) fn folded(tag: u32, value: &[u8]) -> Option<String> {
+    let text = if tag == Tag::BmpString.0 {
+        let units: Vec<u16> = value.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
+        String::from_utf16(&units).ok()?.to_lowercase()
+    } else {
+        std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?.to_lowercase()
+    };
+    Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Returns the attributes of a name in encoded order, or `None` if `der` is not a name.

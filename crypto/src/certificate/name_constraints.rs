@@ -3,10 +3,10 @@
 //! A constraint applies to the names of its own form. If the two cannot be compared, the name counts as outside a
 //! permitted subtree and inside an excluded one. Constraints that cannot be decoded permit nothing.
 
-use x509_parser::asn1_rs::{Any, Class, Tag};
-use x509_parser::prelude::FromDer;
+use x509_parser::asn1_rs::Tag;
 
-use super::der::{element, explicit};
+use super::der::{element, explicit, general_name};
+use super::name::folded;
 use super::{AlternativeName, Certificate, NameAttribute, name_attributes};
 
 // The tags of the forms of `GeneralName` that can be compared.
@@ -86,13 +86,6 @@ fn subtrees(mut rest: &[u8]) -> Option<Vec<Name<'_>>> {
     Some(all)
 }
 
-fn general_name<'a>(rest: &mut &'a [u8]) -> Option<Name<'a>> {
-    let all: &'a [u8] = rest;
-    let (after, any) = Any::from_der(all).ok()?;
-    *rest = after;
-    (any.class() == Class::ContextSpecific).then_some((any.tag().0, any.data))
-}
-
 /// Returns whether `name` is in the subtree of `base`, or `None` if they cannot be compared.
 fn is_within(form: u32, name: &[u8], base: &[u8]) -> Option<bool> {
     match form {
@@ -138,16 +131,7 @@ fn text(bytes: &[u8]) -> Option<String> {
 
 /// Returns the types and values of a distinguished name, without differences in case and spacing (RFC 5280, 7.1).
 fn attributes(der: &[u8]) -> Option<Vec<(Vec<u8>, String)>> {
-    let folded = |NameAttribute { oid, tag, value }: NameAttribute| {
-        let value = if tag == Tag::BmpString.0 {
-            let units: Vec<u16> = value.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
-            String::from_utf16(&units).ok()?.to_lowercase()
-        } else {
-            text(&value).filter(|text| !text.contains('\0'))?
-        };
-        Some((oid, value.split_whitespace().collect::<Vec<_>>().join(" ")))
-    };
-    name_attributes(der)?.into_iter().map(folded).collect()
+    name_attributes(der)?.into_iter().map(|it| Some((it.oid, folded(it.tag, &it.value)?))).collect()
 }
 
 #[cfg(test)]

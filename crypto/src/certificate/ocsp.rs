@@ -7,9 +7,9 @@
 use x509_parser::asn1_rs::{Any, Class, Tag};
 use x509_parser::prelude::FromDer;
 
-use super::der::{Signed, element, encode, explicit, extension};
-use super::revocation::{time, trimmed};
-use super::{Certificate, IssuerId, Revocations};
+use super::der::{Signed, element, encode, encode_serial, explicit, extension, serial};
+use super::revocation::time;
+use super::{CLOCK_SKEW_S, Certificate, IssuerId, PathRules, Revocations};
 use crate::hash::sha1;
 
 /// The contents of the object identifiers id-sha1, id-pkix-ocsp-basic and id-pkix-ocsp-nonce.
@@ -17,8 +17,6 @@ const SHA1_OID: &[u8] = &[0x2b, 0x0e, 3, 2, 0x1a];
 const BASIC_OID: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1];
 const NONCE_OID: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 2];
 
-/// How far a responder's clock may be ahead.
-const CLOCK_SKEW_S: i64 = 300;
 /// The validity of a response without `nextUpdate`.
 const DEFAULT_VALIDITY_S: i64 = 600;
 /// The most certificates in a response that are tried as its signer.
@@ -28,7 +26,7 @@ const SIGNERS_MAX: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub struct OcspRequest<'a> {
     pub issuer: &'a Certificate,
-    /// Without leading zeros.
+    /// As in [`Certificate::serial`].
     pub serial: &'a [u8],
     /// Fresh random bytes (RFC 8954). `None` for a responder that refuses them.
     pub nonce: Option<[u8; 16]>,
@@ -64,12 +62,11 @@ impl OcspRequest<'_> {
     pub fn to_der(&self) -> Vec<u8> {
         let sequence = |members: &[Vec<u8>]| encode(0x30, &members.concat());
         let [name, key] = self.issuer_hashes();
-        let sign: &[u8] = if self.serial.first().is_none_or(|first| *first >= 0x80) { &[0] } else { &[] };
         let id = sequence(&[
             sequence(&[encode(6, SHA1_OID), encode(5, &[])]),
             encode(4, &name),
             encode(4, &key),
-            encode(2, &[sign, self.serial].concat()),
+            encode_serial(self.serial),
         ]);
         let extensions = self.nonce.map(|nonce| {
             let nonce = sequence(&[encode(6, NONCE_OID), encode(4, &encode(4, &nonce))]);
@@ -125,6 +122,8 @@ impl OcspRequest<'_> {
             || sent.filter_map(|(der, _)| Certificate::from_der(der).ok()).any(|signer| {
                 signer.can_sign_ocsp
                     && signer.can_sign
+                    && (!signer.restrictions.has_unreadable_usage
+                        || known.sources().rules == PathRules::Lenient)
                     && signer.is_valid_at(now)
                     && signer.is_issued_by(self.issuer)
                     && !known.is_revoked(IssuerId::of(self.issuer), &signer.serial)
@@ -140,7 +139,7 @@ impl OcspRequest<'_> {
         Some(
             element(&mut algorithm, Tag::Oid)?.1 == SHA1_OID
                 && hashes == [&name[..], &key[..]]
-                && trimmed(element(&mut id, Tag::Integer)?.1) == self.serial,
+                && serial(element(&mut id, Tag::Integer)?.1) == self.serial,
         )
     }
 

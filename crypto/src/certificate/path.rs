@@ -6,7 +6,7 @@
 //! The search follows issuer names. A path is checked once it ends at a trusted CA, from that CA downwards, so no
 //! uncertified key is ever used.
 
-use super::{Certificate, ChainError};
+use super::{Certificate, ChainError, PathRules};
 
 const INTERMEDIATES_MAX: usize = 6;
 /// How many issuers one search may try. Certificates with equal names form a number of paths that grows factorially.
@@ -17,10 +17,11 @@ const SIGNATURES_MAX: usize = 100;
 /// The inputs of a search.
 pub(super) struct Search<'a, 's> {
     /// The trusted CAs. Only their names and keys are used here.
-    pub anchors: &'a [Certificate],
+    pub anchors: Vec<&'a Certificate>,
     pub intermediates: Vec<&'a Certificate>,
-    /// The acceptable extended key usages, as OID arcs.
-    pub purposes: &'s [&'s [usize]],
+    /// The acceptable extended key usages, as OID arcs. `None` accepts all.
+    pub purposes: Option<&'s [&'s [usize]]>,
+    pub rules: PathRules,
     /// In Unix seconds.
     pub now: i64,
 }
@@ -39,7 +40,11 @@ impl<'a> Search<'a, '_> {
         while let Some(partial) = pending.pop() {
             let top = partial[partial.len() - 1];
             let extended = |ca: &'a Certificate| partial.iter().copied().chain([ca]).collect::<Vec<_>>();
-            for anchor in self.anchors.iter().filter(|ca| ca.subject == top.issuer) {
+            let is_named = |ca: &Certificate| match self.rules {
+                PathRules::Rfc5280 => top.names_issuer(ca),
+                PathRules::Lenient => top.issuer == ca.subject,
+            };
+            for anchor in self.anchors.iter().filter(|ca| is_named(ca)) {
                 signatures += partial.len();
                 if signatures > SIGNATURES_MAX {
                     return Err(more_specific(error, ChainError::TooManyPaths));
@@ -54,9 +59,9 @@ impl<'a> Search<'a, '_> {
                 continue;
             }
             // In reverse, so that the first one is tried first.
-            for &ca in self.intermediates.iter().rev().filter(|ca| ca.subject == top.issuer) {
-                let is_loop = partial.iter().any(|it| it.subject == ca.subject && it.spki == ca.spki);
-                if is_loop || ca.is_self_issued() && self.anchors.contains(ca) {
+            for &ca in self.intermediates.iter().rev().filter(|ca| is_named(ca)) {
+                let is_loop = partial.iter().any(|it| it.id == ca.id);
+                if is_loop || ca.is_self_issued() && self.anchors.contains(&ca) {
                     continue;
                 }
                 issuers += 1;
@@ -81,7 +86,8 @@ impl<'a> Search<'a, '_> {
             if !certificate.is_issued_by(issuer) {
                 return Err(ChainError::Signature);
             }
-            if let Some(cas_below) = at.checked_sub(1) {
+            if at > 0 {
+                let cas_below = path[1..at].iter().filter(|ca| !ca.is_self_issued()).count();
                 self.check_certificate(certificate)?;
                 if !certificate.is_ca
                     || certificate.path_len_max.is_some_and(|most| cas_below > most as usize)
@@ -95,14 +101,14 @@ impl<'a> Search<'a, '_> {
 
     /// Checks what does not depend on the issuer.
     fn check_certificate(&self, certificate: &Certificate) -> Result<(), ChainError> {
-        if let Some(defect) = certificate.defect() {
+        if let Some(defect) = certificate.defect_under(self.rules) {
             return Err(defect);
         }
         if !certificate.is_valid_at(self.now) {
             return Err(ChainError::Validity);
         }
-        match &certificate.restrictions.purposes {
-            Some(all) if !all.iter().any(|it| self.purposes.contains(&it.as_slice())) => {
+        match certificate.restrictions.purposes.as_ref().zip(self.purposes) {
+            Some((all, wanted)) if !all.iter().any(|it| wanted.contains(&it.as_slice())) => {
                 Err(ChainError::Purpose)
             }
             _ => Ok(()),

@@ -6,10 +6,13 @@
 //!   authentication ─> TrustStore::verify ─> Revocations: the newest CRL of each CA <──── put ─────┘
 //! ```
 //!
-//! A CRL applies only to its own CA. Indirect CRLs and those for only some reasons are rejected.
+//! A CRL is stored under the key that signed it. Indirect CRLs and those for only some reasons are rejected.
 
 mod delta;
 pub(super) mod format;
+pub(super) mod scope;
+mod signers;
+mod succession;
 mod unchecked;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +28,10 @@ use x509_parser::time::ASN1Time;
 
 pub use self::delta::Coverage;
 use self::format::CrlEnvelope;
+use self::scope::Scope;
 pub use self::unchecked::Unchecked;
-use super::{Certificate, OcspStatus, PathLink, RevocationSources, Statuses, same_name};
-use crate::hash::sha256;
+use super::name::NameId;
+use super::{Certificate, OcspStatus, PathLink, PathRules, RevocationSources, Statuses, Tolerated};
 
 /// Identifies a CA by name and key, so that all certificates of one CA have the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,17 +39,20 @@ pub struct IssuerId(pub [u8; 32]);
 
 impl IssuerId {
     pub fn of(ca: &Certificate) -> IssuerId {
-        IssuerId(sha256(&[&ca.subject, &ca.spki]))
+        ca.id
     }
 }
 
 /// A CRL whose signature has been verified.
 pub struct RevocationList {
     der: Vec<u8>,
-    issuer: IssuerId,
+    signer: Arc<Certificate>,
     /// `thisUpdate` and `nextUpdate`, in Unix seconds.
     pub this_update: i64,
     pub next_update: i64,
+    /// In Unix seconds; `this_update` if unknown.
+    received_at: i64,
+    is_early: bool,
     /// CRLNumber, without leading zeros.
     number: Vec<u8>,
     /// In a delta CRL, the lowest number of a base CRL that it completes.
@@ -53,7 +60,7 @@ pub struct RevocationList {
     /// The URIs of its delta CRLs, if it announces any.
     delta_urls: Option<Vec<String>>,
     scope: Option<Scope>,
-    /// Sorted, without leading zeros.
+    /// Sorted, in the form of [`Certificate::serial`].
     serials: Vec<Box<[u8]>>,
     /// Likewise, the certificates that a delta CRL releases from hold.
     released: Vec<Box<[u8]>>,
@@ -71,15 +78,6 @@ pub enum CrlError {
     Unsupported,
 }
 
-/// The certificates that a partitioned CRL covers (RFC 5280, 5.2.5).
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Scope {
-    /// Distribution point URIs. A covered certificate names one of them.
-    addresses: Vec<String>,
-    users_only: bool,
-    cas_only: bool,
-}
-
 impl RevocationList {
     /// Parses all CRLs in PEM or DER input. Each must be signed by one of `cas`.
     pub fn parse_all(text: &[u8], cas: &[Certificate]) -> Result<Vec<RevocationList>, CrlError> {
@@ -89,12 +87,12 @@ impl RevocationList {
     //= RV-2
     fn from_der(der: &[u8], cas: &[Certificate]) -> Result<RevocationList, CrlError> {
         let envelope = CrlEnvelope::read(der).ok_or(CrlError::Malformed)?;
-        let mut named = cas.iter().filter(|it| same_name(&it.subject, envelope.issuer)).peekable();
+        let name = NameId::of(envelope.issuer);
+        let mut named = cas.iter().filter(|it| it.subject_id == name).peekable();
         named.peek().ok_or(CrlError::UnknownIssuer)?;
         let signer = named.find(|it| it.can_sign_crls && envelope.signed.is_from(it));
-        let issuer = IssuerId::of(signer.ok_or(CrlError::Signature)?);
         // Parse the entries, which may be many, only after the signature is verified.
-        envelope.open(issuer).ok_or(CrlError::Unsupported)
+        envelope.open(signer.ok_or(CrlError::Signature)?).ok_or(CrlError::Unsupported)
     }
 
     /// Returns the DER issuer name of each CRL in `text`, without verifying signatures.
@@ -119,8 +117,13 @@ impl RevocationList {
         (&list).into_iter().all(|entry| entry.is_ok())
     }
 
+    /// Returns whether it has an issuing distribution point without a full name, which release 0.2.0 rejects.
+    pub fn has_unnamed_scope(&self) -> bool {
+        self.scope.as_ref().is_some_and(|scope| !scope.has_full_name)
+    }
+
     pub fn issuer(&self) -> IssuerId {
-        self.issuer
+        self.signer.id
     }
 
     /// Returns the number of revoked certificates.
@@ -143,7 +146,7 @@ impl RevocationList {
         (self.this_update, self.number.len(), &self.number)
     }
 
-    /// Returns whether this CRL supersedes `other`.
+    /// Returns whether this CRL comes after `other` by `order`.
     pub fn is_newer_than(&self, other: &RevocationList) -> bool {
         self.order() > other.order()
     }
@@ -153,12 +156,8 @@ impl RevocationList {
     }
 
     /// Returns whether a certificate of this CRL's CA is within the CRL's scope.
-    //= RV-4
-    fn covers(&self, certificate: &Certificate) -> bool {
-        let Some(scope) = &self.scope else { return true };
-        let kind = if certificate.is_ca { !scope.users_only } else { !scope.cas_only };
-        let points = certificate.crl_urls.as_ref();
-        kind && points.is_none_or(|points| points.iter().any(|it| scope.addresses.contains(it)))
+    fn covers(&self, certificate: &Certificate, rules: PathRules) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.covers(certificate, rules))
     }
 }
 
@@ -203,6 +202,10 @@ pub struct Revocations(Arc<RwLock<CrlTable>>);
 struct CrlTable {
     /// The newest base CRL and delta CRLs of each CA and scope.
     lists: BTreeMap<IssuerId, Vec<Arc<RevocationList>>>,
+    /// The signers of the CRLs, and the CAs that were learned from peers.
+    cas: Arc<Vec<Certificate>>,
+    /// The signer of the last CRL from each URL.
+    publishers: BTreeMap<String, Arc<Certificate>>,
     expected: BTreeSet<IssuerId>,
     /// Serial numbers that were revoked without a CRL, by CA.
     revoked: BTreeMap<IssuerId, BTreeSet<Box<[u8]>>>,
@@ -212,7 +215,9 @@ struct CrlTable {
     statuses: Statuses,
     /// Newest first.
     unchecked: Vec<Arc<Unchecked>>,
-    /// The number of changes to `lists` and `revoked`.
+    /// Newest first.
+    tolerated: Vec<Tolerated>,
+    /// The number of changes to `lists`, `cas` and `revoked`.
     changes: u64,
 }
 
@@ -269,7 +274,8 @@ impl Revocations {
     //= RV-3
     pub fn put(&self, list: Arc<RevocationList>) -> bool {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let is_new = delta::insert(known.lists.entry(list.issuer).or_default(), &list);
+        known.add_ca(&list.signer);
+        let is_new = delta::insert(known.lists.entry(list.issuer()).or_default(), &list);
         known.changes += u64::from(is_new);
         is_new
     }
@@ -299,7 +305,13 @@ impl Revocations {
     }
 
     //= RV-1
-    pub(super) fn status(&self, issuer: IssuerId, certificate: &Certificate, now: i64) -> RevocationStatus {
+    pub(super) fn status(
+        &self,
+        issuer: IssuerId,
+        certificate: &Certificate,
+        rules: PathRules,
+        now: i64,
+    ) -> RevocationStatus {
         if self.is_revoked(issuer, &certificate.serial) {
             return RevocationStatus::Revoked;
         }
@@ -314,7 +326,7 @@ impl Revocations {
             Some(status) if has_responder && now < status.next_update => return RevocationStatus::Good,
             _ => {}
         }
-        match self.coverage(issuer, certificate, now) {
+        match self.coverage_under(rules, issuer, certificate, now) {
             Coverage::Complete => return RevocationStatus::Good,
             Coverage::NoDelta | Coverage::OutdatedBase => return RevocationStatus::BaseOnly,
             Coverage::NoBase => {}

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Certificate, IssuerId, OcspStatus, PathLink, has_scheme};
+use super::{Certificate, IssuerId, OcspStatus, PathLink, PathRules, has_scheme};
 
 /// The most certificates whose status is kept.
 const STATUSES_MAX: usize = 200_000;
@@ -22,7 +22,7 @@ const TUNNEL_RETRY_S: i64 = 300;
 /// Unused entries are removed whenever the table has doubled, but not below this size.
 const PRUNE_LEN_MIN: usize = 1_024;
 
-/// Where a configuration gets revocation data, besides its own CRLs.
+/// Where a configuration gets revocation data, besides its own CRLs, and by which rules it validates.
 #[derive(Clone, Debug)]
 pub struct RevocationSources {
     /// Whether the CRL distribution points in certificates are followed.
@@ -34,6 +34,7 @@ pub struct RevocationSources {
     /// Whether that includes those with an HTTPS URL.
     pub follows_https_responders: bool,
     pub ocsp: BTreeMap<IssuerId, Responders>,
+    pub rules: PathRules,
 }
 
 /// The configured OCSP responders of one CA.
@@ -53,6 +54,7 @@ impl Default for RevocationSources {
             follows_ocsp_urls: false,
             follows_https_responders: false,
             ocsp: BTreeMap::new(),
+            rules: PathRules::Rfc5280,
         }
     }
 }

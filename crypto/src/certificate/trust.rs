@@ -1,21 +1,26 @@
 //! Trusted CAs and certification path validation.
 
+mod status;
+mod steps;
+
 use std::sync::Arc;
 
 use rustls_pki_types::CertificateDer;
 use webpki::anchor_from_trusted_cert;
 
-use super::name_constraints::permits;
+use self::status::{StatusCheck, issuers};
+use self::steps::{Step, check_issuers, check_names, check_path_length, check_policies, profile, steps};
 use super::path::Search;
 use super::revocation::{Coverage, RevocationStatus};
-use super::{Certificate, Constraints, IssuerId, Malformed, PathProfile, RawKey, Revocations, same_name};
+use super::{
+    Certificate, Constraints, IssuerId, Malformed, PathProfile, PathRules, RawKey, Revocations, Tolerated,
+    same_name,
+};
 use crate::hash::sha256;
 use crate::signature::Scheme;
 
 /// The most distribution points of one certificate that are tried, and the most OCSP responders.
 pub(super) const URLS_MAX: usize = 4;
-/// The policy with which a CA allows all policies (RFC 5280, 4.2.1.4).
-const ANY_POLICY: &str = "2.5.29.32.0";
 
 #[derive(Clone, Debug, Default)]
 pub struct TrustStore {
@@ -57,6 +62,8 @@ pub struct MissingCrl {
     pub responders: Vec<String>,
     pub certificate: Certificate,
     pub issuer: Certificate,
+    /// Other keys of the issuer that may sign the CRL, and that only the peer's chain has.
+    pub signers: Vec<Certificate>,
     /// The configured CA at which the path ends.
     pub anchor: IssuerId,
 }
@@ -111,6 +118,10 @@ pub enum ChainError {
     Purpose,
     /// The path violates a name constraint or a basic constraint.
     Constraints,
+    /// An issuer is no CA, or its key usage lacks `keyCertSign`.
+    IssuerUsage,
+    /// The path has no valid policy although a CA requires one, or it maps `anyPolicy`.
+    Policy,
     /// A signature on the path is invalid or uses an unsupported algorithm.
     Signature,
     /// A certificate below the trusted CA is signed with SHA-1 or MD5.
@@ -180,6 +191,11 @@ impl TrustStore {
         self.rules.as_ref().map_or(&[], |rules| &rules.known_cas)
     }
 
+    fn configured(&self) -> impl Iterator<Item = &Certificate> {
+        let known = self.known_cas();
+        if known.is_empty() { self.certificates.iter() } else { known.iter() }
+    }
+
     /// Adds all CA certificates in a PEM file and returns them.
     pub fn add(&mut self, pem: &[u8]) -> Result<&[Certificate], Malformed> {
         let fresh = Certificate::from_pem(pem)?;
@@ -209,7 +225,31 @@ impl TrustStore {
         if !self.pinned().is_empty() && !self.pinned().contains(own) {
             return Err(ChainError::NotPinned);
         }
-        let steps = match self.build(chain, purposes, now) {
+        let why = match self.verify_under(PathRules::Rfc5280, chain, purposes, now) {
+            Err(why) if why != ChainError::Revoked => why,
+            result => return result,
+        };
+        // A certificate that needs no CA is not refused for the faults of its CA.
+        let is_exempt = self.trusts_pins() && why != ChainError::RevocationUnknown;
+        if !is_exempt && self.revocations.sources().rules != PathRules::Lenient {
+            return Err(why);
+        }
+        let path = self.verify_under(PathRules::Lenient, chain, purposes, now)?;
+        if !is_exempt {
+            self.revocations.note_tolerated(Tolerated::peer(own, why));
+        }
+        Ok(path)
+    }
+
+    fn verify_under(
+        &self,
+        path_rules: PathRules,
+        chain: &[Certificate],
+        purposes: &[&[usize]],
+        now: u64,
+    ) -> Result<CertificationPath, ChainError> {
+        let own = &chain[0];
+        let steps = match self.build(path_rules, chain, purposes, now) {
             Err(why @ (ChainError::Revoked | ChainError::ShortKey)) => return Err(why),
             // A self-signed certificate often has only the key usages of a CA.
             Err(why) if self.trusts_pins() && (why == ChainError::UnknownIssuer || own.is_self_issued()) => {
@@ -223,16 +263,11 @@ impl TrustStore {
         };
         let path = CertificationPath {
             links: steps.iter().map(link).collect(),
-            until: steps
-                .iter()
-                .filter(|step| !step.is_trusted)
-                .map(|step| step.certificate.valid.1)
-                .min()
-                .unwrap_or(own.valid.1),
-            profile: self.rules.as_ref().map(|rules| Box::new(profile(own, &steps, rules))),
+            until: self.expiry(own, &steps),
+            profile: self.rules.as_ref().map(|rules| Box::new(profile(own, &steps, rules, path_rules))),
         };
         self.check_rules(&path)?;
-        for (step, link) in steps.iter().zip(&path.links) {
+        for (step, link) in steps.iter().zip(&path.links).filter(|(step, _)| !step.is_good) {
             self.revocations.note_accepted(link.issuer, step.certificate, seconds(now));
         }
         Ok(path)
@@ -260,6 +295,9 @@ impl TrustStore {
                 return Err(ChainError::Revoked);
             }
             statuses.want(link, seconds(now));
+        }
+        if StatusCheck::new(self, &[], PathRules::Rfc5280, seconds(now)).is_revoked_by_other(path) {
+            return Err(ChainError::Revoked);
         }
         if path.until < seconds(now) {
             return Err(ChainError::Validity);
@@ -295,11 +333,20 @@ impl TrustStore {
         {
             return Vec::new();
         }
-        let steps = self.build(chain, purposes, now).unwrap_or_default();
-        let missing = |Step { certificate, issuer, .. }: &Step<'_>| {
+        let is_lenient = sources.rules == PathRules::Lenient
+            || chain.first().is_some_and(|own| self.pinned().contains(own));
+        let steps = match self.build(PathRules::Rfc5280, chain, purposes, now) {
+            Err(_) if is_lenient => self.build(PathRules::Lenient, chain, purposes, now).unwrap_or_default(),
+            steps => steps.unwrap_or_default(),
+        };
+        let check = StatusCheck::new(self, chain, PathRules::Rfc5280, seconds(now));
+        let missing = |(at, Step { certificate, issuer, is_good, .. }): (usize, &Step<'_>)| {
             let link = PathLink { issuer: IssuerId::of(issuer), serial: certificate.serial.clone() };
+            // An unknown issuer is learned even if another key gives the status, because it may sign the next CRL.
             let needs_crl = sources.follows_crl_urls
-                && self.revocations.status(link.issuer, certificate, seconds(now)) != RevocationStatus::Good;
+                && !(*is_good && check.known().any(|it| it.id == issuer.id))
+                && self.revocations.status(link.issuer, certificate, PathRules::Rfc5280, seconds(now))
+                    != RevocationStatus::Good;
             let needs_base = needs_crl
                 && self.revocations.coverage(link.issuer, certificate, seconds(now)) < Coverage::NoDelta;
             let delta_urls =
@@ -312,6 +359,9 @@ impl TrustStore {
             if urls.is_empty() && delta_urls.is_empty() && responders.is_empty() {
                 return None;
             }
+            let mut signers =
+                if urls.is_empty() { Vec::new() } else { check.other_signers(&issuers(&steps[at..])) };
+            signers.retain(|signer| check.known().all(|it| it != signer));
             let (issuer, anchor) = ((*issuer).clone(), IssuerId::of(steps.last()?.issuer));
             Some(MissingCrl {
                 urls,
@@ -319,10 +369,11 @@ impl TrustStore {
                 responders,
                 certificate: (*certificate).clone(),
                 issuer,
+                signers,
                 anchor,
             })
         };
-        steps.iter().filter_map(missing).collect()
+        steps.iter().enumerate().filter_map(missing).collect()
     }
 
     /// Returns whether a pinned certificate is trusted without a CA.
@@ -368,6 +419,7 @@ impl TrustStore {
     /// Finds a valid path on which no certificate is revoked.
     fn build<'a>(
         &'a self,
+        rules: PathRules,
         chain: &'a [Certificate],
         purposes: &[&[usize]],
         now: u64,
@@ -381,103 +433,31 @@ impl TrustStore {
         }
         let known = self.known_cas().iter().filter(|ca| !ca.is_self_issued() && !chain.contains(ca));
         let intermediates = chain[1..].iter().chain(known).collect();
-        let search = Search { anchors: &self.certificates, intermediates, purposes, now: seconds(now) };
+        let (anchors, now) = (self.certificates.iter().collect(), seconds(now));
+        let search = Search { anchors, intermediates, purposes: Some(purposes), rules, now };
+        let check = StatusCheck::new(self, chain, rules, now);
         // Checked during the search, because another path may pass where this one fails.
         search.find(own, |path| {
-            let steps = self.steps(path);
+            let anchor = path.len() - 1;
+            let mut steps = steps(&self.up_to_root(path, now), |at| at >= anchor);
+            check.check_unlisted(&steps, &[])?;
+            if rules == PathRules::Rfc5280 {
+                check_issuers(&steps, now)?;
+                check_policies(&steps)?;
+            } else if let Some(root) =
+                steps.iter().position(|it| it.is_trusted && it.certificate.is_self_issued())
+            {
+                // The lenient rules take every configured, self-issued certificate for a root.
+                steps.truncate(root);
+            }
             check_names(&steps)?;
             if self.rules.is_some() {
                 check_path_length(&steps)?;
             }
-            self.check_revocation(&steps, now)?;
+            check.check_statuses(&mut steps, &[])?;
             Ok(steps)
         })
     }
-
-    /// Returns the steps of a path that ends at a trusted CA, and those from there to its root.
-    fn steps<'a>(&'a self, mut all: Vec<&'a Certificate>) -> Vec<Step<'a>> {
-        let anchor = all.len() - 1;
-        while let Some(top) = all.last().copied().filter(|top| !top.is_self_issued())
-            && let Some(next) = self.known_cas().iter().find(|ca| !all.contains(ca) && top.is_issued_by(ca))
-        {
-            all.push(next);
-        }
-        let step = |at: usize| Step { certificate: all[at], issuer: all[at + 1], is_trusted: at >= anchor };
-        (0..all.len() - 1).map(step).collect()
-    }
-
-    fn check_revocation(&self, steps: &[Step<'_>], now: u64) -> Result<(), ChainError> {
-        for Step { certificate, issuer, is_trusted } in steps {
-            match self.revocations.status(IssuerId::of(issuer), certificate, seconds(now)) {
-                RevocationStatus::BaseOnly
-                    if self.policy != RevocationPolicy::Relaxed
-                        && self.revocations.sources().requires_deltas =>
-                {
-                    return Err(ChainError::RevocationUnknown);
-                }
-                RevocationStatus::Good | RevocationStatus::BaseOnly => {}
-                RevocationStatus::Revoked => return Err(ChainError::Revoked),
-                RevocationStatus::Unknown { expected } => match self.policy {
-                    RevocationPolicy::Strict if !is_trusted => return Err(ChainError::RevocationUnknown),
-                    RevocationPolicy::Strict | RevocationPolicy::IfUri if expected => {
-                        return Err(ChainError::RevocationUnknown);
-                    }
-                    _ => {}
-                },
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A certificate on a path, with its issuer.
-struct Step<'a> {
-    certificate: &'a Certificate,
-    issuer: &'a Certificate,
-    /// Whether `certificate` is a trusted CA itself, or above one.
-    is_trusted: bool,
-}
-
-/// Summarizes the path that starts at `own`. `steps` is empty for a pinned certificate without a CA.
-fn profile(own: &Certificate, steps: &[Step<'_>], rules: &PeerRules) -> PathProfile {
-    // A root need not list policies (RFC 5280, 6.1). Policy mappings are not followed.
-    let allows = |ca: &Certificate, policy: &String| {
-        ca.policies.iter().any(|it| it == policy || it == ANY_POLICY)
-            || ca.policies.is_empty() && ca.is_self_issued()
-    };
-    let holds = |policy: &&String| steps.iter().all(|step| allows(step.issuer, policy));
-    let is_on_path = |name: &Vec<u8>| steps.iter().any(|step| same_name(&step.issuer.subject, name));
-    PathProfile {
-        fingerprint: sha256(&[own.as_der()]),
-        keys: steps.iter().map(|step| step.issuer).chain([own]).map(Certificate::key_strength).collect(),
-        signatures: steps.iter().map(|step| step.certificate.signature_strength()).collect(),
-        authentication: None,
-        policies: own.policies.iter().filter(holds).cloned().collect(),
-        ca_name: rules.ca_name.clone().filter(is_on_path),
-    }
-}
-
-/// Applies the path length constraints of the trusted CA and of those above it, which the search does not check.
-fn check_path_length(steps: &[Step<'_>]) -> Result<(), ChainError> {
-    let mut below = 0;
-    for Step { issuer, .. } in steps {
-        if issuer.path_len_max.is_some_and(|most| below > most) {
-            return Err(ChainError::Constraints);
-        }
-        below += u32::from(!issuer.is_self_issued());
-    }
-    Ok(())
-}
-
-/// Applies the name constraints of each CA to the certificates below it, except to self-issued CAs (RFC 5280, 6.1.3).
-fn check_names(steps: &[Step<'_>]) -> Result<(), ChainError> {
-    for (at, Step { certificate, .. }) in steps.iter().enumerate() {
-        let is_checked = at == 0 || !certificate.is_self_issued();
-        if is_checked && !steps[at..].iter().all(|above| permits(above.issuer, certificate)) {
-            return Err(ChainError::Constraints);
-        }
-    }
-    Ok(())
 }
 
 fn seconds(now: u64) -> i64 {
@@ -494,6 +474,8 @@ impl ChainError {
             ChainError::RevocationUnknown => "a certificate that no current CRL covers",
             ChainError::Purpose => "a certificate for another purpose",
             ChainError::Constraints => "a certificate that violates its CA's constraints",
+            ChainError::IssuerUsage => "a certificate whose issuer lacks CA:TRUE or keyCertSign",
+            ChainError::Policy => "a certificate that violates its CA's policy constraints",
             ChainError::Signature => "a certificate with an invalid or unsupported signature",
             ChainError::WeakHash => "a certificate that is signed with SHA-1 or MD5",
             ChainError::ShortKey => "a certificate with an RSA key of fewer than 2048 bits",

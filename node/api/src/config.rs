@@ -62,6 +62,9 @@ pub struct ConfigDiff {
     /// The reasons for which `apply` would refuse the file.
     #[serde(default)]
     pub conflicts: Vec<String>,
+    /// What would change in the validation of certificates.
+    #[serde(default)]
+    pub notices: Vec<String>,
 }
 
 /// The effect of a change on established tunnels. A tunnel is an IKE SA with its Child SAs.
@@ -83,6 +86,8 @@ pub struct ConfigPreview {
     pub impact: ConfigImpact,
     /// Settings that live nodes cannot enforce, one per line.
     pub conflicts: Vec<String>,
+    /// What would change in the validation of certificates.
+    pub notices: Vec<String>,
 }
 
 /// One key that differs. `None`: absent on that side. Secrets appear as fingerprints.

@@ -149,7 +149,7 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     let service = || {
         context.call(call::Status).map(|it| (it.service_addresses, it.outside_addresses)).unwrap_or_default()
     };
-    let loaded = GatewaySource::load_for(path, dialect, service)?;
+    let mut loaded = GatewaySource::load_for(path, dialect, service)?;
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));
@@ -165,6 +165,9 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     }
     // A daemon of an earlier release would store the marker of a dialect that it does not know.
     of_cluster?;
+    if loaded.gateway.as_ref().and_then(node_config::path_rules::rules_of).is_some() {
+        loaded.source.mark_path_rules();
+    }
     let ca = loaded.gateway.as_ref().and_then(|gateway| gateway.issuing_ca.as_ref());
     let ca_dir = ca.and_then(|ca| Some(path.parent()?.join(&ca.key_file).parent()?.to_owned()));
     Ok((loaded.source, ca_dir))
@@ -200,7 +203,8 @@ pub fn diff_text(diff: &ConfigDiff) -> String {
         revision => format!("against revision {revision}"),
     };
     let refused: String = diff.conflicts.iter().map(|text| format!("cannot be enforced {text}\n")).collect();
-    let impact = impact_text(diff.impact) + &super::access::changes_text(&diff.access);
+    let impact =
+        impact_text(diff.impact) + &super::access::changes_text(&diff.access) + &notes(&diff.notices);
     format!("{}{}: {against}\n{impact}{refused}", changes(&diff.changes), change_count(diff.changes.len()))
 }
 
@@ -211,7 +215,7 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
         0 => "undo:  apply another file\n".to_owned(),
         previous => format!("undo:  pontoon config rollback {previous}\n"),
     };
-    let notices: String = applied.notices.iter().map(|notice| format!("note:  {notice}\n")).collect();
+    let notices = notes(&applied.notices);
     if !applied.changed {
         return format!(
             "no change: revision {} stays active on all live nodes\n{notices}",
@@ -235,6 +239,10 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
         revision.revision,
         impact_text(applied.impact)
     )
+}
+
+fn notes(notices: &[String]) -> String {
+    notices.iter().map(|notice| format!("note:  {notice}\n")).collect()
 }
 
 fn impact_text(impact: Option<ConfigImpact>) -> String {

@@ -16,6 +16,8 @@ pub struct CrlResponse {
     pub points: ::prost::alloc::vec::Vec<DistributionPoint>,
     #[prost(message, repeated, tag = "76")]
     pub responders: ::prost::alloc::vec::Vec<DistributionPoint>,
+    #[prost(message, repeated, tag = "77")]
+    pub early_crls: ::prost::alloc::vec::Vec<CrlInfo>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DistributionPoint {

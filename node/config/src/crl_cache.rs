@@ -12,6 +12,7 @@ use std::time::Duration;
 use crypto::certificate::{Certificate, CrlError, IssuerId, MissingCrl, RevocationList, Statuses};
 use crypto::hash::sha256;
 use ipsec::policy::{CrlSource, Gateway};
+use node_io::clock::{Clock, SystemClock};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -24,6 +25,8 @@ pub const CRL_LEN_MAX: usize = 16 << 20;
 
 /// The subdirectory of the data directory.
 const FOLDER: &str = "revocations";
+/// The extensions of the files with the regular and the early CRL of a URL, by `RevocationList::is_early`.
+const CRL_EXTENSIONS: [(bool, &str); 2] = [(false, "crl"), (true, "early")];
 /// The extension of the file that holds the learned source of a CRL.
 const POINT_EXTENSION: &str = "point";
 /// The file with the learned OCSP responders. It has a folder of its own, which `retain` leaves alone.
@@ -31,7 +34,7 @@ const RESPONDERS_FILE: &str = "ocsp/responders";
 /// The part of `WAIT_MAX` that OCSP may take: two responders that time out, and the other nodes.
 const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
 
-/// The newest CRL for each URL. Clones share state.
+/// The newest CRL for each URL, and one that arrived before its date. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct CrlCache(Arc<Inner>);
 
@@ -39,7 +42,8 @@ pub struct CrlCache(Arc<Inner>);
 struct Inner {
     /// `None` disables persistence.
     dir: Option<PathBuf>,
-    entries: Mutex<BTreeMap<String, CachedCrl>>,
+    /// In the order of arrival.
+    entries: Mutex<BTreeMap<String, Vec<CachedCrl>>>,
     learned: LearnedPoints,
     responders: LearnedPoints,
     statuses: Statuses,
@@ -57,7 +61,7 @@ impl Default for Inner {
     }
 }
 
-/// The newest CRL from one URL.
+/// A CRL from one URL.
 #[derive(Clone, Debug)]
 pub struct CachedCrl {
     pub list: Arc<RevocationList>,
@@ -88,6 +92,11 @@ pub enum CrlRejection {
     Delta,
 }
 
+/// Returns the time at which a CRL arrives, in Unix seconds. Stored CRLs are read before the cluster time is known.
+pub fn local_time_s() -> i64 {
+    i64::try_from(SystemClock.utc().0 / 1_000).unwrap_or(i64::MAX)
+}
+
 impl CrlCache {
     pub fn open(data_dir: &Path) -> CrlCache {
         CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), ..Inner::default() }))
@@ -103,12 +112,32 @@ impl CrlCache {
         }
     }
 
+    /// Returns the CRL that was stored last.
     pub fn get(&self, url: &str) -> Option<CachedCrl> {
-        self.entries().get(url).cloned()
+        self.lists_at(url).pop()
+    }
+
+    pub fn lists_at(&self, url: &str) -> Vec<CachedCrl> {
+        self.entries().get(url).cloned().unwrap_or_default()
     }
 
     pub fn all(&self) -> Vec<(String, CachedCrl)> {
-        self.entries().iter().map(|(url, cached)| (url.clone(), cached.clone())).collect()
+        self.entries().iter().flat_map(|(url, all)| all.iter().map(|it| (url.clone(), it.clone()))).collect()
+    }
+
+    /// Returns the certificates that may sign the CRLs of `source`: its CAs, and their other keys.
+    pub fn signers(&self, source: &CrlSource, gateway: &Gateway) -> Vec<Certificate> {
+        self.0.learned.add_cas_to(gateway);
+        let mut all = source.certificates.clone();
+        if let Some(discovery) = &gateway.crl_discovery {
+            all.extend(
+                source
+                    .certificates
+                    .iter()
+                    .flat_map(|ca| discovery.authorities.other_signers(ca, local_time_s())),
+            );
+        }
+        all
     }
 
     pub fn learned(&self) -> &LearnedPoints {
@@ -188,42 +217,67 @@ impl CrlCache {
 
     fn fill_from(&self, sources: &[Arc<CrlSource>], gateway: &Gateway) {
         for source in sources {
+            let signers = self.signers(source, gateway);
             for url in &source.urls {
-                if let Some(list) = self.verified(url, &source.certificates) {
-                    gateway.revocations.put(list);
+                for cached in self.verified(url, &signers) {
+                    gateway.revocations.put_from(url, cached.list);
                 }
             }
         }
     }
 
-    /// Returns the CRL for `url`, if one of `cas` has signed it.
-    fn verified(&self, url: &str, cas: &[Certificate]) -> Option<Arc<RevocationList>> {
-        let cached = self.get(url).map(|cached| cached.list);
-        let is_from_cas = |list: &Arc<RevocationList>| cas.iter().any(|it| IssuerId::of(it) == list.issuer());
-        if cached.as_ref().is_none_or(|list| !is_from_cas(list)) {
-            let bytes = match cached {
-                // The CA certificates have changed.
-                Some(list) => list.as_der().to_vec(),
-                None => read_bounded(&self.file(url)?, CRL_LEN_MAX).ok()?,
-            };
-            self.entries().remove(url);
-            self.verify_and_insert(url, &bytes, cas).ok()?;
+    /// Returns the CRLs for `url` that one of `cas` has signed, and forgets the others.
+    fn verified(&self, url: &str, cas: &[Certificate]) -> Vec<CachedCrl> {
+        if let Some(cached) = self.entries().get_mut(url) {
+            cached.retain(|it| cas.iter().any(|ca| IssuerId::of(ca) == it.list.issuer()));
         }
-        self.get(url).map(|cached| cached.list)
+        if let Some(file) = self.file(url).filter(|_| self.get(url).is_none()) {
+            for (was_early, extension) in CRL_EXTENSIONS {
+                if let Ok(bytes) = read_bounded(&file.with_extension(extension), CRL_LEN_MAX) {
+                    // An unusable CRL is fetched again.
+                    let _ = self.verify_and_insert(url, &bytes, cas, was_early);
+                }
+            }
+        }
+        self.lists_at(url)
     }
 
     /// Verifies a CRL received for `url`, and stores it unless a newer one is cached. Blocks, noticeably so for a large
     /// CRL.
     pub fn store(&self, url: &str, bytes: &[u8], cas: &[Certificate]) -> Result<StoreOutcome, CrlRejection> {
-        let outcome = self.verify_and_insert(url, bytes, cas)?;
+        self.store_copy(url, bytes, cas, false)
+    }
+
+    /// Like `store`, for a CRL from another node. `was_early` says that it arrived there before its date.
+    pub fn store_copy(
+        &self,
+        url: &str,
+        bytes: &[u8],
+        cas: &[Certificate],
+        was_early: bool,
+    ) -> Result<StoreOutcome, CrlRejection> {
+        let outcome = self.verify_and_insert(url, bytes, cas, was_early)?;
         if outcome == StoreOutcome::New
-            && let Some((file, cached)) = self.file(url).zip(self.get(url))
-            && let Err(error) = write(&file, cached.list.as_der()).and_then(|()| self.save_point(url, &file))
+            && let Some(file) = self.file(url)
+            && let Err(error) = self.save_lists(url, &file).and_then(|()| self.save_point(url, &file))
         {
             // Not fatal: the other nodes also have the CRL.
             tracing::warn!(%error, file = %file.display(), "cannot save CRL to disk");
         }
         Ok(outcome)
+    }
+
+    fn save_lists(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
+        let (cached, mut unused) = (self.lists_at(url), Vec::new());
+        // The early one first: an earlier release has stored it in the other file.
+        for (is_early, extension) in CRL_EXTENSIONS.into_iter().rev() {
+            let file = crl_file.with_extension(extension);
+            match cached.iter().find(|it| it.list.is_early() == is_early) {
+                Some(it) => write(&file, it.list.as_der())?,
+                None => unused.push(file),
+            }
+        }
+        unused.into_iter().filter(|file| file.exists()).try_for_each(std::fs::remove_file)
     }
 
     fn save_point(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
@@ -236,40 +290,52 @@ impl CrlCache {
         url: &str,
         bytes: &[u8],
         cas: &[Certificate],
+        was_early: bool,
     ) -> Result<StoreOutcome, CrlRejection> {
-        if self.get(url).is_some_and(|cached| cached.list.as_der() == bytes) {
+        if self.get(url).is_some_and(|cached| !cached.list.is_early() && cached.list.as_der() == bytes) {
             return Ok(StoreOutcome::Same);
         }
         let mut lists = RevocationList::parse_all(bytes, cas).map_err(CrlRejection::Bad)?;
-        let list = Arc::new(lists.pop().filter(|_| lists.is_empty()).ok_or(CrlRejection::Several)?);
+        let list = Arc::new(
+            lists
+                .pop()
+                .filter(|_| lists.is_empty())
+                .ok_or(CrlRejection::Several)?
+                .received(local_time_s(), was_early),
+        );
         let hash = sha256(&[list.as_der()]);
         let mut all = self.entries();
         let is_only_base = |known: &RevocationList| {
             !known.is_delta()
                 && known.http_delta_urls().all(|it| it != url)
-                && !all.iter().any(|(other, it)| other != url && it.list.can_replace(known))
+                && !all
+                    .iter()
+                    .any(|(other, it)| other != url && it.iter().any(|it| it.list.can_replace(known)))
         };
-        match all.get(url) {
-            Some(cached) if cached.hash == hash => return Ok(StoreOutcome::Same),
-            Some(cached) if !list.is_newer_than(&cached.list) => return Err(CrlRejection::Older),
-            // Otherwise a forged HTTP response could remove the base CRL's entries from the cache.
-            Some(cached) if list.is_delta() && is_only_base(&cached.list) => return Err(CrlRejection::Delta),
-            _ => {}
+        let mut cached = all.get(url).cloned().unwrap_or_default();
+        if let Some(blocking) = cached.iter().find(|it| it.list.blocks(&list)) {
+            return if blocking.hash == hash { Ok(StoreOutcome::Same) } else { Err(CrlRejection::Older) };
         }
-        all.insert(url.to_owned(), CachedCrl { list, hash, confirmed_at: None });
+        // Otherwise a forged HTTP response could remove the base CRL's entries from the cache.
+        if list.is_delta() && cached.iter().any(|it| is_only_base(&it.list)) {
+            return Err(CrlRejection::Delta);
+        }
+        cached.retain(|it| !list.displaces(&it.list));
+        cached.push(CachedCrl { list, hash, confirmed_at: None });
+        all.insert(url.to_owned(), cached);
         Ok(StoreOutcome::New)
     }
 
     /// Records that a node found no newer CRL at time `seen`.
     pub fn confirm(&self, url: &str, seen: Instant) {
-        if let Some(cached) = self.entries().get_mut(url) {
+        for cached in self.entries().get_mut(url).into_iter().flatten() {
             cached.confirmed_at = cached.confirmed_at.max(Some(seen));
         }
     }
 
     /// Clears all confirmations, so that every CRL is fetched again.
     pub fn mark_unconfirmed(&self) {
-        self.entries().values_mut().for_each(|cached| cached.confirmed_at = None);
+        self.entries().values_mut().flatten().for_each(|cached| cached.confirmed_at = None);
     }
 
     /// Removes the CRLs of all URLs not in `urls`.
@@ -292,7 +358,7 @@ impl CrlCache {
         self.0.dir.as_ref().map(|dir| dir.join(format!("{name}.crl")))
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, CachedCrl>> {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Vec<CachedCrl>>> {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,7 +14,7 @@ use crate::proto::DistributionPoint;
 /// Maximum number of learned URLs.
 pub const POINTS_MAX: usize = 64;
 /// Maximum number of CAs whose certificates name one URL. There are several after a change of key.
-const ISSUERS_MAX: usize = 4;
+const ISSUERS_MAX: usize = 8;
 /// The longest time for which an authentication waits for a CRL.
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -126,6 +126,11 @@ impl LearnedPoints {
         applying.map(|(_, point)| point.source.clone()).collect()
     }
 
+    /// Makes the CAs of all points known to `gateway`, for the paths of CRL signers.
+    pub fn add_cas_to(&self, gateway: &Gateway) {
+        lock(&self.points).values().for_each(|point| gateway.revocations.add_cas(&point.source.certificates));
+    }
+
     /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects.
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
         lock(&self.points).retain(|_, point| self.follows(gateway, point.anchor) && keep(&point.source));
@@ -153,7 +158,9 @@ pub fn delta_sources(gateway: &Gateway, named: &[Arc<CrlSource>]) -> Vec<Arc<Crl
     let (mut found, mut seen) = (BTreeMap::<String, CrlSource>::new(), BTreeSet::new());
     for source in named {
         for ca in source.certificates.iter().filter(|ca| seen.insert(IssuerId::of(ca))) {
-            let lists = revocations.lists_of(IssuerId::of(ca));
+            let mut signers = BTreeSet::from_iter(revocations.signers_at(&source.urls, ca));
+            signers.insert(IssuerId::of(ca));
+            let lists: Vec<_> = signers.into_iter().flat_map(|it| revocations.lists_of(it)).collect();
             let urls = lists.iter().flat_map(|list| list.http_delta_urls());
             for url in urls.filter(|url| named.iter().all(|it| !it.urls.contains(url))) {
                 let new = || CrlSource {

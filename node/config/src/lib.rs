@@ -28,6 +28,7 @@ pub mod node_toml;
 mod notes;
 mod own_addresses;
 mod parallel;
+pub mod path_rules;
 pub mod portable;
 pub mod proto;
 mod reader;

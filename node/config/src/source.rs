@@ -363,12 +363,16 @@ fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
 /// The name of the entry that marks a revision as one that rejects RADIUS restrictions. It is stored in the log: never change it.
 pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 
+/// Likewise for a revision that validates certification paths by RFC 5280.
+pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
+
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
 const DIALECT_MARKERS: [(Dialect, &str); 2] =
     [(Dialect::V2, "pontoon:dialect-2"), (Dialect::V3, "pontoon:dialect-3")];
 
 fn is_marker(name: &str) -> bool {
-    name == RESTRICTIONS_MARKER || DIALECT_MARKERS.iter().any(|(_, marker)| *marker == name)
+    [RESTRICTIONS_MARKER, PATH_RULES_MARKER].contains(&name)
+        || DIALECT_MARKERS.iter().any(|(_, marker)| *marker == name)
 }
 
 #[cfg(test)]

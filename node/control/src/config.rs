@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crypto::certificate::PathRules;
 use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::{Exit, UserError};
@@ -127,22 +128,24 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let Change { previous, changes, gateway, .. } = Change::new(self, source.into()).await?;
-        let api::ConfigPreview { impact, conflicts } = self.config_preview(gateway.clone()).await?;
+        let Change { previous, changes, gateway, .. } =
+            Change::new(self, with_path_rules(self, source.into())).await?;
+        let api::ConfigPreview { impact, conflicts, notices } = self.config_preview(gateway.clone()).await?;
         let access = self.access_changes(gateway).await?;
-        Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts })
+        Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts, notices })
     }
 }
 
 impl<B: ConfigStore> Handle<call::ConfigApply> for B {
     async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
         let call::ConfigApply { source, comment, if_revision } = call;
-        let mut source = GatewaySource::from(source);
         let caught_up = self.catch_up().await;
+        let mut source = with_path_rules(self, source.into());
         radius_restrictions::mark(&mut source);
         let change = Change::new(self, source.clone()).await?;
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
+        source.unmark_unused_path_rules(&change.gateway);
         let previous = change.previous;
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
@@ -164,6 +167,16 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let change = Change::new(self, target.source.clone()).await?;
         change.commit(self, |_| self.config_apply(target.source, None, None, None)).await
     }
+}
+
+/// Marks `source` for the rules of RFC 5280, unless it has the text of a lenient revision in force. Then the client
+/// decides: `config apply` sends the mark, and `config certificate` does not.
+fn with_path_rules<B: ConfigStore>(backend: &B, mut source: GatewaySource) -> GatewaySource {
+    let current = backend.config_source(None).map(|it| it.source);
+    if !current.is_ok_and(|it| it.path_rules() == PathRules::Lenient && it.toml == source.toml) {
+        source.mark_path_rules();
+    }
+    source
 }
 
 /// A valid source, compared with the current revision.
@@ -236,7 +249,9 @@ impl Change {
                  docs/operate/upgrades.md"
             ));
         }
-        let api::ConfigPreview { impact, conflicts } = backend.config_preview(gateway.clone()).await?;
+        let api::ConfigPreview { impact, conflicts, notices: of_paths } =
+            backend.config_preview(gateway.clone()).await?;
+        notices.extend(of_paths);
         if !conflicts.is_empty() {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));

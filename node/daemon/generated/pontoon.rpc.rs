@@ -194,6 +194,10 @@ pub struct NodeStats {
     pub children: ::prost::alloc::vec::Vec<ChildCounters>,
     #[prost(bool, tag = "40")]
     pub checks_restrictions: bool,
+    #[prost(bool, tag = "160")]
+    pub validates_paths: bool,
+    #[prost(string, repeated, tag = "161")]
+    pub tolerated_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "9")]
     pub holds_addresses: bool,
     #[prost(bool, tag = "10")]

@@ -94,6 +94,8 @@ health_codes! {
     UpgradeDue, "upgrade-due", Info, "run `pontoon upgrade` once you no longer need to downgrade";
     RevocationsMissing, "revocations-missing", Warning, "find the cause in `pontoon events`; until then, `revocation` decides whether unchecked certificates are accepted";
     RevocationsEnding, "revocations-ending", Warning, "have the CA publish a new CRL before the current one expires";
+    RevocationsPostdated, "revocations-postdated", Warning, "correct the clock of the CA or of the nodes, and have the CA publish a new CRL";
+    CertificatesUnenforced, "certificates-unenforced", Warning, "replace the reported certificates or CRLs, then run `pontoon config apply` to refuse such peers";
     RevocationsUnchecked, "revocations-unchecked", Warning, "name a reachable source in `crl` or `ocsp.url` of the authority; to reject such certificates, set `remote.revocation` to ifuri";
     CertificateExpiring, "certificate-expiring", Warning, "renew the gateway certificate and run `pontoon config apply`; tunnels stay up";
     CaExpired, "ca-expired", Warning, "replace or remove the CA certificate in [authorities] and run `pontoon config apply`";

@@ -1,12 +1,15 @@
 //! Reads the DER encoding of a CRL (RFC 5280, 5.1 to 5.3). `webpki` reads neither version 1, nor delta CRLs, nor a
 //! version 2 CRL without extensions.
 
+use std::sync::Arc;
+
 use x509_parser::asn1_rs::Tag;
-use x509_parser::extensions::{CRLDistributionPoints, DistributionPointName, ParsedExtension, X509Extension};
+use x509_parser::extensions::{CRLDistributionPoints, X509Extension};
 use x509_parser::prelude::FromDer;
 
-use super::{IssuerId, RevocationList, Scope, addresses, time, trimmed};
-use crate::certificate::der::{Signed, element, explicit, extension};
+use super::{RevocationList, Scope, addresses, time, trimmed};
+use crate::certificate::Certificate;
+use crate::certificate::der::{Signed, element, explicit, extension, serial};
 
 /// The contents of the object identifiers of extensions.
 const CRL_NUMBER: &[u8] = &[0x55, 0x1d, 20];
@@ -63,14 +66,16 @@ impl<'a> CrlEnvelope<'a> {
         inside.is_empty().then_some(envelope)
     }
 
-    /// Reads the rest of a CRL that `issuer` has signed. Returns `None` if any part is not supported.
-    pub fn open(&self, issuer: IssuerId) -> Option<RevocationList> {
+    /// Reads the rest of a CRL that `signer` has signed. Returns `None` if any part is not supported.
+    pub fn open(&self, signer: &Certificate) -> Option<RevocationList> {
         if self.version.is_some_and(|version| version != [1] || self.algorithm != self.signed.algorithm.0) {
             return None;
         }
         let mut list = RevocationList {
             der: self.der.to_vec(),
-            issuer,
+            signer: Arc::new(signer.clone()),
+            received_at: self.this_update,
+            is_early: false,
             this_update: self.this_update,
             next_update: self.next_update,
             number: Vec::new(),
@@ -95,7 +100,7 @@ impl<'a> CrlEnvelope<'a> {
                 DELTA_INDICATOR => list.base_number = Some(number(found.value)?),
                 FRESHEST_CRL => list.delta_urls = delta_urls(&found),
                 ISSUING_POINT if list.scope.is_some() => return None,
-                ISSUING_POINT => list.scope = Some(scope(found.parsed_extension())?),
+                ISSUING_POINT => list.scope = Some(Scope::read(found.value, self.issuer)?),
                 AUTHORITY_KEY_ID => {}
                 _ if found.critical => return None,
                 _ => {}
@@ -108,7 +113,7 @@ impl<'a> CrlEnvelope<'a> {
         let mut rest = self.entries;
         while !rest.is_empty() {
             let mut entry = element(&mut rest, Tag::Sequence)?.1;
-            let serial = trimmed(element(&mut entry, Tag::Integer)?.1);
+            let serial = serial(element(&mut entry, Tag::Integer)?.1);
             time(&mut entry)?;
             let extensions = self.version.and_then(|_| element(&mut entry, Tag::Sequence));
             entry.is_empty().then_some(())?;
@@ -136,20 +141,6 @@ pub(in crate::certificate) fn delta_urls(found: &X509Extension<'_>) -> Option<Ve
 fn number(mut value: &[u8]) -> Option<Vec<u8>> {
     let digits = element(&mut value, Tag::Integer)?.1;
     (*digits.first()? < 0x80 && trimmed(digits).len() <= NUMBER_LEN_MAX).then(|| trimmed(digits).to_vec())
-}
-
-fn scope(parsed: &ParsedExtension<'_>) -> Option<Scope> {
-    let ParsedExtension::IssuingDistributionPoint(point) = parsed else { return None };
-    if point.indirect_crl || point.only_contains_attribute_certs || point.only_some_reasons.is_some() {
-        return None;
-    }
-    let name =
-        point.distribution_point.as_ref().filter(|it| matches!(it, DistributionPointName::FullName(_)))?;
-    Some(Scope {
-        addresses: addresses(name),
-        users_only: point.only_contains_user_certs,
-        cas_only: point.only_contains_ca_certs,
-    })
 }
 
 /// Returns whether the extensions of an entry give the reason `removeFromCRL`, or `None` if one is not supported.

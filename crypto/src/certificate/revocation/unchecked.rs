@@ -1,9 +1,10 @@
-//! Records the certificates that were accepted although their CRLs and OCSP responders gave no status.
+//! Records the certificates that were accepted although their CRLs and OCSP responders gave no status, or only under the
+//! lenient rules.
 
 use std::sync::{Arc, PoisonError};
 
 use super::{IssuerId, RevocationStatus, Revocations};
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, PathRules, Tolerated};
 
 /// The most records. Each is the latest example for one CA and its distribution points.
 const UNCHECKED_MAX: usize = 8;
@@ -50,16 +51,30 @@ impl Revocations {
         known.unchecked.truncate(UNCHECKED_MAX);
     }
 
+    /// Returns the latest peer that only the lenient rules have admitted, for each CA and reason.
+    pub fn tolerated(&self) -> Vec<Tolerated> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).tolerated.clone()
+    }
+
+    pub fn note_tolerated(&self, peer: Tolerated) {
+        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        known.tolerated.retain(|it| it.issuer != peer.issuer || it.why != peer.why);
+        known.tolerated.insert(0, peer);
+        known.tolerated.truncate(UNCHECKED_MAX);
+    }
+
     /// Returns `None` if the certificate has a status, or if neither it nor the configuration names a source.
     fn failed_sources(&self, issuer: IssuerId, certificate: &Certificate, now: i64) -> Option<Vec<String>> {
-        match self.status(issuer, certificate, now) {
+        match self.status(issuer, certificate, PathRules::Rfc5280, now) {
             RevocationStatus::Unknown { expected } if expected || !certificate.ocsp_urls.is_empty() => {
                 Some(certificate.crl_urls.iter().flatten().chain(&certificate.ocsp_urls).cloned().collect())
             }
             RevocationStatus::BaseOnly => {
                 let lists = self.lists_of(issuer);
-                let of_bases =
-                    lists.iter().filter(|it| it.covers(certificate)).filter_map(|it| it.delta_urls.as_ref());
+                let of_bases = lists
+                    .iter()
+                    .filter(|it| it.covers(certificate, PathRules::Rfc5280))
+                    .filter_map(|it| it.delta_urls.as_ref());
                 Some(certificate.delta_urls.iter().chain(of_bases).flatten().cloned().collect())
             }
             _ => None,

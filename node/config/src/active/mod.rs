@@ -182,6 +182,7 @@ impl CurrentGateway {
                 self.0.crl_cache.restore_points(&enforceable);
                 self.0.crl_cache.fill(&enforceable);
                 revoke(&enforceable, state);
+                config::path_rules::inherit_tolerated(&enforceable, &gateway);
                 enforceable.inherit_addresses(&gateway);
                 gateway = Arc::new(enforceable);
                 break;

@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use crypto::Secret;
 use crypto::certificate::{
     Certificate, ChainError, Constraints, Credential, CredentialError, CrlError, IssuerId, PeerRules,
-    RevocationList, RevocationPolicy, Revocations, TrustStore,
+    RevocationList, RevocationPolicy, Revocations, Tolerated, TrustStore,
 };
 use crypto::signature::{KeyType, PrivateKeyError};
 use ipsec::limits::CERTREQ_CAS_MAX;
@@ -21,6 +21,7 @@ use node_pki::Authority;
 use super::Compiler;
 use super::peer_keys::policy_oid;
 use crate::EXPIRY_WARNING_S;
+use crate::crl_cache::local_time_s;
 use crate::diagnostic::Code;
 use crate::model::{Located, values};
 use crate::notes::Notes;
@@ -51,11 +52,13 @@ impl Trust<'_> {
     /// Returns the certificates whose distribution points are followed. Call it after reading the connections.
     pub fn crl_discovery(&self, dialect: Dialect) -> Option<Arc<CrlDiscovery>> {
         (dialect >= Dialect::V2 && !self.known_cas.is_empty()).then(|| {
-            let rules = PeerRules { known_cas: self.known_cas.clone(), ..PeerRules::default() };
-            Arc::new(CrlDiscovery {
-                authorities: self.all.clone().with_rules(rules),
-                pinned: self.pinned.take(),
-            })
+            let pinned = self.pinned.take();
+            let rules = PeerRules {
+                known_cas: self.known_cas.clone(),
+                pinned: pinned.clone(),
+                ..PeerRules::default()
+            };
+            Arc::new(CrlDiscovery { authorities: self.all.clone().with_rules(rules), pinned })
         })
     }
 }
@@ -80,6 +83,7 @@ impl<'a> Compiler<'a> {
         let mut issuing_ca: Option<Arc<IssuingCa>> = None;
         let mut all = TrustStore::with_revocations(revocations.clone());
         let mut sources = self.revocation_sources(file);
+        sources.rules = self.source.path_rules();
         for (name, mut table) in file.named_tables("authorities") {
             let pem = table.required("file", "file = \"corp-ca.pem\"");
             let (crl, ocsp) = (table.strings("crl"), self.ocsp(&mut table));
@@ -91,12 +95,17 @@ impl<'a> Compiler<'a> {
                 self.notes.error(Code::File, &at.span, self.no_certificate());
                 continue;
             };
-            if certificates.iter().any(|certificate| !certificate.is_ca) {
+            if certificates.iter().any(|certificate| !certificate.is_ca && !certificate.is_crl_signer()) {
                 let text = "the file contains a non-CA certificate, which cannot issue certificates";
                 self.notes.advice(&at.span, text);
             }
             certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
             certificates.iter().for_each(|certificate| self.check_usable(certificate, &at, None));
+            for peers in self.context.now_s.iter().flat_map(|now_s| Tolerated::among(certificates, *now_s)) {
+                self.notes
+                    .advice(&at.span, format!("this refuses {peers}"))
+                    .help("issue the CA's certificate again");
+            }
             if let Some(ca) = key.and_then(|key| self.issuing_ca(&name, pem, &key, issuing_ca.as_deref())) {
                 revocations.mark_complete(ca.id);
                 issuing_ca = Some(Arc::new(ca));
@@ -179,7 +188,13 @@ impl<'a> Compiler<'a> {
                         let help = "it lacks later revocations: get a current CRL";
                         self.notes.warning(Code::Expired, &at.span, text).help(help);
                     }
-                    known.put(Arc::new(list));
+                    if self.context.now_s.is_some_and(|now_s| list.is_postdated(now_s)) {
+                        let text = format!("the CRL is not valid before {}", day(list.this_update));
+                        self.notes
+                            .warning(Code::Expired, &at.span, text)
+                            .help("until then it only revokes: check the CA's clock");
+                    }
+                    known.put(Arc::new(list.received(local_time_s(), false)));
                 }
             }
             Err(why) => _ = self.notes.error(Code::File, &at.span, why.text()),
@@ -394,7 +409,7 @@ impl<'a> Compiler<'a> {
     /// Warns about a CA or a pinned certificate that admits no peer. `cas` holds the possible issuers of a certificate
     /// that is not a trust anchor itself.
     fn check_usable(&self, certificate: &Certificate, at: &Located<String>, cas: Option<&[Certificate]>) {
-        let has_issuer = cas.is_some_and(|cas| cas.iter().any(|ca| ca.subject == certificate.issuer));
+        let has_issuer = cas.is_some_and(|cas| cas.iter().any(|ca| certificate.names_issuer(ca)));
         let why = match certificate.defect() {
             _ if certificate.has_short_key() => ChainError::ShortKey,
             Some(defect) if cas.is_some() => defect,

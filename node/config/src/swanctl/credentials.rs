@@ -191,10 +191,16 @@ impl CredentialDirs {
     }
 
     /// Returns the CRLs in the CRL directory whose issuer is a CA in the given file.
-    pub fn revocations_of(&self, authority: &str) -> Vec<String> {
+    pub fn revocations_of(&self, authority: &str, known: &[Certificate]) -> Vec<String> {
         let authorities = self.certificates(authority).unwrap_or_default();
         let mut lists = self.files(self.layout.crls);
         lists.retain(|list| self.is_issued_by(list, &authorities));
+        // After a change of key, several of the `known` CAs have that name.
+        lists.retain(|list| {
+            let bytes = read_bounded(&self.base.join(list), CRL_LEN_MAX).unwrap_or_default();
+            RevocationList::parse_all(&bytes, &authorities).is_ok()
+                || RevocationList::parse_all(&bytes, known).is_err()
+        });
         lists
     }
 

@@ -20,6 +20,10 @@ impl CrlUpdater {
             if !self.cache().learned().learn(url, &missing.issuer, missing.anchor) {
                 self.report_limit(url, &missing.issuer, now);
             }
+            for signer in &missing.signers {
+                // Beyond the limit, a CRL of that signer is reported as a failed download.
+                self.cache().learned().learn(url, signer, missing.anchor);
+            }
         }
         self.waiting.push(request);
     }

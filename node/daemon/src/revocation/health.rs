@@ -1,11 +1,13 @@
-//! Raises health codes when a CA's CRL is missing, expired or about to expire, and when a certificate was accepted
-//! without a status.
+//! Raises health codes when a CA's CRL is missing, postdated, expired or about to expire, and when a certificate was
+//! accepted without a status or only under the lenient rules.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crypto::certificate::{Coverage, IssuerId, RevocationList, Unchecked, name_text};
+use crypto::certificate::{Coverage, PathRules, RevocationList, Unchecked, name_text};
 use ipsec::policy::{CrlSource, Gateway};
+use node_config::path_rules::{refused_by_cas, tolerated_peers};
 use node_config::url::TEXT_LEN_MAX;
 use node_observe::{HealthCode, Observe};
 
@@ -32,6 +34,32 @@ pub fn check(
     observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));
     let unchecked: Vec<String> = gateway.revocations.unchecked(now_s).iter().map(|it| describe(it)).collect();
     observe.check(HealthCode::RevocationsUnchecked, !unchecked.is_empty(), || unchecked.join("; "));
+    let postdated = find_postdated(gateway, sources, now_s);
+    observe.check(HealthCode::RevocationsPostdated, !postdated.is_empty(), || postdated.join("; "));
+    let tolerated = match gateway.revocations.sources().rules {
+        PathRules::Lenient => [refused_by_cas(gateway, now_s), tolerated_peers(gateway)].concat(),
+        PathRules::Rfc5280 => Vec::new(),
+    };
+    observe.check(HealthCode::CertificatesUnenforced, !tolerated.is_empty(), || {
+        format!("this revision admits what the next `config apply` refuses: {}", tolerated.join("; "))
+    });
+}
+
+/// Returns the CRLs of the CAs of `source`, without those of a key whose URLs another key has taken over.
+fn lists_of(gateway: &Gateway, source: &CrlSource) -> Vec<Arc<RevocationList>> {
+    let signers = source.certificates.iter().flat_map(|ca| gateway.revocations.signers_at(&source.urls, ca));
+    signers.flat_map(|signer| gateway.revocations.lists_of(signer)).collect()
+}
+
+fn find_postdated(gateway: &Gateway, sources: &[Arc<CrlSource>], now_s: i64) -> Vec<String> {
+    let mut found = BTreeSet::new();
+    for source in sources {
+        for list in lists_of(gateway, source).iter().filter(|it| it.is_postdated(now_s)) {
+            let (name, date) = (&source.authority, format_time(list.this_update));
+            found.insert(format!("a CRL of {name} is dated {date}, which is in the future"));
+        }
+    }
+    Vec::from_iter(found)
 }
 
 fn describe(Unchecked { certificate, sources, .. }: &Unchecked) -> String {
@@ -59,11 +87,15 @@ fn find_problems(
         let name = &source.authority;
         let absent = source.urls.iter().filter(|url| !is_available(url));
         missing.extend(absent.map(|url| format!("no CRL received from {url} for {name}")));
-        for list in source.certificates.iter().flat_map(|it| gateway.revocations.lists_of(IssuerId::of(it))) {
-            if list.is_delta() {
+        let lists = lists_of(gateway, source);
+        for list in &lists {
+            let has_successor = lists
+                .iter()
+                .any(|it| it.can_replace(list) && it.is_newer_than(list) && !it.is_postdated(now_s));
+            if list.is_delta() || has_successor {
                 continue;
             }
-            let problem = delta_problem(gateway, &list, &is_available, now_s);
+            let problem = delta_problem(gateway, list, &is_available, now_s);
             missing.extend(problem.map(|problem| format!("the delta CRL of {name} {problem}")));
             let end = format_time(list.next_update);
             if list.is_expired(now_s) {
@@ -91,8 +123,9 @@ fn delta_problem(
     now_s: i64,
 ) -> Option<String> {
     let lists = gateway.revocations.lists_of(base.issuer());
-    match (base.coverage(&lists, now_s), base.newest_delta(&lists)) {
+    match (base.coverage(&lists, now_s), base.newest_delta(&lists, now_s)) {
         (Coverage::NoBase | Coverage::Complete, _) => None,
+        (_, Some(delta)) if delta.is_postdated(now_s) => Some("is not valid yet".to_owned()),
         (_, Some(delta)) if delta.is_expired(now_s) => {
             Some(format!("expired on {}", format_time(delta.next_update)))
         }

@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{IssuerId, RevocationList};
+use crypto::certificate::{Certificate, IssuerId, RevocationList};
 use fetch::{Fetched, LIMITS, Validators};
 use ipsec::policy::{CrlSource, Gateway};
 use ipsec::types::Segment;
@@ -148,7 +148,9 @@ fn sync_source(turn: usize, others: usize) -> usize {
 
 fn refresh_interval(list: &RevocationList) -> Duration {
     let valid = Duration::from_secs(u64::try_from(list.next_update - list.this_update).unwrap_or(0));
-    (valid / REFRESH_DIVISOR).clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX)
+    // An early CRL becomes the regular one if the server still has it at its date.
+    let lead = list.lead_s().map_or(Duration::MAX, Duration::from_secs);
+    (valid / REFRESH_DIVISOR).min(lead).clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX)
 }
 
 /// Fetches a node's CRLs and synchronizes them with the other nodes.
@@ -377,11 +379,12 @@ impl CrlUpdater {
         let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now));
         let Some(state) = due.filter(|state| state.is_demanded || in_progress < FETCHES_MAX) else { return };
         (state.started_at, state.is_demanded) = (Some(now), false);
-        // A conditional request is useful only if the CRL is cached.
-        let known = cached.map(|_| state.version.clone()).unwrap_or_default();
-        let (url, source) = (url.to_owned(), source.clone());
+        // A conditional request is useful only if the CRL is cached as the regular one.
+        let known =
+            cached.filter(|it| !it.list.is_early()).map(|_| state.version.clone()).unwrap_or_default();
+        let (url, signers) = (url.to_owned(), cache.signers(source, &self.gateway.load()));
         self.tasks.spawn_boxed(async move {
-            let result = catch_panic(fetch_one(url.clone(), known, source, cache)).await;
+            let result = catch_panic(fetch_one(url.clone(), known, signers, cache)).await;
             TaskResult::Fetched { url, result }
         });
     }
@@ -484,7 +487,7 @@ async fn catch_panic<T: Send + 'static>(
 async fn fetch_one(
     url: String,
     known: Validators,
-    source: Arc<CrlSource>,
+    signers: Vec<Certificate>,
     cache: CrlCache,
 ) -> Result<(StoreOutcome, Validators), String> {
     let fetched = if url.starts_with(LdapUrl::PREFIX) {
@@ -497,7 +500,7 @@ async fn fetch_one(
     match fetched {
         Fetched::NotModified => Ok((StoreOutcome::Same, known)),
         Fetched::File { octets, version } => {
-            let take = move || cache.store(&url, &octets, &source.certificates);
+            let take = move || cache.store(&url, &octets, &signers);
             let outcome = raft::blocking::run_on_thread(take).await.map_err(|error| error.to_string())?;
             outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
         }

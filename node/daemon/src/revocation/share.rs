@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use ipsec::policy::Gateway;
-use node_config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
+use node_config::crl_cache::{CachedCrl, CrlCache, StoreOutcome, local_time_s};
 use raft::state::NodeId;
 use raft::transport::LinkError;
 use tokio::time::Instant;
@@ -36,8 +36,13 @@ pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
 fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
     let all = cache.all();
     if request.hash.is_empty() {
+        let listed = |is_early: bool| {
+            let chosen = all.iter().filter(|(_, it)| it.list.is_early() == is_early);
+            chosen.map(|(url, cached)| describe(url, cached)).collect()
+        };
         return CrlResponse {
-            crls: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
+            crls: listed(false),
+            early_crls: listed(true),
             piece: Vec::new(),
             points: all.iter().filter_map(|(url, _)| cache.learned().export(url)).collect(),
             responders: cache.responders().export_all(),
@@ -66,9 +71,16 @@ fn describe(url: &str, cached: &CachedCrl) -> CrlInfo {
     }
 }
 
-fn is_newer_than(info: &CrlInfo, cached: Option<&CachedCrl>) -> bool {
-    let order = (info.this_update, info.number.len(), &info.number[..]);
-    cached.is_none_or(|cached| order > cached.list.order())
+/// Returns whether to download a CRL of another node. `regular` has that node's regular CRLs.
+fn is_wanted(info: &CrlInfo, was_early: bool, regular: &[CrlInfo], cached: &[CachedCrl]) -> bool {
+    let own = cached.iter().find(|it| !it.list.is_early());
+    if !was_early && info.this_update <= local_time_s() {
+        let order = (info.this_update, info.number.len(), &info.number[..]);
+        return own.is_none_or(|own| order > own.list.order());
+    }
+    // A node with another regular CRL may still have an early one that this node's has displaced.
+    own.is_none_or(|own| regular.iter().any(|it| it.url == info.url && it.hash == own.hash))
+        && cached.iter().all(|it| it.hash[..] != info.hash)
 }
 
 /// Copies the CRLs that are newer on `node`. Returns the URLs whose CRL changed.
@@ -83,19 +95,21 @@ pub async fn sync_from(
     response.points.iter().for_each(|point| cache.learned().import(point, gateway));
     response.responders.iter().for_each(|point| cache.responders().import(point, gateway));
     let (sources, mut changed) = (cache.sources(gateway), Vec::new());
-    for info in response.crls {
+    let early = response.early_crls.iter().map(|info| (info, true));
+    for (info, was_early) in response.crls.iter().map(|info| (info, false)).chain(early) {
         let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
-        if is_newer_than(&info, cache.get(&info.url).as_ref()) {
-            let octets = match pull(rpc, node, &info).await {
+        if is_wanted(info, was_early, &response.crls, &cache.lists_at(&info.url)) {
+            let octets = match pull(rpc, node, info).await {
                 Ok(octets) => octets,
                 Err(error) => {
                     tracing::debug!(%node, %error, "cannot download CRL from another node");
                     continue;
                 }
             };
-            let (cache, url, source) = (cache.clone(), info.url.clone(), source.clone());
+            let (cache, url, signers) = (cache.clone(), info.url.clone(), cache.signers(source, gateway));
             let outcome =
-                raft::blocking::run_on_thread(move || cache.store(&url, &octets, &source.certificates)).await;
+                raft::blocking::run_on_thread(move || cache.store_copy(&url, &octets, &signers, was_early))
+                    .await;
             match outcome {
                 Ok(Ok(StoreOutcome::New)) => changed.push(info.url.clone()),
                 Ok(Ok(StoreOutcome::Same)) => {}
@@ -175,6 +189,23 @@ mod tests {
         assert_eq!(local.get(URL).map(|cached| cached.list.len()), Some(0));
         wire.disconnect(NodeId(2));
         assert!(sync().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn postdated_crl_spreads_and_does_not_return_after_its_correction() {
+        let (wire, root) = (TestNetwork::default(), Ca::root("corp"));
+        let (gateway, (from, until)) = (gateway(&root, &[URL]), VALID_PERIOD);
+        let [one, two] = [1, 2].map(|node| (wire.connect(NodeId(node)), CrlCache::default()));
+        [&one, &two].iter().for_each(|(rpc, cache)| register_handler(rpc, cache.clone()));
+        for (serials, this_update, expected) in
+            [(&[][..], from, &[0][..]), (&[7], until - 1, &[0, 1]), (&[7, 8], from + 1, &[2])]
+        {
+            one.1.store(URL, &root.revoke(serials, (this_update, until)), &certificates(&root)).unwrap();
+            for ((rpc, cache), other) in [(&one, 2), (&two, 1)] {
+                sync_from(rpc, NodeId(other), cache, &gateway).await.unwrap();
+                assert_eq!(Vec::from_iter(cache.lists_at(URL).iter().map(|it| it.list.len())), expected);
+            }
+        }
     }
 
     /// Other nodes are trusted, but may have bugs.

@@ -131,7 +131,8 @@ async fn invalid_download_leaves_cache_unchanged() {
         if expected != Ok(StoreOutcome::New) {
             cache.store(&url, &root.revoke(&[7], VALID_PERIOD), &source.certificates).unwrap();
         }
-        let result = fetch_one(url.clone(), Validators::default(), source, cache.clone()).await;
+        let result =
+            fetch_one(url.clone(), Validators::default(), source.certificates.clone(), cache.clone()).await;
         assert_eq!(result.map(|(taken, _)| taken), expected.map_err(str::to_owned));
         assert_eq!(cache.get(&url).map(|cached| cached.list.len()), Some(1));
     }
@@ -187,6 +188,7 @@ fn missing(ca: &Ca, urls: &[&str]) -> MissingCrl {
         urls: urls.iter().map(|&url| url.to_owned()).collect(),
         responders: Vec::new(),
         delta_urls: Vec::new(),
+        signers: Vec::new(),
         certificate: issuer.clone(),
         anchor: IssuerId::of(&issuer),
         issuer,

@@ -70,7 +70,7 @@ impl Writer<'_> {
             if let Some(pem) = self.folders.bundled_authority(&file) {
                 self.out.files.insert(file.clone(), pem);
             }
-            let mut lists = self.folders.revocations_of(&file);
+            let mut lists = self.folders.revocations_of(&file, &known);
             let uris = crl_uris.iter().flat_map(|uris| quoted_list(&uris.text));
             lists.extend(uris.map(|uri| uri.strip_prefix("file://").unwrap_or(uri).to_owned()));
             match crl_uris {

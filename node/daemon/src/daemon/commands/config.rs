@@ -28,6 +28,7 @@ use node_observe::Event;
 use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
+use super::path_rules::PathReports;
 use super::timestamp;
 use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::rpc::Method;
@@ -86,9 +87,14 @@ impl ConfigStore for Daemon {
         let wanted = StatsRequest { host: true, ..StatsRequest::default() };
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
         let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
+        let (paths, now_s) = (PathReports::new(&state, &nodes), self.clock.utc_s());
         blocking(move || ConfigPreview {
             impact: impact(&state, &old, &new, utc),
-            conflicts: new_conflicts(&state, &nodes, &old, &new),
+            conflicts: new_conflicts(&state, &nodes, &old, &new)
+                .into_iter()
+                .chain(paths.conflict(&new))
+                .collect(),
+            notices: paths.notices(&old, &new, now_s),
         })
         .await
     }

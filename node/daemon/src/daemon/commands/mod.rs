@@ -18,6 +18,7 @@ pub mod initiate;
 pub mod leave;
 mod log;
 pub mod membership;
+mod path_rules;
 mod pki;
 mod profile;
 mod readiness;

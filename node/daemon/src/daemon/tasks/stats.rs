@@ -50,6 +50,7 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
             figures.unheard = peer_monitor.unheard().iter().map(|node| node.0).collect();
             figures.failed_paths = reachability.failed_paths().iter().map(ToString::to_string).collect();
             if wanted.host {
+                figures.tolerated_peers = node_config::path_rules::tolerated_peers(&gateway.load());
                 figures.host = serde_json::to_vec(&*gateway.inspect_host().await).unwrap_or_default();
             }
             figures
@@ -113,6 +114,7 @@ fn local_stats(
             .filter(|child| !wanted.only_denied || child.denied > 0)
             .collect(),
         checks_restrictions: true,
+        validates_paths: true,
         holds_addresses: mailboxes.holds_addresses(),
         isolated,
         replica: Some(ReplicaStats::of(cluster)),

@@ -57,3 +57,24 @@ fn cached_crls_are_in_force_immediately_after_restart() {
     CrlCache::remove(dir.path());
     assert!(std::fs::read_dir(dir.path()).unwrap().next().is_none());
 }
+
+#[test]
+fn postdated_crl_that_an_earlier_release_stored_blocks_no_revocation() {
+    let (dir, root, (from, until)) = (tempfile::tempdir().unwrap(), Ca::root("corp"), VALID_PERIOD);
+    let cas = certificates(&root);
+    CrlCache::open(dir.path()).store(URL, &root.revoke(&[], VALID_PERIOD), &cas).unwrap();
+    let file = std::fs::read_dir(dir.path().join("revocations")).unwrap().next().unwrap().unwrap().path();
+    std::fs::write(file, root.revoke(&[7], (until - 1, until))).unwrap();
+    let restart = || {
+        let (cache, gateway) = (CrlCache::open(dir.path()), gateway(&root, &[URL]));
+        cache.fill(&gateway);
+        (cache, Vec::from_iter(gateway.revocations.lists_of(IssuerId::of(&cas[0])).iter().map(|it| it.len())))
+    };
+    for (serials, this_update, in_force) in [(&[8, 9][..], from, &[2, 1][..]), (&[7, 8, 9], from + 1, &[3])] {
+        assert_eq!(
+            restart().0.store(URL, &root.revoke(serials, (this_update, until)), &cas),
+            Ok(StoreOutcome::New)
+        );
+        assert_eq!(restart().1, in_force);
+    }
+}

@@ -1,0 +1,69 @@
+//! Decides which CRLs of one series stay in force when another one arrives (RFC 5280, 5.2.3).
+//!
+//! Normally the later `thisUpdate` wins. A CRL that arrives before that time is *early*: its date does not tell which
+//! CRLs it follows. One early CRL is therefore kept beside the regular one, and both revoke. It stays early when its date
+//! passes, or it would then replace the CRLs that were issued in the meantime.
+
+use super::RevocationList;
+use super::delta::value;
+use crate::certificate::CLOCK_SKEW_S;
+
+impl RevocationList {
+    /// Records the time of arrival, in Unix seconds. `was_early` keeps the result of a previous arrival.
+    #[must_use]
+    pub fn received(self, now: i64, was_early: bool) -> RevocationList {
+        RevocationList { received_at: now, is_early: was_early || self.this_update > now, ..self }
+    }
+
+    pub fn is_early(&self) -> bool {
+        self.is_early
+    }
+
+    /// Returns the seconds from its arrival to `thisUpdate`, if that was still ahead.
+    pub fn lead_s(&self) -> Option<u64> {
+        (self.this_update > self.received_at).then(|| self.this_update.abs_diff(self.received_at))
+    }
+
+    /// Returns whether `thisUpdate` is further ahead of `now` than a small clock difference explains.
+    pub fn is_postdated(&self, now: i64) -> bool {
+        self.this_update > now.saturating_add(CLOCK_SKEW_S)
+    }
+
+    /// Returns whether this stored CRL is a reason to drop `new`.
+    pub fn blocks(&self, new: &RevocationList) -> bool {
+        match (self.is_early, new.is_early) {
+            (false, false) => !new.is_newer_than(self),
+            (false, true) => {
+                !new.is_newer_than(self)
+                    || self.has_higher_number(new) && self.includes(new) && !self.is_expired(new.received_at)
+            }
+            (true, false) => false,
+            // While the dates are ahead, further entries are the best sign of the later CRL.
+            (true, true) => match (self.includes(new), new.includes(self)) {
+                (true, false) if self.this_update > new.received_at => true,
+                (false, true) if new.this_update > new.received_at => false,
+                _ => (value(&self.number), self.this_update) >= (value(&new.number), new.this_update),
+            },
+        }
+    }
+
+    /// Returns whether this new CRL, which no stored one blocks, takes the place of `old`.
+    pub fn displaces(&self, old: &RevocationList) -> bool {
+        match (self.is_early, old.is_early) {
+            (false, true) => {
+                !old.is_newer_than(self)
+                    || !self.is_expired(self.received_at)
+                        && (self.has_higher_number(old) || self.includes(old))
+            }
+            (new, old) => new == old,
+        }
+    }
+
+    fn has_higher_number(&self, other: &RevocationList) -> bool {
+        self.issuer() == other.issuer() && value(&self.number) > value(&other.number)
+    }
+
+    fn includes(&self, other: &RevocationList) -> bool {
+        other.serials.iter().all(|serial| self.contains(serial))
+    }
+}
