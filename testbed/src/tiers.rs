@@ -47,11 +47,14 @@ const REAL_TIME: &[&str] = &[
     "commands_of_each_page_succeed",
 ];
 
+/// Tests that take too long for the quick tier.
+const SLOW: &[&str] = &["generated_hierarchies_agree_with_openssl"];
+
 pub fn is_quick(test: &Test) -> bool {
     if test.is_scenario() {
         QUICK.iter().any(|prefix| test.name.starts_with(prefix))
     } else {
-        !is_exclusive(test)
+        !is_exclusive(test) && !SLOW.iter().any(|name| test.name.ends_with(name))
     }
 }
 
@@ -70,7 +73,7 @@ pub fn check_lists(tests: &[Test]) -> Result {
             "no scenario starts with {prefix}"
         );
     }
-    for name in REAL_TIME {
+    for name in REAL_TIME.iter().chain(SLOW) {
         ensure!(tests.iter().any(|test| test.name.ends_with(name)), "no test is called {name}");
     }
     Ok(())
