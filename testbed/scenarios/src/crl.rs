@@ -11,6 +11,8 @@ scenarios! {
     "crl::revoked" => revoked,
     /// the CRL that a certificate names: rejection at the first attempt, sharing, a kill, a restart
     "crl::distribution_point" => distribution_point,
+    /// a CA's new key revokes a certificate of the old one, after a CRL that is dated a year ahead
+    "crl::new_key" => new_key,
     /// a delta CRL rejects at the first attempt, closes a tunnel, and survives a restart of all nodes
     "crl::delta" => delta,
     /// an unusable distribution point is reported; a CRL without extensions arrives over HTTPS
@@ -117,6 +119,51 @@ fn distribution_point(env: &TestEnv) -> Result {
     fixture.cluster.wait_ready()?;
     fixture.cluster.wait_served()?;
     expect_rejected(&fixture)
+}
+
+/// The configuration has the root and the new key. Only the clients have the certificate of the old key.
+fn new_key(env: &TestEnv) -> Result {
+    const YEAR_S: u64 = 365 * 86_400;
+    let root = Ca::root("test");
+    let [old, new] = [(); 2].map(|()| root.intermediate("clients", |_| {}));
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    std::fs::write(
+        env.path("certificates").join("authority.pem"),
+        [&*root.certificate, &new.certificate].concat(),
+    )?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
+    for (name, serial) in [(ALICE, 7), (BOB, 8)] {
+        let mut own = issue_naming(&old, name, serial, &format!("http://{SERVER}:{PORT}{PATH}"));
+        own.certificate.push_str(&old.certificate);
+        fixture.client.load(&Connection::ipv4_client(name).with_certificate(&own, &root))?;
+    }
+    let expect_health = |text: Option<&str>| {
+        let cluster = &fixture.cluster;
+        cluster
+            .edges()
+            .try_for_each(|edge| cluster.node(edge).wait_health("revocations-postdated", text, TIMEOUT))
+    };
+    let mut publisher = CrlPublisher::start(&fixture.cluster, new)?;
+    publisher.server.publish(PATH, old.revoke(&[], (now_s() + YEAR_S, now_s() + 2 * YEAR_S)));
+    fixture.client.initiate(ALICE)?;
+    expect_health(Some("in the future"))?;
+
+    publisher.publish(&[7]);
+    fixture.cluster.any()?.apply(&gateway.toml())?;
+    wait_crl_active(&fixture, 1)?;
+    expect_health(None)?;
+    wait_until!(TIMEOUT, fixture.cluster.any()?.sas()?.is_empty(), "alice's tunnel remains")?;
+    expect_rejected(&fixture)?;
+
+    // Only the stored CRL can admit bob.
+    drop(publisher);
+    fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
+    fixture.cluster.kill_all()?;
+    fixture.cluster.restart_all()?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_served()?;
+    expect_rejected(&fixture)?;
+    fixture.client.initiate(BOB)
 }
 
 /// Issues a certificate whose only distribution point is `url`.

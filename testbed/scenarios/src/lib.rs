@@ -22,6 +22,7 @@ mod capture;
 mod catch_up;
 mod certbot;
 mod certificate_rules;
+mod certificate_upgrade;
 mod certificates;
 pub mod chaos;
 mod chaos_runs;
@@ -172,6 +173,7 @@ pub fn all() -> Vec<Scenario> {
         ocsp::LIST,
         peer_rules::LIST,
         certificate_rules::LIST,
+        certificate_upgrade::LIST,
         pki::LIST,
         certbot::LIST,
         systemd_service::LIST,
