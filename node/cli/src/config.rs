@@ -166,7 +166,12 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     // A daemon of an earlier release would store the marker of a dialect that it does not know.
     of_cluster?;
     if loaded.gateway.as_ref().and_then(node_config::path_rules::rules_of).is_some() {
-        loaded.source.mark_path_rules();
+        // A daemon that would keep the lenient rules says so. One of an earlier release has no notices: it would store
+        // the mark unannounced, and refuse peers after its upgrade.
+        let preview = call::ConfigDiff { source: loaded.source.clone().into() };
+        if !context.slow_call(preview, CHANGE_TIMEOUT)?.notices.is_empty() {
+            loaded.source.mark_path_rules();
+        }
     }
     let ca = loaded.gateway.as_ref().and_then(|gateway| gateway.issuing_ca.as_ref());
     let ca_dir = ca.and_then(|ca| Some(path.parent()?.join(&ca.key_file).parent()?.to_owned()));
