@@ -22,6 +22,7 @@ fn upgrade(env: &TestEnv) -> Result {
         Ok(path.display().to_string())
     };
     write("authority.pem", &[&*root.certificate, &expired.certificate].concat())?;
+    write("clients.psk", PSK)?;
     let file = write("gateway.toml", &gateway.toml())?;
     let spec = ClusterSpec { build: Build::Released(Release::LAST), ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::loaded(env, spec, &gateway, &Settings::default())?;
