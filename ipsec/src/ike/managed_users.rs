@@ -5,16 +5,15 @@ use std::sync::Arc;
 
 use crypto::mschapv2::PasswordHash;
 
-use crate::policy::{Connection, Identity, Matching, UserName};
+use crate::policy::{Auth, Connection, Identity, LoginName, UserName};
 use crate::record::{IkeRecord, UsedSecret};
-use crate::wire::mschapv2::ChallengeResponse;
 
 use super::Context;
 use super::diagnosis::{Cause, Reason};
 
 /// The user that an MS-CHAPv2 response names.
 pub(super) struct Login {
-    pub id: Identity,
+    pub name: LoginName,
     /// `None` if the user is unknown.
     pub password: Option<PasswordHash>,
     /// Set for a managed user.
@@ -22,16 +21,15 @@ pub(super) struct Login {
 }
 
 /// Looks the user up among the managed users, and then in `[secrets]`.
-pub(super) fn login(answer: &ChallengeResponse, local_id: &Identity, ctx: &Context<'_>) -> Login {
-    if let Some(user) = ctx.view.user(&UserName::of_login(&answer.name)) {
+pub(super) fn login(presented: &[u8], local_id: &Identity, ctx: &Context<'_>) -> Login {
+    let name = LoginName::of_password(presented, ctx.gateway.matching);
+    if let Some(user) = ctx.view.user(name.user()) {
         let managed = Some(UsedSecret::of_user(user));
-        return Login { id: user.name.identity(), password: Some(user.password.clone()), managed };
+        return Login { name: LoginName::of_user(user), password: Some(user.password.clone()), managed };
     }
-    // With `Best`, a domain prefix is part of the name, as in strongSwan.
-    let matching = ctx.gateway.matching;
-    let id = matching.user(if matching == Matching::Best { &answer.name[..] } else { answer.user() });
-    let password = ctx.gateway.password_between(local_id, &id).filter(|_| !id.data.is_empty()).cloned();
-    Login { id, password, managed: None }
+    let password =
+        ctx.gateway.password_between(local_id, name.id()).filter(|_| !name.id().data.is_empty()).cloned();
+    Login { name, password, managed: None }
 }
 
 /// Refuses an authenticated peer whose user is disabled or has expired.
@@ -44,13 +42,17 @@ pub(super) fn check_active(record: &IkeRecord, ctx: &Context<'_>) -> Result<(), 
 }
 
 /// Returns the fixed addresses of the user of `record` that `connection` can lease. Returns `None` if the user was
-/// removed, or got another password, after the password was checked.
+/// added or removed, or got another password, after the password was checked.
 pub(super) fn fixed_addresses(
     record: &IkeRecord,
     connection: &Connection,
     ctx: &Context<'_>,
 ) -> Option<Vec<IpAddr>> {
-    let Some(name) = record.managed_user() else { return Some(Vec::new()) };
+    let Some(name) = record.managed_user() else {
+        let is_managed_now = matches!(connection.remote_auth, Auth::Eap)
+            && ctx.view.user(&UserName::of_identity(&record.peer_id)).is_some();
+        return (!is_managed_now).then(Vec::new);
+    };
     let user = ctx.view.user(&name).filter(|user| record.secrets.contains(&UsedSecret::of_user(user)))?;
     Some(
         user.addresses

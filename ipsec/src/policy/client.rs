@@ -7,7 +7,7 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 
 use super::selection::{Claimed, Claims};
-use super::{Auth, Connection, Gateway, IdKind, IdPattern, Identity, IkeProposal, Matching};
+use super::{Auth, Connection, Gateway, IdKind, IdPattern, Identity, IkeProposal, LoginName, Matching};
 
 /// The identities with which a connection admits a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,16 +23,13 @@ impl Gateway {
     /// alternative name and as its common name.
     pub fn client_identities(&self, connection: &Connection, name: &str) -> Option<ClientIdentities> {
         let id = Identity::parse(name);
-        let user = match (&connection.remote_auth, self.matching) {
-            (Auth::Psk, _) => return connection.admits(&id).then(|| same(id)),
-            (Auth::Certificate(_), _) if connection.admits_certified(&id) => return Some(same(id)),
-            (Auth::Certificate(_), _) => return connection.client_by_subject(name),
-            (Auth::Eap, Matching::Text | Matching::First) => {
-                name.split_once('\\').map_or(name, |(_, user)| user)
-            }
-            _ => name,
+        let authenticated = match &connection.remote_auth {
+            Auth::Psk => return connection.admits(&id).then(|| same(id)),
+            Auth::Certificate(_) if connection.admits_certified(&id) => return Some(same(id)),
+            Auth::Certificate(_) => return connection.client_by_subject(name),
+            Auth::Eap => LoginName::of_password(name.as_bytes(), self.matching).into_id(),
+            Auth::Radius(_) | Auth::Tls(_) => LoginName::of_eap(name.as_bytes(), self.matching).into_id(),
         };
-        let authenticated = self.matching.user(user.as_bytes());
         let claimed = match self.matching {
             Matching::Best if !connection.remote_id.matches(self.matching, &id) => {
                 // `remote.id` alone selects by IDi, and says nothing about which users it is meant for.

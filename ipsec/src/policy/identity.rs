@@ -5,6 +5,9 @@ use std::net::IpAddr;
 
 use crypto::certificate::{AlternativeName, Certificate, name_text, same_name};
 
+/// The only character outside ASCII whose lower case is an ASCII letter.
+pub(super) const KELVIN_SIGN: char = '\u{212a}';
+
 /// An identity as IKE carries it (RFC 7296, 3.5).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
@@ -143,7 +146,7 @@ pub(super) fn fold(text: &str) -> Vec<u8> {
     let mut folded = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\u{212a}' => folded.push(c),
+            KELVIN_SIGN => folded.push(c),
             'ς' => folded.push('σ'),
             _ => folded.extend(c.to_lowercase()),
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use crypto::mschapv2::PasswordHash;
 
 use super::identity::{fold, is_visible};
+use super::login_name::{decode, without_domain};
 use super::{Connection, Gateway, Identity};
 use crate::limits::{USER_GROUP_LEN_MAX, USER_NAME_LEN_MAX};
 use crate::record::CloseReason;
@@ -92,14 +93,19 @@ impl UserName {
         })
     }
 
-    /// Normalizes the name that a client sent. Bytes that are not UTF-8 are read as ISO 8859-1.
+    /// Normalizes the name that a client sent. As in an identity, a leading `@` is not part of it.
     pub fn of_login(login: &[u8]) -> UserName {
-        let name = login.splitn(2, |&octet| octet == b'\\').last().unwrap_or(login);
-        let folded = match std::str::from_utf8(name) {
-            Ok(text) => fold(text),
-            Err(_) => fold(&name.iter().copied().map(char::from).collect::<String>()),
-        };
-        UserName(String::from_utf8_lossy(&folded).into_owned())
+        let name = decode(without_domain(login));
+        UserName::folded(name.strip_prefix('@').unwrap_or(&name))
+    }
+
+    /// Returns the user whose name an identity is displayed as.
+    pub fn of_identity(id: &Identity) -> UserName {
+        UserName::folded(&id.to_string())
+    }
+
+    fn folded(text: &str) -> UserName {
+        UserName(String::from_utf8_lossy(&fold(text)).into_owned())
     }
 
     /// Wraps a name that was normalized before it was stored. It is not normalized again, because the Unicode tables may
@@ -142,7 +148,7 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Matching;
+    use crate::policy::{LoginName, Matching};
 
     #[test]
     fn logins_are_normalized() {
@@ -161,7 +167,11 @@ mod tests {
             let name = UserName::parse(text).unwrap();
             assert_eq!(name.identity().to_string(), text.to_lowercase());
             for matching in [Matching::Text, Matching::First, Matching::Best] {
-                assert_eq!(matching.user(text.as_bytes()), name.identity(), "{text}");
+                assert_eq!(
+                    LoginName::of_password(text.as_bytes(), matching).into_id(),
+                    name.identity(),
+                    "{text}"
+                );
             }
         }
     }

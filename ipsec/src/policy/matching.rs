@@ -1,7 +1,5 @@
 //! The rules by which a configuration compares identities with its patterns.
 
-use crypto::certificate::name_text;
-
 use super::identity::{fold, glob};
 use super::typed::{self, RANK_ANY, RANK_EXACT, Rank, Typed};
 use super::{IdKind, IdPattern, Identity};
@@ -49,21 +47,6 @@ impl Matching {
                 Some(typed) => typed.into_exact(),
                 None => Some(plain()),
             },
-        }
-    }
-
-    /// Returns the identity of an EAP user name. Names are case-insensitive, so it is in lower case.
-    pub(crate) fn user(self, name: &[u8]) -> Identity {
-        let text = match std::str::from_utf8(name) {
-            _ if self == Matching::Text => String::from_utf8_lossy(name).into_owned(),
-            _ if name_text(name).is_some() => return Identity { kind: IdKind::Dn, data: name.to_vec() },
-            Ok(text) => text.to_owned(),
-            // A client may send the name in an 8-bit code page, which is read as ISO 8859-1.
-            Err(_) => name.iter().copied().map(char::from).collect(),
-        };
-        match self {
-            Matching::Best => typed::implicit(&text.to_ascii_lowercase()),
-            Matching::Text | Matching::First => Identity::parse(&text.to_lowercase()),
         }
     }
 
@@ -176,15 +159,5 @@ pub(super) mod tests {
                 "{text}"
             );
         }
-    }
-
-    #[test]
-    fn user_names_are_decoded() {
-        for name in ["Jürgen".as_bytes(), b"J\xfcrgen"] {
-            for matching in [Matching::First, Matching::Best] {
-                assert_eq!(matching.user(name).to_string(), "jürgen");
-            }
-        }
-        assert!(!Matching::Best.matches(&IdPattern("anna".into()), &Matching::Best.user(b"*")));
     }
 }

@@ -239,17 +239,19 @@ fn client_rejects_untrusted_gateway() {
 #[test]
 fn nak_falls_back_to_password() {
     let corp = Corp::new(Key::P256);
-    for with_passwords in [true, false] {
+    for (with_passwords, name) in [(true, ANNA), (true, "CORP\\anna@example.org"), (false, ANNA)] {
         let mut gateway = policy(&corp);
         if with_passwords {
             let mut passwords = gateway.connections[0].clone();
             (passwords.name, passwords.remote_auth) = ("passwords".into(), Auth::Eap);
+            passwords.remote_id = IdPattern(ANNA.into()).into();
             gateway.connections.push(passwords);
             let ids = vec![IdPattern(ANNA.into())];
             gateway.users = vec![User { name: "anna".into(), ids, password: PasswordHash::of(PASSWORD) }];
         }
         let mut lab = Lab::with(gateway);
-        let client = run_until_tls_start(&mut lab, corp.anna(Key::P256));
+        let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::P256), (name, Version::Tls12, false));
+        lab.steps(&mut client, &mut request, 3);
         let nak = Eap::new(EapCode::RESPONSE, 2, EapType::NAK, &[EapType::MSCHAPV2.0]);
         let observed = forge(&mut lab, &client, 3, Payloads::default().with(nak));
         let requested = observed.eap().and_then(Eap::method).map(|(method, _)| method);

@@ -29,6 +29,7 @@ mod libreswan_openiked;
 mod lifecycle;
 mod liveness;
 mod local_address;
+mod login_names;
 mod managed_users;
 mod mobike;
 mod ppk;

@@ -6,7 +6,7 @@
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::responder::half_open::{HalfOpen, source_prefix};
 use crate::ike::{Action, Context, DropReason};
-use crate::policy::{Identity, UserName};
+use crate::policy::LoginName;
 use crate::radius::methods;
 use crate::throttle::Charge;
 use crate::wire::EapType;
@@ -25,16 +25,16 @@ impl HalfOpen {
     pub(super) fn delay_guess(
         &mut self,
         method: EapType,
-        user: Identity,
+        name: &LoginName,
         ctx: &Context<'_>,
     ) -> Option<Action> {
         if method == EapType::TLS || matches!(self.guess, Guess::Charged(charged, _) if charged == method) {
             return None;
         }
-        let name = methods::looks_up_name(method).then(|| UserName::of_login(&user.data));
+        let user = methods::looks_up_name(method).then(|| name.user());
         // Only IKE_SA_INIT has shown that the peer receives packets at its address. A later request could name any source.
         let peer = self.path.peer;
-        match ctx.view.throttle()?.admit(name.as_ref(), source_prefix(peer), ctx.now) {
+        match ctx.view.throttle()?.admit(user, source_prefix(peer), ctx.now) {
             Ok(charge) => {
                 self.guess = Guess::Charged(method, charge);
                 None
@@ -42,7 +42,8 @@ impl HalfOpen {
             Err(_) if matches!(self.guess, Guess::Delayed) => Some(Action::Drop(DropReason::Throttled)),
             Err(why) => {
                 self.guess = Guess::Delayed;
-                let failure = Failure::from(Cause::PasswordThrottled.because(why)).of(Some(user));
+                let failure =
+                    Failure::from(Cause::PasswordThrottled.because(why)).of(Some(name.id().clone()));
                 Some(Action::Send {
                     datagrams: Vec::new(),
                     events: vec![self.describe(failure).abandoned(peer)],

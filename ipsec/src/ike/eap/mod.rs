@@ -28,7 +28,7 @@ use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 use crate::datagram::Datagram;
 use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX};
 use crate::policy::selection::{Claimed, Claims};
-use crate::policy::{Auth, Connection, Identity};
+use crate::policy::{Auth, Connection, Identity, LoginName};
 use crate::record::UsedSecret;
 use crate::types::MessageId;
 use crate::wire::mschapv2::{ChallengeResponse, Request, Response};
@@ -147,7 +147,7 @@ impl Endpoint {
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
             (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(message) = response => {
                 // The user's connection determines the method.
-                let user = gateway.matching.user(name);
+                let user = LoginName::of_eap(name, gateway.matching).into_id();
                 let own = radius::connections(half_open, datagram, connection, &user, ctx)
                     .next()
                     .unwrap_or(connection);
@@ -177,8 +177,7 @@ impl Endpoint {
             (Stage::Radius(radius_state), Some((kind, _))) if let Some(message) = response => {
                 let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
                 if let Some(method) = radius_state.method.filter(|_| kind != EapType::NAK)
-                    && let Some(delayed) =
-                        half_open.delay_guess(method, gateway.matching.user(&radius_state.user), ctx)
+                    && let Some(delayed) = half_open.delay_guess(method, &radius_state.name(ctx), ctx)
                 {
                     return Ok(delayed);
                 }
@@ -207,8 +206,8 @@ impl Endpoint {
                 if let Ok(Response::Challenge(answer)) = Response::parse(content) =>
             {
                 let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
-                let login = login(&answer, &connection.local_id, ctx);
-                if let Some(delayed) = half_open.delay_guess(EapType::MSCHAPV2, login.id.clone(), ctx) {
+                let login = login(&answer.name, &connection.local_id, ctx);
+                if let Some(delayed) = half_open.delay_guess(EapType::MSCHAPV2, &login.name, ctx) {
                     return Ok(delayed);
                 }
                 let checked = verify_password(half_open, datagram, connection, &answer, login, ctx);
@@ -401,7 +400,7 @@ fn accepts_password(
     name: &[u8],
     ctx: &Context<'_>,
 ) -> bool {
-    radius::connections(half_open, datagram, presented, &ctx.gateway.matching.user(name), ctx)
+    radius::connections(half_open, datagram, presented, login(name, &presented.local_id, ctx).name.id(), ctx)
         .any(|connection| matches!(connection.remote_auth, Auth::Eap))
 }
 
@@ -413,8 +412,14 @@ fn tls_connection<'a>(
     name: &[u8],
     ctx: &Context<'a>,
 ) -> Option<&'a Connection> {
-    radius::connections(half_open, datagram, presented, &ctx.gateway.matching.user(name), ctx)
-        .find(|connection| matches!(connection.remote_auth, Auth::Tls(_)))
+    radius::connections(
+        half_open,
+        datagram,
+        presented,
+        LoginName::of_eap(name, ctx.gateway.matching).id(),
+        ctx,
+    )
+    .find(|connection| matches!(connection.remote_auth, Auth::Tls(_)))
 }
 
 /// A user whose password is correct.
@@ -433,9 +438,10 @@ fn verify_password<'a>(
     datagram: &Datagram,
     presented: &Connection,
     answer: &ChallengeResponse,
-    Login { id, password, managed }: Login,
+    Login { name, password, managed }: Login,
     ctx: &Context<'a>,
 ) -> Result<VerifiedUser<'a>, Failure> {
+    let id = name.into_id();
     let dummy = PasswordHash::of("");
     let known = password.as_ref();
     let password = known.unwrap_or(&dummy);

@@ -21,7 +21,7 @@ use crypto::Secret;
 use crate::datagram::Datagram;
 use crate::limits::{CLASSES_BEFORE_V3, CLASSES_LEN_MAX, RADIUS_UNATTENDED_TIMEOUT_MS_MAX};
 use crate::policy::selection::{Claimed, Claims};
-use crate::policy::{Auth, Connection, Dialect, Identity, Network, Pool, Radius};
+use crate::policy::{Auth, Connection, Dialect, Identity, LoginName, Network, Pool, Radius};
 use crate::radius::{Accept, Access, AccessResponse, Attribute, Granted, SessionInfo, methods};
 use crate::record::{IkeRecord, Session};
 use crate::types::{Epoch, MessageId, Millis, Spi};
@@ -132,7 +132,7 @@ impl Endpoint {
         let (connection, radius) = match known {
             Ok((connection, radius)) => (connection, radius.clone()),
             Err(reason) => {
-                let refused = Failure::from(reason).of(Some(ctx.gateway.matching.user(&conversation.user)));
+                let refused = Failure::from(reason).of(Some(conversation.name(ctx).into_id()));
                 return self.fail(header, datagram, failure(conversation.identifier), refused);
             }
         };
@@ -142,7 +142,7 @@ impl Endpoint {
                     wanted.iter().copied().filter(|it| radius.admits(EapType(*it))).collect();
                 if admitted.is_empty() {
                     let refused = Failure::from(no_admitted_method(&radius, wanted))
-                        .of(Some(ctx.gateway.matching.user(&conversation.user)))
+                        .of(Some(conversation.name(ctx).into_id()))
                         .offered(words::eap_methods(wanted))
                         .accepted(words::eap_methods(&radius.wanted_methods()));
                     return self.fail(header, datagram, failure(conversation.identifier), refused);
@@ -247,7 +247,7 @@ impl Endpoint {
             }
             Err(RadiusQueryError::Overload) => return Err(DropReason::Overload),
         };
-        let mut refused = Failure::from(reason).of(Some(ctx.gateway.matching.user(&conversation.user)));
+        let mut refused = Failure::from(reason).of(Some(conversation.name(ctx).into_id()));
         if let Some(radius) = ctx.gateway.radius(&conversation.radius) {
             refused =
                 refused.accepted(format!("auth eap-radius, servers {}", words::list(&radius.servers, " ")));
@@ -273,7 +273,7 @@ impl Endpoint {
             if follows_nak {
                 let reason = Cause::RadiusInvalid.because("the RADIUS server offers no admitted EAP method");
                 let refused = Failure::from(reason)
-                    .of(Some(ctx.gateway.matching.user(&conversation.user)))
+                    .of(Some(conversation.name(ctx).into_id()))
                     .accepted(words::eap_methods(&wanted));
                 return self.fail(header, datagram, failure(conversation.identifier), refused);
             }
@@ -323,6 +323,11 @@ impl RadiusState {
         // Data after a NUL is not part of the identity (RFC 3748, 5.1).
         let user = name.split(|octet| *octet == 0).next().unwrap_or_default().to_vec();
         RadiusState { radius: radius.name.clone(), user, server: None, state: None, identifier, method: None }
+    }
+
+    /// Returns the name that the peer claims.
+    pub fn name(&self, ctx: &Context<'_>) -> LoginName {
+        LoginName::of_eap(&self.user, ctx.gateway.matching)
     }
 }
 
@@ -416,7 +421,7 @@ fn admit<'a>(
         return Err(Cause::RadiusInvalid.because("the Class attributes are too long for accounting"));
     }
     let user = user.unwrap_or_else(|| conversation.user.clone());
-    let name = ctx.gateway.matching.user(&user);
+    let name = LoginName::of_eap(&user, ctx.gateway.matching).into_id();
     let (id, no_connection) = if radius.verifies_name(conversation.method) {
         (name, "no connection for this user")
     } else {

@@ -18,7 +18,7 @@ use crypto::tls::{Established, FlightOutput, Server};
 
 use crate::datagram::Datagram;
 use crate::limits::{CERTIFICATES_MAX, EAP_TLS_FRAGMENT_LEN, EAP_TLS_LEN_MAX};
-use crate::policy::{Auth, Connection, IdKind, Identity};
+use crate::policy::{Auth, Connection, IdKind, Identity, LoginName};
 use crate::wire::eap_tls::Fragment;
 use crate::wire::{self, EapCode, EapType, Header, Payloads};
 
@@ -90,7 +90,7 @@ impl Endpoint {
         (content, identifier): (&[u8], u8),
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
-        let name = ctx.gateway.matching.user(&session.name);
+        let name = LoginName::of_eap(&session.name, ctx.gateway.matching).into_id();
         let refused = |reason: Reason| Failure::from(reason).of(Some(name.clone()));
         let fragment = match Fragment::parse(content) {
             Ok(fragment) if !fragment.start => fragment,

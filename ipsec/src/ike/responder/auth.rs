@@ -214,8 +214,8 @@ impl Endpoint {
         }
         let Some(fixed) = managed_users::fixed_addresses(&record, connection, ctx) else {
             let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
-            let refused =
-                Cause::Reconfigured.because("the user was removed or got another password during the login");
+            let refused = Cause::Reconfigured
+                .because("the user was added, removed or given another password during the login");
             return self.fail(header, datagram, answer, Failure::from(refused).of_sa(&record));
         };
         let granted = admitted.as_ref().map(|it| &it.granted);

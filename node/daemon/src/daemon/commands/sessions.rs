@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ipsec::policy::UserName;
 use ipsec::types::{Millis, Spi};
 use node_api::Unanswered;
 use node_api::error::UserError;
@@ -29,14 +30,20 @@ const METERS_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Handle<call::Sessions> for Daemon {
     async fn handle(&self, call::Sessions { query }: call::Sessions) -> ControlResult<SessionsPage> {
-        self.member()?;
+        let cluster = self.member()?;
+        let peer = query.peer.map(|typed| {
+            // The sessions of a managed user have the stored name. A name with a domain may be that of a RADIUS user.
+            let name = UserName::of_login(typed.as_bytes());
+            let is_managed = !typed.contains('\\') && cluster.state().users().get(&name).is_some();
+            if is_managed { name.to_string() } else { typed }
+        });
         let (from, to) = query.during_ms.unwrap_or((0, u64::MAX));
         let (address, from, to) = match query.port {
             Some(port) => self.holder_of_port(query.address, port, from, to).await?,
             None => (query.address, from, to),
         };
         let request = SessionsRequest {
-            peer: query.peer,
+            peer,
             address: address.map(|address| address.to_canonical().to_string()),
             from,
             to,

@@ -129,7 +129,7 @@ impl Peers<'_> {
         if user.is_some_and(|it| !it.is_active(self.utc)) {
             return Memberships::new();
         }
-        let name = UserName::of_login(&id.data);
+        let name = UserName::of_identity(id);
         let mut issued = self.state.certificates().of_user(&name);
         let has_certificate = issued.any(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
         let logins = gateway.logins(id, user, has_certificate);
