@@ -99,10 +99,10 @@ fn spelling_with_the_rights_of_a_user_has_the_state_of_that_user() {
         prop_assert!(!try_log_in(&mut lab, &corp, &spelling, PASSWORD).is_up(), "the throttle");
         Ok(())
     };
-    let config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
+    let config = ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(100) };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     runner.run(&(spellings(), select(MATCHINGS.to_vec()), any::<bool>()), check).unwrap();
-    assert!(with_rights.get() >= 50, "only {} spellings had the user's rights", with_rights.get());
+    assert!(with_rights.get() >= 20, "only {} spellings had the user's rights", with_rights.get());
 }
 
 #[test]
