@@ -6,7 +6,7 @@ use crypto::Secret;
 use ipsec::client::{Client, Supplicant};
 use ipsec::policy::access::{self, Group, Rules};
 use ipsec::policy::{Dialect, IdPattern, Pool};
-use ipsec::radius::{Accept, AccessResponse, Granted, Restrictions};
+use ipsec::radius::{Accept, AccessResponse, Attribute, Granted, Restrictions};
 use ipsec::wire::{Eap, EapCode, EapType};
 
 use crate::certificates::Corp;
@@ -301,6 +301,42 @@ fn server_chooses_pool_and_address() {
         for record in lab.records.values() {
             assert!(ipsec::admission::admit(&lab.gateway, record, record.established_at).is_ok(), "{pools}");
         }
+    }
+}
+
+#[test]
+fn pool_selects_the_first_connection_that_admits_the_user_and_lists_it() {
+    let unenforced = Err("the RADIUS server sent Framed-Pool, which the gateway does not enforce");
+    let unverified = Err("the group or pool belongs to an unverified name: see names_verified");
+    for (method, (kind, pools), group, is_ignored, expected) in [
+        (PEAP, (88, &["guests"][..]), None, false, Ok("later 10.98.0.1")),
+        (MSCHAPV2, (100, &["guests"]), Some("admins"), false, Ok("later 10.98.0.1")),
+        (PEAP, (88, &["staff"]), None, false, Ok("staff 10.99.0.1")),
+        (PEAP, (88, &[]), None, false, Ok("staff 10.99.0.1")),
+        (PEAP, (88, &["guests"]), None, true, Ok("staff 10.99.0.1")),
+        (PEAP, (88, &["guests"]), Some("sales"), false, unenforced),
+        (PEAP, (88, &["unknown"]), None, false, unenforced),
+        (TLS, (88, &["guests"]), None, false, unverified),
+    ] {
+        let (mut lab, corp, _) = world();
+        let gateway = &mut lab.gateway;
+        let ignored = &mut Arc::make_mut(&mut gateway.radius[0]).restrictions.ignored;
+        ignored.extend(is_ignored.then_some(Attribute::Standard(kind)));
+        let addresses = vec![net("10.98.0.0/24")];
+        gateway.pools.push(Pool { name: "guests".to_owned(), addresses, ..gateway.pools[0].clone() });
+        (gateway.dialect, gateway.connections[0].remote_id) = (Dialect::V3, IdPattern("*".to_owned()).into());
+        let mut later = gateway.connections[0].clone();
+        (later.name, later.pools) = ("later".to_owned(), vec!["guests".to_owned()]);
+        later.criteria.groups.extend(group.map(str::to_owned));
+        gateway.connections.push(later);
+        negotiate_with(&mut lab, &corp, &[method], &[method], &restricted_by(kind, pools));
+        let found =
+            lab.records.values().next().map(|it| format!("{} {}", it.connection, it.inner_addresses[0]));
+        assert_eq!(
+            found.as_deref().ok_or_else(|| lab.refusals()[0]),
+            expected,
+            "{method} {pools:?} {group:?}"
+        );
     }
 }
 

@@ -433,14 +433,18 @@ fn admit<'a>(
         .gateway
         .connection(&eap.connection)
         .ok_or(Cause::Reconfigured.because("the connection was removed"))?;
-    let own = connections(half_open, datagram, presented, &id, ctx).find(|connection| {
+    let admitting = connections(half_open, datagram, presented, &id, ctx).filter(|connection| {
         matches!(&connection.remote_auth, Auth::Radius(radius) if radius.name == conversation.radius)
             && connection.admits_class(&granted.class)
     });
+    let admitting: Vec<&Connection> = admitting.collect();
+    let has_pools = |it: &&Connection| granted.pools.iter().flatten().all(|pool| it.pools.contains(pool));
+    // If no connection has the pools, they are restrictions that the first one does not enforce.
+    let place = admitting.iter().position(has_pools).unwrap_or(0);
     let key = key.filter(|key| !key.is_empty()).or(radius.keyless_eap.then(Secret::default));
     let key = key.ok_or(Cause::EapKey.because("the EAP method derived no key"))?;
-    let connection = own.ok_or(Cause::UserNotAdmitted.because(no_connection))?;
-    let selects_pool = connection.pools.len() > 1 && granted.pools.iter().any(Option::is_some);
+    let connection = *admitting.get(place).ok_or(Cause::UserNotAdmitted.because(no_connection))?;
+    let selects_pool = (place > 0 || connection.pools.len() > 1) && granted.pools.iter().any(Option::is_some);
     // Skipping the attributes instead would silently put the name's owner into another connection or pool.
     if (selects_pool || !connection.criteria.groups.is_empty())
         && !radius.verifies_groups(conversation.method)
