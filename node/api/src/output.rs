@@ -35,6 +35,7 @@ pub struct Output {
 pub struct Rows {
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
+    is_verbatim: bool,
 }
 
 /// Builds `Rows` whose columns are named after the fields that they show, formatted by `cell`.
@@ -148,7 +149,7 @@ impl Output {
 
 impl Rows {
     pub fn new(columns: &[&'static str]) -> Rows {
-        Rows { columns: columns.to_vec(), rows: Vec::new() }
+        Rows { columns: columns.to_vec(), rows: Vec::new(), is_verbatim: false }
     }
 
     pub fn push(&mut self, row: Vec<String>) {
@@ -159,7 +160,7 @@ impl Rows {
     /// Creates a single row, for documents that are not lists.
     pub fn pairs(pairs: Vec<(&'static str, String)>) -> Rows {
         let (columns, row) = pairs.into_iter().unzip();
-        Rows { columns, rows: vec![row] }
+        Rows { columns, rows: vec![row], is_verbatim: false }
     }
 
     /// Renders a table: upper-case headings, no borders, two spaces between columns.
@@ -180,17 +181,40 @@ impl Rows {
         lines.concat()
     }
 
-    /// Renders tab-separated values. A tab or line break within a value becomes a space.
+    /// Keeps `tsv` from marking values as text. Only for rows without text from peers.
+    pub fn verbatim(self) -> Rows {
+        Rows { is_verbatim: true, ..self }
+    }
+
+    /// Renders tab-separated values, each as a `tsv_field`.
     pub fn tsv(&self) -> String {
         let header: Vec<&str> = self.columns.iter().map(|name| name.trim_end_matches('>')).collect();
         let mut text = header.join("\t") + "\n";
+        let field = if self.is_verbatim { single_line } else { tsv_field };
         for row in &self.rows {
-            let row: Vec<String> = row.iter().map(|value| value.replace(['\t', '\n', '\r'], " ")).collect();
+            let row: Vec<String> = row.iter().map(|value| field(value)).collect();
             text.push_str(&row.join("\t"));
             text.push('\n');
         }
         text
     }
+}
+
+/// Formats a value for TSV. It gets a leading `'` if a spreadsheet would read it as a formula, or as a quoted field, which
+/// can extend over the following rows. Numbers and the dash for "none" stay as they are.
+pub fn tsv_field(value: &str) -> String {
+    let value = single_line(value);
+    let is_number = value.strip_prefix(['+', '-']).is_some_and(|rest| {
+        rest.splitn(2, '.').all(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
+    });
+    // A spreadsheet in an East Asian locale may also accept the full-width forms.
+    let is_special = value.trim_start().starts_with(['"', '=', '+', '-', '@', '＝', '＋', '－', '＠']);
+    if is_special && !is_number { format!("'{value}") } else { value }
+}
+
+/// Replaces tabs, line breaks and other control characters with spaces.
+fn single_line(value: &str) -> String {
+    value.replace(|c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}'), " ")
 }
 
 /// Renders a document as pretty-printed JSON.
@@ -254,5 +278,20 @@ mod tests {
         rows.rows.pop();
         rows.push(vec!["e".into(), "7".into()]);
         assert_eq!(rows.table(), "NODE    IKE_SAS\nedge-1    4,181\ne             7\n");
+    }
+
+    #[test]
+    fn text_stays_text_in_a_spreadsheet() {
+        let rows = |value: &str| Rows::pairs(vec![("peer", value.to_owned())]);
+        for text in ["=1+1", "+A1", "-1+1", "-inf", "@SUM(A1)", "\"anna", "\"=1\"", " =1", "＝1"] {
+            assert_eq!(rows(text).tsv(), format!("peer\n'{text}\n"));
+            assert_eq!(rows(text).verbatim().tsv(), format!("peer\n{text}\n"));
+        }
+        for plain in
+            ["", "-", "-12", "-0.5", "+4930123", "anna@example.org", "O=A, CN=\"b\"", "o'brien", "::1"]
+        {
+            assert_eq!(rows(plain).tsv(), format!("peer\n{plain}\n"));
+        }
+        assert_eq!(tsv_field("\0\t=1\u{2028}=2"), "'  =1 =2");
     }
 }

@@ -317,7 +317,8 @@ fn change_count(changes: usize) -> String {
 }
 
 fn change_rows(changes: &[ConfigChange]) -> Rows {
-    rows!(for it in changes => key, old, new)
+    // The values are TOML, with quoted strings.
+    rows!(for it in changes => key, old, new).verbatim()
 }
 
 fn history_rows(revisions: &[ConfigRevision]) -> Rows {

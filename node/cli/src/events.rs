@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use clap::Args;
 use node_api::SCHEMA;
 use node_api::error::{Exit, UserError};
-use node_api::output::Format;
+use node_api::output::{Format, tsv_field};
 use node_observe::format_event_line;
 use serde_json::{Map, Value};
 
@@ -51,9 +51,7 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> 
 /// Formats an event. `source` is the name of its node, for `--all`.
 pub fn line(event: &Map<String, Value>, source: Option<&str>, format: Format) -> String {
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-");
-    let columns = |rest: &[&str], separator: &str| {
-        [&[text("at")][..], source.as_slice(), rest].concat().join(separator)
-    };
+    let start = std::iter::once(text("at")).chain(source);
     match format {
         // One object per line, so that a consumer can parse events as they arrive.
         Format::Json => {
@@ -63,7 +61,11 @@ pub fn line(event: &Map<String, Value>, source: Option<&str>, format: Format) ->
             object.extend(event.clone());
             Value::Object(object).to_string()
         }
-        Format::Tsv => columns(&[text("kind"), text("what"), &format_event_line(event)], "\t"),
-        Format::Table => columns(&[&format_event_line(event)], "  "),
+        Format::Tsv => start
+            .chain([text("kind"), text("what"), &format_event_line(event)])
+            .map(tsv_field)
+            .collect::<Vec<_>>()
+            .join("\t"),
+        Format::Table => start.chain([format_event_line(event).as_str()]).collect::<Vec<_>>().join("  "),
     }
 }
