@@ -103,6 +103,7 @@ impl Notes {
             "close_action" => &["closeaction"],
             "reauth_time" => &["reauthentication"],
             "mark_in" | "mark_out" => &["the mark"],
+            "policies" => &["installpolicy"],
             "eap_id" => &["eap_identity"],
             "ocsp_uris" => &["ocspuri"],
             _ => &[key],

@@ -371,6 +371,7 @@ impl<'a> Translator<'a> {
                 _ => {}
             }
         }
+        keys.extend(conn.get("installpolicy").map(|flag| ("policies", copy(flag))));
         for key in ["mark_in", "mark_out"] {
             keys.extend(conn.get(key).or(conn.get("mark")).map(|mark| (key, copy(mark))));
         }

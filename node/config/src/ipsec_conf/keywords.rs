@@ -70,7 +70,7 @@ const CONN: Table = &[
     ("auto", AUTO),
     ("also ike esp eap_identity ikelifetime lifetime margintime lifebytes marginbytes dpddelay mark mark_in mark_out \
       * *id *auth *cert *ca *subnet *protoport *sourceip rightdns", ANY),
-    ("rekey reauth *allowany", FLAG),
+    ("rekey reauth installpolicy *allowany", FLAG),
     ("dpdaction closeaction", ACTION),
     ("authby", Read(&["psk", "secret", "pubkey", "rsa", "rsasig", "ecdsa", "ecdsasig", "xauthpsk", "xauthrsasig", "never"])),
     ("keyexchange", Read(&["ike", "ikev1", "ikev2"])),
@@ -88,7 +88,6 @@ const CONN: Table = &[
     ("*sigkey", Refused(&["%cert"], "raw public keys are not supported: use a certificate")),
     ("leftsendcert", Ignored(&["always", "yes", "ifasked"], "the gateway always sends the certificate with which it authenticates")),
     ("rightsendcert", Ignored(&["always", "yes", "ifasked"], "certificates are requested from exactly those peers that use them")),
-    ("installpolicy", Ignored(&["yes"], "routes are always installed, and traffic is always checked against the subnets")),
     ("leftdns", Ignored(&[], "the gateway does not request name servers")),
     ("*firewall *hostaccess *updown", Ignored(&["no"], SCRIPT)),
     ("compress", Ignored(&["no"], "packets are not compressed")),

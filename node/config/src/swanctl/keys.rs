@@ -120,7 +120,7 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.children.*.updown", &[], Ignored("no script is run: set firewall rules on the host, and follow events with `pontoon events -f`")),
     ("connections.*.children.*.hostaccess", &["no"], Ignored("no script is run")),
     ("connections.*.children.*.mode", &["tunnel", "pass", "drop"], Refused("only tunnel mode is supported")),
-    ("connections.*.children.*.policies", &["yes"], Refused("tunnel traffic is always checked against the traffic selectors")),
+    ("connections.*.children.*.policies", &["yes"], Ignored("routes are always installed, and traffic is always checked against the traffic selectors")),
     ("connections.*.children.*.policies_fwd_out", &["no"], KERNEL),
     ("connections.*.children.*.dpd_action", &[], Mapped("start")),
     ("connections.*.children.*.ipcomp", &["no"], Ignored("packets are not compressed")),

@@ -244,6 +244,7 @@ fn kernel_policies_are_left_out_only_where_that_changes_nothing() {
         (shunt("pass", "10.1.0.0/24"), Warns("no tunnel would take its traffic")),
         (shunt("pass", "10.2.7.0/24"), Refused("cannot exempt traffic")),
         (shunt("drop", "10.3.0.0/24"), Refused("drop policies")),
+        ("children.n.policies = no".to_owned(), Warns("routes are always installed")),
         ("if_id_out = 1\nchildren.n.remote_ts = 0.0.0.0/0".to_owned(), Refused("route-based")),
         (second("local_addrs = %any\nversion = 2"), Writes("[connections.a]\npreference = 1024\n")),
         (second("children.n.mark_out = 7"), Refused("told apart by marks")),

@@ -94,6 +94,20 @@ fn two_cloud_tunnels_lack_only_their_routes() {
 }
 
 #[test]
+fn tunnel_without_policies_lacks_only_its_routes() {
+    let text =
+        site("children.n {\nlocal_ts = 0.0.0.0/0\nremote_ts = 0.0.0.0/0\npolicies = no\nreqid = 10\n}");
+    let conn = "conn a\n authby=secret\n leftid=gw\n right=198.51.100.3\n leftsubnet=0.0.0.0/0\n \
+                rightsubnet=0.0.0.0/0\n installpolicy=no\n auto=add\n";
+    let key = ": PSK \"an example key that is long enough\"\n";
+    for read in [loaded(&[("swanctl.conf", &text)]), loaded(&[("ipsec.conf", conn), ("ipsec.secrets", key)])]
+    {
+        let errors = read.report.diagnostics.iter().filter(|it| it.is_error()).map(|it| it.text.as_str());
+        assert_eq!(Vec::from_iter(errors), ["the routes of this route-based tunnel are not in the file"]);
+    }
+}
+
+#[test]
 fn nt_hash_stands_for_a_password() {
     const HASH: &str = "0xd3cf29d5377e821895f9266a27c27a08";
     let text = site(&format!("}}\nsecrets.ntlm-bert {{\nid = bert\nsecret = {HASH}"));

@@ -13,7 +13,7 @@ use crate::diagnostic::{Code, InvalidValue, invalid};
 use crate::networks;
 use crate::swanctl::grammar::Section;
 use crate::swanctl::proposals::Protocol;
-use crate::swanctl::words::{addresses, bytes, duration, list, method, seconds, selector};
+use crate::swanctl::words::{addresses, bytes, duration, is_yes, list, method, seconds, selector};
 
 const DYNAMIC: &str = "dynamic";
 /// The smallest volume between rekeys that `gateway.toml` allows.
@@ -147,7 +147,10 @@ impl Writer<'_> {
             {
                 continue;
             }
-            if key == "remote_ts" && is_route_based(connection, child) && self.is_v2() {
+            if key == "remote_ts"
+                && is_route_based(connection, child)
+                && (self.is_v2() || lacks_policies(child))
+            {
                 let help = "run `pontoon config import`, and list the networks behind the peer in this child's \
                             routes; a spare tunnel gets the same routes and a larger number as its priority";
                 let text = "the routes of this route-based tunnel are not in the file";
@@ -278,10 +281,14 @@ fn stays_local(destinations: &[Selector], [local, remote]: &Reach) -> bool {
     matched.all(|it| local.iter().map(addresses).any(|own| own.covers(&addresses(it)) && is_narrower(&own)))
 }
 
-/// With marks or an XFRM interface, routes outside the file decide what enters a tunnel for all addresses.
+/// With marks, an XFRM interface or `policies = no`, routes outside the file decide what enters a tunnel for all addresses.
 fn is_route_based(connection: &Section, child: &Section) -> bool {
-    marks(connection, child).iter().any(Option::is_some)
+    (lacks_policies(child) || marks(connection, child).iter().any(Option::is_some))
         && selectors(child, "remote_ts").iter().any(|entry| entry.ends_with("/0") || entry.contains("/0["))
+}
+
+fn lacks_policies(child: &Section) -> bool {
+    child.value("policies").is_some_and(|value| !is_yes(&value.text))
 }
 
 /// Returns the values of `MARKS` that apply to a child.
