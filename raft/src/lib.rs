@@ -51,6 +51,6 @@ pub use cluster::bootstrap::Admission;
 pub use cluster::successor::Successor;
 pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};
 pub use progress::SnapshotProgress;
-pub use raft_base::{blocking, task, timing};
+pub use raft_base::{blocking, file, task, timing};
 pub use raft_state as state;
 pub use types::{ProposeError, RaftStatus, Role};

@@ -363,12 +363,8 @@ impl CrlCache {
     }
 }
 
-/// Writes `file` atomically, so that a process crash leaves no partial file.
+/// Replaces `file`, and creates its directory if necessary. Blocks until both are on disk.
 fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    if let Some(folder) = file.parent() {
-        std::fs::create_dir_all(folder)?;
-    }
-    let fresh = file.with_extension("new");
-    std::fs::write(&fresh, bytes)?;
-    std::fs::rename(&fresh, file)
+    file.parent().map_or(Ok(()), raft_base::file::create_dir)?;
+    raft_base::file::replace(file, bytes, raft_base::file::PUBLIC)
 }

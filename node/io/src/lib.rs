@@ -18,7 +18,6 @@ pub mod echo;
 pub mod exit_helper;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake;
-pub mod file;
 pub mod filter;
 pub mod icmp;
 pub mod init_watch;

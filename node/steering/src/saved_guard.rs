@@ -81,7 +81,7 @@ impl SavedGuard {
     /// Replaces the file atomically. Blocks until it is on disk.
     pub(super) fn write(&self, data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(FILE);
-        node_io::file::replace(data_dir, FILE, self.text().as_bytes()).map_err(|error| {
+        raft_base::file::replace(&path, self.text().as_bytes(), raft_base::file::PUBLIC).map_err(|error| {
             io::Error::other(format!("cannot write {} for the next boot: {error}", path.display()))
         })
     }

@@ -1,6 +1,7 @@
-//! What the configuration and the metrics share with `raft`. As a separate crate, it lets them compile without openraft.
+//! What the lower crates of `node` share with `raft`. As a separate crate, it lets them compile without openraft.
 
 pub mod blocking;
+pub mod file;
 mod refusal;
 pub mod task;
 pub mod timing;

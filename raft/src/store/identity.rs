@@ -285,17 +285,9 @@ impl DataDir {
     }
 }
 
-/// Writes `file` atomically: writes and syncs a temporary file, renames it, and syncs the directory.
+/// Replaces `file` atomically and durably.
 pub(crate) fn write_atomically(file: &Path, bytes: &[u8]) -> Result<(), StoreError> {
-    let unfinished = file.with_extension("tmp");
-    let written = (|| {
-        let mut out = File::create(&unfinished)?;
-        out.write_all(bytes)?;
-        out.sync_all()?;
-        fs::rename(&unfinished, file)
-    })();
-    written.map_err(StoreError::io("write", file))?;
-    sync_dir(file.parent().unwrap_or(Path::new(".")))
+    raft_base::file::replace(file, bytes, raft_base::file::PUBLIC).map_err(StoreError::io("write", file))
 }
 
 /// Makes the directory entries of `dir` durable.

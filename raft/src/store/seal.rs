@@ -11,8 +11,8 @@
 //! opened.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
@@ -21,7 +21,6 @@ use crypto::rng::OsRng;
 use crypto::sealing::{self, StorageKey};
 
 use super::error::StoreError;
-use super::identity::sync_dir;
 
 /// The name of the key file when it lives in `data_dir`.
 pub const KEY_FILE: &str = "storage.key";
@@ -171,17 +170,8 @@ fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
     }
     let text = Secret::from(text.into_bytes());
     let before = OpenOptions::new().write(true).open(file).ok();
-    // Write atomically: a crash must not leave a partial key under the final name.
-    let unfinished = file.with_extension("key.tmp");
-    let written = (|| {
-        let mut out: File =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&unfinished, file)
-    })();
-    written.map_err(StoreError::io("write the storage key", file))?;
-    sync_dir(file.parent().unwrap_or(Path::new(".")))?;
+    raft_base::file::replace(file, text.as_bytes(), raft_base::file::SECRET)
+        .map_err(StoreError::io("write the storage key", file))?;
     before.map_or(Ok(()), |before| wipe(&before)).map_err(StoreError::io("wipe the old", file))
 }
 

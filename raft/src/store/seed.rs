@@ -43,8 +43,8 @@ impl Seed {
         // `install` deletes the log, so it must not be the first to find that the state cannot be read.
         Seed::decode(&plain).map_err(|why| StoreError::Engine { doing: "encode the new cluster", why })?;
         write_atomically(&file, &keyring.seal(&context(), plain.as_bytes())).inspect_err(|_| {
-            // The rename may have succeeded, and a partial file would keep a full disk full.
-            [file.with_extension("tmp"), file.clone()].iter().for_each(|file| drop(fs::remove_file(file)));
+            // The rename may have succeeded.
+            let _ = fs::remove_file(&file);
         })
     }
 

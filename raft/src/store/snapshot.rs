@@ -24,7 +24,7 @@ use ipsec::mutants::Mutant;
 use prost::Message;
 
 use super::error::StoreError;
-use super::identity::{Identity, sync_dir};
+use super::identity::Identity;
 use super::seal::{Keyring, Keys, OVERHEAD, encode_context};
 use super::{LogId, Members};
 use crate::proto::store as pb;
@@ -149,10 +149,8 @@ impl Snapshots {
             return Ok(unfinished.to_owned());
         }
         let path = self.dir.join(file_name(meta));
-        file.sync_data()
-            .and_then(|()| fs::rename(unfinished, &path))
+        raft_base::file::finish(file, unfinished, &path)
             .map_err(StoreError::io("write the snapshot", &path))?;
-        sync_dir(&self.dir)?;
         self.remove_older(meta)?;
         Ok(path)
     }

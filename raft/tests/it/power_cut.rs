@@ -49,6 +49,27 @@ fn acknowledged_writes_survive_power_cut() {
     assert!(acknowledged > 100, "the children acknowledged too few operations");
 }
 
+#[test]
+fn replaced_file_survives_power_cut() {
+    let _alone = serial();
+    let Some(disk) = mounted("replaced_file_survives_power_cut") else { return };
+    let (mut rng, dir) = (SeededRng::new(3), disk.path().join("ca"));
+    let write = |content: &[u8]| raft::file::replace(&dir.join("crl"), content, raft::file::PUBLIC);
+    let mut old = vec![0; 10_000];
+    raft::file::create_dir(&dir).and_then(|()| write(&old)).unwrap();
+    for round in 1..=60 {
+        let fault = [DiskFault::Cut(1), DiskFault::Cut(2), DiskFault::None][usize::from(round % 3)];
+        disk.inject(fault);
+        let new = vec![round; 10_000];
+        let is_written = write(&new).is_ok();
+        disk.restore(&mut rng);
+        let found = std::fs::read(dir.join("crl")).unwrap();
+        assert!(found == new || !is_written && found == old, "round {round}");
+        assert_eq!(is_written, fault == DiskFault::None, "round {round}");
+        old = found;
+    }
+}
+
 /// Creates a member's empty log on `disk`.
 fn create_log(disk: &Mounted, engine: Engine) -> Model {
     bind(&disk.path(), Phase::Founding);

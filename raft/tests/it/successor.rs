@@ -63,9 +63,10 @@ fn failed_recovery_changes_nothing() {
     runtime().block_on(async {
         let cluster = init_cluster(dir.path(), Engine::Wal).await;
         let id = cluster.identity().cluster;
-        // The temporary file cannot be created.
-        fs::create_dir(dir.path().join("seed.tmp")).unwrap();
+        // The temporary file cannot be renamed.
+        fs::create_dir(dir.path().join("seed")).unwrap();
         cluster.found_successor(me("n1"), Millis(2)).await.unwrap_err();
+        fs::remove_dir(dir.path().join("seed")).unwrap();
         cluster.shutdown().await;
         drop(cluster);
         assert_eq!(reopen_and_commit(dir.path(), 0).await, id);

@@ -180,6 +180,21 @@ fn replies_are_opened_in_one_file(source: &Source) -> Vec<String> {
     forbidden(source, (source.is_in("raft/") || source.is_in("node/")) && !allowed, &calls)
 }
 
+/// A rename is durable only with the syncs of `raft_base::file`.
+fn files_are_replaced_in_one_module(source: &Source) -> Vec<String> {
+    let allowed = [
+        "raft/base/src/file.rs",
+        // These set existing files aside.
+        "raft/src/store/sled/open.rs",
+        "node/cli/src/setup/mod.rs",
+        "node/daemon/src/history/files.rs",
+        // A socket, and a file that must never wait for the disk.
+        "node/control/src/server.rs",
+        "node/daemon/src/failover/replay_checkpoint/file.rs",
+    ];
+    forbidden(source, !source.is_in("testbed/") && !allowed.contains(&source.path.as_str()), &["fs::rename"])
+}
+
 fn files_are_short(source: &Source) -> Vec<String> {
     let lines = source.text.lines().count();
     match lines > LINES_MAX {
@@ -252,6 +267,11 @@ fn sealed_replies_are_opened_in_one_file() {
 }
 
 #[test]
+fn files_are_replaced_durably() {
+    enforce(&[files_are_replaced_in_one_module]);
+}
+
+#[test]
 fn files_follow_the_style_rules() {
     enforce(&[files_are_short, files_have_a_header, no_unfinished_code, no_local_paths]);
 }
@@ -259,7 +279,7 @@ fn files_follow_the_style_rules() {
 /// Each rule reports the violation injected for it, and accepts a clean file.
 #[test]
 fn injected_violations_are_reported() {
-    let injected: [(Rule, &str, String); 15] = [
+    let injected: [(Rule, &str, String); 16] = [
         (crypto_is_self_contained, "crypto/src/a.rs", "use ipsec::types::Spi;".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "let now = Instant::now();".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "use tokio::net;".into()),
@@ -275,6 +295,7 @@ fn injected_violations_are_reported() {
             "use crate::daemon::Daemon;".into(),
         ),
         (replies_are_opened_in_one_file, "node/src/a.rs", "let replies = Sealed::open(replies);".into()),
+        (files_are_replaced_in_one_module, "node/src/a.rs", "std::fs::rename(new, path)?;".into()),
         (files_are_short, "node/src/a.rs", "//! x\n".repeat(LINES_MAX + 1)),
         (files_have_a_header, "node/src/a.rs", "use std::fmt;".into()),
         (no_unfinished_code, "node/src/a.rs", "let x = y.unwrap();".into()),

@@ -1,13 +1,13 @@
 //! The backup file: an encoded backup in the age format (<https://age-encryption.org/v1>), under a passphrase.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use crypto::rng::OsRng;
 use crypto::{Secret, age};
 use node_api::error::{UserError, describe_io_error};
+use node_pki::files;
 use raft_state::BACKUP_LEN_MAX;
 
 use super::memory;
@@ -54,24 +54,7 @@ pub fn write(path: &Path, content: &Secret, passphrase: Secret, work_factor: u8)
     memory::require(age::memory(work_factor).max(3 * content.len()), "encrypt the backup")?;
     let encrypted = age::encrypt(content.as_bytes(), &passphrase, work_factor, &mut OsRng)
         .map_err(|error| failed(error.to_string()))?;
-    let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
-    let mut out = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&unfinished)
-        .map_err(|error| failed(describe_io_error(&error)))?;
-    let written = (|| {
-        out.write_all(&encrypted)?;
-        out.sync_all()?;
-        fs::rename(&unfinished, path)?;
-        File::open(path.with_file_name("."))?.sync_all()
-    })();
-    written.map(|()| encrypted.len() as u64).map_err(|error| {
-        // The file is gone if the rename has succeeded.
-        let _ = fs::remove_file(&unfinished);
-        failed(describe_io_error(&error))
-    })
+    files::write(path, &encrypted, files::SECRET).map(|()| encrypted.len() as u64)
 }
 
 /// Decrypts the whole file, so that a truncated or modified one is refused before any of it is used. The header,

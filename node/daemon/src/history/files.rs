@@ -82,11 +82,8 @@ fn open_files(dir: &Path, node_keys: &[Secret], is_new: bool) -> StoreResult<Sto
     let store = Store::new(db, &key, is_new)?;
     if let Some(newest) = node_keys.first().filter(|_| !is_sealed_with_newest) {
         File::open(dir.join("db"))?.sync_all()?;
-        let unfinished = dir.join(KEY).with_extension("tmp");
-        fs::write(&unfinished, newest.seal(KEY_CONTEXT, key.as_bytes(), &mut OsRng))?;
-        File::open(&unfinished)?.sync_all()?;
-        fs::rename(unfinished, dir.join(KEY))?;
-        File::open(dir)?.sync_all()?;
+        let sealed = newest.seal(KEY_CONTEXT, key.as_bytes(), &mut OsRng);
+        raft::file::replace(&dir.join(KEY), &sealed, raft::file::SECRET)?;
     }
     Ok(store)
 }

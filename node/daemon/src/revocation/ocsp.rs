@@ -102,7 +102,12 @@ impl OcspClient {
                 },
                 _ = ticker.tick() => if refresh.is_empty() {
                     let gateway = client.gateway.load().clone();
-                    client.cache().save_responders(&gateway, &mut saved);
+                    let (cache, current) = (client.cache().clone(), gateway.clone());
+                    let save = move || {
+                        cache.save_responders(&current, &mut saved);
+                        saved
+                    };
+                    saved = raft::blocking::run_blocking(save).await.unwrap_or_default();
                     refresh.spawn_boxed(client.clone().refresh(client.served(&gateway)));
                 },
                 Some(_) = authentications.join_next() => {}

@@ -20,7 +20,8 @@ fn only_own_directories_change_and_only_this_program_runs() {
     fs::copy("/bin/true", own.join("program")).unwrap();
     let restrict = || restrict_files(std::slice::from_ref(&own), &[setting.to_str().unwrap()]).map(drop);
     confined(restrict, || {
-        crate::file::replace(&own, "file", b"text").unwrap();
+        raft_base::file::replace(&own.join("file"), b"text", raft_base::file::SECRET).unwrap();
+        raft_base::file::create_dir(&own.join("nested/dir")).unwrap();
         fs::write(&setting, "1").unwrap();
         let refused = [
             fs::write(&other, "changed"),
@@ -44,6 +45,9 @@ fn filter_allows_threads_and_the_resolver_but_no_child_or_namespace() {
     confined(restrict_syscalls, || {
         assert!(thread::spawn(|| ("localhost", 0).to_socket_addrs().unwrap().count()).join().unwrap() > 0);
         crate::exit_helper::ExitHelper::start().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        raft_base::file::create_dir(&dir.path().join("own")).unwrap();
+        raft_base::file::replace(&dir.path().join("own/file"), b"text", raft_base::file::SECRET).unwrap();
         assert_eq!(Command::new("/bin/true").status().unwrap_err().raw_os_error(), Some(libc::ENOSYS));
         assert_eq!(nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS), Err(Errno::ENOSYS));
         let socket = socket2::Socket::new(libc::AF_UNSPEC.into(), socket2::Type::DGRAM, None);

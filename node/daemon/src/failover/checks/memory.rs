@@ -40,7 +40,7 @@ impl Memory {
     }
 
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
-        node_io::file::replace(data_dir, FILE, &serde_json::to_vec(self)?)
+        raft::file::replace(&data_dir.join(FILE), &serde_json::to_vec(self)?, raft::file::PUBLIC)
     }
 
     /// Removes the file of a former membership, if there is one.

@@ -47,6 +47,7 @@ impl Writer {
                 self.lines = Some(lines);
             }
             None => {
+                // Not `raft::file::replace`: while a sync waits for the disk, the stored checkpoints would age (I7).
                 let (all, fresh) = (all(), self.path.with_extension("marks.new"));
                 std::fs::write(&fresh, text(&all))?;
                 std::fs::rename(&fresh, &self.path)?;

@@ -86,7 +86,7 @@ impl Backlog {
             (self.data_dir.clone(), AuditBacklog { records: records.to_vec() }.encode_to_vec());
         let write = move || match bytes.is_empty() {
             true => std::fs::remove_file(dir.join(FILE)),
-            false => node_io::file::replace_with_mode(&dir, FILE, &bytes, 0o600),
+            false => raft::file::replace(&dir.join(FILE), &bytes, raft::file::SECRET),
         };
         if let Ok(Err(error)) = run_blocking(write).await
             && error.kind() != io::ErrorKind::NotFound
