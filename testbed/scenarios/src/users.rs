@@ -209,6 +209,7 @@ fn come_and_go(env: &TestEnv) -> Result {
     ensure!(alice()?["last_login_at"].is_string() && alice()?["tunnels"] == 1, "{}", alice()?);
     expect_text(&third.cli_ok(&["user", "list"])?, &["guests", "active", "LAST LOGIN"])?;
     find_alice(&office, first)?;
+    expect_text(&first.cli_ok(&["sessions", "--peer", "@Alice"])?, &[FIXED])?;
 
     expect_text(&first.cli_ok(&["user", "disable", ALICE])?, &["closed 1 tunnel", "user enable alice"])?;
     expect_shut_out("disabled")?;
@@ -228,6 +229,11 @@ fn come_and_go(env: &TestEnv) -> Result {
     let added = first.cli(&["user", "add", "a,b", "--password-file", &office.password_file])?;
     expect_text(&added.stderr, &["warning: the name \"a,b\"", "warning: the password is short"])?;
     first.cli_ok(&["user", "delete", "a,b"])?;
+
+    office.expect_refused("fqdn:=1+1", PASSWORD)?;
+    eventually(TIMEOUT, || {
+        expect_text(&first.cli(&["-o", "tsv", "diagnose", "=1+1"])?.stdout, &["\t'=1+1\t"])
+    })?;
     cluster.digests().map(drop)
 }
 
@@ -245,7 +251,9 @@ fn import(cluster: &Cluster, node: &Pontoon) -> Result<String> {
     expect_text(&node.cli_ok(&["user", "list"])?, &["no users"])?;
     let imported = node.json(&command[..4])?;
     expect_exit(node, &command[..4], FAILED, "--update")?;
-    let again = node.json(&command)?;
+    std::fs::write(&file, "VPN users, all sites\n\nName;Department\nalice;Sales\nbob;\n")?;
+    expect_exit(node, &command, USAGE, "--ignore-column Department")?;
+    let again = node.json(&[&command[..], &["--ignore-column", "Department"]].concat())?;
     ensure!(again["updated"] == json!([ALICE, BOB]) && again["passwords"] == json!({}), "{again}");
     Ok(imported["passwords"][BOB].as_str().context("no generated password")?.to_owned())
 }

@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// A CSV file whose first row names its columns: name, and any of password, groups, expires, address and state; - is
+    /// A CSV file whose header names its columns: name, and any of password, groups, expires, address and state; - is
     /// stdin
     pub file: PathBuf,
     /// Change the users that already exist, instead of refusing the file
@@ -35,18 +35,21 @@ pub struct ImportArgs {
     /// Generate a password for each new user without one, and print it once
     #[arg(long)]
     pub generate: bool,
+    /// Skip the column with this heading; may be repeated
+    #[arg(long, value_name = "NAME")]
+    pub ignore_column: Vec<String>,
     /// Proceed despite the named risk: close-tunnel takes an address from the peer that is using it
     #[arg(long, value_name = "NAME", value_parser = [CLOSE_TUNNEL], hide_possible_values = true)]
     pub accept_risk: Vec<String>,
 }
 
 pub fn execute(args: ImportArgs, context: &Context) -> Result<Exit, UserError> {
-    let ImportArgs { file, update, generate, accept_risk } = args;
+    let ImportArgs { file, update, generate, ignore_column, accept_risk } = args;
     let unusable = |why: String| {
         UserError::usage(format!("cannot import {}; nothing was changed", file.display())).why(why)
     };
     let Sheet { mut users, warnings, errors } =
-        Sheet::read(read(&file).map_err(unusable)?.as_bytes()).map_err(unusable)?;
+        Sheet::read(read(&file).map_err(unusable)?.as_bytes(), &ignore_column).map_err(unusable)?;
     if !errors.is_empty() {
         return Err(unusable(abridged(&errors, SHOWN_MAX, "\n")));
     }

@@ -1,5 +1,6 @@
 //! `pontoon user`: adds, changes, disables, removes, imports and lists the managed users (`docs/clients/users.md`).
 
+mod header;
 mod import;
 pub(super) mod password;
 mod sheet;

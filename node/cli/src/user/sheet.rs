@@ -1,23 +1,22 @@
 //! Reads a list of users from CSV (RFC 4180), with the encodings and separators that spreadsheets use.
 //!
-//! An error names the line and the column but never quotes a cell, because a misplaced separator can put a password there.
+//! An error names the line and the column but quotes only headings, because a misplaced separator can put a password into
+//! any other cell.
 
 use std::collections::HashMap;
 
 use chrono::{Datelike as _, NaiveDate};
 use crypto::Secret;
-use csv::{ReaderBuilder, StringRecord};
+use csv::StringRecord;
 use ipsec::limits::USER_GROUPS_MAX;
 use node_api::Expiry;
 use node_control::wire::{HexSecret, ImportedUser};
 use raft_state::limits::USERS_PER_COMMAND_MAX;
 
+use super::header::{self, Column, EXPECTED, Header};
 use super::{group_name, name_warning, password, user_name};
 use crate::time;
 
-const COLUMNS: &str = "the first row must name the columns: name, and any of password, groups, expires, address, state \
-                       and comment";
-const SEPARATORS: [u8; 3] = *b",;\t";
 /// The characters 0x80 to 0x9f of Windows-1252. The others equal their Unicode code points.
 const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
 
@@ -29,32 +28,37 @@ pub struct Sheet {
     pub errors: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Column {
-    Name,
-    Password,
-    Groups,
-    Expires,
-    Address,
-    State,
-    Comment,
-    Unnamed,
-}
-
 impl Sheet {
-    /// Fails if the file as a whole is unusable.
-    pub fn read(bytes: &[u8]) -> Result<Sheet, String> {
+    /// Skips the columns whose headings are in `ignored`. Fails if the file as a whole is unusable.
+    pub fn read(bytes: &[u8], ignored: &[String]) -> Result<Sheet, String> {
         let mut sheet = Sheet::default();
         let text = sheet.decode(bytes)?;
-        let rows = rows(text.as_bytes())?;
-        let ((_, header), rows) = rows
-            .split_first()
-            .filter(|(_, rows)| !rows.is_empty())
-            .ok_or_else(|| format!("it has no users; {COLUMNS}"))?;
-        let (columns, mut lines) = (columns(header)?, HashMap::new());
+        // Excel reads the separator from such a first line.
+        let (separator, text) = match text.as_bytes().strip_prefix(b"sep=").and_then(<[u8]>::split_first) {
+            Some((&separator, rest)) => (Some(separator), rest),
+            None => (None, text.as_bytes()),
+        };
+        let no_users = || format!("no users were found; {EXPECTED}");
+        let header = Header::find(text, separator, ignored).ok_or_else(no_users)?;
+        let rows = rows(text, &header)?;
+        let ((header_line, _), rows) =
+            rows.split_first().filter(|(_, rows)| !rows.is_empty()).ok_or_else(no_users)?;
+        if follows_user(text, &header) {
+            let line = header_line - 1;
+            return Err(format!("line {line} looks like a user; delete it if it is a title; {EXPECTED}"));
+        }
+        header.check()?;
+        if header::filled_lines(text).next() != Some(header.start) {
+            sheet.warnings.push(format!("the text above the header in line {header_line} was skipped"));
+        }
+        let absent = ignored.iter().filter(|heading| !header.has(heading));
+        sheet.warnings.extend(absent.map(|heading| format!("there is no column {heading:?} to ignore")));
+        let mut lines = HashMap::new();
         for (line, row) in rows {
             let mut warn = |warning: &str| sheet.warnings.push(format!("line {line}: {warning}"));
-            match user(&columns, row, &mut warn).map(|user| (lines.insert(user.name.clone(), line), user)) {
+            match user(&header.columns, row, &mut warn)
+                .map(|user| (lines.insert(user.name.clone(), line), user))
+            {
                 Ok((None, user)) => sheet.users.push(user),
                 Ok((Some(first), _)) => {
                     sheet.errors.push(format!("line {line}: the name is also in line {first}"))
@@ -79,18 +83,14 @@ impl Sheet {
     }
 }
 
-/// Returns the rows that are not empty, each with the line in which it starts.
-fn rows(text: &[u8]) -> Result<Vec<(u64, StringRecord)>, String> {
-    // Excel reads the separator from such a first line.
-    let (separator, text) = match text.strip_prefix(b"sep=").and_then(<[u8]>::split_first) {
-        Some((&separator, rest)) => (separator, rest),
-        None => (text.iter().copied().find(|byte| SEPARATORS.contains(byte)).unwrap_or(b','), text),
-    };
-    let mut reader =
-        ReaderBuilder::new().delimiter(separator).has_headers(false).flexible(true).from_reader(text);
+/// Returns the rows that are not empty, from the header on, each with the line in which it starts.
+fn rows(text: &[u8], header: &Header) -> Result<Vec<(u64, StringRecord)>, String> {
+    let (title, text) = text.split_at(header.start);
+    let title_lines = title.split_inclusive(|&byte| byte == b'\n').count() as u64;
+    let mut reader = header::reader(text, header.separator);
     let (mut rows, mut row) = (Vec::new(), StringRecord::new());
     loop {
-        let (start, line) = (reader.position().byte() as usize, reader.position().line());
+        let (start, line) = (reader.position().byte() as usize, title_lines + reader.position().line());
         if !reader.read_record(&mut row).map_err(|error| error.to_string())? {
             return Ok(rows);
         }
@@ -109,31 +109,12 @@ fn rows(text: &[u8]) -> Result<Vec<(u64, StringRecord)>, String> {
     }
 }
 
-fn columns(header: &StringRecord) -> Result<Vec<Column>, String> {
-    let mut columns = Vec::new();
-    for (number, heading) in (1..).zip(header) {
-        let column = match heading.trim().to_lowercase().replace([' ', '_', '-'], "").as_str() {
-            "name" | "user" | "username" | "login" => Column::Name,
-            "password" => Column::Password,
-            "groups" | "group" => Column::Groups,
-            "expires" | "expiresat" | "expiry" => Column::Expires,
-            "address" | "addresses" | "fixedaddress" => Column::Address,
-            "state" | "status" => Column::State,
-            "comment" | "note" | "notes" => Column::Comment,
-            other if other.starts_with('#') => Column::Comment,
-            "" => Column::Unnamed,
-            _ => {
-                return Err(format!(
-                    "column {number} has an unknown heading, which a leading # would skip; {COLUMNS}"
-                ));
-            }
-        };
-        if !matches!(column, Column::Comment | Column::Unnamed) && columns.contains(&column) {
-            return Err(format!("column {number} has the same meaning as an earlier one"));
-        }
-        columns.push(column);
-    }
-    if columns.contains(&Column::Name) { Ok(columns) } else { Err(COLUMNS.to_owned()) }
+/// Returns whether the line directly above the header could be a user, as after sorting a sheet together with its header.
+fn follows_user(text: &[u8], header: &Header) -> bool {
+    let line = text[..header.start].rsplit(|&byte| byte == b'\n').nth(1).unwrap_or_default();
+    let Some(Ok(row)) = header::reader(line, header.separator).into_records().next() else { return false };
+    row.iter().filter(|cell| !cell.trim().is_empty()).count() > 1
+        && user(&header.columns, &row, &mut |_| {}).is_ok_and(|user| !user.name.contains(' '))
 }
 
 fn user(columns: &[Column], row: &StringRecord, warn: &mut dyn FnMut(&str)) -> Result<ImportedUser, String> {
@@ -163,7 +144,8 @@ fn read_cell(
             }
             user.name = name.to_string();
         }
-        (Column::Password | Column::State | Column::Unnamed, "") | (Column::Comment, _) => {}
+        (Column::Password | Column::State | Column::Unnamed, "") | (Column::Skipped | Column::Unknown, _) => {
+        }
         (Column::Password, _) => {
             let hash =
                 password::hash(cell.as_bytes(), warn).map_err(|why| format!("invalid password: {why}"))?;
@@ -216,7 +198,7 @@ mod tests {
         "name,password,groups,expires\njürgen,\"12 €, \"\"or\"\"; more\",a b,2026-12-31\nbob,,,\n";
 
     fn read(bytes: &[u8]) -> Result<String, String> {
-        let sheet = Sheet::read(bytes)?;
+        let sheet = Sheet::read(bytes, &["home town".into(), "status".into()])?;
         if sheet.errors.is_empty() {
             Ok(serde_json::to_string(&sheet.users).unwrap())
         } else {
@@ -236,6 +218,10 @@ mod tests {
             format!("sep=,\n\n{PLAIN},,,\n").replace('\n', "\r").into_bytes(),
             PLAIN.replace("2026-12-31", "12/31/2026").into_bytes(),
             PLAIN.replace("2026-12-31", "31 Dec 2026").into_bytes(),
+            format!("VPN users; 19\" rack\nExported,2026-12-01\n,,,\n{PLAIN}").into_bytes(),
+            format!("User\n{PLAIN}").into_bytes(),
+            format!("\"Staff,\nall sites\",,,\n{PLAIN}").into_bytes(),
+            PLAIN.replace("expires", "expires,\"Home\nTown\",Status").replace("-31", "-31,Ulm,married").into_bytes(),
             tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
             b"Name;Password;Group;Expires\r\nJ\xfcrgen;\"12 \x80, \"\"or\"\"; more\";a, b;31.12.2026\r\nbob;;;".to_vec(),
         ] {
@@ -248,7 +234,13 @@ mod tests {
         for (text, expected) in [
             ("", "no users"),
             ("PK\x03\x04\0", "save it as CSV"),
-            ("anna,secret\nbob,secret", "column 1 has an unknown heading"),
+            ("anna,secret\nbob,secret", "must name the columns"),
+            ("anna,secret\nuser,secret\nbob,secret", "line 1 looks like a user"),
+            ("anna,secret\nname,password\nzoe,secret", "line 1 looks like a user"),
+            ("Staff\n\nname,Locked\nanna,secret", "column 2 has an unknown heading: \"Locked\""),
+            ("Unit, team;name;Room\nsecret;anna;7", "--ignore-column 'Unit, team' --ignore-column Room"),
+            ("Staff\n\nname\n*", "line 4, column 1"),
+            ("Staff\nname,password", "no users"),
             ("name,user\na,b", "column 2 has the same meaning"),
             ("name,password\r\n\r\nanna,top,secret\r\n", "line 3, column 3"),
             ("name,comment\nanna,\"secret\nbob,\n", "line 2 has an unpaired"),
@@ -260,5 +252,15 @@ mod tests {
             let error = read(text.as_bytes()).unwrap_err();
             assert!(error.contains(expected) && !error.contains("secret"), "{text:?}: {error}");
         }
+    }
+
+    #[test]
+    fn title_and_unused_option_draw_warnings() {
+        let warnings = |text: &str| Sheet::read(text.as_bytes(), &["Room".into()]).unwrap().warnings;
+        assert!(warnings("sep=;\n;\nname;room\nuser;7").is_empty());
+        assert_eq!(
+            warnings("Staff\nname\nanna"),
+            ["the text above the header in line 2 was skipped", "there is no column \"Room\" to ignore"]
+        );
     }
 }
