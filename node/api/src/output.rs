@@ -125,11 +125,6 @@ impl Output {
         out.flush()
     }
 
-    /// Prints an error on stderr.
-    pub fn print_error(&self, error: &UserError) {
-        self.warn(&self.render_error(error));
-    }
-
     /// Renders an error for stderr.
     pub fn render_error(&self, error: &UserError) -> String {
         let text = error.to_string();

@@ -78,6 +78,7 @@ use node_daemon::daemon::confinement::Confinement;
 use node_demo::DemoArgs;
 use node_demo::bench::BenchArgs;
 use node_observe::Observe;
+use node_observe::stderr::{self, Level};
 use serde::Serialize;
 
 /// Entry points of the commands that run in-process. `main` supplies them, so that this module does not depend on
@@ -320,10 +321,12 @@ pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints)
     };
     let out = Output::new(cli.global.output, cli.global.quiet);
     let context = Context { global: cli.global, out, entries };
-    execute(cli.command, &context).unwrap_or_else(|user_error| {
-        context.out.print_error(&user_error);
+    let exit = execute(cli.command, &context).unwrap_or_else(|user_error| {
+        stderr::print(Level::ERROR, &context.out.render_error(&user_error));
         user_error.exit
-    })
+    });
+    stderr::flush();
+    exit
 }
 
 /// A typed `--socket` overrides `PONTOON_API`, and a typed token is never ignored in favour of the socket.

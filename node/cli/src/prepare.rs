@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_daemon::daemon::prepare::prepare;
+use node_observe::stderr::{self, Level};
 
 #[derive(Debug, Args)]
 pub struct PrepareArgs {
@@ -18,5 +19,5 @@ pub fn execute(args: &PrepareArgs) -> Result<Exit, UserError> {
     let invalid = || UserError::usage(format!("{}: {}", report.name, report.summary()));
     let config = config.ok_or_else(|| invalid().hint(format!("pontoon check {}", report.name)))?;
     let file = std::path::absolute(&args.config).map_err(|error| invalid().why(error))?;
-    prepare(&file, &config, &|change| node_observe::stderr::print(&change)).map(|()| Exit::Done)
+    prepare(&file, &config, &|change| stderr::print(Level::INFO, &change)).map(|()| Exit::Done)
 }

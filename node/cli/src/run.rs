@@ -6,8 +6,9 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_config::{NodeConfig, Report};
 use node_control::ensure_not_running;
+use node_observe::Observe;
 use node_observe::logging::{self, LIBRARIES, LineFormat};
-use node_observe::{Observe, stderr};
+use node_observe::stderr::{self, Level};
 
 use super::Context;
 
@@ -25,16 +26,6 @@ pub struct RunArgs {
 }
 
 pub fn execute(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
-    // The caller would print the error with a blocking write, which could keep a failed daemon from exiting.
-    let exit = run(args, context).unwrap_or_else(|error| {
-        stderr::print(&context.out.render_error(&error));
-        error.exit
-    });
-    stderr::flush();
-    Ok(exit)
-}
-
-fn run(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
     let confined = read(&args.config).and_then(|(mut config, report)| {
         let confinement = config.as_mut().map(context.entries.confine).transpose()?;
         Ok((config.zip(confinement), report))
@@ -43,7 +34,8 @@ fn run(args: &RunArgs, context: &Context) -> Result<Exit, UserError> {
     stderr::start().map_err(|error| UserError::failed("cannot initialize logging").why(error))?;
     let (config, report) = confined?;
     if !report.diagnostics.is_empty() {
-        stderr::print(&report.render(context.out.colour_errors));
+        let level = if config.is_some() { Level::WARN } else { Level::ERROR };
+        stderr::print(level, &report.render(context.out.colour_errors));
     }
     let Some((config, confinement)) = config else {
         return Err(UserError::usage(format!("{}: {}. Nothing was started.", report.name, report.summary())));

@@ -270,25 +270,28 @@ impl Event {
         self.name().1
     }
 
-    /// Logs this event at the level that matches its severity.
+    /// Logs this event at the level that matches its severity. A planned stop also causes a member or the leader to be
+    /// missing, so it is the takeover or the lasting health code that warns of a failure.
     pub fn log(&self) {
-        match self {
-            Event::HealthRaised { code, .. } if code.severity() == Severity::Critical => {
-                tracing::error!(target: "pontoon", "{self}");
-            }
-            Event::HealthRaised { code, .. } if code.severity() == Severity::Info => {
-                tracing::info!(target: "pontoon", "{self}");
-            }
-            Event::HealthRaised { .. }
+        let severity = match self {
+            Event::HealthRaised { code, .. } if super::transient::grace(*code).is_none() => code.severity(),
+            Event::Handover { cause: Cause::Failure, .. }
             | Event::IkeStartFailed { .. }
             | Event::RekeyFailed { .. }
             | Event::IkeRecoveryFailed { .. }
             | Event::Admin(super::AdminEvent::KeysExported { .. })
-            | Event::RevocationsFailed { .. }
-            | Event::Leader { leader: None, .. }
-            | Event::MemberState { up: false, .. } => tracing::warn!(target: "pontoon", "{self}"),
-            _ => tracing::info!(target: "pontoon", "{self}"),
-        }
+            | Event::RevocationsFailed { .. } => Severity::Warning,
+            _ => Severity::Info,
+        };
+        log(severity, format_args!("{self}"));
+    }
+}
+
+pub(crate) fn log(severity: Severity, line: fmt::Arguments<'_>) {
+    match severity {
+        Severity::Critical => tracing::error!(target: "pontoon", "{line}"),
+        Severity::Warning => tracing::warn!(target: "pontoon", "{line}"),
+        Severity::Info => tracing::info!(target: "pontoon", "{line}"),
     }
 }
 

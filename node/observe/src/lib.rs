@@ -15,19 +15,22 @@ pub mod connections;
 mod event;
 mod health;
 pub mod ike_events;
+mod journal;
 pub mod logging;
 mod metrics;
 pub mod moves;
 pub mod proto;
 pub mod radius_restrictions;
+mod repeats;
 mod ring;
 mod session_totals;
 pub mod stderr;
 pub mod systemd;
+mod transient;
 pub mod usage;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 pub use admin_event::AdminEvent;
 pub use event::{Cause, Event, TimestampedEvent, format_event_line, rfc3339};
@@ -51,6 +54,7 @@ struct ObserveInner {
     connections: connections::ConnectionLog,
     moves: moves::MoveLog,
     health: HealthSet,
+    transients: Mutex<transient::Transients>,
 }
 
 impl Observe {
@@ -100,6 +104,7 @@ impl Observe {
     pub fn raise(&self, code: HealthCode, text: impl Into<String>) {
         let text = text.into();
         if self.shared.health.raise(code, text.clone()) {
+            lock(&self.shared.transients).raise(code, Instant::now());
             self.emit(Event::HealthRaised { code, text });
         }
     }
@@ -107,7 +112,21 @@ impl Observe {
     /// Clears a health code, if it is raised.
     pub fn clear(&self, code: HealthCode) {
         if self.shared.health.clear(code) {
+            lock(&self.shared.transients).clear(code);
             self.emit(Event::HealthCleared { code });
+        }
+    }
+
+    /// Logs the transient codes that have lasted too long. `is_planned` is true while a node starts, joins or is stopped
+    /// on request. Call it periodically.
+    pub fn log_lasting_health(&self, is_planned: bool) {
+        let lasting = lock(&self.shared.transients).take_lasting(is_planned, Instant::now());
+        for code in lasting {
+            if let Some(api::Health { code, severity, text, .. }) =
+                self.health().iter().find(|it| it.code == code.name())
+            {
+                event::log(*severity, format_args!("health persists code={code} text={text:?}"));
+            }
         }
     }
 

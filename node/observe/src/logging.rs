@@ -4,6 +4,7 @@
 //! logs rarely help operators, openraft writes thousands of lines a second, and pontoon logs their fatal errors itself.
 
 use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
 
 use node_api::error::UserError;
 use tracing_subscriber::filter::LevelFilter;
@@ -11,7 +12,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
-use crate::{lock, stderr};
+use crate::repeats::RepeatLimit;
+use crate::{journal, lock, stderr};
 
 pub const LIBRARIES: [&str; 6] = ["openraft", "sled", "netlink_proto", "hyper", "mio", "tun"];
 
@@ -29,28 +31,38 @@ pub struct Log {
     filter: reload::Handle<EnvFilter, Registry>,
     initial: String,
     current: Mutex<String>,
+    repeats: RepeatLimit,
 }
 
 /// Starts logging to stderr.
 pub fn init(level: &str, format: LineFormat) -> Result<(), UserError> {
     let (filter, handle) = reload::Layer::new(filter(level).map_err(|error| error.hint("--log info"))?);
-    let lines = fmt::layer().with_writer(|| stderr::Writer);
+    let lines = fmt::layer().with_writer(stderr::Writer(stderr::Level::INFO));
     let lines = match format {
         LineFormat::Json => lines.json().boxed(),
         // The journal adds its own timestamps.
-        LineFormat::Text { colour } if std::env::var_os("JOURNAL_STREAM").is_some() => {
+        LineFormat::Text { colour } if *journal::IS_STDERR => {
             lines.with_ansi(colour).with_target(false).without_time().boxed()
         }
         LineFormat::Text { colour } => lines.with_ansi(colour).with_target(false).boxed(),
     };
-    let started = tracing_subscriber::registry().with(filter).with(lines).try_init();
+    let repeats = RepeatLimit::default();
+    let started = tracing_subscriber::registry().with(filter).with(repeats.clone()).with(lines).try_init();
     started.map_err(|error| UserError::failed("cannot initialize logging").why(error))?;
     LOG.get_or_init(|| Log {
         filter: handle,
         initial: level.to_owned(),
         current: Mutex::new(level.to_owned()),
+        repeats,
     });
     Ok(())
+}
+
+/// Logs the number of warnings that the rate limit has suppressed, and admits new ones. Call it periodically.
+pub fn report_repeats() {
+    if let Some(log) = LOG.get() {
+        log.repeats.end_windows(Instant::now());
+    }
 }
 
 /// Checks a level that an administrator typed, and completes it. `RUST_LOG` takes an unknown word for a module, and

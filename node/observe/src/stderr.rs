@@ -8,16 +8,16 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::AsFd as _;
 use std::sync::{Arc, Condvar, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use node_api::error::Exit;
 use prometheus_client::metrics::counter::Counter;
+pub use tracing::Level;
+use tracing_subscriber::fmt::MakeWriter;
 
-use crate::lock;
+use crate::{journal, lock};
 
 /// The size of the queue from which further lines are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
@@ -32,27 +32,29 @@ pub(crate) static DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Starts the thread that writes stderr, and passes panic messages to it. Fails if no thread can be created.
 pub fn start() -> io::Result<()> {
-    let metadata = io::stderr().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata());
-    if QUEUE.get().is_some() || metadata.is_ok_and(|metadata| metadata.is_file()) {
+    if QUEUE.get().is_some() || journal::stderr_metadata().is_ok_and(|metadata| metadata.is_file()) {
         return Ok(());
     }
     let report = |lines: u64| tracing::warn!(lines, "log lines dropped: stderr did not accept them");
     let queue = LineQueue::start(io::stderr(), DROPPED.clone(), report)?;
     QUEUE.get_or_init(|| queue);
     std::panic::set_hook(Box::new(|panic| {
-        print(&format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>")));
+        print(
+            Level::ERROR,
+            &format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>")),
+        );
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            print(&backtrace.to_string());
+            print(Level::ERROR, &backtrace.to_string());
         }
         flush();
     }));
     Ok(())
 }
 
-/// Writes `text` and a newline, in order with the log.
-pub fn print(text: &str) {
-    write_line(format!("{}\n", text.trim_end()).as_bytes());
+/// Writes `text` and a newline, in order with the log. `level` is its priority in the journal.
+pub fn print(level: Level, text: &str) {
+    write_line(level, format!("{}\n", text.trim_end()).as_bytes());
 }
 
 /// Waits until the queued lines are written, but at most a second. Call it before an exit or exec.
@@ -69,11 +71,23 @@ pub fn exit(exit: Exit) -> ! {
 }
 
 /// The log's output. Each write is one line. None fails, because the subscriber would report that with `eprintln!`.
-pub(crate) struct Writer;
+pub(crate) struct Writer(pub Level);
+
+impl MakeWriter<'_> for Writer {
+    type Writer = Writer;
+
+    fn make_writer(&self) -> Writer {
+        Writer(self.0)
+    }
+
+    fn make_writer_for(&self, metadata: &tracing::Metadata<'_>) -> Writer {
+        Writer(*metadata.level())
+    }
+}
 
 impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        write_line(line);
+        write_line(self.0, line);
         Ok(line.len())
     }
 
@@ -82,7 +96,8 @@ impl Write for Writer {
     }
 }
 
-fn write_line(line: &[u8]) {
+fn write_line(level: Level, line: &[u8]) {
+    let line = &*journal::with_priority(level, line);
     if let Some(queue) = QUEUE.get() {
         queue.push(line);
     } else if io::stderr().write_all(line).is_err() {

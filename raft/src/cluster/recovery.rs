@@ -63,7 +63,14 @@ pub async fn run(node: Weak<Inner>) {
             }
             let clock = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
             let era = next_era(known_era, clock, OsRng.u64() as u16);
-            tracing::warn!(era, "no majority of voters has a verified log; starting a new era");
+            if status.voters == [status.node] {
+                tracing::info!(
+                    era,
+                    "the only voter cannot verify its log after a reboot; starting a new era"
+                );
+            } else {
+                tracing::warn!(era, "no majority of voters has a verified log; starting a new era");
+            }
             if let Err(error) = node.raft.campaign_after(first_term(era)).await {
                 tracing::debug!(error, "the campaign for a new era did not start");
             }

@@ -26,7 +26,7 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 use super::configs::TlsConfigs;
 use super::counters::LinkRefusal;
 use super::descriptor::raise_stream;
-use super::frame::{self, GREETING_LEN_MAX};
+use super::frame::{self, FrameError, GREETING_LEN_MAX};
 use super::message::{Body, Frame, Hello, Welcome};
 use super::tls::{ALPN_JOIN, ALPN_MEMBER, Authenticated, LinksContext, VERSION, tls_reason};
 use super::wire::NO_REQUEST;
@@ -61,11 +61,19 @@ pub trait JoinHandler: Send + Sync + 'static {
 struct Refusal {
     reason: LinkRefusal,
     why: String,
+    /// A start or stop of either node can cause it, so it is not logged as a warning.
+    is_routine: bool,
 }
 
 impl Refusal {
     fn new(reason: LinkRefusal, why: impl Into<String>) -> Refusal {
-        Refusal { reason, why: why.into() }
+        Refusal { reason, why: why.into(), is_routine: reason == LinkRefusal::Uninitialized }
+    }
+
+    /// Distinguishes an error of TLS from a connection that has closed.
+    fn of_io(reason: LinkRefusal, error: &std::io::Error) -> Refusal {
+        let tls = tls_reason(error);
+        Refusal { reason, is_routine: tls.is_none(), why: tls.unwrap_or_else(|| error.to_string()) }
     }
 }
 
@@ -158,15 +166,15 @@ impl Inbound {
                 self.join(stream).await;
             }
             Ok(Err(refusal)) => self.refuse(&refusal),
-            Err(_) => self.refuse(&Refusal::new(LinkRefusal::Handshake, "the handshake timed out")),
+            Err(_) => self.refuse(&Refusal {
+                is_routine: true,
+                ..Refusal::new(LinkRefusal::Handshake, "the handshake timed out")
+            }),
         }
     }
 
     async fn admit(&self, tcp: TcpStream) -> Result<Admitted, Refusal> {
-        let failed = |error: std::io::Error| {
-            let why = tls_reason(&error).unwrap_or_else(|| error.to_string());
-            Refusal::new(LinkRefusal::Handshake, why)
-        };
+        let failed = |error| Refusal::of_io(LinkRefusal::Handshake, &error);
         let (me, configs) = self.shared.identity().ok_or_else(|| {
             Refusal::new(LinkRefusal::Uninitialized, "this node is starting or has not joined a cluster")
         })?;
@@ -211,14 +219,18 @@ impl Inbound {
             Ok(_) => {
                 return Err(Refusal::new(LinkRefusal::Greeting, "the peer's first message is not a Hello"));
             }
-            Err(error) => return Err(Refusal::new(LinkRefusal::Greeting, error.to_string())),
+            Err(FrameError::Io(error)) => return Err(Refusal::of_io(LinkRefusal::Greeting, &error)),
+            Err(error) => {
+                let is_routine = matches!(error, FrameError::Closed);
+                return Err(Refusal { reason: LinkRefusal::Greeting, why: error.to_string(), is_routine });
+            }
         };
         let member = Authenticated { peer: subject, configs };
         let (answer, outcome) = match self.check_hello(&me, &member, &hello) {
             Ok(lane) => (Body::Welcome(Welcome { version: VERSION }), Ok(lane)),
             Err(refusal) => (Body::Refused(refusal.why.clone()), Err(refusal)),
         };
-        let lost = |error: std::io::Error| Refusal::new(LinkRefusal::Greeting, error.to_string());
+        let lost = |error| Refusal::of_io(LinkRefusal::Greeting, &error);
         if let Ok(Lane::Urgent) = outcome {
             // Register the session before the Welcome, because the peer's first datagram may overtake this connection.
             let session = self.shared.session(stream.get_ref().1, subject.node, me.node);
@@ -265,7 +277,7 @@ impl Inbound {
             let why = format!("node {} dialled node {}, but this is node {}", peer.node, hello.to, me.node);
             return Err(Refusal::new(LinkRefusal::OtherNode, why));
         }
-        self.shared.authorize(member).map_err(|(reason, why)| Refusal { reason, why })?;
+        self.shared.authorize(member).map_err(|(reason, why)| Refusal::new(reason, why))?;
         // Two processes with one identity, as after a disk was cloned, could each cast its vote.
         if let Some(address) = self.shared.connected_elsewhere(peer.node, &addresses::parse(&hello.addresses))
         {
@@ -302,7 +314,12 @@ impl Inbound {
     }
 
     fn refuse(&self, refusal: &Refusal) {
-        self.shared.refuse(refusal.reason, self.from, &refusal.why);
+        let Refusal { reason, why, is_routine } = refusal;
+        if !is_routine {
+            self.shared.refuse(*reason, self.from, why);
+        } else if self.shared.counters.count(*reason) {
+            tracing::info!(from = %self.from, reason = reason.label(), %why, "refused a connection");
+        }
     }
 }
 

@@ -35,7 +35,7 @@ use super::lanes::Lanes;
 use super::message::{Body, Frame, Hello, Welcome};
 use super::paths::PathState;
 use super::peers::LinkState;
-use super::tls::{Authenticated, LinksContext, VERSION, tls_reason};
+use super::tls::{Authenticated, LinksContext, SHUTTING_DOWN, VERSION, tls_reason};
 use super::wire::{NO_REQUEST, Wire};
 use crate::pki;
 use crate::state::{NodeId, addresses, supported_version};
@@ -85,7 +85,7 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
                     continue;
                 }
                 if lane == Lane::Urgent {
-                    tracing::warn!(node = %lanes.node, peer = %lanes.peer, %why, "link down");
+                    tracing::info!(node = %lanes.node, peer = %lanes.peer, %why, "link down");
                     shared.peer_table.set(lanes.node, LinkState::Down, Some(&why));
                     // The other lanes follow their own paths, and may have moved already.
                     if &*why != PATH_FAILED {
@@ -149,7 +149,7 @@ fn report(shared: &LinksContext, lanes: &Lanes, error: &DialError) {
     let state = if matches!(error, DialError::Refused) { LinkState::Refused } else { LinkState::Down };
     let why = error.to_string();
     let changed = shared.peer_table.set(lanes.node, state, Some(&why));
-    if changed && matches!(error, DialError::Rejected(_)) {
+    if changed && matches!(error, DialError::Rejected(_)) && !why.ends_with(SHUTTING_DOWN) {
         tracing::warn!(node = %lanes.node, peer = %lanes.peer, %why, "cannot connect to member");
     } else if changed {
         tracing::info!(node = %lanes.node, peer = %lanes.peer, %why, "cannot connect to member");
@@ -284,9 +284,10 @@ async fn handshake(
     let peer =
         peer.ok_or_else(|| DialError::Rejected("the peer's certificate is not that of a node".into()))?;
     let member = Authenticated { peer, configs };
-    if shared.authorize(&member).is_err() {
-        return Err(DialError::Rejected("the peer's key is not that of the member".into()));
-    }
+    shared.authorize(&member).map_err(|(_, why)| match why == SHUTTING_DOWN {
+        true => DialError::Rejected(why),
+        false => DialError::Rejected("the peer's key is not that of the member".into()),
+    })?;
     let hello = Hello {
         version_min: VERSION,
         version_max: VERSION,

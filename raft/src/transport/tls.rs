@@ -143,7 +143,7 @@ pub struct LinksContext {
     pub timing: LinkTiming,
     pub peer_table: PeerTable,
     pub sessions: Sessions,
-    counters: LinkCounters,
+    pub counters: LinkCounters,
     on_rpc: OnceLock<(PeerRpcHandler, Handle)>,
     on_join: OnceLock<Arc<dyn JoinHandler>>,
     member_state: Mutex<MemberState>,
@@ -295,6 +295,9 @@ impl Links for TlsLinks {
     }
 }
 
+/// The reason with which a stopping node refuses a connection.
+pub(super) const SHUTTING_DOWN: &str = "this node is shutting down";
+
 /// Keeps the connections in line with the membership.
 async fn follow_membership(shared: Arc<LinksContext>, mut membership: watch::Receiver<MemberMap>) {
     loop {
@@ -425,7 +428,7 @@ impl LinksContext {
     /// Checks whether a node with a valid certificate may connect.
     pub fn authorize(&self, it: &Authenticated) -> Result<(), (LinkRefusal, String)> {
         let attachment = self.member_state().attachment.clone();
-        let stopped = || (LinkRefusal::Uninitialized, "this node is shutting down".to_owned());
+        let stopped = || (LinkRefusal::Uninitialized, SHUTTING_DOWN.to_owned());
         it.configs.authorize(&attachment.ok_or_else(stopped)?, &it.peer)
     }
 

@@ -91,6 +91,7 @@ mod prelude;
 mod privileges;
 mod profiles;
 mod quick;
+mod quiet_log;
 mod quorum_loss;
 mod radius;
 mod radius_defaults;
@@ -155,6 +156,7 @@ pub fn all() -> Vec<Scenario> {
         wire_checks::LIST,
         capture::LIST,
         events_and_log::LIST,
+        quiet_log::LIST,
         bgp::LIST,
         blocked_log::LIST,
         workers::LIST,

@@ -132,8 +132,9 @@ async fn run_daemon(
         Some(wanted) => Some(Steering::up(wanted).await.map_err(steering_error)?),
         None => None,
     };
+    // These settings are harmless on a single node. In a cluster, `steering-settings` warns of them.
     for advice in steering.iter().flat_map(|(steering, _)| steering.advice()) {
-        tracing::warn!(setting = %advice.key, found = advice.found, fix = %advice.fix, "{}", advice.why);
+        tracing::info!(setting = %advice.key, found = advice.found, fix = %advice.fix, "{}", advice.why);
     }
     std::fs::create_dir_all(&config.data_dir).map_err(|error| {
         StartError::file(&config.data_dir, "create the data directory", error).user_error()

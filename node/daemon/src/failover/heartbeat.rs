@@ -30,7 +30,7 @@ use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
 use crate::failover::hang::{Condition, HangDetector};
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::withdrawal::Withdrawal;
-use crate::failover::witness;
+use crate::failover::{takeover, witness};
 
 #[cfg(test)]
 mod tests;
@@ -194,8 +194,8 @@ impl<G: ClusterSource> Heartbeat<G> {
         if let Some(since) = self.renewals.since(&self.voters.sets, self.parts.me, own_ack)
             && self.parts.lease.extend(since.after(self.parts.lease_ms), now)
         {
-            // The first lease of the process is not logged.
-            if before > Millis(0) {
+            // Neither the first lease of the process is logged, nor a lapse while it starts or stops without segments.
+            if before > Millis(0) && (self.lapse_logged || takeover::serves(&state, self.parts.me)) {
                 tracing::warn!(
                     without_ms = now.since(before),
                     "lease regained; packets received without it are dropped"
@@ -218,7 +218,11 @@ impl<G: ClusterSource> Heartbeat<G> {
     /// Logs a lease lapse once, while it lasts.
     fn log_lapse(&mut self, now: Millis) {
         let lapsed = self.parts.lease.until() > Millis(0) && !self.parts.lease.holds(now);
-        if lapsed && !self.withdrawal.is_withdrawn() && !std::mem::replace(&mut self.lapse_logged, lapsed) {
+        if lapsed
+            && !self.withdrawal.is_withdrawn()
+            && takeover::serves(&self.source.state(), self.parts.me)
+            && !std::mem::replace(&mut self.lapse_logged, lapsed)
+        {
             tracing::warn!(
                 "lease expired: this node sends and accepts no traffic until a majority of voters responds"
             );

@@ -258,7 +258,7 @@ impl MeshLoop {
         selector.end_round(|address, before, now| {
             changed = true;
             match (before, now) {
-                (_, PathState::Down) => tracing::warn!(%node, %address, "path down"),
+                (_, PathState::Down) => tracing::info!(%node, %address, "path down"),
                 (PathState::Down, _) => tracing::info!(%node, %address, "path up"),
                 _ => {}
             }

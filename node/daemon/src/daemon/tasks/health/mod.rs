@@ -16,9 +16,9 @@ use ipsec::types::Segment;
 use node_config::active::CurrentGateway;
 use node_control::radius_restrictions;
 use node_datapath::{CounterSnapshot, DatapathHandle};
-use node_observe::{Event, HealthCode, Metrics, Observe, Queue};
+use node_observe::{Event, HealthCode, Metrics, Observe, Queue, logging};
 use raft::metrics::Histogram;
-use raft::state::{NodeId, RunningDigest, State, Suffrage};
+use raft::state::{Draining, Member, NodeId, RunningDigest, State, Suffrage};
 use raft::transport::{LinkRefusal, TlsLinks};
 use raft::{Cluster, RaftStatus, Role};
 
@@ -104,6 +104,8 @@ async fn watch(context: &HealthContext) {
             Some(cluster) => checker.check(context, &cluster).await,
             None => observe.raise(HealthCode::NotMember, "this node is not a member of a cluster"),
         }
+        observe.log_lasting_health(checker.is_change_planned);
+        logging::report_repeats();
     }
 }
 
@@ -120,6 +122,7 @@ struct HealthChecker {
     revision: u64,
     /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
+    is_change_planned: bool,
 }
 
 impl HealthChecker {
@@ -134,6 +137,7 @@ impl HealthChecker {
             // A new voter may not have been asked, and would count as down.
             return;
         }
+        self.is_change_planned = joining || is_change_planned(&overview);
         self.check_peers(context, &overview, digest, joining);
         check_settings(context, &overview).await;
         let raft = cluster.status();
@@ -226,6 +230,18 @@ fn is_joining(cluster: &Cluster, raft: &RaftStatus) -> bool {
         Some(me) => me.incarnation.0 == 0 || me.suffrage == Suffrage::Voter && raft.leader.is_some(),
     };
     is_new && !raft.voters.contains(&raft.node)
+}
+
+/// Returns whether this node is starting, or another is joining or was stopped on request while none has failed. A witness
+/// does not announce its stop, and its failure interrupts no traffic.
+fn is_change_planned(overview: &Overview) -> bool {
+    let is_down = |it: &Member| !overview.is_up(it.id);
+    let is_changing = |it: &Member| {
+        let is_stopped = is_down(it) && (it.witness || it.draining != Draining::No);
+        is_stopped || it.draining == Draining::UntilStart || it.incarnation.0 == 0
+    };
+    let members = || overview.state.members().iter();
+    !overview.started || (members().any(is_changing) && members().all(|it| is_changing(it) || !is_down(it)))
 }
 
 /// Checks the health conditions that involve several nodes.
