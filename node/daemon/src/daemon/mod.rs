@@ -48,7 +48,7 @@ use raft::{Cluster, Opened, Uninitialized};
 pub(crate) use startup::open_error;
 pub use startup::steering_config;
 use startup::{fatal_error, listen, open_port, start_datapath, steering_error};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 
 use self::confinement::Confinement;
 use self::node::{ExitReason, Node, raft_options};
@@ -65,6 +65,9 @@ use crate::snat::SnatContext;
 /// Time that a shutdown waits for other nodes to take over the segments.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Time that it waits for the removal of the routes and addresses. Closing the TUN device removes any that remain.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A `Node` on a real host. It dereferences to the node, whose handles the commands use.
 pub struct Daemon {
     node: Arc<Node>,
@@ -73,6 +76,8 @@ pub struct Daemon {
     api_certificates: api_certificate::ApiCertificates,
     audit: commands::audit::Auditor,
     steering_up: Arc<AtomicBool>,
+    /// Has a receiver while the steering task runs.
+    steering_task: watch::Sender<()>,
     /// Set when the handover of a stop begins, so that routers remove the node while it still relays.
     stopping: AtomicBool,
     pub(crate) raft: RaftRuntime,
@@ -162,6 +167,7 @@ async fn run_daemon(
         port: Mutex::new(Some(port)),
         fingerprint_key: Secret::from(OsRng.vec(32)),
         steering_up: Arc::default(),
+        steering_task: watch::Sender::default(),
         stopping: AtomicBool::default(),
         raft,
         membership: Mutex::new(None),
@@ -323,10 +329,11 @@ impl Daemon {
         };
         let hooks = hook_runner::HookRunner::connect(&self.config)
             .map_err(|error| UserError::failed("cannot reach the hook runner").why(error))?;
-        self.spawn(
-            "steering",
-            tasks::steering::run(steering, route_manager, host, hooks, context, self.stop.subscribe()),
-        );
+        let (running, stop) = (self.steering_task.subscribe(), self.stop.subscribe());
+        self.spawn("steering", async move {
+            tasks::steering::run(steering, route_manager, host, hooks, context, stop).await;
+            drop(running);
+        });
         self.serve_attempts();
         self.serve_connections();
         self.serve_forwarded();
@@ -418,6 +425,8 @@ impl Daemon {
             }
         }
         self.shut_down(&ended).await.map_err(|error| open_error(&self.config, error.into()))?;
+        // The end of the runtime would fail the netlink requests of the clean-up.
+        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, self.steering_task.closed()).await;
         Ok(ended)
     }
 }
