@@ -12,6 +12,8 @@
 //!
 //! A lapse starts a new generation of the lease, even if it went unnoticed because the process was paused. Packets
 //! received in an earlier generation are discarded, since other nodes may have processed them.
+//!
+//! No node can take over from a cluster's only member, so its lease has no expiry until it admits a second one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +22,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ipsec::mutants::Mutant;
 use ipsec::types::Millis;
 use raft_state::NodeId;
+
+const NO_EXPIRY: u64 = u64::MAX;
 
 /// The lease of this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -52,8 +56,20 @@ impl Lease {
             // Increment first, so that a reader of the new expiry also sees the new generation.
             self.0.generation.fetch_add(1, Ordering::AcqRel);
         }
-        self.0.until.store(until.0, Ordering::Release);
+        self.0.until.fetch_max(until.0, Ordering::AcqRel);
         lapsed
+    }
+
+    /// Removes the expiry of a valid lease. A lapsed one must be regained first, which starts its new generation.
+    pub fn remove_expiry(&self, now: Millis) {
+        if self.holds(now) {
+            self.0.until.store(NO_EXPIRY, Ordering::Release);
+        }
+    }
+
+    /// Makes a lease without an expiry end at `until`. Has no effect on any other.
+    pub fn restore_expiry(&self, until: Millis) {
+        let _ = self.0.until.compare_exchange(NO_EXPIRY, until.0, Ordering::AcqRel, Ordering::Acquire);
     }
 
     pub fn until(&self) -> Millis {
@@ -192,6 +208,18 @@ mod tests {
         assert!(!snapshot.holds(Millis(501)), "packets read before the lapse");
         assert!(!snapshot.refresh(Millis(501)), "packets queued during the lapse");
         assert!(snapshot.refresh(Millis(502)));
+    }
+
+    #[test]
+    fn lease_without_expiry_survives_a_pause_until_the_expiry_is_restored() {
+        let (lease, mut snapshot) = LeaseSnapshot::until(Millis(60), Millis(5));
+        lease.remove_expiry(Millis(10));
+        assert!(!lease.extend(Millis(560), Millis(500)) && snapshot.refresh(Millis(900)));
+        lease.restore_expiry(Millis(960));
+        assert!(snapshot.refresh(Millis(959)) && !snapshot.holds(Millis(960)));
+        lease.restore_expiry(Millis(2_000));
+        lease.remove_expiry(Millis(960));
+        assert_eq!(lease.until(), Millis(960), "neither call renews a lease");
     }
 
     #[test]

@@ -86,7 +86,12 @@ pub fn next_change(
     (!moved.is_empty()).then_some(MembershipChange::SetNodes(moved))
 }
 
-async fn reconcile(cluster: WeakCluster, mut changed: watch::Receiver<()>, every: Duration) {
+async fn reconcile(
+    cluster: WeakCluster,
+    mut changed: watch::Receiver<()>,
+    every: Duration,
+    set_alone: impl Fn(bool),
+) {
     let mut caught_up = BTreeSet::new();
     let mut ahead = DIGEST_AHEAD_MIN;
     changed.mark_changed();
@@ -97,6 +102,7 @@ async fn reconcile(cluster: WeakCluster, mut changed: watch::Receiver<()>, every
         }
         let Some(cluster) = cluster.upgrade() else { return };
         let status = cluster.status();
+        set_alone(is_alone(&cluster, &status));
         if status.role != Role::Leader || cluster.state().cluster().is_none() {
             caught_up.clear();
             continue;
@@ -118,6 +124,7 @@ async fn reconcile(cluster: WeakCluster, mut changed: watch::Receiver<()>, every
         while let Some(step) =
             next_change(cluster.state().members(), &cluster.inner.raft.membership(), &caught_up)
         {
+            set_alone(false);
             tracing::info!(?step, "changing the Raft membership");
             if let Err(error) =
                 cluster.inner.raft.change_membership(step, cluster.inner.timing.proposal).await
@@ -127,6 +134,13 @@ async fn reconcile(cluster: WeakCluster, mut changed: watch::Receiver<()>, every
             }
         }
     }
+}
+
+/// Returns whether this node leads and is the only member, both in the state and for Raft.
+fn is_alone(cluster: &Cluster, status: &RaftStatus) -> bool {
+    status.role == Role::Leader
+        && cluster.state().members().iter().map(|member| member.id).eq([status.node])
+        && cluster.inner.raft.membership().nodes.keys().eq([&status.node])
 }
 
 /// Returns a learner that should vote, has committed its start, and has nearly caught up.
@@ -195,10 +209,16 @@ impl Cluster {
     /// Returns a task that reconciles Raft's membership with the replicated members for as long as the node runs.
     ///
     /// Call it after all other actors have started: it marks the node as started, which allows its promotion to voter.
-    pub fn follow_members(&self) -> impl Future<Output = ()> + Send + 'static {
+    ///
+    /// The task tells `set_alone` whether this node is the only member. Only this task can then add a voter, and it passes
+    /// false before each change. No other node can therefore lead or fence this one while the last value was true (I6).
+    pub fn follow_members<F: Fn(bool) + Send + 'static>(
+        &self,
+        set_alone: F,
+    ) -> impl Future<Output = ()> + Send + 'static {
         self.inner.progress.set_started();
         let changed = self.inner.published.members_changed();
-        reconcile(self.downgrade(), changed, self.inner.timing.idle_check())
+        reconcile(self.downgrade(), changed, self.inner.timing.idle_check(), set_alone)
     }
 
     /// Returns the digest of the state directly after the entry at `index`, or `None` if that entry is already applied

@@ -9,6 +9,8 @@ scenarios! {
     "quorum_loss::majority_lost" => majority_lost,
     /// a partitioned owner stops serving
     "quorum_loss::partition" => partition,
+    /// the only member drops nothing when it stalls; after two joins its lease ends in a partition
+    "quorum_loss::lone_member" => lone_member,
 }
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -86,9 +88,38 @@ fn majority_lost(env: &TestEnv) -> Result {
     check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }
 
+fn lone_member(env: &TestEnv) -> Result {
+    /// Several leases long.
+    const STALL: Duration = Duration::from_millis(600);
+    let mut fixture =
+        ClusterFixture::connected(env, ClusterSpec { members: Some(1), ..ClusterSpec::relaxed() })?;
+    let [first, second, third] = edges(&fixture.cluster)?;
+    let probe = fixture.probe(4 * PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    let losses = LossCheck::start(&fixture.cluster)?;
+    for _ in 0..3 {
+        fixture.cluster.pause(first)?;
+        std::thread::sleep(STALL);
+        fixture.cluster.resume(first)?;
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    }
+    losses.finish(env, &fixture.cluster, vec![probe])?;
+
+    fixture.cluster.join(second)?;
+    fixture.cluster.join(third)?;
+    fixture.cluster.wait_rebalanced()?;
+    fixture.reconnect_until(|owner| Ok(owner == first))?;
+    let mark = fixture.cluster.node(first).log().len();
+    partition_owner(env, &mut fixture)?;
+    expect_text(&fixture.cluster.node(first).log()[mark..], &["lease expired"])
+}
+
 fn partition(env: &TestEnv) -> Result {
-    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
-    let mut check = InvariantCheck::start(&fixture, SnapLen::Headers)?;
+    partition_owner(env, &mut ClusterFixture::connected(env, ClusterSpec::default())?)
+}
+
+fn partition_owner(env: &TestEnv, fixture: &mut ClusterFixture) -> Result {
+    let mut check = InvariantCheck::start(fixture, SnapLen::Headers)?;
     let probe = fixture.probe(PROBE_INTERVAL)?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let owner = fixture.owner()?;
@@ -108,5 +139,5 @@ fn partition(env: &TestEnv) -> Result {
     fixture.cluster.wait_balanced()?;
     probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     drop(probe);
-    check.finish(env, &fixture, Allowed::default()).map(drop)
+    check.finish(env, fixture, Allowed::default()).map(drop)
 }

@@ -14,6 +14,7 @@ use crypto::Secret;
 use crypto::rng::{OsRng, Rng};
 use ipsec::types::{Incarnation, Millis};
 use node_api::error::UserError;
+use node_io::clock::{Clock, SystemClock};
 use node_observe::Event;
 use raft::state::{Command, NewMember, ProcessStart, Refusal, RotateCookieSecret, Touched};
 use raft::{Applied, Cluster, ProposeError, Role};
@@ -132,8 +133,14 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     }
     let clock = ctx.cluster_clock.clone();
     node.spawn("rotation", cluster.follow_rotation(Box::new(move || clock.utc())));
+    let (lease, lease_ms) = (ctx.worker.lease().clone(), node.config.timing.lease_ms);
+    let set_alone = move |is_alone| match is_alone {
+        true => lease.remove_expiry(SystemClock.now()),
+        // This node is still the only voter, so this is the lease that its own acknowledgement gives.
+        false => lease.restore_expiry(SystemClock.now().after(lease_ms)),
+    };
     // Last: this marks the node as started.
-    node.spawn("membership", cluster.follow_members());
+    node.spawn("membership", cluster.follow_members(set_alone));
     Ok(())
 }
 

@@ -194,7 +194,7 @@ impl Group {
     }
 
     fn add_member(&mut self, cluster: Cluster, port: TrappedLinks, dir: tempfile::TempDir) {
-        tokio::spawn(cluster.follow_members());
+        tokio::spawn(cluster.follow_members(|_| {}));
         let weak = cluster.downgrade();
         port.links.on_join(Arc::new(JoinServer::new(
             port.links.peers(),
