@@ -39,7 +39,7 @@ pub(super) async fn devices(
         };
         let (mut ips, mut own) = (Vec::new(), Vec::new());
         for service in &side.addresses {
-            match own_address(service, (section, side.mode), &link, addresses, tun) {
+            match own_address(service, (section, side), &link, addresses, tun) {
                 Ok(found) => {
                     ips.push(service.ip);
                     own.extend(found);
@@ -81,10 +81,11 @@ async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Res
 }
 
 /// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. The
-/// other modes also fail if the service address is on any device but the TUN. In mode `own` it must be the host's.
+/// other modes also fail if the service address is on any device but the TUN, unless the side has a hook. In mode `own`
+/// it must be the host's.
 fn own_address(
     service: &ServiceAddress,
-    (section, mode): (&'static str, Mode),
+    (section, &Side { mode, has_hook, .. }): (&'static str, &Side),
     link: &Link,
     addresses: &[Address],
     tun: Option<u32>,
@@ -96,7 +97,7 @@ fn own_address(
         };
     }
     let elsewhere = |own: &&Address| own.ip == service.ip && tun.is_some_and(|tun| own.link != tun);
-    if let Some(own) = addresses.iter().find(elsewhere).filter(|_| mode != Mode::External) {
+    if let Some(own) = addresses.iter().find(elsewhere).filter(|_| mode != Mode::External && !has_hook) {
         let device = if own.link == link.index { link.name.clone() } else { format!("device {}", own.link) };
         return Err(SteeringError::AddressInstalled { ip: service.ip, device, section });
     }

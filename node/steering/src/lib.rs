@@ -20,8 +20,8 @@
 //! the node runs, `Reconciler` repairs all of this state. After a boot, `SavedGuard` installs both from disk.
 //!
 //! The service address is on the TUN rather than the Ethernet device, so that the kernel of a crashed node stops
-//! answering for it. pontoon therefore answers ARP and ND itself. In mode `external` the host may have the address on
-//! another device too; only the copy on the TUN is pontoon's. An unsuitable sysctl is reported with the command that
+//! answering for it. pontoon therefore answers ARP and ND itself. In mode `external` or with a hook, the host may have the
+//! address on another device too; only the copy on the TUN is pontoon's. An unsuitable sysctl is reported with the command that
 //! corrects it.
 
 mod bypass;
@@ -98,7 +98,8 @@ pub struct Config {
 impl Config {
     /// Returns a configuration without any addresses.
     fn of_devices(tun: &str, outside: &str, inside: &str, mode: Mode) -> Config {
-        let side = |device: &str| Side { device: device.into(), addresses: Vec::new(), mode };
+        let side =
+            |device: &str| Side { device: device.into(), addresses: Vec::new(), mode, has_hook: false };
         let (outside, inside) = (side(outside), side(inside));
         Config { tun: tun.into(), mtu: MTU_DEFAULT, cluster_addresses: Vec::new(), outside, inside }
     }
@@ -116,6 +117,8 @@ pub struct Side {
     pub device: String,
     pub addresses: Vec<ServiceAddress>,
     pub mode: Mode,
+    /// A provider moves the addresses, and its agent may add them to a device of the holder.
+    pub has_hook: bool,
 }
 
 /// A device with the service addresses of one mode.

@@ -20,6 +20,8 @@ scenarios! {
     "cloud::cluster" => cluster,
     /// the shipped hook moves the address at a stand-in provider with a source filter: takeover, failure, retry
     "cloud::hook" => hook,
+    /// the shipped hook alone, with stand-ins for `aws` and `curl`: the sources of the region, and IPv6
+    "cloud::hook_example" => hook_example,
 }
 
 const VM: &str = "10.0.0.5";
@@ -147,9 +149,7 @@ done <> "$0""#;
 fn hook(env: &TestEnv) -> Result {
     let mut cluster = Cluster::build(env, ClusterSpec::wan())?;
     let bin = cluster.path("bin");
-    write_files(&bin, &[("aws", AWS)])?;
-    std::fs::set_permissions(bin.join("aws"), PermissionsExt::from_mode(0o755))?;
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").context("PATH")?);
+    let path = install_stand_ins(&bin, AWS)?;
     let with_hook = format!("[outside]\nhook = \"{}\"", bin.join("holder").display());
     std::fs::copy(root().join("node/dist/holder-aws"), bin.join("holder"))?;
     let requests = bin.join("aws.requests");
@@ -171,12 +171,20 @@ fn hook(env: &TestEnv) -> Result {
     }
     cluster.wait_rebalanced()?;
     ensure!(cluster.holder()? == Edge::named("edge-1")?, "a join has moved the address");
+    // As the provider's agent does.
+    let holder = cluster.holder()?;
+    cluster.machine(holder).address(OUTER_DEVICE, &format!("{SERVICE}/32"))?;
     let client = cluster.start_client(&Settings::default())?;
     client.connect(&Connection::ipv4_client(ALICE))?;
     let segment = cluster.segment_of(&client.only_sa(ALICE)?)?;
     cluster.move_segment(segment, cluster.other_than(&[cluster.holder()?])?)?;
     transfer_both_ways(&cluster.client, server(false), MIB / 4).context("through the holder")?;
     client.rekey_ike(ALICE).context("through the holder")?;
+    let is_cut_off = cluster.node(holder).log().contains("code=cut-off");
+    ensure!(
+        !is_cut_off && cluster.holder()? == holder,
+        "{holder} gave up because its device has the address"
+    );
 
     write_files(&bin, &[("aws.down", "")])?;
     cluster.kill(cluster.holder()?)?;
@@ -186,7 +194,68 @@ fn hook(env: &TestEnv) -> Result {
     ensure!(cluster.ping(server(false), 1).is_err(), "the address moved without the hook");
     std::fs::remove_file(bin.join("aws.down"))?;
     cluster.node(cluster.holder()?).wait_health("hook-failed", None, TIMEOUT)?;
-    transfer_both_ways(&cluster.client, server(false), MIB / 4).map(drop).context("after the takeover")
+    transfer_both_ways(&cluster.client, server(false), MIB / 4).context("after the takeover")?;
+    cluster.restart_and_wait(holder).context("a start with the address on the device")?;
+    check_has_address(cluster.machine(holder), OUTER_DEVICE, &SERVICE.to_string())
+}
+
+/// A stand-in for `aws` that prints its changes. This host has 2001:db8::1, another one ::2, and none has ::3.
+const AWS_PRINTING: &str = r#"#!/bin/sh
+set -eu
+case $* in
+"configure get region") echo "$CONFIGURED" ;;
+*SubnetId*) echo subnet-1 ;;
+*mac-address* | *"=2001:db8::1 "*subnet-1*) echo eni-own ;;
+*"=2001:db8::2 "*subnet-1*) echo eni-other ;;
+*describe-network-interfaces*) echo None ;;
+*) echo "$AWS_DEFAULT_REGION $*" ;;
+esac
+"#;
+
+/// A stand-in for `curl` that responds like the metadata service, and opens no connection.
+const CURL: &str = r#"#!/bin/sh
+[ -z "$NO_METADATA" ] || exit 7
+case $* in
+*PUT*/latest/api/token) printf abc ;;
+*"X-aws-ec2-metadata-token: abc"*/latest/meta-data/placement/region) printf metadata-1 ;;
+*) exit 22 ;;
+esac
+"#;
+
+fn hook_example(env: &TestEnv) -> Result {
+    let (machine, path) = (Netns::create("vm")?, install_stand_ins(&env.path("bin"), AWS_PRINTING)?);
+    let run = |variables: &[(&str, &str)], addresses: &str| {
+        let mut command = machine.command(root().join("node/dist/holder-aws"));
+        command.env_clear().env("PATH", &path).env("PONTOON_DEVICE", "lo").envs(variables.iter().copied());
+        exec::run(command.args(addresses.split(' ')))
+    };
+    let calls = run(&[], "2001:db8::1 10.0.0.7 2001:db8::2 10.0.0.8 2001:db8::3")?;
+    let expected = [
+        "assign-private-ip-addresses --allow-reassignment --network-interface-id eni-own --private-ip-addresses 10.0.0.7 10.0.0.8",
+        "unassign-ipv6-addresses --network-interface-id eni-other --ipv6-addresses 2001:db8::2",
+        "assign-ipv6-addresses --network-interface-id eni-own --ipv6-addresses 2001:db8::2",
+        "assign-ipv6-addresses --network-interface-id eni-own --ipv6-addresses 2001:db8::3",
+    ];
+    ensure!(
+        calls.lines().eq(expected.map(|call| format!("metadata-1 ec2 {call}"))),
+        "the hook called:\n{calls}"
+    );
+    for source in ["AWS_REGION", "AWS_DEFAULT_REGION", "CONFIGURED"] {
+        let calls = run(&[(source, "given-1")], "2001:db8::3")?;
+        ensure!(calls.trim() == format!("given-1 ec2 {}", expected[3]), "with {source}: {calls}");
+    }
+    let failure =
+        run(&[("NO_METADATA", "1")], "10.0.0.7").err().context("the hook succeeds without a region")?;
+    expect_text(&failure.to_string(), &["set AWS_REGION"])
+}
+
+/// Writes the programs `aws` and `curl` into `bin`, and returns a `PATH` that prefers them.
+fn install_stand_ins(bin: &Path, aws: &str) -> Result<String> {
+    for (name, script) in [("aws", aws), ("curl", CURL)] {
+        write_files(bin, &[(name, script)])?;
+        std::fs::set_permissions(bin.join(name), PermissionsExt::from_mode(0o755))?;
+    }
+    Ok(format!("{}:{}", bin.display(), std::env::var("PATH").context("PATH")?))
 }
 
 fn check_has_address(machine: &Netns, device: &str, ip: &str) -> Result {

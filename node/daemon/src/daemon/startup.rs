@@ -135,6 +135,7 @@ pub fn steering_config(config: &NodeConfig) -> Option<steering::Config> {
         device: link.device.clone(),
         addresses: link.addresses.clone(),
         mode: link.steering,
+        has_hook: link.hook.is_some(),
     };
     Some(steering::Config {
         tun: tun.clone(),

@@ -269,8 +269,9 @@ pub fn config(mode: Mode) -> Config {
             device: "out0".into(),
             addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],
             mode,
+            has_hook: false,
         },
-        inside: Side { device: "out0".into(), addresses: vec![], mode },
+        inside: Side { device: "out0".into(), addresses: vec![], mode, has_hook: false },
     }
 }
 

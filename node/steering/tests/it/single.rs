@@ -461,7 +461,7 @@ fn always() -> Entitled {
 
 fn config() -> Config {
     let addresses = vec![service("10.10.0.1", 24), service("2001:db8:2::1", 64)];
-    let inside = Side { device: "in0".into(), addresses, mode: Mode::Announce };
+    let inside = Side { device: "in0".into(), addresses, mode: Mode::Announce, has_hook: false };
     Config { inside, ..crate::nodes::config(Mode::Announce) }
 }
 
