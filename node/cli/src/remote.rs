@@ -6,14 +6,11 @@ use std::sync::{Arc, OnceLock};
 use clap::Args;
 use crypto::Secret;
 use node_api::error::UserError;
+use node_config::system_cas::{self, BUNDLE_LEN_MAX};
 use node_config::{decode_text, read_bounded};
 use node_control::https::Remote;
 
-/// The trusted CAs of Debian and Alpine, of Fedora, and of SUSE.
-const SYSTEM_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 const TOKEN_LEN_MAX: usize = 1 << 10;
-const BUNDLE_LEN_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, Args)]
 pub struct RemoteArgs {
@@ -50,7 +47,7 @@ impl RemoteArgs {
                 token_file.display()
             )));
         }
-        let system = SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists());
+        let system = system_cas::bundle();
         let ca = self.api_ca.as_deref().or(system).ok_or_else(|| UserError::usage("--api needs --api-ca"))?;
         Remote::new(url, &Secret::from_slice(token.as_bytes()), read(ca, BUNDLE_LEN_MAX)?.as_bytes())
             .map(Arc::new)

@@ -17,6 +17,7 @@ pub mod crl_cache;
 pub mod crl_points;
 pub mod diagnostic;
 mod diff;
+pub mod expiry;
 mod files;
 mod gateway_toml;
 pub mod history;
@@ -38,6 +39,7 @@ pub mod signatures;
 pub mod source;
 pub mod suites;
 pub mod swanctl;
+pub mod system_cas;
 #[cfg(test)]
 mod testing;
 pub mod units;
@@ -52,6 +54,3 @@ pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
 pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
 pub use reader::nearest;
 pub use source::{GatewaySource, Loaded, read_bounded, read_text};
-
-/// How long before its expiry a certificate is reported, here and by `pontoon check`.
-pub const EXPIRY_WARNING_S: i64 = 14 * 86_400;

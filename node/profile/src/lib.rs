@@ -58,6 +58,8 @@ pub struct Sources<'a> {
     pub gateway: &'a Gateway,
     /// The files of that revision.
     pub files: &'a BTreeMap<String, Secret>,
+    /// The public CAs that this host trusts.
+    pub system_cas: &'a [Certificate],
     pub cluster_name: &'a str,
     pub cluster_id: &'a [u8],
     /// The nodes have `steering = "own"`.

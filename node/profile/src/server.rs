@@ -140,6 +140,8 @@ fn check_key(client: ClientKind, key: KeyType, warnings: &mut Vec<String>) -> Re
 }
 
 /// Finds the root in `--ca`, or else in any file of the configuration. `Credential` has dropped it from the chain.
+///
+/// Only strongSwan on Linux gets a public root. The other clients have their own, and so also follow a change of the root.
 fn root(
     request: &Request,
     sources: Sources<'_>,
@@ -148,9 +150,21 @@ fn root(
 ) -> Result<Option<Certificate>, UserError> {
     let top = credential.chain.last().unwrap_or(credential.certificate());
     let issuer = Identity { kind: IdKind::Dn, data: top.issuer.clone() };
-    let is_root = |ca: &Certificate| ca.is_self_issued() && top.is_issued_by(ca);
+    // A chain may continue past a root, with a cross-certificate from an older one.
+    let is_root =
+        |ca: &Certificate| ca.is_self_issued() && credential.chain.iter().any(|it| it.is_issued_by(ca));
     if !request.ca.is_empty() {
         let found = request.ca.iter().find(|ca| is_root(ca)).cloned();
+        if found.is_none()
+            && request.client == ClientKind::Swanctl
+            && request.ca.contains(credential.certificate())
+        {
+            warnings.push(
+                "the profile trusts only the gateway's current certificate, and fails after its renewal"
+                    .to_owned(),
+            );
+            return Ok(None);
+        }
         return found.map(Some).ok_or_else(|| {
             UserError::usage("--ca has no root CA that issued the gateway's certificate chain")
                 .why(format!("the chain in local.cert ends with a certificate from {issuer}"))
@@ -158,15 +172,28 @@ fn root(
     }
     let known =
         sources.files.values().filter_map(|file| Certificate::from_pem(file.as_bytes()).ok()).flatten();
-    let found = known.filter(is_root).max_by_key(|ca| ca.valid.1);
-    if found.is_none() {
-        let effect = match request.client {
-            ClientKind::Swanctl => "the profile trusts only the gateway's current certificate",
-            _ => "the device must trust it already",
-        };
-        warnings.push(format!(
-            "the configuration has no root CA {issuer}, so {effect}; include it with --ca FILE"
-        ));
+    if let Some(found) = known.filter(is_root).max_by_key(|ca| ca.valid.1) {
+        return Ok(Some(found));
     }
-    Ok(found)
+    let public = sources
+        .system_cas
+        .iter()
+        .filter(|ca| is_root(ca))
+        .max_by_key(|ca| (top.is_issued_by(ca), ca.valid.1));
+    match (request.client, public) {
+        (ClientKind::Swanctl, Some(public)) => Ok(Some(public.clone())),
+        (ClientKind::Swanctl, None) => {
+            Err(UserError::usage(format!("neither the configuration nor this host has the root CA {issuer}"))
+                .why("strongSwan needs it to accept the gateway's certificate after a renewal")
+                .hint("--ca FILE   (with that root)")
+                .hint("--ca FILE   (with the gateway's certificate, to trust only that one)"))
+        }
+        (_, Some(_)) => Ok(None),
+        (_, None) => {
+            warnings.push(format!(
+                "the configuration has no root CA {issuer}, so the device must trust it already; include it with --ca FILE"
+            ));
+            Ok(None)
+        }
+    }
 }

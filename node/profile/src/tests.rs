@@ -61,10 +61,20 @@ fn request(client: ClientKind) -> Request {
 }
 
 fn derive_at(service: &str, toml: &str, request: &Request) -> Result<Written, UserError> {
+    derive_with(&PKI.1, &[], service, toml, request)
+}
+
+fn derive_with(
+    own: &Issued,
+    system_cas: &[Certificate],
+    service: &str,
+    toml: &str,
+    request: &Request,
+) -> Result<Written, UserError> {
     let files = [
         ("ca.pem", PKI.0.as_str()),
-        ("gw.pem", &PKI.1.certificate),
-        ("gw.key", &PKI.1.key),
+        ("gw.pem", &own.certificate),
+        ("gw.key", &own.key),
         ("alice.pw", "wonderland"),
         ("all.psk", "a pre-shared key of some length"),
     ];
@@ -75,6 +85,7 @@ fn derive_at(service: &str, toml: &str, request: &Request) -> Result<Written, Us
     let sources = Sources {
         gateway,
         files: &source.files,
+        system_cas,
         cluster_name: "lab",
         cluster_id: b"1",
         has_own_addresses: false,
@@ -198,9 +209,13 @@ fn omissions_are_reported() {
         "{STAFF}{}",
         STAFF[STAFF.find("[connections").unwrap()..].replace("connections.staff", "connections.late")
     );
+    let pinned =
+        Request { ca: Certificate::from_pem(PKI.1.certificate.as_bytes()).unwrap(), ..request(Swanctl) };
+    let refusal = derive(&without_ca, &request(Swanctl)).unwrap_err();
+    assert!(refusal.what.ends_with("has the root CA O=Example, CN=corp"), "{refusal}");
     let late = Request { connection: Some("late".into()), ..request(Apple) };
     for (toml, request, expected) in [
-        (&without_ca, request(Swanctl), "trusts only the gateway's current certificate"),
+        (&without_ca, pinned, "trusts only the gateway's current certificate"),
         (&without_ca, request(Windows), "must trust it already"),
         (&second_child, request(Android), "uses only the child net"),
         (&shadowed, late, "tries connection staff first"),
@@ -212,6 +227,27 @@ fn omissions_are_reported() {
     let settings = derive(&without_ca, &with_ca).unwrap().settings;
     assert_eq!((settings.ca.as_deref(), settings.warnings.len()), (Some("O=Example, CN=corp"), 0));
     assert_eq!(settings.children[0].routes, ["10.10.0.0/24"], "the pool has no IPv6 address");
+}
+
+#[test]
+fn renewal_by_another_intermediate_of_a_public_ca_changes_no_profile() {
+    let root = Ca::root("public");
+    let system =
+        Certificate::from_pem((Ca::root("other").certificate + &root.certificate).as_bytes()).unwrap();
+    let chains = ["first", "second"].map(|name| {
+        let ca = root.intermediate(name, |_| {});
+        let mut own = ca.issue("gateway", &["gw.example.org"], Key::P256);
+        own.certificate += &ca.certificate;
+        own
+    });
+    for client in [Apple, Windows, Android, Swanctl] {
+        let [old, new] = chains
+            .each_ref()
+            .map(|own| derive_with(own, &system, "192.0.2.1", STAFF, &request(client)).unwrap());
+        assert!(old.content == new.content, "{client:?}");
+        assert_eq!(old.settings.ca.as_deref(), (client == Swanctl).then_some("O=Example, CN=public"));
+        assert!(old.settings.warnings.iter().all(|it| !it.contains("root CA")), "{client:?}");
+    }
 }
 
 #[test]

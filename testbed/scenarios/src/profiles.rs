@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use crate::prelude::*;
 
 scenarios! {
+    /// a swanctl profile for a public CA still connects after a renewal by another intermediate
+    "profiles::renewal" => renewal,
     /// strongSwan connects with generated files: passwords, certificates, EAP-TLS, PSK and PPK
     "profiles::swanctl" => swanctl,
     /// disabling or removing a user ends the access of the certificates in that user's profiles
@@ -92,6 +94,35 @@ fn profile(node: &Pontoon, out: &Path, (user, client): (&str, &str), more: &[&st
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn renewal(env: &TestEnv) -> Result {
+    Charon::require_passwords()?;
+    exec::require("swanctl")?;
+    let ((world, mut node), public) = (gateway(env)?, Ca::root("public"));
+    let [bundle, cert, key, password] = ["bundle.pem", "fullchain.pem", "privkey.pem", "alice.pw"]
+        .map(|name| env.path(name).display().to_string());
+    let damaged = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    std::fs::write(&bundle, format!("{damaged}{}", public.certificate))?;
+    node.supervise(vec![("SSL_CERT_FILE", bundle)]);
+    node.stop()?;
+    node.restart_and_wait()?;
+    let renew = |issuer: &str| {
+        let ca = public.intermediate(issuer, |_| {});
+        let names = ["gw.example.org", "only.example.org"];
+        let own =
+            ca.issue_with("", &names, Key::P256, |params| params.distinguished_name = Default::default());
+        std::fs::write(&cert, own.certificate + &ca.certificate)?;
+        std::fs::write(&key, own.key)?;
+        node.cli_ok(&["config", "certificate", "--cert", &cert, "--key", &key])
+    };
+    renew("first")?;
+    let done = profile(&node, &env.path("profile"), (ALICE, "swanctl"), &["--password-file", &password])?;
+    renew("second")?;
+    let client = world.start_client(&Settings { passwords: true, ..Settings::default() })?;
+    client.swanctl(&["--load-all", "--clear", "--noprompt", "--file", text(&done["file"])])?;
+    client.swanctl(&["--initiate", "--ike", text(&done["name"]), "--child", "net", "--timeout", "30"])?;
+    world.ping(SERVER.into(), 3)
 }
 
 fn removed_user(env: &TestEnv) -> Result {

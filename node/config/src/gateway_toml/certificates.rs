@@ -20,9 +20,9 @@ use node_pki::Authority;
 
 use super::Compiler;
 use super::peer_keys::policy_oid;
-use crate::EXPIRY_WARNING_S;
 use crate::crl_cache::local_time_s;
 use crate::diagnostic::Code;
+use crate::expiry::Expiry;
 use crate::model::{Located, values};
 use crate::notes::Notes;
 use crate::reader::Reader;
@@ -426,18 +426,8 @@ impl<'a> Compiler<'a> {
     /// (`is_local`) is an error, because no client could connect.
     pub(super) fn check_validity(&self, certificate: &Certificate, at: &Located<String>, is_local: bool) {
         let Some(now_s) = self.context.now_s else { return };
-        let (from, until) = certificate.valid;
-        let name = Identity::subject_of(certificate);
-        let (strict, text) = if now_s > until {
-            (is_local, format!("the certificate of {name} expired on {}", day(until)))
-        } else if now_s < from {
-            (is_local, format!("the certificate of {name} is not valid before {}", day(from)))
-        } else if until - now_s < EXPIRY_WARNING_S {
-            (false, format!("the certificate of {name} expires on {}", day(until)))
-        } else {
-            return;
-        };
-        let report = if strict { Notes::error } else { Notes::warning };
+        let Some(Expiry { is_valid, text }) = Expiry::of(certificate, now_s, day) else { return };
+        let report = if is_local && !is_valid { Notes::error } else { Notes::warning };
         report(self.notes, Code::Expired, &at.span, text);
     }
 }

@@ -94,6 +94,7 @@ fn derive(request: &Request, gateway: &Arc<Gateway>, state: &State) -> ControlRe
     let sources = Sources {
         gateway,
         files: &configuration.files,
+        system_cas: &node_config::system_cas::read(),
         cluster_name: &cluster.name,
         cluster_id: &cluster.id.0,
         has_own_addresses: state.members().iter().any(|member| !member.public.is_empty()),

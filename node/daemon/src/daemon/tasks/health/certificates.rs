@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crypto::certificate::Certificate;
-use ipsec::policy::{Gateway, Identity};
-use node_config::EXPIRY_WARNING_S;
+use ipsec::policy::Gateway;
+use node_config::expiry::Expiry;
 use node_observe::{HealthCode, Observe};
 
 use crate::revocation::health::format_time;
@@ -35,22 +35,9 @@ struct Findings {
 impl Findings {
     fn of<'a>(certificates: impl Iterator<Item = &'a Certificate>, now_s: i64) -> Findings {
         let mut findings = Findings::default();
-        for certificate in certificates {
-            let (from, until) = certificate.valid;
-            let (list, verb, date) = if now_s > until {
-                (&mut findings.invalid, "expired on", until)
-            } else if now_s < from {
-                (&mut findings.invalid, "is not valid before", from)
-            } else if until - now_s < EXPIRY_WARNING_S {
-                (&mut findings.expiring, "expires on", until)
-            } else {
-                continue;
-            };
-            list.insert(format!(
-                "the certificate of {} {verb} {}",
-                Identity::subject_of(certificate),
-                format_time(date)
-            ));
+        for expiry in certificates.filter_map(|it| Expiry::of(it, now_s, format_time)) {
+            let list = if expiry.is_valid { &mut findings.expiring } else { &mut findings.invalid };
+            list.insert(expiry.text);
         }
         findings
     }
@@ -59,7 +46,26 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ca::Ca;
+    use crate::ca::{Ca, Key};
+
+    const HOUR: i64 = 3_600;
+    const DAY: i64 = 24 * HOUR;
+
+    #[test]
+    fn warning_follows_the_lifetime_and_names_a_certificate_without_subject() {
+        for (lifetime, warning) in [(160 * HOUR, 40 * HOUR), (40 * DAY, 10 * DAY), (90 * DAY, 14 * DAY)] {
+            let issued = Ca::root("corp").issue_with("", &["vpn.example.org"], Key::P256, |params| {
+                params.distinguished_name = Default::default();
+                params.not_after = params.not_before + std::time::Duration::from_secs(lifetime as u64);
+            });
+            let certificates = Certificate::from_pem(issued.certificate.as_bytes()).unwrap();
+            let until = certificates[0].valid.1;
+            let expiring = |now_s| Vec::from_iter(Findings::of(certificates.iter(), now_s).expiring);
+            assert!(expiring(until - warning).is_empty(), "{lifetime}");
+            let text = format!("the certificate of vpn.example.org expires on {}", format_time(until));
+            assert_eq!(expiring(until - warning + 1), [text]);
+        }
+    }
 
     #[test]
     fn validity_boundaries() {
@@ -68,8 +74,8 @@ mod tests {
         for (now_s, expected) in [
             (from - 1, (1, 0)),
             (from, (0, 0)),
-            (until - EXPIRY_WARNING_S, (0, 0)),
-            (until - EXPIRY_WARNING_S + 1, (0, 1)),
+            (until - 14 * DAY, (0, 0)),
+            (until - 14 * DAY + 1, (0, 1)),
             (until, (0, 1)),
             (until + 1, (1, 0)),
         ] {
