@@ -1,5 +1,7 @@
 //! Short texts derived from API documents, shared by the command line and the status page.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -41,10 +43,13 @@ pub fn abridged(items: &[String], max: usize, separator: &str) -> String {
     }
 }
 
-/// Returns the text of a health code with several findings.
+/// Returns the text of a health code with several findings. One that is found twice, as for two sides on one device, is
+/// named once.
 pub fn findings(items: &[String]) -> String {
     const NAMED_MAX: usize = 5;
-    abridged(items, NAMED_MAX, "; ")
+    let mut seen = BTreeSet::new();
+    let distinct: Vec<String> = items.iter().filter(|item| seen.insert(*item)).cloned().collect();
+    abridged(&distinct, NAMED_MAX, "; ")
 }
 
 /// Returns the JSON name of an enum value.
@@ -52,5 +57,18 @@ pub fn variant_name<T: Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => word,
         _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_finding_is_named_once() {
+        assert_eq!(
+            findings(&["eth0 is down", "no route", "eth0 is down"].map(String::from)),
+            "eth0 is down; no route"
+        );
     }
 }

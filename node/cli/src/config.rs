@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, counted, or_dash};
+use node_api::output::{Rows, agreeing, counted, or_dash};
 use node_api::{
     ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigOrigin, ConfigRevision,
     ConfigShown, FileShown, Timing, rows,
@@ -189,7 +189,10 @@ pub fn show(shown: &ConfigShown) -> String {
         text.push_str("# possibly out of date: not confirmed by a majority\n");
     }
     for FileShown { name, octets, fingerprint } in &shown.files {
-        text.push_str(&format!("# file {name:?}: {octets} bytes, fingerprint {fingerprint}\n"));
+        text.push_str(&format!(
+            "# file {name:?}: {}, fingerprint {fingerprint}\n",
+            agreeing(octets, "byte", "bytes")
+        ));
     }
     text.push_str(&format!(
         "# timing of this node, profile {profile}: heartbeat {heartbeat_ms} ms, election {least}-{most} ms, \

@@ -4,7 +4,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use node_api::diagnose::{Attempt, Attempts};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash};
+use node_api::output::{Rows, agreeing, or_dash};
 use node_api::{rows, table};
 use node_control::call;
 
@@ -41,12 +41,16 @@ fn text(found: &Attempts) -> String {
         }
     };
     if found.omitted > 0 {
-        text += &format!("{} older attempts are not shown\n", found.omitted);
+        text += &format!("{} not shown\n", agreeing(found.omitted, "older attempt is", "older attempts are"));
     }
     if found.unrecorded > 0 && (found.peer.is_none() || found.attempts.is_empty()) {
         text += &format!(
-            "{} refused packets from unverified addresses exceeded the rate limit and were only counted\n",
-            found.unrecorded
+            "{} only counted because of the rate limit\n",
+            agreeing(
+                found.unrecorded,
+                "refused packet from an unverified address was",
+                "refused packets from unverified addresses were"
+            )
         );
     }
     text + &super::access::denied_text(&found.denied)

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows, cell, json, or_dash};
+use node_api::output::{Format, Rows, agreeing, cell, json, or_dash};
 use node_api::{ChildSa, Encap, IkeSa, Sas, Side, rows, table, variant_name};
 use node_config::units::{format_bytes, format_duration, grouped};
 use node_control::Client;
@@ -150,8 +150,9 @@ fn child_block(child: &ChildSa) -> String {
     let dropped = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
     let mut text =
         format!("  {}: child, {}, {}, {encap}\n", child.name, variant_name(&child.state), child.suite);
-    let traffic =
-        |spi, bytes, packets| format!("{spi}  {}, {} packets", format_bytes(bytes), grouped(packets));
+    let traffic = |spi, bytes, packets| {
+        format!("{spi}  {}, {}", format_bytes(bytes), agreeing(grouped(packets), "packet", "packets"))
+    };
     let inbound = traffic(child.spi_in, child.bytes_in, child.packets_in);
     let outbound = traffic(child.spi_out, child.bytes_out, child.packets_out);
     let (next, reserved) = (grouped(child.next_number), grouped(child.reserved));

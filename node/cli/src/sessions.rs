@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::{Format, Rows, cell, or_dash};
+use node_api::output::{Format, Rows, agreeing, cell, or_dash};
 use node_api::rows;
 use node_api::sessions::{NO_END, Session, SessionQuery, Sessions, SessionsPage};
 use node_config::units::{format_bytes, format_duration};
@@ -134,8 +134,8 @@ fn notes(found: &Sessions, show: fn(&str) -> String) -> Vec<String> {
     let mut notes = Vec::new();
     if found.more {
         notes.push(format!(
-            "only the latest {} sessions are shown; raise --limit for more",
-            found.sessions.len()
+            "only the latest {} shown; raise --limit for more",
+            agreeing(found.sessions.len(), "session is", "sessions are")
         ));
     }
     if found.sessions.iter().any(|session| session.end.is_some() && has_lower_bound(session)) {

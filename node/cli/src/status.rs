@@ -2,7 +2,7 @@
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
+use node_api::output::{Rows, counted};
 use node_api::{Handover, NodeState, NodeStatus, Severity, Status, headline, rows, table, variant_name};
 use node_config::units::grouped;
 use node_control::call;
@@ -102,8 +102,9 @@ fn handover_line(handover: &Handover) -> String {
     let total = detect_ms + commit_ms + resume_ms;
     let receivers: Vec<&str> = handover.shares.iter().map(|share| share.node.as_str()).collect();
     let to = if receivers.is_empty() { to.clone() } else { receivers.join(", ") };
+    let segments = counted((*segments).into(), "segment");
     format!(
-        "{at}: {segments} segments to {to} ({cause}), {total:.0} ms = detect {detect_ms:.0} + commit {commit_ms:.0} + resume {resume_ms:.0}"
+        "{at}: {segments} to {to} ({cause}), {total:.0} ms = detect {detect_ms:.0} + commit {commit_ms:.0} + resume {resume_ms:.0}"
     )
 }
 

@@ -43,6 +43,15 @@ Health: 1 warning
 }
 
 #[test]
+fn count_of_one_is_singular() {
+    let mut status = fake::status();
+    status.last_handover.as_mut().unwrap().segments = 1;
+    assert!(status::text(&status).contains(": 1 segment to edge-1"));
+    let texts = [0, 1, 11].map(|count| output::agreeing(count, "entry is", "entries are"));
+    assert_eq!(texts, ["0 entries are", "1 entry is", "11 entries are"]);
+}
+
+#[test]
 fn headline_states_failure_tolerance() {
     let with = |voters, up| {
         let status = api::Status { quorum: api::Quorum::of(voters, up), ..fake::status() };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use node_api::Sas;
 use node_api::error::{Exit, UserError};
+use node_config::node_toml::{CONTROL_SOCKET, DEFAULT_PATH};
 use serde_json::{Map, Value};
 
 use super::wire::{REPLY_LEN_MAX, Reply, ReplyBody, RequestLine, SasPage, VERSION};
@@ -196,9 +197,17 @@ fn unreachable_error(path: &Path, error: &io::Error) -> UserError {
     let user_error = |why: &str| {
         UserError::new(Exit::Unreachable, format!("cannot reach pontoon on {}: {why}", path.display()))
     };
+    // The service cannot start without its file.
+    let needs_setup =
+        path == Path::new(CONTROL_SOCKET) && Path::new(DEFAULT_PATH).try_exists().is_ok_and(|it| !it);
+    let start = if needs_setup {
+        "sudo pontoon setup   (this host has no node.toml yet)"
+    } else {
+        "sudo systemctl start pontoon"
+    };
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => user_error("not running")
-            .hint("sudo systemctl start pontoon")
+            .hint(start)
             .hint("pontoon run --config node.toml")
             .hint("set --socket or PONTOON_SOCKET if the daemon uses another socket"),
         io::ErrorKind::PermissionDenied => user_error("permission denied")

@@ -13,6 +13,7 @@ use std::{fs, io};
 
 use crypto::Secret;
 use node_api::error::{StartError, UserError};
+use node_api::output::agreeing;
 use node_observe::systemd;
 use raft_base::blocking::run_blocking;
 use raft_state::BACKUP_LEN_MAX;
@@ -295,7 +296,8 @@ async fn events(
             Some(Ok(stamped)) => send(write, ReplyBody::Event(stamped.to_json())).await?,
             Some(Err(lost)) => {
                 let user_error = UserError::failed(format!(
-                    "{lost} events were lost because they were not read fast enough"
+                    "{} lost because the reader was too slow",
+                    agreeing(lost, "event was", "events were")
                 ));
                 return send(write, ReplyBody::Fault(user_error)).await;
             }

@@ -4,7 +4,7 @@
 //! agree, and a drain loses no probe. The length of the gap is reported but not checked.
 
 use node_api::error::UserError;
-use node_api::output::Rows;
+use node_api::output::{Rows, counted};
 use node_api::{IkeSa, rows};
 use node_config::units::grouped;
 use serde::{Deserialize, Serialize};
@@ -127,7 +127,7 @@ pub fn evaluate(observed: &Observations) -> Summary {
     let same_sa = faults.len() == before;
     for (what, twice) in [("sequence number", done.wire.numbers_twice), ("IV", done.wire.ivs_twice)] {
         if twice > 0 {
-            faults.push(format!("{what} reuse by the gateway in {twice} packets"));
+            faults.push(format!("{what} reuse by the gateway in {}", counted(twice, "packet")));
         }
     }
     let gap = observed.resumed.iter().max_by(|a, b| a.silence_ms.total_cmp(&b.silence_ms));
@@ -137,7 +137,7 @@ pub fn evaluate(observed: &Observations) -> Summary {
     if let Failure::Drained { .. } = failure
         && done.probes_lost > 0
     {
-        faults.push(format!("the drain lost {} probes", done.probes_lost));
+        faults.push(format!("the drain lost {}", counted(done.probes_lost, "probe")));
     }
     let digests_agree =
         observed.digests.windows(2).all(|pair| (pair[0].1, &pair[0].2) == (pair[1].1, &pair[1].2));
@@ -178,7 +178,7 @@ fn check_same_sa(observed: &Observations, faults: &mut Vec<String>) {
     }
     faults.extend(done.changes.iter().map(|change| format!("the SA has changed: {change}")));
     if done.wire.ike_messages > 0 {
-        faults.push(format!("{} IKE messages since the tunnel came up", done.wire.ike_messages));
+        faults.push(format!("{} since the tunnel came up", counted(done.wire.ike_messages, "IKE message")));
     }
     let kept = sas.iter().any(|sa| {
         let (ours, theirs) = up.child_spis;
@@ -221,8 +221,9 @@ impl Summary {
             text += &format!("  the tunnel   at most {:.0} ms without a packet\n", self.longest_silence_ms);
         }
         text += &format!(
-            "  meanwhile    {} probes lost (one sent every 5 ms); the download stalled for {:.0} ms\n",
-            self.probes_lost, self.download_stood_still_ms
+            "  meanwhile    {} lost (one sent every 5 ms); the download stalled for {:.0} ms\n",
+            counted(self.probes_lost, "probe"),
+            self.download_stood_still_ms
         );
         if self.same_sa {
             text += "  the client   noticed nothing: same SA, same SPIs, no new IKE message\n";

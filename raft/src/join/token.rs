@@ -38,7 +38,7 @@ pub enum TokenError {
     NotAToken,
     #[error("the token has version {0}, but this release supports version {VERSION}")]
     Version(String),
-    #[error("the token is malformed: it has {found} parts instead of 5")]
+    #[error("the token is malformed: it must have 5 parts, and has {found}")]
     Parts { found: usize },
     #[error("the token's {0} has the wrong length or is not lower-case hexadecimal")]
     Part(&'static str),

@@ -97,7 +97,8 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     for (name, test) in tests {
         let report = Report { samples: &samples, counts: &counts, name, test };
         let title = format!("{}: {} MB", test.title(), test.bytes(options) as f64 / 1e6);
-        let runs = format!("strongSwan client, {ESP}, {rounds} runs each");
+        let runs =
+            format!("strongSwan client, {ESP}, {rounds} run{} each", if rounds == 1 { "" } else { "s" });
         options.write(&format!("paper-{name}.svg"), &report.draw(&title, &runs)?)?;
         tables.push(report.table(format!("{title}, {runs}")));
     }

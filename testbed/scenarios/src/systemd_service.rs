@@ -53,6 +53,10 @@ fn systemd(env: &TestEnv) -> Result {
     ensure!(loaded.trim() == UNIT, "systemd loaded the unit from {loaded}");
     let rp_filter = systemd.run(&["cat", "/proc/sys/net/ipv4/conf/default/rp_filter"])?;
     ensure!(rp_filter.trim() == "2", "the package's sysctl file was not applied");
+    let status = "! pontoon status 2>&1";
+    expect_text(&systemd.shell(status)?, &["try   sudo systemctl start pontoon"])?;
+    let without_file = format!("cd /etc/pontoon; mv node.toml aside; {status}; mv aside node.toml");
+    expect_text(&systemd.shell(&without_file)?, &["try   sudo pontoon setup"])?;
     let other = r"printf '[Service]\nExecStart=/bin/sleep 600\n' > /lib/systemd/system/strongswan.service";
     systemd.run(&[
         "sh",

@@ -12,7 +12,7 @@ use crypto::rng::{OsRng, Rng};
 use futures_util::future::select_all;
 use node_api::capture::{Capture, CapturePoll, CaptureSummary, Captured};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, or_dash, shell_quoted};
+use node_api::output::{Rows, agreeing, counted, or_dash, shell_quoted};
 use node_api::table;
 use node_config::units::duration;
 use node_control::call;
@@ -148,10 +148,16 @@ fn rows(summary: &CaptureSummary) -> Rows {
 
 fn text(summary: &CaptureSummary) -> String {
     let CaptureSummary { file, packets, dropped, unattributed, identities, .. } = summary;
-    let mut text =
-        format!("{packets} packets written to {file}, {dropped} dropped\n{}", rows(summary).table());
+    let mut text = format!(
+        "{} written to {file}, {dropped} dropped\n{}",
+        counted(*packets, "packet"),
+        rows(summary).table()
+    );
     if *unattributed > 0 {
-        text += &format!("note:  {unattributed} IKE messages were discarded before their peer was known\n");
+        text += &format!(
+            "note:  {} discarded before the peer was known\n",
+            agreeing(unattributed, "IKE message was", "IKE messages were")
+        );
     }
     if identities.len() > 1 {
         text += &format!("note:  the file has the packets of all peers at this address: {identities:?}\n");

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use ipsec::policy::snat::{ADDRESSES_MAX, BLOCK_PORTS_MIN, PORTS, Snat};
 use ipsec::policy::{LeaseRange, Pool};
+use node_api::output::agreeing;
 
 use super::Compiler;
 use crate::diagnostic::{Code, InvalidValue, invalid};
@@ -78,7 +79,8 @@ impl<'a> Compiler<'a> {
                 let (count, most) = (addresses.len() as u64, PORTS / BLOCK_PORTS_MIN);
                 let ports = PORTS / clients.div_ceil(count);
                 let text = format!(
-                    "{clients} pool addresses leave {ports} ports per client; the minimum is {BLOCK_PORTS_MIN}"
+                    "{clients} pool addresses leave {} per client; the minimum is {BLOCK_PORTS_MIN}",
+                    agreeing(ports, "port", "ports")
                 );
                 let help = format!(
                     "a service address serves {most} clients: use a smaller pool (a /23 fits one), list more addresses, or set snat = \"node\""

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use node_api::error::UserError;
+use node_api::output::counted;
 use node_datapath::DatapathHandle;
 use node_observe::Metrics;
 use raft::state::{Command, Draining, Member, NodeId};
@@ -67,10 +68,14 @@ pub async fn drain(
     propose_idempotent(cluster, Command::SetDraining { node, draining }).await?;
     let timeout_error = || {
         let left = owned(cluster, node);
-        UserError::timed_out(format!("{} still owns {left} of {segments} segments", name(cluster, node)))
-            .why("the drain continues in the background")
-            .hint("pontoon wait --for drained   (on that node)")
-            .hint(format!("pontoon undrain {}", name(cluster, node)))
+        UserError::timed_out(format!(
+            "{} still owns {left} of {}",
+            name(cluster, node),
+            counted(segments as u64, "segment")
+        ))
+        .why("the drain continues in the background")
+        .hint("pontoon wait --for drained   (on that node)")
+        .hint(format!("pontoon undrain {}", name(cluster, node)))
     };
     tokio::select! {
         done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,

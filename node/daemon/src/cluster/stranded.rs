@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Spi;
 use node_api::error::UserError;
+use node_api::output::agreeing;
 use raft::Cluster;
 use raft::state::{Draining, NodeId, State};
 use tokio::time::{Instant, timeout_at};
@@ -40,8 +41,8 @@ pub async fn clear(cluster: &Cluster, rpc: &Rpc, node: NodeId, deadline: Instant
     }
     closed.map_err(|_| {
         UserError::timed_out(format!(
-            "{} IKE SAs still use the address of the drained node",
-            list(cluster, node).len()
+            "{} the address of the drained node",
+            agreeing(list(cluster, node).len(), "IKE SA still uses", "IKE SAs still use")
         ))
         .why("their peers have neither moved nor responded")
         .hint("pontoon sas")

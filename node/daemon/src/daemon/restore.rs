@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use node_api::output::agreeing;
 use node_config::NodeConfig;
 use node_config::node_toml::CONTROL_SOCKET;
 use node_observe::{HealthCode, Observe};
@@ -36,7 +37,10 @@ pub fn check_health(observe: &Observe, cluster: &Cluster) {
     }
     let stale = cluster.state().stale().len();
     observe.check(HealthCode::StaleSas, stale > 0, || {
-        format!("{stale} SAs predate a restore or a cold start, and carry no traffic until they are rekeyed")
+        format!(
+            "{} a restore or a cold start, and cannot carry traffic until rekeyed",
+            agreeing(stale, "SA predates", "SAs predate")
+        )
     });
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node_api::error::{Exit, UserError};
-use node_api::output::Rows;
+use node_api::output::{Rows, agreeing};
 use serde::Serialize;
 
 use super::RunStatus;
@@ -121,8 +121,10 @@ fn stop_demo(demo: &mut Child) -> std::io::Result<()> {
 
 impl HandoverResults {
     pub fn text(&self) -> String {
-        let mut text =
-            format!("{} handovers in a three-node cluster after killing the tunnel's owner\n\n", self.rounds);
+        let mut text = format!(
+            "{} in a three-node cluster after killing the tunnel's owner\n\n",
+            agreeing(self.rounds, "handover", "handovers")
+        );
         text += &self.table(&["phase", "p50 ms>", "p95 ms>", "max ms>"]).table();
         text += "\ngap: time without a packet at the client; detect, commit, resume: reported by the nodes\n";
         self.faults.iter().for_each(|fault| text += &format!("FAULT  {fault}\n"));

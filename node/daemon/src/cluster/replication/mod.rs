@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use node_api::SnapshotProgress;
+use node_api::output::agreeing;
 use node_config::units::grouped;
 use raft::continuity::Integrity;
 use raft::state::NodeId;
@@ -168,7 +169,9 @@ impl fmt::Display for Lag {
         match self {
             Lag::Snapshot(snapshot) => write!(f, "is receiving a snapshot: {snapshot}"),
             Lag::Behind(1) => f.write_str("is 1 entry behind"),
-            Lag::Behind(entries) => write!(f, "is {} entries behind", grouped(*entries)),
+            Lag::Behind(entries) => {
+                write!(f, "is {} behind", agreeing(grouped(*entries), "entry", "entries"))
+            }
             Lag::Unverified => f.write_str("has an unverified log"),
             Lag::Unreachable => f.write_str("is unreachable for the leader"),
             Lag::Starting => f.write_str("has not finished starting"),

@@ -16,6 +16,7 @@ use ipsec::record::Phase;
 use ipsec::types::Millis;
 use node_api::access::AccessChange;
 use node_api::error::{Exit, UserError};
+use node_api::output::agreeing;
 use node_api::{ConfigHistory, ConfigImpact, ConfigPreview, ConfigRevision, SaRef, Timing};
 use node_config::GatewaySource;
 use node_config::active::conflicts;
@@ -223,7 +224,8 @@ impl Daemon {
             if has_older { self.terminate_elsewhere(&upgraded, &cluster.state(), revision).await } else { 0 };
         if remaining > 0 {
             problems.push(format!(
-                "{remaining} revoked SAs remain on nodes of an older release; drain or upgrade those nodes"
+                "{} on nodes of an older release; drain or upgrade those nodes",
+                agreeing(remaining, "revoked SA remains", "revoked SAs remain")
             ));
         }
         if problems.is_empty() {

@@ -185,7 +185,7 @@ fn check_safe_to_leave(
     }
     let down = overview.nodes().into_iter().find(|other| other.state == api::NodeState::Down);
     let fault = UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains"))
-        .why(format!("{} of the {} other voters are up and replicating", quorum.up, quorum.voters));
+        .why(format!("other voters that are up and replicating: {} of {}", quorum.up, quorum.voters));
     if !overview.quorum().has_quorum {
         return Err(with_majority_hints(fault));
     }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use node_api as api;
 use node_api::Vote;
 use node_api::error::{Exit, UserError};
+use node_api::output::counted;
 use node_control::{ControlResult, Handle, call};
 use raft::Cluster;
 use raft::join::{Applicant, JoinError, JoinToken, RefusalKind};
@@ -212,9 +213,13 @@ impl Handle<call::RemoveMember> for Daemon {
         self.check_quorum_without(&cluster, &member, &accept_risk).await?;
         let left = owned(&cluster, member.id);
         if left > 0 {
-            return Err(UserError::failed(format!("{} still owns {left} segments", member.name))
-                .hint("pontoon segments   (wait until other nodes have taken them)")
-                .hint(format!("pontoon drain {}", member.name)));
+            return Err(UserError::failed(format!(
+                "{} still owns {}",
+                member.name,
+                counted(left as u64, "segment")
+            ))
+            .hint("pontoon segments   (wait until other nodes have taken them)")
+            .hint(format!("pontoon drain {}", member.name)));
         }
         propose(&cluster, Command::RemoveMember { node: member.id }).await?;
         wait_until_removed(&cluster, member.id, member.name).await
@@ -241,7 +246,7 @@ impl Daemon {
         if left.voters > 0 && !left.has_quorum && !is_accepted {
             let what = format!("refused: without {} no quorum remains", member.name);
             return Err(UserError::new(Exit::Dangerous, what)
-                .why(format!("{} of the {} other voters are up and replicating", left.up, left.voters))
+                .why(format!("other voters that are up and replicating: {} of {}", left.up, left.voters))
                 .hint("restart the other voters first")
                 .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
         }

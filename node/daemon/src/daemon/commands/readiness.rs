@@ -62,7 +62,7 @@ impl Daemon {
         }
         let owned = state.segments().owned_by(cluster.node()).count();
         if self.mailboxes.served() < owned {
-            return Ready::No(format!("{} of {owned} segments are served", self.mailboxes.served()));
+            return Ready::No(format!("segments served: {} of {owned}", self.mailboxes.served()));
         }
         // A node that owns no segments, because it has just joined or is drained, is ready too.
         if Segment::all().any(|segment| state.segment(segment).owner.is_none()) {

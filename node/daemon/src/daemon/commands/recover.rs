@@ -13,6 +13,7 @@ use std::time::Duration;
 use ipsec::types::Millis;
 use node_api as api;
 use node_api::error::{Exit, UserError};
+use node_api::output::agreeing;
 use node_control::{ControlResult, Handle, call};
 use raft::Successor;
 use raft::state::{NewMember, NodeId};
@@ -120,7 +121,10 @@ async fn require_lost_majority(context: &LeaveContext) -> ControlResult<Overview
                 |set: &BTreeSet<NodeId>| 2 * set.iter().filter(|it| overview.is_up(**it)).count() > set.len();
             if overview.raft.voter_sets.iter().all(responds) {
                 let api::Quorum { up, voters, .. } = overview.quorum();
-                return Err(reachable(format!("{up} of {voters} voters respond")));
+                return Err(reachable(format!(
+                    "{up} of {}",
+                    agreeing(voters, "voter responds", "voters respond")
+                )));
             }
             if tokio::time::Instant::now() >= end {
                 return Ok(overview);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
 use node_api::error::UserError;
+use node_api::output::agreeing;
 use node_api::{SaSelection, Terminated};
 use node_control::{ControlResult, Handle, call};
 use raft::Cluster;
@@ -38,8 +39,12 @@ impl Handle<call::TerminateAll> for Daemon {
             previous = segments.clone();
             let entry = Terminate { segments, selection: selected, at: self.clock.utc() };
             let committed = propose(&cluster, Command::Terminate(entry)).await;
-            let committed = committed
-                .map_err(|error| error.hint(format!("repeat the command; it has closed {closed} IKE SAs")))?;
+            let committed = committed.map_err(|error| {
+                error.hint(format!(
+                    "repeat the command; it has closed {}",
+                    agreeing(closed, "IKE SA", "IKE SAs")
+                ))
+            })?;
             let count = if let Effect::Closed(count) = committed.effect { count } else { 0 };
             (closed, index) = (closed + count, committed.index);
         }

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipsec::types::Segment;
+use node_api::output::{agreeing, counted};
 use node_config::active::CurrentGateway;
 use node_control::radius_restrictions;
 use node_datapath::{CounterSnapshot, DatapathHandle};
@@ -95,7 +96,7 @@ async fn watch(context: &HealthContext) {
         let waits = metrics.esp_block_waits.get() - waits_before;
         let observe = &context.observe;
         observe.check(HealthCode::BlockWaits, waits > 0, || {
-            format!("{waits} packets waited for sequence numbers")
+            format!("{} waited for sequence numbers", counted(waits, "packet"))
         });
         load.check(observe, context.gateway.load().revision, Instant::now());
         let mailboxes = Segment::all().filter_map(|segment| context.mailboxes.get(segment));
@@ -275,7 +276,7 @@ fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
         !joining && (unserved > 0 || only_witnesses),
         || match unserved {
             0 => "no gateway responds, and a witness serves no segments".to_owned(),
-            _ => format!("{unserved} segments have no owner"),
+            _ => format!("{} no owner", agreeing(unserved, "segment has", "segments have")),
         },
     );
     let versions: BTreeSet<&str> =

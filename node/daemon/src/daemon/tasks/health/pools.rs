@@ -1,5 +1,6 @@
 //! Raises health codes for address pools that are full or nearly full.
 
+use node_api::output::agreeing;
 use node_observe::{HealthCode, Observe};
 
 /// A pool is nearly full when at most one in this many addresses is free.
@@ -14,7 +15,11 @@ pub(super) fn check(observe: &Observe) {
         let family = if pool.v4 { "IPv4" } else { "IPv6" };
         if size > 0 && held >= size - size / NEARLY_FULL_ONE_IN {
             let list = if held >= size { &mut full } else { &mut nearly_full };
-            list.push(format!("pool {}: {held} of {size} {family} addresses are in use", pool.name));
+            list.push(format!(
+                "pool {}: {held} of {} in use",
+                pool.name,
+                agreeing(size, &format!("{family} address is"), &format!("{family} addresses are"))
+            ));
         }
     }
     observe.check(HealthCode::PoolFull, !full.is_empty(), || full.join("; "));

@@ -1,6 +1,7 @@
 //! Raises the health codes for quorum, spare voters and catch-up.
 
 use node_api::Quorum;
+use node_api::output::agreeing;
 use node_observe::{HealthCode, Observe};
 
 use crate::cluster::replication::Lag;
@@ -18,9 +19,13 @@ pub fn check_health(observe: &Observe, overview: &Overview, joining: bool) {
 fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
     let Quorum { voters, up, spare, has_quorum, lagging } = overview.quorum();
     let lags = || overview.lagging.iter().filter(|(node, _)| overview.raft.voters.contains(node));
+    let all = agreeing(voters, "voter", "voters");
+    let responding = agreeing(up, &format!("of {all} responds"), &format!("of {all} respond"));
     let count = || match lagging {
-        0 => format!("{up} of {voters} voters respond"),
-        _ => format!("{up} of {voters} voters respond and {} of them replicate", up - lagging),
+        0 => responding.clone(),
+        _ => {
+            format!("{responding} and {}", agreeing(up - lagging, "of them replicates", "of them replicate"))
+        }
     };
     // A voter that is only starting or unverified has not failed to store an entry yet.
     let stalled = lags().filter(|(_, lag)| matches!(lag, Lag::Snapshot(_) | Lag::Behind(_))).count() as u32;
