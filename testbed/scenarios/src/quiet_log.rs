@@ -106,5 +106,5 @@ fn journal(env: &TestEnv) -> Result {
     world.gateway.ip("link delete pontoon0")?;
     eventually(TIMEOUT, || expect_text(&read("warning..warning")?, &["TUN device was deleted"]))?;
     systemd.shell("echo 'mistake = 1' >> /etc/pontoon/node.toml; ! systemctl restart pontoon")?;
-    expect_text(&read("err")?, &["mistake = 1", "Nothing was started", "pontoon check"])
+    expect_text(&read("err")?, &["unknown key mistake", "valid keys", "Nothing was started", "pontoon check"])
 }
