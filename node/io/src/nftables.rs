@@ -329,12 +329,19 @@ impl Table {
 
     /// Sends one transaction. The kernel acknowledges the last message after applying all of them.
     fn send(&mut self, messages: Vec<Vec<u8>>) -> io::Result<()> {
+        self.send_batch(messages, true)
+    }
+
+    /// Unless `commits` is set, the batch has no end message, so the kernel validates and then discards it.
+    fn send_batch(&mut self, messages: Vec<Vec<u8>>, commits: bool) -> io::Result<()> {
         if messages.is_empty() {
             return Ok(());
         }
         let mut batch = frame(libc::NFNL_MSG_BATCH_BEGIN);
         messages.iter().for_each(|message| batch.extend(message));
-        batch.extend(frame(libc::NFNL_MSG_BATCH_END));
+        if commits {
+            batch.extend(frame(libc::NFNL_MSG_BATCH_END));
+        }
         let first = self.sequence.wrapping_add(1);
         let last = self.assign_sequence_numbers(&mut batch);
         self.socket.send(&batch)?;

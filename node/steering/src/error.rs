@@ -85,8 +85,7 @@ impl SteeringError {
             }
             SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => Some(advice.fix.clone()),
             SteeringError::Filter(_) => Some(
-                "use Linux 5.12 or later with nf_tables (modprobe nf_tables), or steering = \"announce\""
-                    .into(),
+                "run `pontoon doctor`, which names the kernel modules, or set steering = \"announce\"".into(),
             ),
             SteeringError::DefaultRoute { .. } | SteeringError::ContainsNodeAddress { .. } => {
                 Some("narrow the peer's networks in gateway.toml".into())

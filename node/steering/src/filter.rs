@@ -81,6 +81,13 @@ impl Filter {
     /// Creates the filter for the named devices, with no owned segments and no SAs.
     pub(super) fn open(devices: &BTreeSet<&str>) -> io::Result<Filter> {
         let mut table = Table::create(TABLE)?;
+        table.commit(&Filter::content(devices))?;
+        let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
+        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), selectors: BTreeMap::new() })
+    }
+
+    /// Returns the content of a new table.
+    pub(super) fn content(devices: &BTreeSet<&str>) -> Vec<Change> {
         let mut changes = vec![
             Change::Chain { name: CHAIN, hook: Hook::Prerouting },
             Change::Set { name: OWNED, key: Key::Priority, value: None, kind: SetKind::Plain },
@@ -92,9 +99,7 @@ impl Filter {
         for device in devices {
             changes.extend(FAMILIES.iter().flat_map(|family| family.rules(device)));
         }
-        table.commit(&changes)?;
-        let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
-        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), selectors: BTreeMap::new() })
+        changes
     }
 
     /// Empties all sets. After a failed update the kernel's sets are unknown, so they must be filled again from the start.

@@ -169,7 +169,7 @@ pub(super) fn remove_table(name: &str) -> io::Result<()> {
     if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
 }
 
-fn content(policy: &Policy, tun: &str) -> Vec<Change> {
+pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
     let rule = |chain, matches: &[Expression], verdict| Change::Rule {
         chain,
         expressions: [matches, &[verdict]].concat(),

@@ -44,6 +44,7 @@ pub mod requirements;
 mod responder;
 mod route_plan;
 mod routes;
+pub mod rulesets;
 mod saved_guard;
 pub mod snat;
 mod sysctl;
@@ -55,7 +56,7 @@ use std::time::Duration;
 
 pub use error::SteeringError;
 pub use filter::Filter;
-pub use firewall::FirewallCheck;
+pub use firewall::{FirewallCheck, FirewallFindings, FirewallNeeds};
 use ipsec::policy::Network;
 pub use node_config::{LinkAddress as ServiceAddress, Steering as Mode};
 use node_datapath::relay;
@@ -255,9 +256,9 @@ impl Steering {
         Ok(())
     }
 
-    /// Creates a check of the host's forward chains for this node's devices.
+    /// Creates a check of the host's firewall for this node's devices.
     pub fn firewall_check(&self) -> FirewallCheck {
-        FirewallCheck::new(&self.config.tun, &self.config.inside.device, &self.config.outside.device)
+        FirewallCheck::new(Some(self.config.clone()))
     }
 
     /// Returns the current host settings that work for one node but not for a cluster, each with its fix.

@@ -1,4 +1,4 @@
-//! Checks a node's host requirements: capabilities, sysctls and the kernel version. `pontoon doctor` prints these
+//! Checks a node's host requirements: capabilities, sysctls and addresses. `pontoon doctor` prints these
 //! checks, and the daemon runs the same ones.
 
 use std::fs;
@@ -8,7 +8,7 @@ use ipsec::spec::PORT_IKE;
 use node_io::netlink::Netlink;
 
 use super::sysctl::{self, Impact, Read};
-use super::{Config, Mode, SteeringError, check};
+use super::{Config, Device, Mode, SteeringError, check};
 
 /// Bit in the capability mask, name, purpose.
 const CAPABILITIES: [(u32, &str, &str); 3] = [
@@ -17,10 +17,6 @@ const CAPABILITIES: [(u32, &str, &str); 3] = [
     (13, "CAP_NET_RAW", "ESP without UDP, ARP, neighbour discovery"),
 ];
 const CAP_NET_BIND_SERVICE: u32 = 10;
-
-const LINUX_UDP_GRO: (u32, u32) = (5, 0);
-const LINUX_OWNED_TABLES: (u32, u32) = (5, 12);
-const LINUX_TUN_USO: (u32, u32) = (6, 2);
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,16 +51,6 @@ pub fn correct_sysctls(config: &Config) -> Result<Vec<String>, String> {
 
 /// Checks the host's addresses against the service addresses, and returns only what is unmet.
 pub fn addresses(config: &Config) -> Vec<Requirement> {
-    let inspect = async {
-        let (netlink, mut errors) = (Netlink::open()?, Vec::new());
-        // No device has the index 0.
-        let tun = netlink.link(&config.tun).await?.map_or(0, |tun| tun.index);
-        check::devices(&netlink, config, &netlink.addresses().await?, Some(tun), &mut errors).await;
-        Ok::<_, SteeringError>(errors)
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let errors = runtime.map_err(|error| error.to_string());
-    let errors = errors.and_then(|runtime| runtime.block_on(inspect).map_err(|error| error.to_string()));
     let about_address = |error: SteeringError| {
         let applies = matches!(
             error,
@@ -74,17 +60,24 @@ pub fn addresses(config: &Config) -> Vec<Requirement> {
         );
         applies.then(|| unmet(error.to_string(), error.fix().unwrap_or_default(), true))
     };
-    match errors {
-        Ok(errors) => errors.into_iter().filter_map(about_address).collect(),
+    match inspect_devices(config) {
+        Ok((_, errors)) => errors.into_iter().filter_map(about_address).collect(),
         Err(error) => vec![unmet(format!("cannot check the addresses: {error}"), "ip address", false)],
     }
 }
 
-/// Checks the version of the running kernel.
-pub fn kernel(config: Option<&Config>) -> Requirement {
-    let shared_mac =
-        config.is_some_and(|config| [config.outside.mode, config.inside.mode].contains(&Mode::SharedMac));
-    check_kernel(fs::read_to_string("/proc/sys/kernel/osrelease").ok().as_deref(), shared_mac)
+/// Returns the usable devices of `config`, and the problems of its sides.
+pub(super) fn inspect_devices(config: &Config) -> Result<(Vec<Device>, Vec<SteeringError>), String> {
+    let inspect = async {
+        let (netlink, mut errors) = (Netlink::open()?, Vec::new());
+        // No device has the index 0.
+        let tun = netlink.link(&config.tun).await?.map_or(0, |tun| tun.index);
+        let devices =
+            check::devices(&netlink, config, &netlink.addresses().await?, Some(tun), &mut errors).await;
+        Ok::<_, SteeringError>((devices, errors))
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| error.to_string())?.block_on(inspect).map_err(|error| error.to_string())
 }
 
 pub(super) fn unmet(text: impl Into<String>, fix: impl Into<String>, fatal: bool) -> Requirement {
@@ -134,30 +127,6 @@ fn check_sysctls(settings: &[sysctl::Sysctl], read: Read<'_>) -> Vec<Requirement
     checks
 }
 
-fn check_kernel(release: Option<&str>, shared_mac: bool) -> Requirement {
-    let Some(release) = release.map(str::trim) else {
-        return unmet("cannot read the kernel release", "mount /proc", false);
-    };
-    let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
-    if version < LINUX_UDP_GRO {
-        unmet(format!("Linux {release} is too old: no UDP_SEGMENT and UDP_GRO"), "Linux 5.12 or later", true)
-    } else if version < LINUX_OWNED_TABLES {
-        let text = format!("Linux {release} has no owned nftables tables, which shared-mac needs");
-        unmet(text, "Linux 5.12 or later", shared_mac)
-    } else if version < LINUX_TUN_USO {
-        unmet(
-            format!("Linux {release}: no UDP segmentation offload on TUN, so UDP costs more CPU"),
-            "Linux 6.2 or later",
-            false,
-        )
-    } else {
-        Requirement::Met {
-            text: format!("Linux {release}: UDP_SEGMENT, UDP_GRO, TUN offloads, owned nftables tables"),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -201,21 +170,5 @@ mod tests {
         let mut with_ipv6 = config(Mode::Announce);
         with_ipv6.inside.addresses.push(ServiceAddress { ip: "2001:db8::1".parse().unwrap(), prefix: 64 });
         assert_eq!(states(&check_sysctls(&with_ipv6, &|_| Some(0))), "FFFowwo");
-    }
-
-    #[test]
-    fn kernel_versions() {
-        for (release, shared_mac, expected) in [
-            ("6.18.0-rc1+", true, "o"),
-            ("6.2.0", true, "o"),
-            ("6.1.0-28-amd64", true, "w"),
-            ("5.12.0", true, "w"),
-            ("5.10.0-30-amd64", true, "F"),
-            ("5.10.0-30-amd64", false, "w"),
-            ("4.19.0", false, "F"),
-            ("strange", false, "F"),
-        ] {
-            assert_eq!(states(&[check_kernel(Some(release), shared_mac)]), expected, "{release}");
-        }
     }
 }

@@ -325,6 +325,7 @@ impl Daemon {
             mailboxes: mailboxes(),
             observe: observe(),
             settings: self.settings.clone(),
+            advertise: self.config.advertise.all().to_vec(),
             is_up: self.steering_up.clone(),
         };
         let hooks = hook_runner::HookRunner::connect(&self.config)

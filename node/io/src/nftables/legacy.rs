@@ -10,16 +10,19 @@ use std::os::fd::AsRawFd;
 use socket2::{Domain, Socket, Type};
 
 use super::expression::decode::{xt_match, xt_target};
-use super::ruleset::{Condition, Field, ForwardTable, Rule, Verdict};
+use super::ruleset::{BaseChain, Condition, Field, FilterTable, Rule, Verdict};
 
 const TABLE: &str = "filter";
-const CHAIN: &str = "FORWARD";
+const CHAINS: [(libc::c_int, &str); 2] =
+    [(libc::NF_INET_LOCAL_IN, "INPUT"), (libc::NF_INET_FORWARD, "FORWARD")];
 
 const SO_GET_INFO: libc::c_int = 64;
 const SO_GET_ENTRIES: libc::c_int = 65;
-/// The length of struct ipt_getinfo, and where it has the forward chain's first entry, its policy, and the table's size.
+/// The length of struct ipt_getinfo, and where it has each hook's first entry, each hook's policy, and the table's size.
 const INFO_LEN: usize = 84;
-const INFO_FIELDS: [usize; 3] = [44, 64, 80];
+const INFO_FIRST_AT: usize = 36;
+const INFO_POLICY_AT: usize = 56;
+const INFO_SIZE_AT: usize = 80;
 /// Where struct ipt_get_entries has the size and the entries.
 const SIZE_AT: usize = 32;
 const ENTRIES_AT: usize = (SIZE_AT + 4).next_multiple_of(align_of::<u64>());
@@ -75,7 +78,7 @@ const LAYOUTS: [Layout; 2] = [
 ];
 
 /// Reads the tables of the calling thread's network namespace. Blocks, and needs CAP_NET_ADMIN.
-pub fn forward_tables() -> io::Result<Vec<ForwardTable>> {
+pub fn filter_tables() -> io::Result<Vec<FilterTable>> {
     // Requesting a table that is not loaded would load it.
     let is_loaded = |layout: &&Layout| {
         match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", layout.name)) {
@@ -90,15 +93,17 @@ pub fn forward_tables() -> io::Result<Vec<ForwardTable>> {
 }
 
 impl Layout {
-    fn read(&self) -> io::Result<ForwardTable> {
+    fn read(&self) -> io::Result<FilterTable> {
         let socket = Socket::new(Domain::from(self.family), Type::DGRAM, None)?;
         let info = self.request(&socket, SO_GET_INFO, vec![0; INFO_LEN])?;
-        let [first, policy, size] =
-            INFO_FIELDS.map(|at| bytes(&info, at).map_or(0, u32::from_ne_bytes) as usize);
+        let field = |at: usize| bytes(&info, at).map_or(0, u32::from_ne_bytes) as usize;
+        let ends =
+            CHAINS.map(|(hook, _)| [INFO_FIRST_AT, INFO_POLICY_AT].map(|at| field(at + 4 * hook as usize)));
+        let size = field(INFO_SIZE_AT);
         let mut request = vec![0; ENTRIES_AT + size];
         request[SIZE_AT..][..4].copy_from_slice(&(size as u32).to_ne_bytes());
         let response = self.request(&socket, SO_GET_ENTRIES, request)?;
-        self.table(&response[ENTRIES_AT..], first, policy).ok_or_else(|| io::ErrorKind::InvalidData.into())
+        self.table(&response[ENTRIES_AT..], ends).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
     fn request(&self, socket: &Socket, option: libc::c_int, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
@@ -111,11 +116,15 @@ impl Layout {
         if result == 0 { Ok(buffer) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// `first` and `policy` are the offsets of the forward chain's ends. User chains are named by their offsets.
-    fn table(&self, entries: &[u8], first: usize, policy: usize) -> Option<ForwardTable> {
+    /// `ends` has the offsets of the first entry and the policy of each of `CHAINS`. The rules of a user chain are listed
+    /// under its offset, and its name is listed without rules.
+    fn table(&self, entries: &[u8], ends: [[usize; 2]; 2]) -> Option<FilterTable> {
         let mut rules: BTreeMap<String, Vec<Rule>> = BTreeMap::new();
-        let (mut at, mut chain, mut accepts) = (first, CHAIN.to_owned(), true);
+        let (mut at, mut chain, mut hooked) = (0, String::new(), Vec::new());
         while at < entries.len() {
+            if let Some(index) = ends.iter().position(|[first, _]| *first == at) {
+                chain = CHAINS[index].1.to_owned();
+            }
             let next = at + length(entries, at + self.offsets_at + 2)?;
             let entry = entries.get(at..next)?;
             let (tests, target) = entry.split_at_checked(length(entry, self.offsets_at)?)?;
@@ -131,10 +140,16 @@ impl Layout {
                 }),
                 name => xt_target(name),
             };
-            if at == policy {
-                accepts = verdict != Some(Verdict::Drop);
-            }
-            if at == policy || name == "ERROR" {
+            if let Some(index) = ends.iter().position(|[_, policy]| *policy == at) {
+                let name = std::mem::replace(&mut chain, next.to_string());
+                hooked.push(BaseChain {
+                    name,
+                    hook: CHAINS[index].0,
+                    policy_accepts: verdict != Some(Verdict::Drop),
+                });
+            } else if name == "ERROR" {
+                let user_chain = std::ffi::CStr::from_bytes_until_nul(target.get(EXTENSION_LEN..)?).ok()?;
+                rules.entry(user_chain.to_string_lossy().into_owned()).or_default();
                 chain = next.to_string();
             } else if let Some(verdict) = verdict {
                 rules.entry(chain.clone()).or_default().push(Rule { conditions, verdict });
@@ -142,7 +157,7 @@ impl Layout {
             at = next;
         }
         let name = format!("{TABLE} of {}tables-legacy", self.name);
-        Some(ForwardTable { name, family: self.family, hooked: vec![(CHAIN.to_owned(), accepts)], rules })
+        Some(FilterTable { name, family: self.family, hooked, rules })
     }
 
     /// Decodes the part of an entry before its target.
@@ -166,7 +181,13 @@ impl Layout {
             let is_negated = inverted & inversion != 0;
             if is_negated || mask.iter().any(|byte| *byte != 0) {
                 let values = vec![value.iter().zip(mask).map(|(value, mask)| value & mask).collect()];
-                conditions.push(Condition { field, mask: mask.to_vec(), values, is_negated });
+                conditions.push(Condition {
+                    field,
+                    mask: mask.to_vec(),
+                    values,
+                    is_negated,
+                    ranges: Vec::new(),
+                });
             }
         }
         while !matches.is_empty() {

@@ -42,14 +42,29 @@ impl Table {
     /// Replaces the table by one with the given content, in a single transaction: no packet sees a partial table.
     pub fn replace(&mut self, content: &[Change]) -> io::Result<()> {
         // The table is created first because deleting a missing one is an error. Without flags, that keeps an existing one.
-        let mut messages = vec![self.new_table(false), self.delete_table(), self.new_table(self.is_owned)];
+        let start = vec![self.new_table(false), self.delete_table(), self.new_table(self.is_owned)];
+        self.send_content(start, content, true)
+    }
+
+    /// Has the kernel validate a new table with this content, as `nft --check` does. The ruleset stays unchanged, but the
+    /// kernel loads the modules that the content needs. No table of this name may exist.
+    pub fn validate(&mut self, content: &[Change]) -> io::Result<()> {
+        self.send_content(vec![self.new_table(self.is_owned)], content, false)
+    }
+
+    fn send_content(
+        &mut self,
+        mut messages: Vec<Vec<u8>>,
+        content: &[Change],
+        commits: bool,
+    ) -> io::Result<()> {
         messages.extend(content.iter().flat_map(|change| self.write(change)));
         let len: usize = messages.iter().map(Vec::len).sum();
         if 2 * len > self.socket.send_buffer_size()? {
             // Not permitted in a user namespace; `send` then reports a batch that is too large.
             let _ = setsockopt(&self.socket, sockopt::SndBufForce, &len);
         }
-        self.send(messages)
+        self.send_batch(messages, commits)
     }
 
     /// Deletes the table with its content.

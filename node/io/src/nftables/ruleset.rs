@@ -1,14 +1,15 @@
-//! Reads the tables that filter forwarded packets, whichever program wrote them. This includes iptables-nft.
+//! Reads the tables that filter incoming or forwarded packets, whichever program wrote them. This includes iptables-nft.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 
 use super::expression::decode::{self, first, number};
 pub use super::expression::decode::{Condition, Field, Rule, Verdict};
 use super::persistent::{ACK, DUMP, attributes, text};
 use super::{
-    CHAIN_HOOK, CHAIN_NAME, CHAIN_POLICY, CHAIN_TABLE, HOOK_NUMBER, LIST_ELEM, LIST_ELEMENTS, LIST_SET,
-    LIST_TABLE, RULE_CHAIN, RULE_EXPRESSIONS, RULE_TABLE, TABLE_FLAGS, TABLE_NAME, Table,
+    CHAIN_HOOK, CHAIN_NAME, CHAIN_POLICY, CHAIN_TABLE, CHAIN_TYPE, HOOK_NUMBER, LIST_ELEM, LIST_ELEMENTS,
+    LIST_SET, LIST_TABLE, RULE_CHAIN, RULE_EXPRESSIONS, RULE_TABLE, TABLE_FLAGS, TABLE_NAME, Table,
 };
 
 const FAMILIES: [(libc::c_int, &str); 3] =
@@ -17,17 +18,25 @@ const FAMILIES: [(libc::c_int, &str); 3] =
 const GENERATION_ID: u16 = 1;
 const TABLE_F_DORMANT: i32 = 1;
 
-/// An active table with at least one chain at the forward hook.
+/// An active table with at least one filter chain at the input or forward hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForwardTable {
+pub struct FilterTable {
     /// The family and the name, such as `ip filter`.
     pub name: String,
     /// `NFPROTO_INET`, `NFPROTO_IPV4` or `NFPROTO_IPV6`.
     pub family: libc::c_int,
-    /// The chains at the forward hook, each with whether its policy is to accept.
-    pub hooked: Vec<(String, bool)>,
+    pub hooked: Vec<BaseChain>,
     /// The rules that have a verdict, by chain.
     pub rules: BTreeMap<String, Vec<Rule>>,
+}
+
+/// A chain through which packets enter a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BaseChain {
+    pub name: String,
+    /// `NF_INET_LOCAL_IN` or `NF_INET_FORWARD`.
+    pub hook: libc::c_int,
+    pub policy_accepts: bool,
 }
 
 /// Returns a number that changes with every transaction on any table.
@@ -43,27 +52,51 @@ pub fn device_index(name: &str) -> Option<u32> {
     nix::net::if_::if_nametoindex(name).ok()
 }
 
+/// Returns the device that has `ip` with a subnet. Packets to an address without one may arrive on any device.
+pub fn device_with_subnet(ip: IpAddr) -> Option<String> {
+    let found = nix::ifaddrs::getifaddrs().ok()?.find(|entry| {
+        let Some((address, mask)) = entry.address.zip(entry.netmask) else { return false };
+        let ipv4 = address.as_sockaddr_in().zip(mask.as_sockaddr_in());
+        let ipv6 = address.as_sockaddr_in6().zip(mask.as_sockaddr_in6());
+        ipv4.is_some_and(|(address, mask)| address.ip() == ip && mask.ip().to_bits() != u32::MAX)
+            || ipv6.is_some_and(|(address, mask)| address.ip() == ip && mask.ip().to_bits() != u128::MAX)
+    })?;
+    // An address with a label is listed as `eth0:1`.
+    found.interface_name.split(':').next().map(str::to_owned)
+}
+
+/// Returns the names of all devices.
+pub fn device_names() -> Vec<String> {
+    let Ok(devices) = nix::net::if_::if_nameindex() else { return Vec::new() };
+    devices.iter().map(|device| device.name().to_string_lossy().into_owned()).collect()
+}
+
 /// Reads the tables of the calling thread's network namespace. Blocks, and needs CAP_NET_ADMIN.
-pub fn forward_tables() -> io::Result<Vec<ForwardTable>> {
+pub fn filter_tables() -> io::Result<Vec<FilterTable>> {
     let mut found = Vec::new();
     for (family, family_name) in FAMILIES {
         let mut all = Table::connect("", family, false)?;
         let tables = all.query(all.message(libc::NFT_MSG_GETTABLE, DUMP, |_| {}))?;
-        let mut chains = all.query(all.message(libc::NFT_MSG_GETCHAIN, DUMP, |_| {}))?;
-        chains.retain(|chain| number(first(chain, CHAIN_HOOK), HOOK_NUMBER) == Some(libc::NF_INET_FORWARD));
+        let chains = all.query(all.message(libc::NFT_MSG_GETCHAIN, DUMP, |_| {}))?;
         for table in &tables {
             let name = text(table, TABLE_NAME);
             let own = chains.iter().filter(|chain| text(chain, CHAIN_TABLE) == name);
-            let hooked: Vec<(String, bool)> = own
-                .map(|chain| (text(chain, CHAIN_NAME), number(chain, CHAIN_POLICY) != Some(libc::NF_DROP)))
-                .collect();
+            let hooked: Vec<BaseChain> = own.filter_map(|chain| base_chain(chain)).collect();
             if !hooked.is_empty() && number(table, TABLE_FLAGS).unwrap_or(0) & TABLE_F_DORMANT == 0 {
                 let rules = read_rules(&mut all, &name)?;
-                found.push(ForwardTable { name: format!("{family_name} {name}"), family, hooked, rules });
+                found.push(FilterTable { name: format!("{family_name} {name}"), family, hooked, rules });
             }
         }
     }
     Ok(found)
+}
+
+fn base_chain(chain: &[u8]) -> Option<BaseChain> {
+    let hook = number(first(chain, CHAIN_HOOK), HOOK_NUMBER)?;
+    let filters = [libc::NF_INET_LOCAL_IN, libc::NF_INET_FORWARD].contains(&hook)
+        && text(chain, CHAIN_TYPE) == "filter";
+    let policy_accepts = number(chain, CHAIN_POLICY) != Some(libc::NF_DROP);
+    filters.then(|| BaseChain { name: text(chain, CHAIN_NAME), hook, policy_accepts })
 }
 
 fn read_rules(all: &mut Table, table: &str) -> io::Result<BTreeMap<String, Vec<Rule>>> {

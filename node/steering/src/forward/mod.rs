@@ -209,6 +209,21 @@ impl Forwarder {
     }
 }
 
+/// Returns the content of the table for these ports, with the rules that a network of each family adds.
+pub(crate) fn content_with_networks(
+    ports: &PerSide<Option<Port>>,
+    tun: &str,
+    expiry: Duration,
+) -> Vec<Change> {
+    let mut content = rules::table(ports, tun, expiry);
+    if ports[Ingress::Inside].is_some() {
+        content.extend(rules::prefix_lookups(
+            &[false, true].map(|is_ipv6| prefixes::Length { is_ipv6, bits: 24 }).into(),
+        ));
+    }
+    content
+}
+
 fn send_refresh(socket: &PacketSocket) -> io::Result<()> {
     let mut frame = [0; peers::FRAME_LEN_MIN];
     frame[12..14].copy_from_slice(&TEST_ETHERTYPE.to_be_bytes());

@@ -12,7 +12,7 @@
 //! The alias makes the kernel route a packet that is addressed to the host, and puts the port into every fragment. The
 //! set of served blocks may lag behind the log, because a worker returns the packets of its own segments to the kernel.
 
-mod rules;
+pub(crate) mod rules;
 
 use std::collections::BTreeSet;
 use std::io;

@@ -60,7 +60,7 @@ const QUOTED_IP: u32 = 8;
 const QUOTED_TRANSPORT: u32 = QUOTED_IP + 20;
 
 /// Returns the content of the table that ends with the process.
-pub(super) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
+pub(crate) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
     let (from_tun, to_tun) = (arrives(&config.tun), leaves(&config.tun));
     let to_link_local = between(DESTINATION, LINK_LOCAL[0].into(), LINK_LOCAL[1].into());
     let mut content = vec![
@@ -89,7 +89,7 @@ pub(super) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
 }
 
 /// Returns the content of the table that outlives the process.
-pub(super) fn guard(config: &Config, snat: &Snat) -> Vec<Change> {
+pub(crate) fn guard(config: &Config, snat: &Snat) -> Vec<Change> {
     // Without any NAT chain the kernel stops translating. Tracked replies would then pass for the host's own.
     let keep_translating = Change::Chain { name: TRANSLATE, hook: Hook::SourceNat };
     [vec![keep_translating], strays(config, snat, -1, &[Drop])].concat()

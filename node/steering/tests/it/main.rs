@@ -6,5 +6,6 @@ mod external;
 mod firewall;
 mod forward;
 mod nodes;
+mod rulesets;
 mod shared_mac;
 mod single;

@@ -376,7 +376,7 @@ impl Forwarding {
 fn explain(error: &io::Error) -> String {
     let needs = match error.raw_os_error() {
         Some(libc::ENOENT | libc::EOPNOTSUPP | libc::EINVAL | libc::EAFNOSUPPORT) => {
-            "; it needs Linux 5.12 with nft_fwd_netdev and nft_fib_netdev"
+            "; it needs the kernel modules nft_fwd_netdev and nft_fib_netdev"
         }
         Some(libc::EPERM) => {
             "; some kernels forbid rewriting frames in a user namespace, as in a rootless container"

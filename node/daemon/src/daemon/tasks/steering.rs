@@ -13,6 +13,7 @@
 //! Routes and addresses are handled concurrently, because probing the link for another holder is slow.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -61,6 +62,7 @@ pub struct SteeringContext {
     pub observe: Observe,
     pub settings: ClusterSettings,
     pub snat: SourceNat,
+    pub advertise: Vec<SocketAddr>,
     /// Set while steering works and the host is not impaired; readiness depends on it.
     pub is_up: Arc<AtomicBool>,
 }
@@ -93,7 +95,7 @@ pub async fn run(
         never = peer_routes::run(&routes, &context) => match never {},
         never = dynamic_routes::run(&routes, &context) => match never {},
         never = host.run(&routes, &context.observe) => match never {},
-        never = firewall::watch(firewall_check, &routes, &context.observe) => match never {},
+        never = firewall::watch(firewall_check, &routes, &context) => match never {},
         never = hooks => match never {},
         never = task.run() => match never {},
         _ = stop.changed() => {}

@@ -1,7 +1,10 @@
 //! `pontoon doctor`: checks the host requirements. Each line is ok, a warning or a failure, with a suggested fix.
 //!
 //! It changes nothing and needs no daemon. It checks the devices and directories named in `node.toml`, or the defaults
-//! if there is no such file. A witness needs only its data directory.
+//! if there is no such file. A witness needs only its data directory and its port. If the node is running, its health is included.
+
+mod firewall;
+mod health;
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,14 +13,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ipsec::policy::snat::Snat;
+use nix::sys::socket::{setsockopt, sockopt};
 use node_api::error::{Exit, StartError, UserError};
 use node_api::output::{Rows, counted};
-use node_api::{rows, variant_name};
-use node_config::NodeConfig;
+use node_api::{Status, rows, variant_name};
 use node_config::node_toml::DEFAULT_PATH;
+use node_config::{GatewaySource, NodeConfig};
+use node_control::{Client, call};
 use node_daemon::daemon::steering_config;
-use node_steering::nat;
 use node_steering::requirements::{self, Requirement};
+use node_steering::{nat, rulesets};
 use serde::Serialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -31,6 +37,8 @@ const SYNC_OCTETS: usize = 512;
 const SYNC_BUDGET: Duration = Duration::from_secs(3);
 /// Latency above which clients notice, since an IKE reply waits for one fdatasync.
 const SYNC_P99_MS: f64 = 20.0;
+/// The lease in the rules that are validated without a `node.toml`.
+const EXAMPLE_LEASE_MS: u64 = 1_000;
 /// The protocol number of ESP.
 const ESP: i32 = 50;
 
@@ -70,14 +78,14 @@ pub struct Findings {
 pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
     let mut checks = Vec::new();
     let config = configuration(args.config.as_deref(), &mut checks)?;
-    let running = std::os::unix::net::UnixStream::connect(
-        config.as_ref().map_or(&context.global.socket, |config| &config.control_socket),
-    )
-    .is_ok();
+    let socket = config.as_ref().map_or(&context.global.socket, |config| &config.control_socket);
+    let status = Client::connect(socket).ok().map(|mut daemon| daemon.call(call::Status, context.timeout()));
+    let running = status.is_some();
     let data_dir = config.as_ref().map_or(Path::new(DEFAULT_DATA_DIR), |config| &config.data_dir);
     if config.as_ref().is_some_and(NodeConfig::is_witness) {
         checks.push(ok("role", "a witness needs no TUN device, capabilities or kernel settings"));
         checks.push(fsync(data_dir));
+        checks.extend(firewall_and_health(config.as_ref(), status));
         return report(checks, args, context);
     }
     checks.push(tun());
@@ -92,8 +100,39 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     checks.extend(steering.iter().flat_map(requirements::addresses).map(|it| required("addresses", it)));
     checks.extend(requirements::sysctls(steering.as_ref()).into_iter().map(|it| required("sysctl", it)));
     checks.push(required("nat", nat::check()));
-    checks.push(required("kernel", requirements::kernel(steering.as_ref())));
+    checks.push(udp_offloads());
+    let lease = Duration::from_millis(config.as_ref().map_or(EXAMPLE_LEASE_MS, |it| it.timing.lease_ms));
+    let snat = snat_beside(args.config.as_deref().unwrap_or(Path::new(DEFAULT_PATH)));
+    checks.extend(
+        rulesets::validate(steering.as_ref(), lease, &snat).into_iter().map(|it| required("nftables", it)),
+    );
+    checks.extend(firewall_and_health(config.as_ref(), status));
     report(checks, args, context)
+}
+
+/// `status` is `None` if no daemon is running.
+fn firewall_and_health(config: Option<&NodeConfig>, status: Option<Result<Status, UserError>>) -> Vec<Check> {
+    let (mut checks, has_checked_ports) = match config
+        .map(|config| firewall::check(config, status.iter().flatten().next()))
+    {
+        Some(Ok(checks)) => (checks, true),
+        // `nftables` reports the cause on a gateway, and a witness needs no privileges.
+        Some(Err(error)) => (vec![ok("firewall", format!("the firewall was not checked: {error}"))], false),
+        None => (Vec::new(), false),
+    };
+    match status {
+        Some(Ok(status)) => checks.extend(health::check(&status.health, has_checked_ports)),
+        Some(Err(error)) => checks.push(failed("health", error)),
+        None => {}
+    }
+    checks
+}
+
+/// Returns the source NAT of a valid `gateway.toml` in the directory of `node_toml`. The health of a running node covers
+/// the revision in force.
+fn snat_beside(node_toml: &Path) -> Snat {
+    let loaded = GatewaySource::load(&node_toml.with_file_name("gateway.toml")).ok();
+    loaded.and_then(|it| it.gateway).map(|gateway| gateway.snat).unwrap_or_default()
 }
 
 fn report(checks: Vec<Check>, args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
@@ -181,6 +220,21 @@ fn raw_esp() -> Check {
     match Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(ESP))) {
         Ok(_) => ok("esp", "raw sockets for ESP (IP protocol 50)"),
         Err(error) => fail("esp", format!("no raw socket for ESP: {error}"), "grant CAP_NET_RAW"),
+    }
+}
+
+fn udp_offloads() -> Check {
+    let enable = |socket: Socket| {
+        setsockopt(&socket, sockopt::UdpGsoSegment, &0)?;
+        Ok(setsockopt(&socket, sockopt::UdpGroSegment, &true)?)
+    };
+    match Socket::new(Domain::IPV4, Type::DGRAM, None).and_then(enable) {
+        Ok(()) => ok("kernel", "the kernel supports UDP_SEGMENT and UDP_GRO"),
+        Err(error) => fail(
+            "kernel",
+            format!("the kernel refuses UDP offloads: {error}"),
+            "use a kernel with UDP_SEGMENT and UDP_GRO",
+        ),
     }
 }
 
