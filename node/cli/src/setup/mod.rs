@@ -1,12 +1,13 @@
 //! `pontoon setup`: writes `node.toml` for this host, and on the first node a CA, the gateway's certificate and a first
-//! `gateway.toml`. It can also start the service.
+//! `gateway.toml`. It can also configure the host's firewall and start the service.
 //!
 //! ```text
-//!   flags ─┬─> plan ──> templates ──> checked ──> written ──> kernel settings, systemctl
+//!   flags ─┬─> plan ──> templates ──> checked ──> written ──> firewall, kernel settings, systemctl
 //!   host ──┤
 //!   questions
 //! ```
 
+mod firewall;
 mod host;
 mod plan;
 pub mod questions;
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::{Args, ValueEnum};
+use firewall::Firewall;
 use host::Host;
 use ipsec::policy::{Dialect, Network};
 use node_api::CertificateKind;
@@ -44,7 +46,7 @@ pub const DEFAULT_DIR: &str = "/etc/pontoon";
 const GATEWAY_FLAGS: [&str; 6] = ["address", "public", "inside_address", "outside", "inside", "steering"];
 const FIRST_NODE_FLAGS: [&str; 5] = ["full_tunnel", "public_name", "pool", "network", "dns"];
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub struct SetupArgs {
     /// The address to which clients connect: an unused one for a cluster, or this host's own for a single node
     #[arg(long, value_name = "IP", value_parser = plan::service_address)]
@@ -106,6 +108,23 @@ pub struct SetupArgs {
     /// Do not ask whether to start the unit
     #[arg(long, conflicts_with = "start")]
     pub no_start: bool,
+    /// Also configure the active firewalld or ufw; without other settings, do only that for the existing node.toml
+    #[arg(long)]
+    pub firewall: bool,
+    /// Do not ask whether to configure the firewall
+    #[arg(long, conflicts_with = "firewall")]
+    pub no_firewall: bool,
+    /// For the firewall: nodes outside the subnet of --advertise, as an address or a network; repeat for more
+    #[arg(long, value_name = "NETWORK", value_parser = plan::network)]
+    pub cluster_network: Vec<Network>,
+}
+
+impl SetupArgs {
+    fn is_firewall_only(&self) -> bool {
+        let (dir, cluster_network, no_start) =
+            (self.dir.clone(), self.cluster_network.clone(), self.no_start);
+        *self == SetupArgs { firewall: true, dir, cluster_network, no_start, ..SetupArgs::default() }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -125,6 +144,17 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
         )));
     }
     let host = Host::inspect()?;
+    let node_toml = args.dir.join("node.toml");
+    if args.is_firewall_only() && files::exists(&node_toml) {
+        let (config, report) = super::run::read(&node_toml)?;
+        let config = config.ok_or_else(|| {
+            UserError::usage(format!("{}: {}", report.name, report.summary()))
+                .hint(format!("pontoon check {}", report.name))
+        })?;
+        let mut firewall = Firewall::plan(&config, &host, &args.cluster_network)?;
+        firewall.configure()?;
+        return context.finish(&firewall, Firewall::text, Firewall::rows);
+    }
     let has_terminal = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     let mut stdin = std::io::stdin().lock();
     let mut ask = Questions::new(has_terminal.then_some(&mut stdin as &mut dyn BufRead));
@@ -133,7 +163,16 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
     let question = "Set the required kernel settings, and enable and start the pontoon service? (--start)";
     let start = args.start || may_ask && ask.confirm(question)?.unwrap_or(false);
 
+    let mut firewall = Firewall::plan(&node_config(&plan, &args.dir)?, &host, &args.cluster_network)?;
+    let configure = match firewall.question() {
+        Some(question) if !args.firewall && !args.no_firewall => ask.confirm(&question)?.unwrap_or(false),
+        _ => args.firewall,
+    };
+
     let (config, files) = write(&plan, &args.dir, args.force)?;
+    if configure {
+        firewall.configure()?;
+    }
     let mut kernel_settings = Vec::new();
     if start {
         let failed =
@@ -143,17 +182,25 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
         }
         start_unit().map_err(|why| failed(why).hint("pontoon doctor").hint("journalctl -u pontoon -n 20"))?;
     }
-    let report =
-        Report::new(&plan, &host, (&config, args.dir.as_path()), files, start.then_some(kernel_settings));
+    let report = Report::new(
+        &plan,
+        &host,
+        (&config, args.dir.as_path()),
+        files,
+        start.then_some(kernel_settings),
+        firewall,
+    );
     context.finish(&report, Report::text, Report::rows)
+}
+
+fn node_config(plan: &Plan, dir: &Path) -> Result<NodeConfig, UserError> {
+    let (config, report) = NodeConfig::parse("node.toml", &templates::node_toml(plan), dir);
+    config.ok_or_else(|| UserError::usage("the settings are invalid").why(report.render(false)))
 }
 
 /// Checks and writes the files of `plan`.
 fn write(plan: &Plan, dir: &Path, force: bool) -> Result<(NodeConfig, Vec<File>), UserError> {
-    let node = templates::node_toml(plan);
-    let (config, report) = NodeConfig::parse("node.toml", &node, dir);
-    let config =
-        config.ok_or_else(|| UserError::usage("the settings are invalid").why(report.render(false)))?;
+    let (node, config) = (templates::node_toml(plan), node_config(plan, dir)?);
     let gateway = plan.access.as_ref().map(templates::gateway_toml);
     let mut texts = vec![(dir.join("node.toml"), node)];
     texts.extend(gateway.clone().map(|text| (dir.join("gateway.toml"), text)));

@@ -10,6 +10,7 @@ use node_daemon::daemon::steering_config;
 use node_steering::requirements::{self, Requirement};
 use serde::Serialize;
 
+use super::firewall::Firewall;
 use super::host::Host;
 use super::plan::{Plan, Side};
 use super::{DEFAULT_DIR, Mode};
@@ -31,6 +32,7 @@ pub struct Report {
     files: Vec<File>,
     /// The settings that were changed, as `key=value`.
     kernel_settings: Vec<String>,
+    firewall: Firewall,
     started: bool,
     notes: Vec<String>,
     next: Vec<String>,
@@ -67,12 +69,15 @@ impl Report {
         (config, dir): (&NodeConfig, &Path),
         files: Vec<File>,
         started: Option<Vec<String>>,
+        firewall: Firewall,
     ) -> Report {
         let mut report = Report {
             node: plan.name.clone(),
             role: if plan.sides.is_some() { "gateway" } else { "witness" },
             advertise: plan.advertise.to_string(),
             files,
+            next: firewall.pending().to_vec(),
+            firewall,
             started: started.is_some(),
             kernel_settings: started.unwrap_or_default(),
             ..Report::default()
@@ -185,6 +190,7 @@ impl Report {
         }
         flags.extend(plan.timing.iter().map(|profile| format!(" --timing {profile}")));
         flags.extend(plan.public.map(|_| " --public ITS_PUBLIC_ADDRESS"));
+        flags.extend(self.firewall.configured.then_some(" --firewall"));
         let address = if is_own { "ITS_ADDRESS".to_owned() } else { address.to_string() };
         self.other_nodes = (!is_single).then(|| {
             format!(
@@ -219,6 +225,7 @@ impl Report {
             line("dns", &self.dns.join(", "));
         }
         self.files.iter().for_each(|file| line(&variant_name(&file.action), &file.path));
+        self.firewall.lines().iter().for_each(|(label, value)| line(label, value));
         if !self.kernel_settings.is_empty() {
             line("set", &self.kernel_settings.join(" "));
         }
