@@ -48,6 +48,7 @@ fn download_peers(scenario: &str) -> Result {
     let install = match scenario {
         _ if scenario.starts_with("post_quantum::mlkem") => newer::install,
         _ if scenario.starts_with("interop::") => image::install,
+        "host_firewall::firewalld" | "host_firewall::ufw" => testbed_net::world::firewall::install,
         _ => return Ok(()),
     };
     // Scenarios in other processes may need the same download.

@@ -60,6 +60,7 @@ mod forwarding;
 mod full_tunnel;
 pub mod harness;
 mod health;
+mod host_firewall;
 mod host_guard;
 mod host_reconcile;
 mod host_requirements;
@@ -211,6 +212,7 @@ pub fn all() -> Vec<Scenario> {
         external_steering::LIST,
         forwarding::LIST,
         firewall::LIST,
+        host_firewall::LIST,
         lan_pool::LIST,
         cloud_vm::LIST,
         ecmp::LIST,

@@ -6,7 +6,6 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_net::world::spray;
 
-use super::cloud_vm::manual_example;
 use super::external_steering::set_next_hops;
 use crate::prelude::*;
 
@@ -44,7 +43,7 @@ fn handovers(env: &TestEnv, steering: &'static str) -> Result {
         Ok(())
     };
     route(&fixture)?;
-    let firewall = manual_example("Firewalls with snat", "text")?;
+    let firewall = super::host_firewall::manual_ruleset()?;
     fixture.cluster.edges().try_for_each(|edge| fixture.cluster.machine(edge).load_ruleset(&firewall))?;
     fixture.client.initiate(ALICE)?;
     let owner = fixture.reconnect_until(|owner| Ok(fixture.cluster.placement()?[0].owner != Some(owner)))?;
@@ -226,7 +225,7 @@ impl Stream {
     }
 
     /// The server sends first, so that no packet of the client can restore a lost entry.
-    fn check(&mut self) -> Result {
+    pub fn check(&mut self) -> Result {
         for (from, to) in [(0, 1), (1, 0)] {
             self.ends[from].write_all(&[7; 5_000])?;
             self.ends[to].set_read_timeout(Some(TIMEOUT))?;
@@ -237,7 +236,7 @@ impl Stream {
 }
 
 /// Checks pings, fragments in both directions, and ICMP errors in both directions.
-fn check_datagrams(fixture: &ClusterFixture, remote: &Netns) -> Result {
+pub(super) fn check_datagrams(fixture: &ClusterFixture, remote: &Netns) -> Result {
     fixture.cluster.client.run("ping", &["-c1", "-w10", &REMOTE.to_string()])?;
     let (client, server) = (udp(&fixture.cluster.client, fixture.inner()?)?, udp(remote, REMOTE.into())?);
     let mut datagram = [7; 4_000];

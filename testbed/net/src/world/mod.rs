@@ -20,6 +20,7 @@ pub mod disk;
 pub mod echo;
 pub mod fabric;
 pub mod fault;
+pub mod firewall;
 pub mod flood;
 pub mod http;
 mod monitor;
