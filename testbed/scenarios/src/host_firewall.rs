@@ -90,8 +90,8 @@ fn managed(env: &TestEnv, product: &Product) -> Result {
             }
             let (_, findings) = doctor(cluster, edge)?;
             ensure!(
-                !findings.contains("UDP 500") && findings.matches("TCP 7400").count() == 1,
-                "not only the second path is blocked: {findings}"
+                !findings.contains("UDP 500") && !findings.contains(&edge.link().to_string()),
+                "the printed commands leave a port blocked: {findings}"
             );
         }
         expect_text(&setup(&dir, "--firewall")?, &[&format!("{} is configured", product.name)])?;
