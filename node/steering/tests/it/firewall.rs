@@ -150,6 +150,7 @@ pub fn config(mode: Mode) -> Config {
         device: device.into(),
         addresses: vec![ServiceAddress { ip: ip.parse().unwrap(), prefix: 24 }],
         mode,
+        has_hook: false,
     };
     let (outside, inside) = (side("out0", "192.0.2.1"), side("in0", "10.10.0.1"));
     Config { tun: "pontoon0".into(), mtu: MTU_DEFAULT, cluster_addresses: Vec::new(), outside, inside }
