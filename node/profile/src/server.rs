@@ -155,16 +155,6 @@ fn root(
         |ca: &Certificate| ca.is_self_issued() && credential.chain.iter().any(|it| it.is_issued_by(ca));
     if !request.ca.is_empty() {
         let found = request.ca.iter().find(|ca| is_root(ca)).cloned();
-        if found.is_none()
-            && request.client == ClientKind::Swanctl
-            && request.ca.contains(credential.certificate())
-        {
-            warnings.push(
-                "the profile trusts only the gateway's current certificate, and fails after its renewal"
-                    .to_owned(),
-            );
-            return Ok(None);
-        }
         return found.map(Some).ok_or_else(|| {
             UserError::usage("--ca has no root CA that issued the gateway's certificate chain")
                 .why(format!("the chain in local.cert ends with a certificate from {issuer}"))
@@ -182,16 +172,16 @@ fn root(
         .max_by_key(|ca| (top.is_issued_by(ca), ca.valid.1));
     match (request.client, public) {
         (ClientKind::Swanctl, Some(public)) => Ok(Some(public.clone())),
-        (ClientKind::Swanctl, None) => {
-            Err(UserError::usage(format!("neither the configuration nor this host has the root CA {issuer}"))
-                .why("strongSwan needs it to accept the gateway's certificate after a renewal")
-                .hint("--ca FILE   (with that root)")
-                .hint("--ca FILE   (with the gateway's certificate, to trust only that one)"))
-        }
         (_, Some(_)) => Ok(None),
-        (_, None) => {
+        (client, None) => {
+            let effect = match client {
+                ClientKind::Swanctl => {
+                    "the profile trusts only the gateway's current certificate, until its renewal"
+                }
+                _ => "the device must trust it already",
+            };
             warnings.push(format!(
-                "the configuration has no root CA {issuer}, so the device must trust it already; include it with --ca FILE"
+                "the configuration has no root CA {issuer}, so {effect}; include it with --ca FILE"
             ));
             Ok(None)
         }

@@ -209,13 +209,9 @@ fn omissions_are_reported() {
         "{STAFF}{}",
         STAFF[STAFF.find("[connections").unwrap()..].replace("connections.staff", "connections.late")
     );
-    let pinned =
-        Request { ca: Certificate::from_pem(PKI.1.certificate.as_bytes()).unwrap(), ..request(Swanctl) };
-    let refusal = derive(&without_ca, &request(Swanctl)).unwrap_err();
-    assert!(refusal.what.ends_with("has the root CA O=Example, CN=corp"), "{refusal}");
     let late = Request { connection: Some("late".into()), ..request(Apple) };
     for (toml, request, expected) in [
-        (&without_ca, pinned, "trusts only the gateway's current certificate"),
+        (&without_ca, request(Swanctl), "trusts only the gateway's current certificate"),
         (&without_ca, request(Windows), "must trust it already"),
         (&second_child, request(Android), "uses only the child net"),
         (&shadowed, late, "tries connection staff first"),
