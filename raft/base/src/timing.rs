@@ -1,7 +1,7 @@
 //! Raft's timing profiles, as plain data that `config show` prints.
 //!
 //! `election_max` is also the leader's lease. The time from a leader crash to a campaign is between `election_max +
-//! election_min - heartbeat` and `2 * election_max`, plus one tick. Safety does not depend on these values.
+//! election_min - heartbeat` and `2 * election_max`. Safety does not depend on these values.
 
 use std::time::{Duration, UNIX_EPOCH};
 

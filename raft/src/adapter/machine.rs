@@ -287,7 +287,7 @@ impl StateMachine {
     fn apply_one(
         &mut self,
         id: LogId,
-        payload: EntryPayload<Proposal, u64, crate::store::Peer>,
+        payload: EntryPayload<Proposal, super::OrMembership>,
     ) -> io::Result<Answer> {
         self.last = Some(id);
         self.enter_era();

@@ -1,4 +1,4 @@
-//! The adapter for openraft 0.10.0-alpha.37: its type configuration, its settings, and conversions to and from this
+//! The adapter for openraft 0.10.2: its type configuration, its settings, and conversions to and from this
 //! crate's types. No other module of the workspace refers to openraft.
 //!
 //! ```text
@@ -40,6 +40,7 @@ use crypto::Secret;
 
 use ipsec::mutants::Mutant;
 use openraft::entry::EntryPayload;
+use openraft::raft::{AppendError, AppendResult};
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 
 use crate::state::{NodeId, Outcome};
@@ -67,8 +68,7 @@ pub type OrMembership = openraft::Membership<u64, Peer>;
 pub type OrStoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub type OrSnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
-/// Returns the number of snapshotted entries that stay in the log. A follower that lags by less needs no snapshot, and
-/// a purge cannot overtake the apply (openraft issue 2116).
+/// Returns the number of snapshotted entries that stay in the log. A follower that lags by less needs no snapshot.
 fn retained_entries() -> u64 {
     if ipsec::tiny::is_on() { 100 } else { 50_000 }
 }
@@ -101,6 +101,7 @@ pub fn config(cluster: &str, timing: &Timing, may_campaign: bool) -> Result<Arc<
         // openraft uses this interval as the timeout too; see `heartbeat`.
         heartbeat_interval: millis(timing.heartbeat_timeout()),
         enable_heartbeat: false,
+        enable_tick: false,
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
@@ -203,10 +204,18 @@ pub async fn serve(raft: &Raft, request: Request) -> Result<Reply, String> {
                 entries,
                 leader_commit: append.committed.map(or_log_id),
             };
-            Ok(Reply::Append(appended(raft.append_entries(request).await.map_err(to_text)?)))
+            let last = request.last_log_id();
+            Ok(Reply::Append(appended(raft.append_entries(request).await.map_err(to_text)?, last)))
         }
         Request::Vote(vote_request) => {
-            Ok(Reply::Vote(vote_reply(raft.vote(or_request_vote(vote_request)).await.map_err(to_text)?)))
+            let mut request = or_request_vote(vote_request);
+            // A transfer overrides the lease of whichever leader this node follows, because the link format does not name
+            // the leader that ordered it. openraft needs that distinction only for lease reads, which pontoon does not use.
+            if vote_request.transfer {
+                let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(to_text)?;
+                request.leadership_transfer_from = Some(followed);
+            }
+            Ok(Reply::Vote(vote_reply(raft.vote(request).await.map_err(to_text)?)))
         }
         Request::PreVote(vote_request) => {
             Ok(Reply::Vote(vote_reply(raft.pre_vote(or_request_vote(vote_request)).await.map_err(to_text)?)))
@@ -224,23 +233,27 @@ pub async fn serve(raft: &Raft, request: Request) -> Result<Reply, String> {
     }
 }
 
-fn appended(reply: openraft::raft::AppendEntriesResponse<TypeConfig>) -> Appended {
-    use openraft::raft::AppendEntriesResponse as Or;
+/// Converts the result of an append that ends with `last`.
+fn appended(reply: AppendResult<TypeConfig>, last: Option<OrLogId>) -> Appended {
     match reply {
-        Or::Success => Appended::All,
-        Or::PartialSuccess(upto) => Appended::Part(upto.as_ref().map(log_id)),
-        Or::Conflict => Appended::Conflict,
-        Or::HigherVote(higher) => Appended::HigherVote(vote(&higher)),
+        Ok(upto) if upto == last => Appended::All,
+        Ok(upto) => Appended::Part(upto.as_ref().map(log_id)),
+        Err(AppendError::Conflict { .. }) => Appended::Conflict,
+        Err(AppendError::HigherVote(higher)) => Appended::HigherVote(vote(&higher)),
     }
 }
 
-fn or_appended(reply: Appended) -> openraft::raft::AppendEntriesResponse<TypeConfig> {
-    use openraft::raft::AppendEntriesResponse as Or;
+/// Converts the reply to an append of the entries after `previous` up to `last`. Returns `None` if it does not fit them.
+fn or_appended(
+    reply: Appended,
+    previous: Option<OrLogId>,
+    last: Option<OrLogId>,
+) -> Option<AppendResult<TypeConfig>> {
     match reply {
-        Appended::All => Or::Success,
-        Appended::Part(upto) => Or::PartialSuccess(upto.map(or_log_id)),
-        Appended::Conflict => Or::Conflict,
-        Appended::HigherVote(higher) => Or::HigherVote(or_vote(higher)),
+        Appended::All => Some(Ok(last)),
+        Appended::Part(upto) => Some(upto.map(or_log_id)).filter(|it| (previous..=last).contains(it)).map(Ok),
+        Appended::Conflict => Some(Err(AppendError::Conflict { log_id: previous?, hint: None })),
+        Appended::HigherVote(higher) => Some(Err(AppendError::HigherVote(or_vote(higher)))),
     }
 }
 
@@ -258,16 +271,13 @@ fn request_vote(request: &openraft::raft::VoteRequest<TypeConfig>) -> RequestVot
     RequestVote {
         vote: vote(&request.vote),
         last: request.last_log_id.as_ref().map(log_id),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
         marked: true,
     }
 }
 
 fn or_request_vote(vote_request: RequestVote) -> openraft::raft::VoteRequest<TypeConfig> {
-    let mut request =
-        openraft::raft::VoteRequest::new(or_vote(vote_request.vote), vote_request.last.map(or_log_id));
-    request.leadership_transfer = vote_request.transfer;
-    request
+    openraft::raft::VoteRequest::new(or_vote(vote_request.vote), vote_request.last.map(or_log_id))
 }
 
 fn vote_reply(reply: openraft::raft::VoteResponse<TypeConfig>) -> RequestVoteReply {

@@ -10,21 +10,21 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 
 use super::guard::ContinuityGuard;
 use super::{
-    OrVote, TypeConfig, append, or_appended, or_transferred, or_vote, or_vote_reply, request_vote, transfer,
+    OrVote, TypeConfig, append, or_appended, or_log_id, or_transferred, or_vote, or_vote_reply, request_vote, transfer,
     vote,
 };
 use crate::continuity::NOT_VERIFIED;
 use crate::state::NodeId;
 use crate::store::Peer;
 use crate::store::snapshot::SnapshotFile;
-use crate::transport::{Append, Appended, Lane, Link, LinkError, Links, Reply, Request};
+use crate::transport::{Append, Lane, Link, LinkError, Links, Reply, Request};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
@@ -96,19 +96,20 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         // openraft allows only one heartbeat interval, which a remote flush may exceed.
         let timeout = if self.lane == Lane::Append { self.network.append_timeout } else { option.hard_ttl() };
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         let append = Append { proof: Some(self.network.guard.proof(vote(&request.vote))), ..append(request) };
         if self.lane == Lane::Append
             && let Some(known) = self.network.guard.voter_logs.known_part(self.to, &append)
         {
-            return Ok(or_appended(Appended::Part(Some(known))));
+            return Ok(Ok(Some(or_log_id(known))));
         }
         let timeout =
             timeout + crate::timing::transfer_time(append.entries.iter().map(|it| it.weight()).sum());
         match self.call(self.lane, Request::Append(append), timeout).await? {
-            Reply::Append(reply) => Ok(or_appended(reply)),
+            Reply::Append(reply) => or_appended(reply, previous, last).ok_or_else(wrong_response),
             _ => Err(wrong_response()),
         }
     }

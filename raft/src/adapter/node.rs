@@ -55,7 +55,7 @@ impl RaftNode {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
-            let _heartbeats = HeartbeatTicker::start(&raft, timing, guard.continuity.clone());
+            let _heartbeats = HeartbeatTicker::start(&raft, timing.heartbeat);
             Ok(RaftNode { raft, holdoff, guard, _heartbeats })
         })
     }
