@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use openraft::entry::EntryPayload;
 use openraft::errors::{ClientWriteError, ForwardToLeader, InitializeError, RaftError};
 use openraft::metrics::WaitError;
+use openraft::raft::Precondition;
 use openraft::rt::WatchReceiver;
 use openraft::storage::Snapshot;
 use openraft::type_config::alias::WatchReceiverOf;
@@ -18,14 +20,14 @@ use super::campaign_holdoff::CampaignHoldoff;
 use super::guard::ContinuityGuard;
 use super::heartbeat::HeartbeatTicker;
 use super::{
-    Answer, Log, Network, Proposal, Raft, StateMachine, TypeConfig, config, log_id, or_log_id, or_meta,
-    or_vote, vote,
+    Answer, Log, Network, Proposal, Raft, StateMachine, TypeConfig, config, log_id, members, or_log_id,
+    or_membership, or_meta, or_vote, vote,
 };
 use crate::continuity::Continuity;
 use crate::state::NodeId;
 use crate::store::identity::Identity;
 use crate::store::snapshot::SnapshotFile;
-use crate::store::{LogStore, Peer, Vote};
+use crate::store::{LogStore, Members, Peer, Vote};
 use crate::timing::Timing;
 use crate::transport::{Links, Reply, Request};
 use crate::types::{MembershipChange, ProposeError, RaftMembership, RaftStatus, Role};
@@ -197,6 +199,7 @@ impl RaftNode {
                     (ChangeMembers::AddNodes([(node.0, peer)].into()), true)
                 }
                 MembershipChange::SetVoters { voters, retain } => {
+                    self.enter_joint(ids(voters.clone())).await?;
                     (ChangeMembers::ReplaceAllVoters(ids(voters)), retain)
                 }
                 MembershipChange::Remove(nodes) => (ChangeMembers::RemoveNodes(ids(nodes)), true),
@@ -213,6 +216,22 @@ impl RaftNode {
             let waited = self.raft.wait(Some(timeout)).metrics(is_reflected, "the new membership").await;
             waited.map(drop).map_err(wait_error)
         })
+    }
+
+    /// Commits the joint configuration of the current voters and `voters`, unless they are the same. openraft would skip
+    /// it for a change of one voter, but the rules for leases and fences are modelled with it (I6).
+    async fn enter_joint(&self, voters: BTreeSet<u64>) -> Result<(), ProposeError> {
+        let stored = self.raft.metrics().borrow_watched().membership_config.clone();
+        let Members { voters: mut sets, nodes } = members(stored.membership());
+        let Some(current) = sets.pop().filter(|current| *current != voters) else { return Ok(()) };
+        let joint = or_membership(Members { voters: vec![current, voters], nodes })
+            .map_err(|_| ProposeError::Unknown)?;
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *stored.log_id() };
+        self.raft
+            .append_membership(joint, EntryPayload::Blank, [unchanged])
+            .await
+            .map(drop)
+            .map_err(propose_error)
     }
 
     pub async fn snapshot(&self) -> Result<(), ProposeError> {
@@ -344,7 +363,7 @@ fn status(metrics: &openraft::RaftMetrics<TypeConfig>) -> RaftStatus {
             .collect(),
         voters_at: metrics.membership_config.log_id().as_ref().map(log_id).unwrap_or_default().voters_at(),
         voters: voters.into_iter().map(NodeId).collect(),
-        learners: membership.learner_ids().map(NodeId).collect(),
+        learners: membership.non_write_voter_ids().map(NodeId).collect(),
         quorum_acked: metrics.last_quorum_acked.map(|at| at.elapsed()),
     }
 }
