@@ -28,6 +28,7 @@ use serde::Serialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Context;
+use crate::setup::host::Host;
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/pontoon";
 /// Number and size of the fdatasync test writes. Each is about as long as a small log entry.
@@ -93,6 +94,7 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     checks.push(raw_esp());
     checks.extend([500, 4500].map(|port| udp_port(port, running)));
     checks.extend(config.iter().flat_map(|config| advertise(config.advertise.all())));
+    checks.extend(config.as_ref().and_then(single_path));
     checks.push(fsync(data_dir));
     let interfaces = config.iter().flat_map(|config| &config.interfaces);
     checks.extend(interfaces.flat_map(|it| [link(&it.outside.device), link(&it.inside.device)]));
@@ -247,6 +249,19 @@ fn udp_port(port: u16, running: bool) -> Check {
         }
         Err(error) => failed("ports", StartError::bind(address, "udp", error).user_error()),
     }
+}
+
+/// Suggests the inside network as a second path, if the only one is a dedicated network.
+fn single_path(config: &NodeConfig) -> Option<Check> {
+    let (&[first], Some(sides)) = (config.advertise.all(), &config.interfaces) else { return None };
+    let second = Host::inspect().ok()?.second_path(first, &sides.outside.device, &sides.inside.device)?;
+    Some(warn(
+        "advertise",
+        format!("the nodes have one path: all traffic stops if the network of {} fails", first.ip()),
+        format!(
+            "if all nodes reach the inside network, set advertise = [\"{first}\", \"{second}\"] in node.toml"
+        ),
+    ))
 }
 
 /// Checks that each `advertise` address is assigned to a device. The node starts if any is.

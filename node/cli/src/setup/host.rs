@@ -1,7 +1,7 @@
 //! What `pontoon setup` can find out about this machine.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipsec::policy::Network;
 use nix::net::if_::if_indextoname;
@@ -99,6 +99,15 @@ impl Host {
     /// Returns the devices that may be chosen without being named.
     pub fn candidates(&self) -> Vec<&Device> {
         self.devices.iter().filter(|it| !VIRTUAL.iter().any(|prefix| it.name.starts_with(prefix))).collect()
+    }
+
+    /// Returns the inside address as a second path, if `advertise`, the outside and the inside each have their own device.
+    /// A VPN device leads to other sites, which need not share the inside network.
+    pub fn second_path(&self, advertise: SocketAddr, outside: &str, inside: &str) -> Option<SocketAddr> {
+        let first = self.device_of(advertise.ip()).filter(|it| self.candidates().contains(it))?;
+        let is_separate = inside != outside && first.name != outside && first.name != inside;
+        let (ip, _) = self.device(inside).filter(|_| is_separate)?.addresses[0];
+        Some(SocketAddr::new(ip, advertise.port()))
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {

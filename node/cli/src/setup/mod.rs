@@ -8,7 +8,7 @@
 //! ```
 
 mod firewall;
-mod host;
+pub mod host;
 mod plan;
 pub mod questions;
 mod report;

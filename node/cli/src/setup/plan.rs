@@ -21,6 +21,7 @@ pub struct Typed(pub Option<(IpAddr, Option<u8>)>);
 pub struct Plan {
     pub name: String,
     pub advertise: SocketAddr,
+    pub second_path: Option<SocketAddr>,
     pub timing: Option<String>,
     /// The value of `outside.public`.
     pub public: Option<IpAddr>,
@@ -81,6 +82,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
         return Ok(Plan {
             name,
             advertise,
+            second_path: None,
             timing: args.timing.clone(),
             public: args.public,
             sides: None,
@@ -97,6 +99,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
     Ok(Plan {
         name,
         advertise: args.advertise.unwrap_or(own_address(inside)),
+        second_path: args.advertise.and_then(|it| host.second_path(it, &sides[0].device, &sides[1].device)),
         timing: args.timing.clone(),
         public: args.public,
         sides: Some(sides),

@@ -6,12 +6,13 @@ use super::Mode;
 use super::plan::{Access, Plan, Side};
 
 pub fn node_toml(plan: &Plan) -> String {
+    let first = quoted(&plan.advertise.to_string());
+    let advertise = plan.second_path.map_or(first.clone(), |second| format!("[{first}, \"{second}\"]"));
     let mut text = format!(
         "# This machine's settings. After a change:  pontoon check node.toml; systemctl restart pontoon\n\
          name      = {}\n\
-         advertise = \"{}\"    # where the other nodes reach this one, over TCP and UDP\n",
+         advertise = {advertise}    # where the other nodes reach this one, over TCP and UDP\n",
         quoted(&plan.name),
-        plan.advertise
     );
     let timing =
         plan.timing.as_ref().map(|it| format!("\n[timing]\nprofile = {}\n", quoted(it))).unwrap_or_default();

@@ -46,6 +46,22 @@ fn summary(plan: &Plan) -> String {
 }
 
 #[test]
+fn dedicated_network_gets_the_inside_as_second_path() {
+    let vpn = [TWO, &[("wg0", "10.20.0.11/24")]].concat();
+    for (devices, flags, expected) in [
+        (THREE, "10.20.0.11:7500 --inside eth1", r#"["10.20.0.11:7500", "10.10.0.11:7500"]"#),
+        (THREE, "10.20.0.11 --inside eth0", r#""10.20.0.11:7400""#),
+        (TWO, "10.10.0.11", r#""10.10.0.11:7400""#),
+        (TWO, "192.0.2.11", r#""192.0.2.11:7400""#),
+        (&vpn[..], "10.20.0.11", r#""10.20.0.11:7400""#),
+    ] {
+        let plan = planned(&host(devices), &format!("--address 192.0.2.11 --advertise {flags}"), None);
+        let text = templates::node_toml(&plan.unwrap());
+        assert!(text.contains(&format!("advertise = {expected} ")), "{flags}: {text}");
+    }
+}
+
+#[test]
 fn devices_and_steering_follow_the_addresses() {
     for (devices, flags, expected) in [
         (THREE, CLUSTER, "10.10.0.11:7400, eth0 192.0.2.1/24 Announce, eth1 10.10.0.1/24 Announce"),
