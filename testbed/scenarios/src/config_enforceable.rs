@@ -115,7 +115,15 @@ fn last_enforceable(env: &TestEnv) -> Result {
         ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
         expect_text(&fixture.cluster.machine(third).ip("route get 172.16.5.9")?, &["pontoon0"])
     })?;
-    fixture.ping()
+    fixture.ping()?;
+
+    // The revision in force names a service address that the node no longer has, as after a restore elsewhere.
+    let snat = format!("\n[pools.out]\naddresses = \"10.98.0.0/24\"\nsnat = \"{SERVICE}\"\n");
+    fixture.cluster.any()?.apply(&(Gateway::default().toml() + &snat))?;
+    fixture
+        .cluster
+        .restart_with_node_toml(third, |it| it.replace(&format!("{SERVICE}/"), "198.51.100.77/"))?;
+    reports(&fixture, "config-not-enforced", "only in part: pools.out.snat")
 }
 
 fn selectors(env: &TestEnv) -> Result {

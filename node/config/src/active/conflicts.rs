@@ -10,7 +10,7 @@
 //! | contains a service or `advertise` address that is not on a connected network | depends on other routes | no |
 //!
 //! `config apply` refuses all conflicts. A node skips a committed revision only for a fatal one, because earlier
-//! releases accepted and served the others.
+//! releases accepted and served the others. Those raise `config-not-enforced`.
 
 use std::net::IpAddr;
 

@@ -66,12 +66,15 @@ pub struct Selection {
     gateway: Arc<Gateway>,
     /// The parts of the newest revision that this node does not enforce.
     reasons: Vec<String>,
+    /// The parts of `gateway` that conflict with the host or the members as they are now.
+    conflicts: Vec<String>,
 }
 
 impl Selection {
     fn problem(&self) -> Option<String> {
-        let (revision, first) = (self.revision, self.reasons.first()?);
-        let reason = match self.reasons.len() - 1 {
+        let mut reasons = self.reasons.iter().chain(&self.conflicts);
+        let (revision, first) = (self.revision, reasons.next()?);
+        let reason = match reasons.count() {
             0 => first.clone(),
             more => format!("{first} (and {more} more)"),
         };
@@ -160,15 +163,13 @@ impl CurrentGateway {
     }
 
     /// Selects the newest revision of `state` that this node can enforce. Never selects an older revision than before,
-    /// and retries a skipped one once the host or the members have changed.
+    /// and checks it and a skipped one again once the host or the members have changed.
     pub fn follow(&self, state: &State) {
         let Some(revision) = state.configuration().map(|newest| newest.revision) else { return };
         let mut selected_for = self.0.selected_for.lock().unwrap_or_else(PoisonError::into_inner);
-        let Selection { revision: seen, mut gateway, .. } = self.0.selection.borrow().clone();
+        let Selection { revision: seen, mut gateway, reasons: known, .. } = self.0.selection.borrow().clone();
         let environment = (self.0.host.load_full(), conflicts::members(state));
-        if revision < seen
-            || revision == seen && (revision == gateway.revision || environment == *selected_for)
-        {
+        if revision < seen || revision == seen && environment == *selected_for {
             return;
         }
         *selected_for = environment;
@@ -188,7 +189,8 @@ impl CurrentGateway {
                 break;
             }
         }
-        let selection = Selection { revision, gateway, reasons: reasons.unwrap_or_default() };
+        let conflicts = conflicts::conflicts(&gateway, host, members).into_iter().map(|it| it.text).collect();
+        let selection = Selection { revision, gateway, reasons: reasons.unwrap_or(known), conflicts };
         if let Some(problem) = selection.problem().filter(|problem| self.problem().as_ref() != Some(problem))
         {
             tracing::error!(problem, "the gateway configuration is not fully enforced");
