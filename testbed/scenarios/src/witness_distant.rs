@@ -1,9 +1,10 @@
-//! A witness 25 ms away, in profile `lan`: it slows no set-up, and delays a takeover by at most four round trips.
+//! A witness 25 ms away, in profile `lan`: either gateway takes over with its vote, and keeps its lease. The times of
+//! set-ups and takeovers are only printed; `cargo sim --witness` checks them in simulated time.
 
 use crate::prelude::*;
 
 scenarios! {
-    /// a witness 25 ms away: set-up is no slower, takeovers are bounded, the survivor keeps its lease
+    /// a witness 25 ms away: the tunnel outlives either gateway, and the survivor keeps its lease
     "witness::distant" => distant,
 }
 
@@ -17,9 +18,9 @@ const ALONE_FOR: Duration = Duration::from_secs(1);
 
 const SUSPENDED: Fault = Fault::Stopped(ALONE_FOR);
 
-/// Each fault, whether it hits the leader, and the longest outage without a witness in milliseconds.
-const TAKEOVERS: [(Fault, bool, u64); 4] =
-    [(Fault::Killed, false, 50), (Fault::Killed, true, 50), (SUSPENDED, false, 100), (SUSPENDED, true, 160)];
+/// Each fault, and whether it hits the leader.
+const TAKEOVERS: [(Fault, bool); 4] =
+    [(Fault::Killed, false), (Fault::Killed, true), (SUSPENDED, false), (SUSPENDED, true)];
 
 fn distant(env: &TestEnv) -> Result {
     let spec = ClusterSpec { witness: true, impairment_seed: Some(1), ..ClusterSpec::default() };
@@ -28,19 +29,17 @@ fn distant(env: &TestEnv) -> Result {
     fixture.cluster.delay_witness(ROUND_TRIP)?;
     let far = median_setup(&fixture)?;
     env.note(format_args!("set-up: {near:.1?} with a near witness, {far:.1?} with a distant one"));
-    ensure!(far < near + ROUND_TRIP / 2, "a set-up waits for the witness");
 
     let before = fixture.client.only_sa(ALICE)?;
     let probe = fixture.probe(PROBE_INTERVAL)?;
-    let mut late = Vec::new();
-    for (fault, leads, usual_ms) in TAKEOVERS {
+    for (fault, leads) in TAKEOVERS {
         let outage = take_over(&mut fixture, &probe, fault, leads)?;
-        let text =
-            format!("{} {fault}: {} ms", if leads { "leader" } else { "follower" }, outage.as_millis());
-        env.note(&text);
-        late.extend((outage > Duration::from_millis(usual_ms) + 4 * ROUND_TRIP).then_some(text));
+        env.note(format_args!(
+            "{} {fault}: {} ms",
+            if leads { "leader" } else { "follower" },
+            outage.as_millis()
+        ));
     }
-    ensure!(late.is_empty(), "outages above the limit: {}", late.join(", "));
     ensure!(fixture.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client has a new IKE SA");
     Ok(())
 }
