@@ -439,7 +439,9 @@ impl TrustStore {
         // Checked during the search, because another path may pass where this one fails.
         search.find(own, |path| {
             let anchor = path.len() - 1;
-            let mut steps = steps(&self.up_to_root(path, now), |at| at >= anchor);
+            // In dialect 1, a peer's path ends at the first trusted CA.
+            let path = if self.known_cas().is_empty() { path } else { self.up_to_root(path, now) };
+            let mut steps = steps(&path, |at| at >= anchor);
             check.check_unlisted(&steps, &[])?;
             if rules == PathRules::Rfc5280 {
                 check_issuers(&steps, now)?;

@@ -63,6 +63,17 @@ fn new_key_closes_a_tunnel_on_a_node_that_never_saw_the_old_key() {
 }
 
 #[test]
+fn new_key_revokes_without_peer_rules() {
+    let (root, old, new) = (ca("root", 1), ca("issuing", 3), ca("issuing", 4));
+    let (cas, revocations) = ([root.root(), old.by(&root), new.by(&root)], Revocations::default());
+    let mut store = TrustStore::with_revocations(revocations.clone()).with_policy(RevocationPolicy::Relaxed);
+    store.add(pem("CERTIFICATE", cas.iter().map(Certificate::as_der)).as_bytes()).unwrap();
+    let verifier = Verifier { store, revocations };
+    assert!(verifier.put(&crl(&[9]).by(&new), &cas));
+    assert_eq!([8, 9].map(|it| verifier.verify(&[peer(it).by(&old)])), [Ok(()), REVOKED]);
+}
+
+#[test]
 fn root_changes_its_key_with_link_certificates() {
     let (old, new) = (ca("root", 1), ca("root", 2));
     for cas in [

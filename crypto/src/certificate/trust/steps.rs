@@ -22,7 +22,7 @@ impl TrustStore {
     /// Appends the configured issuers of the last certificate. Of several certificates of a CA, prefers a valid one.
     pub(super) fn up_to_root<'a>(&'a self, mut all: Vec<&'a Certificate>, now: i64) -> Vec<&'a Certificate> {
         while let Some(top) = all.last() {
-            let unused = self.known_cas().iter().filter(|ca| all.iter().all(|it| it.id != ca.id));
+            let unused = self.configured().filter(|ca| all.iter().all(|it| it.id != ca.id));
             let issuers = unused.filter(|ca| top.is_issued_by(ca));
             let Some(next) = issuers.min_by_key(|ca| ca.check_issuer(false, now).is_err()) else { break };
             all.push(next);

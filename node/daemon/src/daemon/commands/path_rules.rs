@@ -38,7 +38,8 @@ impl PathReports {
                 notices.push(
                     "from this revision on, a peer is refused at its next authentication if an intermediate CA has \
                      expired, an issuer lacks CA:TRUE or keyCertSign, a policy constraint is violated, or a required \
-                     CRL is postdated or for other certificates; see docs/clients/certificates.md".to_owned(),
+                     CRL is postdated or for other certificates; only those that have authenticated since the \
+                     upgrade can be named here; see docs/clients/certificates.md".to_owned(),
                 );
                 notices.extend(refused_by_cas(new, now_s).iter().map(|it| format!("this refuses {it}")));
                 notices.extend(self.tolerated.iter().map(|it| format!("unless that is corrected, this refuses {it}")));
