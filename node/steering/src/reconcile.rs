@@ -55,6 +55,8 @@ impl Reconciler {
     /// Runs one pass. A step that fails does not stop the others.
     pub async fn reconcile(&mut self, routes: &mut RouteManager) -> ReconcileReport {
         let mut report = ReconcileReport::default();
+        // After a boot, all routes are missing.
+        let is_first = self.tun.is_none();
         let required =
             sysctl::required(&self.config, routes.networks().iter().map(|network| network.address));
         for device in
@@ -67,7 +69,7 @@ impl Reconciler {
         }
         match routes.repair().await {
             Ok(outcome) => {
-                if outcome.added > 0 {
+                if outcome.added > 0 && !is_first {
                     tracing::warn!(routes = outcome.added, "routes were missing; restored them");
                 }
                 report.faults.extend(outcome.errors.into_iter().map(SteeringError::from));
