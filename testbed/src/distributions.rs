@@ -4,8 +4,10 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use testbed_support::outcome::{Context, Result, Stop};
+use testbed_support::parallel::parallel_map;
 use testbed_support::released::Release;
 use testbed_support::summary::{Item, summarise};
 use testbed_support::{cargo, ensure, exec, root};
@@ -30,10 +32,19 @@ pub struct Distribution {
     network_manager: &'static str,
 }
 
-/// Runs `cases`, or all, on the named distribution, or on each. Returns whether none failed.
+/// Runs `cases`, or all, on the named distribution, or on both at once. Returns whether none failed.
 pub fn run(name: Option<&str>, cases: &[String]) -> Result<bool> {
     let chosen = ALL.into_iter().filter(|it| name.is_none_or(|name| name == it.name));
-    Ok(summarise(&chosen.map(|it| Item::new(it.name, it.test(cases))).collect::<Vec<_>>()))
+    Ok(summarise(&parallel_map(ALL.len(), chosen, |it| Item::new(it.name, it.test(cases)))))
+}
+
+/// Returns the package of the last release and the current one, which the first call builds.
+fn packages() -> Result<[PathBuf; 2]> {
+    static BUILT: Mutex<Option<[PathBuf; 2]>> = Mutex::new(None);
+    match &mut *BUILT.lock().unwrap_or_else(PoisonError::into_inner) {
+        Some(built) => Ok(built.clone()),
+        missing => Ok(missing.insert([package::released_deb(Release::LAST)?, package::deb()?]).clone()),
+    }
 }
 
 impl Distribution {
@@ -45,8 +56,7 @@ impl Distribution {
 
     /// Builds what is missing, and runs `cases`, or all.
     pub fn test(self, cases: &[String]) -> Result {
-        let (image, released, current) =
-            (self.image()?, package::released_deb(Release::LAST)?, package::deb()?);
+        let (image, [released, current]) = (self.image()?, packages()?);
         exec::settle_disk();
         let arguments = [&image, Path::new(self.network_manager), &current, &released];
         self.script("run", |command| command.args(arguments).args(cases)).map(drop)

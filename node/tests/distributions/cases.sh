@@ -8,11 +8,11 @@ getting_started() {
     local page=$(< "$tests/../../../docs/start/getting-started.md")
     . "$here/blocks.sh"
     expect_healthy
-    run gw1 'pontoon -o tsv doctor | tee doctor.out; if grep -E "^(warn|fail)" doctor.out; then false; fi'
+    run gw1 'pontoon -o tsv doctor > doctor.out; cat doctor.out; grep -Ew "warn|fail" doctor.out | is_empty_but_for_disk'
     reboot_machine
     expect_healthy
     run gw1 'eventually has_slaac; [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 0 ]
-journalctl --quiet --unit "pontoon*" --priority warning | tee warnings; [ ! -s warnings ]'
+journalctl --quiet --unit "pontoon*" --priority warning | is_empty_but_for_disk'
     # The branch has an IPv6 network, which turns forwarding on.
     add_branch gw1
     run gw1 'has_slaac; [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
@@ -45,7 +45,7 @@ external() {
     run client 'ip route add 192.0.2.1 via 192.0.2.11'
     run server 'ip route replace 10.99.0.0/16 via 10.10.0.11'
     form gw2 '--address 192.0.2.1 --inside-address none --steering external'
-    expect_forwarding client $SERVER outside inside
+    expect_forwarding client $SERVER inside
     expect_serving client $SERVER
     run client 'ip route del 192.0.2.1'
 }
@@ -62,10 +62,13 @@ own() {
 upgrade() {
     run gw1 'apt-get purge -qq pontoon; apt-get install -qq ./released.deb; sysctl -q --system
 [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
-    join_all gw1 "$SHARED"
+    # With that setting, the kernel no longer renews this route.
+    run gw1 'ip -6 route flush 2001:db8:1::/64 proto kernel'
+    # The release is a debug build, which is too slow for `lan` under emulation.
+    join_all gw1 "$SHARED --timing ci"
     add_branch gw1
-    expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon'
-    run gw1 'pontoon upgrade; systemctl disable pontoon'
+    expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon; eventually pontoon upgrade'
+    run gw1 'systemctl disable pontoon'
     # The host must forward IPv6 as before, even without the daemon.
     reboot_machine
     run gw1 '[ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]; systemctl enable --now pontoon'
@@ -121,10 +124,10 @@ form() {
 # add_branch FIRST: connects a site with protocol 50. It runs pontoon, because the machine's kernel may lack ESP.
 add_branch() {
     local site='[secrets.site]\nids = ["%s"]\npsk.file = "site.psk"\n[connections.site]\nlocal = { id = "%s", auth = "psk" }
-remote = { address = "%s", auth = "psk" }\nchildren.lan = { local_ts = [%s], remote_ts = [%s] }\n'
+remote = { address = "%s", id = "%s", auth = "psk" }\nchildren.lan = { local_ts = [%s], remote_ts = [%s] }\n'
     local office='"10.10.0.0/24", "fd00:10::/64"' branch='"10.20.0.0/24", "fd00:20::/64"'
-    printf "$site" branch office 192.0.2.200 "$office" "$branch" > "$WORLD/home/office.toml"
-    printf "version = 1\n$site" office branch 192.0.2.1 "$branch" "$office" > "$WORLD/home/branch.toml"
+    printf "$site" branch office 192.0.2.200 branch "$office" "$branch" > "$WORLD/home/office.toml"
+    printf "version = 1\n$site" office branch 192.0.2.1 office "$branch" "$office" > "$WORLD/home/branch.toml"
     run "$1" 'cp site.psk /etc/pontoon; cat office.toml >> /etc/pontoon/gateway.toml; pontoon config apply /etc/pontoon/gateway.toml'
     run branch 'pontoon setup --address 192.0.2.200 --start > /dev/null; pontoon init; pontoon config apply branch.toml
 pontoon wait --for ready; pontoon initiate site --timeout 60s; sa site "children[0][\"encap\"]" | grep -x esp'

@@ -11,10 +11,13 @@ eventually() {
     done
 }
 
+# Fails if its input has a line, other than about the speed of the emulated disk, which is that of the test's host.
+is_empty_but_for_disk() { ! grep -Ev 'disk-slow|fdatasync in .* p99'; }
+
 # Not even a notice is allowed, because `relaying` is one.
 is_healthy() {
-    local text
-    text=$(pontoon status) && echo "$text" && [[ $text == *'Health: ok'* ]]
+    local codes
+    codes=$(pontoon -o json status) && [[ $codes == *'"health"'* ]] && grep -o '"code": *"[^"]*"' <<< "$codes" | is_empty_but_for_disk
 }
 
 has_slaac() {
@@ -47,7 +50,7 @@ is_balanced() { owners | awk '{ count[$2]++ } END { exit count["gw1"] < 85 || co
 place() {
     local kept=" $* " owner other result=0
     is_balanced || return
-    while (($#)); do
+    while (($# > 1)); do
         owner=$(owners | awk -v segment="$1" '$1 == segment { print $2 }')
         if [ "$owner" != "$2" ]; then
             other=$(owners | awk -v node="$2" -v kept="$kept" '$2 == node && !index(kept, " " $1 " ") { print $1 }' | shuf -n 1)
@@ -70,4 +73,4 @@ traffic() {
 # has_replies COUNT: the ping that writes to the file `replies` has had this many.
 has_replies() { (($(grep -c 'bytes from' replies) >= $1)); }
 
-export -f fail eventually is_healthy sa owners is_balanced place traffic has_replies
+export -f fail eventually is_empty_but_for_disk is_healthy sa owners is_balanced place traffic has_replies

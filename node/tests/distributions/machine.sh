@@ -88,7 +88,7 @@ configure_networkd() {
     printf '%s\n' '[Match]' Name=eth0 '[Network]' Address=192.0.2.11/24 Gateway=192.0.2.254 > $dir/outside.network
     printf '%s\n' '[Match]' 'Name=eth1 eth2' '[Network]' Bond=bond0 > $dir/ports.network
     printf '%s\n' '[NetDev]' Name=bond0 Kind=bond '[Bond]' Mode=active-backup MIIMonitorSec=100ms > $dir/bond.netdev
-    printf '%s\n' '[Match]' Name=bond0 '[Network]' VLAN=bond0.10 > $dir/bond.network
+    printf '%s\n' '[Match]' Name=bond0 '[Network]' VLAN=bond0.10 LinkLocalAddressing=no '[Link]' RequiredForOnline=carrier > $dir/bond.network
     printf '%s\n' '[NetDev]' Name=bond0.10 Kind=vlan '[VLAN]' Id=10 > $dir/inside.netdev
     printf '%s\n' '[Match]' Name=bond0.10 '[Network]' Address=10.10.0.11/24 > $dir/inside.network
     systemctl enable --now systemd-networkd systemd-networkd-wait-online

@@ -5,6 +5,8 @@
 # IMAGE is a directory from image.sh. Exits with 77 if the machine lacks something.
 set -eu
 tests=$(realpath "$(dirname "$0")") && here=$tests/../how_to
+# Some kernels refuse the rules for forwarding between nodes in a user namespace.
+user_namespace=
 . "$here/isolate.sh"
 image=$1 manager=$2 package=$3 released=$4
 shift 4
