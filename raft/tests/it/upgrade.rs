@@ -106,3 +106,24 @@ fn check_as_next_version() {
     let too_low = Refusal::VersionTooLow { needs: supported_version(), current: 1 };
     assert_eq!(State::default().check_supported(&command), Err(too_low));
 }
+
+/// 0.2.0 wrote this directory, and printed the digest. Its log has a login, a rekey and a restart after the snapshot.
+#[test]
+fn data_directory_of_version_3_yields_the_same_state() {
+    use std::{fs, path::Path};
+    let _alone = serial();
+    let (golden, dir) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data.v3"), tempfile::tempdir().unwrap());
+    for file in crate::common::files(&golden) {
+        let copy = dir.path().join(file.strip_prefix(&golden).unwrap());
+        raft::file::create_dir(copy.parent().unwrap()).unwrap();
+        raft::file::replace(&copy, &fs::read(file).unwrap(), raft::file::SECRET).unwrap();
+    }
+    let state = with_node(crate::common::restart(dir.path()), async |cluster| cluster.state());
+    let printed = fs::read_to_string(golden.with_extension("v3.digest")).unwrap();
+    assert_eq!(hex::encode(raft::state::RunningDigest::default().follow(&state)), printed.trim());
+    assert_eq!(
+        (state.cluster().unwrap().version, state.sas().children_len(), state.users().len()),
+        (3, 1, 1)
+    );
+}
