@@ -1,15 +1,25 @@
 //! Implementation limits. Constants fixed by the RFCs are in `spec`. Relations between limits are asserted at compile
 //! time.
 
-/// Sequence numbers in the first block of a Child SA (the paper's checkpoint interval).
-pub const FIRST_BLOCK: u64 = 10_000;
+/// The minimum block of sequence numbers (the paper's checkpoint interval).
+pub const SMALLEST_BLOCK: u64 = 10_000;
+
+/// The first block of a Child SA in each epoch. Half of it lasts 75 s at 4,000 packets a second, for a quiet tunnel that
+/// starts to send while the disks stall.
+pub const FIRST_BLOCK: u64 = 600_000;
 
 /// The maximum block size. Skipped numbers count as used, and there are only 2^32 without ESN.
 pub const LARGEST_BLOCK: u64 = 8_000_000;
 
-/// Returns [`FIRST_BLOCK`], or a small value if [`crate::tiny`] is on.
-pub fn first_block() -> u64 {
-    if crate::tiny::is_on() { 8 } else { FIRST_BLOCK }
+/// Returns [`SMALLEST_BLOCK`], or a small value if [`crate::tiny`] is on.
+pub fn smallest_block() -> u64 {
+    if crate::tiny::is_on() { 8 } else { SMALLEST_BLOCK }
+}
+
+/// Returns the size of the first block that an entry grants at this cluster version. Each replica computes that block
+/// itself, so the result for a released version must never change (I1).
+pub fn first_block(cluster_version: u32) -> u64 {
+    if cluster_version < 4 || crate::tiny::is_on() { smallest_block() } else { FIRST_BLOCK }
 }
 
 /// Returns [`LARGEST_BLOCK`], or a small value if [`crate::tiny`] is on.
@@ -145,6 +155,10 @@ pub const START_ROUNDS_MAX: u32 = 6;
 /// reconnect. Longer than three retransmissions take.
 pub const SIMULTANEOUS_START_MS: u64 = 10_000;
 
+/// A site's new IKE SA does not replace those that it has opened from the same address within this time, up to this many.
+pub const REOPEN_MS: u64 = 60_000;
+pub const REOPENED_MAX: usize = 3;
+
 /// The shortest authentication lifetime. A peer that announces less cannot make us reauthenticate more often.
 pub const AUTH_LIFETIME_MS_MIN: u64 = 10_000;
 
@@ -212,6 +226,8 @@ pub mod recovery {
     pub const RETRANSMIT_MAX_MS: u64 = 3_000;
     /// Retransmissions of a request before higher message IDs are probed again.
     pub const QUIET_TRIES: u32 = 2;
+    /// The lowest IDs of a search whose probes are kept for retransmission.
+    pub const KEPT_PROBES: u32 = 8;
     /// Retransmissions of a request before the next ID is probed, which makes the peer discard its response.
     pub const PROTECTED_TRIES: u32 = 16;
     /// How long a silent peer is probed. Switches and uplinks may return minutes after a power cut.
@@ -293,7 +309,7 @@ pub const FRAGMENT_PACKET_LEN_MIN: usize = 576;
 
 const _: () = assert!(SUBNETS_MAX + DNS_SERVERS_MAX + DOMAINS_MAX < CONFIG_ATTRIBUTES_MAX);
 const _: () = assert!(HALF_OPEN_MS + RADIUS_TIMEOUT_MS_MAX < HALF_OPEN_MS_MAX);
-const _: () = assert!(FIRST_BLOCK < LARGEST_BLOCK);
+const _: () = assert!(SMALLEST_BLOCK < FIRST_BLOCK && FIRST_BLOCK < LARGEST_BLOCK);
 const _: () = assert!(total_timeout_ms(RETRANSMIT_TRIES_MOBIKE) >= crate::spec::MOBIKE_TIMEOUT_MS);
 const _: () = assert!(START_WAIT_MS < START_WAIT_MS_MAX);
 const _: () = assert!(FIRST_CLAIM < LARGEST_CLAIM);

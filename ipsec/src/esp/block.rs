@@ -8,13 +8,15 @@
 //! A grant extends the block of the same epoch, or replaces the block of an older one. Grants may be duplicated,
 //! delayed or reordered; the next number never decreases.
 
-use super::pace::Pace;
-use crate::limits::{first_block, largest_block};
+use crate::limits::{FIRST_BLOCK, largest_block, smallest_block};
 use crate::record::Block;
 use crate::types::{Epoch, EspSeq, Millis};
 
-/// The target duration of a block at the SA's current rate.
-const BLOCK_DURATION_MS: u64 = 2_000;
+/// The target duration of a block at the SA's current rate. Half of it is always left for a stall of the disks.
+const BLOCK_DURATION_MS: u64 = 150_000;
+
+/// The rate is an average over at least this time, so that a short burst reserves no large block.
+const RATE_PERIOD_MS: u64 = 1_000;
 
 /// The retry interval for an unanswered request.
 const RETRY_INTERVAL_MS: u64 = 250;
@@ -25,7 +27,12 @@ pub struct SeqAllocator {
     epoch: Epoch,
     next: u64,
     last: u64,
-    pace: Pace,
+    /// The smallest request. It equals the epoch's first block, so that a takeover causes no request for each SA.
+    size_min: u64,
+    /// The start of the current period, and the numbers taken since.
+    period: (Millis, u64),
+    /// The time of the pending request, if any.
+    requested_at: Option<Millis>,
 }
 
 /// A range of sequence numbers reserved for the caller.
@@ -53,7 +60,14 @@ impl Default for SeqAllocator {
 impl SeqAllocator {
     /// Creates an allocator without a block.
     pub fn new() -> SeqAllocator {
-        SeqAllocator { epoch: Epoch(0), next: 1, last: 0, pace: Pace::default() }
+        SeqAllocator {
+            epoch: Epoch(0),
+            next: 1,
+            last: 0,
+            size_min: smallest_block(),
+            period: (Millis(0), 0),
+            requested_at: None,
+        }
     }
 
     /// Applies a committed block. `served` is the epoch under which the running incarnation serves the segment.
@@ -68,12 +82,14 @@ impl SeqAllocator {
         if block.epoch > self.epoch {
             // The rest of the old epoch's block is never used.
             self.last = self.next - 1;
-            (self.epoch, self.pace) = (block.epoch, Pace::default());
+            (self.epoch, self.requested_at) = (block.epoch, None);
+            self.size_min =
+                (block.last.0 + 1).saturating_sub(block.first.0).clamp(smallest_block(), FIRST_BLOCK);
         }
         if block.last.0 > self.last {
             self.next = self.next.max(block.first.0).max(1);
             self.last = block.last.0;
-            self.pace.clear_pending();
+            self.requested_at = None;
         }
         Ok(())
     }
@@ -81,7 +97,7 @@ impl SeqAllocator {
     /// Invalidates the block immediately, because the segment has moved to a new epoch.
     pub fn revoke(&mut self) {
         self.last = self.next - 1;
-        self.pace.clear_pending();
+        self.requested_at = None;
     }
 
     /// Reserves up to `count` numbers. Returns `None` if none are left.
@@ -93,6 +109,7 @@ impl SeqAllocator {
         }
         let first = EspSeq(self.next);
         self.next += count;
+        self.period.1 += count;
         Some(Run { first, count })
     }
 
@@ -100,9 +117,12 @@ impl SeqAllocator {
     /// pending.
     pub fn poll_request(&mut self, now: Millis) -> Option<u64> {
         let size = self.target_size(now);
-        if self.remaining() * 2 > size || !self.pace.try_request(RETRY_INTERVAL_MS, now, self.next) {
+        if self.remaining() > size / 2
+            || self.requested_at.is_some_and(|at| now.since(at) < RETRY_INTERVAL_MS)
+        {
             return None;
         }
+        self.requested_at = Some(now);
         Some(size)
     }
 
@@ -121,17 +141,23 @@ impl SeqAllocator {
         (self.last + 1).saturating_sub(self.next)
     }
 
-    /// Returns two seconds' worth of numbers at the rate since the last request, clamped to the block size limits.
-    fn target_size(&self, now: Millis) -> u64 {
-        let numbers = self.pace.estimate(BLOCK_DURATION_MS, now, self.next).unwrap_or_default();
-        numbers.clamp(first_block(), largest_block())
+    /// Returns the size of a block at the rate of the current period, and starts the next period if it is due.
+    fn target_size(&mut self, now: Millis) -> u64 {
+        let (elapsed_ms, taken) = (now.since(self.period.0), self.period.1);
+        if elapsed_ms >= RATE_PERIOD_MS {
+            self.period = (now, 0);
+        }
+        let duration_ms = if crate::tiny::is_on() { 2 * RATE_PERIOD_MS } else { BLOCK_DURATION_MS };
+        (taken.saturating_mul(duration_ms) / elapsed_ms.max(RATE_PERIOD_MS))
+            .max(self.size_min)
+            .min(largest_block())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::FIRST_BLOCK;
+    use crate::limits::{LARGEST_BLOCK, SMALLEST_BLOCK};
     use proptest::prelude::*;
 
     const E1: Epoch = Epoch(1);
@@ -176,33 +202,57 @@ mod tests {
 
     #[test]
     fn block_is_requested_at_half_and_retried() {
-        let mut numbers = SeqAllocator::new();
-        numbers.grant(block(E1, 1, FIRST_BLOCK), E1).unwrap();
-        numbers.take(FIRST_BLOCK / 2 - 1);
-        assert_eq!(numbers.poll_request(Millis(0)), None);
-        numbers.take(1);
-        assert_eq!(numbers.poll_request(Millis(1)), Some(FIRST_BLOCK));
-        assert_eq!(numbers.poll_request(Millis(100)), None, "a request is pending");
-        assert!(numbers.poll_request(Millis(1 + RETRY_INTERVAL_MS)).is_some(), "the request is retried");
-        numbers.grant(block(E1, 1, 2 * FIRST_BLOCK), E1).unwrap();
-        assert_eq!(numbers.poll_request(Millis(600)), None, "the request was granted");
+        let after_a_day = |millis: u64| Millis(86_400_000 + millis);
+        for size in [SMALLEST_BLOCK, FIRST_BLOCK] {
+            let mut numbers = SeqAllocator::new();
+            numbers.grant(block(E1, 1, size), E1).unwrap();
+            numbers.take(size / 2 - 1);
+            assert_eq!(numbers.poll_request(after_a_day(0)), None);
+            numbers.take(1);
+            assert_eq!(numbers.poll_request(after_a_day(1)), Some(size));
+            assert_eq!(numbers.poll_request(after_a_day(100)), None, "a request is pending");
+            assert!(numbers.poll_request(after_a_day(1 + RETRY_INTERVAL_MS)).is_some(), "it is retried");
+            numbers.grant(block(E1, 1, 2 * size), E1).unwrap();
+            assert_eq!(numbers.poll_request(after_a_day(600)), None, "the request was granted");
+        }
     }
 
     #[test]
-    fn blocks_grow_to_two_seconds_of_traffic() {
-        let mut numbers = SeqAllocator::new();
-        let (mut last, mut largest) = (FIRST_BLOCK, 0);
-        numbers.grant(block(E1, 1, last), E1).unwrap();
-        // 100,000 numbers a second for five seconds.
-        for now in 0..5_000 {
-            assert!(numbers.take(100).is_some_and(|run| run.count == 100), "block exhausted at {now} ms");
-            if let Some(count) = numbers.poll_request(Millis(now)) {
-                last += count;
-                largest = largest.max(count);
+    fn remaining_numbers_outlast_a_stall_of_a_minute() {
+        for rate in [100, 4_000, 20_000, 50_000, 1_000_000] {
+            let (mut numbers, mut last) = (SeqAllocator::new(), FIRST_BLOCK);
+            numbers.grant(block(E1, 1, last), E1).unwrap();
+            for now in (0..4_000_000).step_by(100) {
+                assert_eq!(numbers.take(rate / 10).unwrap().count, rate / 10);
+                let needed = 60 * if now < 2_000 { 4_000 } else { rate.clamp(4_000, 50_000) };
+                let left = numbers.remaining();
+                assert!((needed..=LARGEST_BLOCK * 3 / 2).contains(&left), "{rate}/s at {now} ms: {left}");
+                last += numbers.poll_request(Millis(now)).unwrap_or(0);
                 numbers.grant(block(E1, 1, last), E1).unwrap();
             }
         }
-        assert!((150_000..=250_000).contains(&largest), "{largest}");
+    }
+
+    /// Each owner reserves for a million packets a second, and hands over after one second.
+    #[test]
+    fn frequent_handovers_leave_time_for_a_rekey() {
+        use crate::esp::lifetime::{Age, Limits};
+        let mut child = crate::record::samples::child(1);
+        (child.granted, child.block, child.suite.esn) = (EspSeq(0), Block::NONE, false);
+        let (limits, mut handovers_while_due) = (Limits::new(&child.suite, 0), 0);
+        for epoch in (1..1_000).map(Epoch) {
+            let Some(first) = child.grant(epoch, FIRST_BLOCK) else { break };
+            let mut numbers = SeqAllocator::new();
+            numbers.grant(first, epoch).unwrap();
+            handovers_while_due += u32::from(limits.age(0, numbers.next().0) == Age::Soft);
+            for now in 0..1_000 {
+                numbers.take(1_000);
+                if let Some(more) = numbers.poll_request(Millis(now)).and_then(|it| child.grant(epoch, it)) {
+                    numbers.grant(more, epoch).unwrap();
+                }
+            }
+        }
+        assert!(handovers_while_due > 150, "{handovers_while_due}");
     }
 
     proptest! {

@@ -1,8 +1,8 @@
-//! Paces requests for more sequence numbers, and sizes them to last a given time at the recent rate.
+//! Paces claims of inbound sequence numbers, and sizes them to last a given time at the recent rate.
 
 use crate::types::Millis;
 
-/// The request state for one direction of an SA. The rate is measured from the counter value at an earlier request.
+/// The request state of an SA. The rate is measured from the counter value at an earlier request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pace {
     /// The time of the pending request, if any.

@@ -22,7 +22,7 @@
 //! | negotiation | `negotiate`, `ke_retry`, `nat`, `port_selectors` |
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
-//! | locally triggered actions | `timeout`, `dpd`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
+//! | locally triggered actions | `timeout`, `dpd`, `expiry`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
 //! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
@@ -37,6 +37,7 @@ mod dpd;
 mod eap;
 mod event;
 mod exchange;
+mod expiry;
 mod follow_up;
 mod fragments;
 mod handover;
@@ -362,6 +363,15 @@ impl Endpoint {
 
     /// Reports that the change for `spi` was rejected. Its replies are dropped, and the next input may retry.
     pub fn refused(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        self.refuse(spi, ctx);
+    }
+
+    /// Like `refused`, when the log takes no changes at all. The peer may have responded, so that time does not count as
+    /// its silence.
+    pub fn log_unavailable(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        if let Some(timer) = self.sas.get_mut(&spi).and_then(|sa| sa.timers.retransmit.as_mut()) {
+            (timer.tries, timer.wait_ms) = (timer.tries.min(1), limits::RETRANSMIT_FIRST_MS);
+        }
         self.refuse(spi, ctx);
     }
 

@@ -15,7 +15,7 @@ use crate::record::{
     Purpose, Step,
 };
 use crate::types::ChildSpi;
-use crate::wire::{ExchangeType, Notify, NotifyType, Payloads};
+use crate::wire::{ExchangeType, Notify, NotifyType, Payload, Payloads};
 
 use super::create_child::{AcceptedChild, RequestedChild, child_from_response};
 use super::diagnosis::child::Requested;
@@ -130,6 +130,9 @@ impl Endpoint {
         payloads: &Payloads,
         ctx: &mut Context<'_>,
     ) -> Conclusion {
+        if let Some(closing) = self.close_after_expiry(record, rekey.old_spi_in, payloads, ctx) {
+            return closing;
+        }
         if let Some(error) = payloads.error() {
             return self.child_rekey_refused(record, rekey, error, ctx);
         }
@@ -206,6 +209,12 @@ impl Endpoint {
         }
         conclusion
     }
+}
+
+/// Turns a rekey request into one for a new Child SA with the same selectors, for a peer that may lack the old one.
+pub(super) fn without_rekey_notify(request: OutgoingRequest) -> OutgoingRequest {
+    let is_kept = |it: &&Payload| !matches!(it, Payload::Notify(it) if it.kind == NotifyType::REKEY_SA);
+    OutgoingRequest { payloads: request.payloads.iter().filter(is_kept).cloned().collect(), ..request }
 }
 
 /// Completes our rekey of `old`. `lost` means that the peer's SA won a rekey collision.

@@ -153,7 +153,9 @@ impl Endpoint {
             })
             .collect();
         if !ending.is_empty() {
-            return self.close_children(record, &ending, ctx);
+            return self
+                .replace_expired(record, &ending, ctx)
+                .or_else(|| self.close_children(record, &ending, ctx));
         }
         if passed(sa.timers.ike.rekey) {
             sa.timers.ike.rekey = None;

@@ -6,7 +6,7 @@
 //! | routability | the peer's address update | immediate return routability check | RFC 4555, 3.7 |
 //! | liveness | the last protected message or packet | empty INFORMATIONAL | 2.4 |
 //! | rekey (IKE, Child) | establishment; up to 10 % early | CREATE_CHILD_SA | 2.8 |
-//! | expiry (IKE, Child) | establishment; 10 % late | Delete | 2.8 |
+//! | expiry (IKE, Child) | establishment; 10 % late | Delete; see `expiry` | 2.8 |
 //! | rekey, expiry (Child SA of a client behind a NAT) | up to 5 % late, so that the client initiates; 20 % late | as above | 2.8 |
 //! | session | RADIUS authorization with a session timeout | Delete | RFC 2865, 5.27 |
 //! | user | the expiry of the peer's managed user | Delete | |
@@ -39,6 +39,8 @@ pub(super) struct Timers {
     /// The time at which to ask for a new authentication.
     pub reauth: Option<Millis>,
     pub idle: IdleTimer,
+    /// The last expired Child SA for which we have requested a new one.
+    pub expired_child: Option<ChildSpi>,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
     /// Boxed, because a tree node has room for eleven values and most IKE SAs have one Child SA.
@@ -97,6 +99,7 @@ impl Timers {
         let rekey_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms);
         let age_ms = ctx.utc.since(record.established_at);
         let mut timers = Timers {
+            expired_child: None,
             last_activity: ctx.now,
             liveness_not_before: Millis(0),
             liveness_deferrals: 0,

@@ -117,11 +117,15 @@ pub enum Step {
 pub type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
 impl Change {
-    /// Applies the change to copies of the records that `lookup` returns.
+    /// Applies the change to copies of the records that `lookup` returns. A new Child SA gets `first_block` numbers.
     ///
     /// The caller must have checked the guard, and must check constraints across records (SPIs in use, leases) before
     /// writing. An error has no side effects.
-    pub fn apply(&self, lookup: &dyn Fn(Spi) -> Option<Arc<IkeRecord>>) -> Result<Writes, Refusal> {
+    pub fn apply(
+        &self,
+        first_block: u64,
+        lookup: &dyn Fn(Spi) -> Option<Arc<IkeRecord>>,
+    ) -> Result<Writes, Refusal> {
         if self.spi.segment() != self.guard.segment {
             return Err(Refusal::SpiTaken);
         }
@@ -129,7 +133,7 @@ impl Change {
         if before.as_ref().map_or(Revision::default(), |record| record.revision) != self.revision {
             return Err(Refusal::Stale);
         }
-        let mut draft = Draft { change: self, lookup, writes: Writes::new() };
+        let mut draft = Draft { change: self, first_block, lookup, writes: Writes::new() };
         for step in &self.steps {
             draft.step(step)?;
         }
@@ -186,6 +190,7 @@ impl Change {
 
 struct Draft<'a> {
     change: &'a Change,
+    first_block: u64,
     lookup: &'a dyn Fn(Spi) -> Option<Arc<IkeRecord>>,
     writes: Writes,
 }
@@ -208,8 +213,8 @@ impl Draft<'_> {
             }
             Step::RekeyCollision { nonce, spi } => self.record()?.record_collision(nonce, *spi),
             Step::AddChild(child) => {
-                let epoch = self.change.guard.epoch;
-                self.record()?.add_child(child, epoch)
+                let (epoch, first_block) = (self.change.guard.epoch, self.first_block);
+                self.record()?.add_child(child, epoch, first_block)
             }
             Step::SetChildPhase { spi_in, phase } => self.record()?.set_child_phase(*spi_in, *phase),
             Step::RemoveChild { spi_in, .. } => self.record()?.remove_child(*spi_in),
@@ -266,7 +271,7 @@ impl Draft<'_> {
         record.revision = Revision::default();
         let children = std::mem::take(&mut record.children);
         for child in &children {
-            record.add_child(child, self.change.guard.epoch)?;
+            record.add_child(child, self.change.guard.epoch, self.first_block)?;
         }
         self.writes.insert(spi, Some(record));
         Ok(())
@@ -372,7 +377,7 @@ impl IkeRecord {
     }
 
     /// Also grants the first block, so that one commit both creates the Child SA and lets it send.
-    fn add_child(&mut self, child: &ChildRecord, epoch: Epoch) -> Result<(), Refusal> {
+    fn add_child(&mut self, child: &ChildRecord, epoch: Epoch, first_block: u64) -> Result<(), Refusal> {
         if child.spi_in.segment() != self.spi.segment() || child.spi_in.0 < ChildSpi::FIRST {
             return Err(Refusal::SpiTaken);
         }
@@ -386,7 +391,7 @@ impl IkeRecord {
         child.granted = EspSeq(0);
         child.block = Block::NONE;
         child.claimed = child.claimed.map(|_| Claimed::FIRST);
-        child.grant(epoch, limits::first_block()).ok_or(Refusal::Exhausted)?;
+        child.grant(epoch, first_block).ok_or(Refusal::Exhausted)?;
         self.children.push(child);
         Ok(())
     }

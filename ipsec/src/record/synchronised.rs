@@ -33,7 +33,7 @@ impl IkeRecord {
 impl ChildRecord {
     /// Returns whether a block remains after skipping `count` sequence numbers.
     pub fn can_skip(&self, count: u64) -> bool {
-        let last = self.granted.0.checked_add(count).and_then(|it| it.checked_add(limits::first_block()));
+        let last = self.granted.0.checked_add(count).and_then(|it| it.checked_add(limits::smallest_block()));
         last.is_some_and(|last| last <= self.last_number().0)
     }
 
@@ -41,7 +41,7 @@ impl ChildRecord {
     fn skip(&mut self, epoch: Epoch, count: u64) {
         if self.can_skip(count) {
             (self.granted, self.block) = (EspSeq(self.granted.0 + count), Block::NONE);
-            self.grant(epoch, limits::first_block());
+            self.grant(epoch, limits::smallest_block());
         }
     }
 }
@@ -80,7 +80,7 @@ mod tests {
         (child.granted, child.suite.esn) = (EspSeq(500), false);
         child.skip(Epoch(3), 1_000);
         let first = EspSeq(1_501);
-        let last = EspSeq(1_500 + limits::FIRST_BLOCK);
+        let last = EspSeq(1_500 + limits::SMALLEST_BLOCK);
         assert_eq!((child.block, child.granted), (Block { epoch: Epoch(3), first, last }, last));
         let before = child.clone();
         child.skip(Epoch(3), u64::from(u32::MAX) - 2_000);

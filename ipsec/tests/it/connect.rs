@@ -34,7 +34,7 @@ fn client_connects_with_inner_address() {
     assert_eq!(record.children[0].local_ts[0].to_string(), "10.10.0.0/24");
     assert_eq!(
         record.children[0].granted,
-        EspSeq(ipsec::limits::FIRST_BLOCK),
+        EspSeq(ipsec::limits::SMALLEST_BLOCK),
         "the first block is granted with the SA"
     );
     assert!(lab.events.iter().any(|event| matches!(event, Event::Up { .. })));

@@ -154,3 +154,55 @@ fn command_is_retried_after_rejected_commit() {
         assert!(lab.only().child(child).is_none(), "{:?} was lost", command(record.spi, child));
     }
 }
+
+#[test]
+fn child_that_expired_in_an_outage_is_replaced() {
+    let mut sites = crate::start::Sites::initiating(|_, paris| {
+        paris.connections[0].children[0].rekey_after_ms = 10_000;
+    })
+    .connect();
+    let before = sites.paris.only();
+    let (old, now) = (before.children[0].spi_in, sites.paris.now);
+    for (after_ms, expired) in [(10_999, vec![]), (11_000, vec![old])] {
+        assert_eq!(
+            sites.paris.engine(|it, _| it.expired_children(before.spi, Millis(now + after_ms))),
+            expired
+        );
+    }
+    sites.lyon.gateway.connections[0].start = ipsec::policy::Start::None;
+    sites.paris.now += 20_000;
+    sites.paris.take_over();
+    sites.pass(0);
+    sites.assert_one();
+    assert!(sites.paris.only().spi == before.spi && sites.paris.only().child(old).is_none());
+}
+
+#[test]
+fn client_that_refuses_a_new_child_is_disconnected() {
+    let (mut lab, mut client) = connected();
+    lab.gateway.connections[0].children[0].rekey_after_ms = 10_000;
+    lab.now += 20_000;
+    lab.take_over();
+    lab.pass(&mut client, 0);
+    assert_eq!((lab.downs(), client.ended()), (vec![CloseReason::Expired], Some(EndReason::GatewayDeleted)));
+}
+
+#[test]
+fn delete_that_crosses_the_replacement_leaves_no_empty_ike_sa() {
+    let mut sites = crate::start::Sites::initiating(|_, paris| {
+        paris.connections[0].children[0].rekey_after_ms = 10_000;
+    })
+    .connect();
+    sites.lyon.gateway.connections[0].start = ipsec::policy::Start::None;
+    let record = sites.lyon.only();
+    let mut to_paris = sites.lyon.command(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
+    sites.paris.now += 20_000;
+    sites.paris.take_over();
+    for _ in 0..4 {
+        let reversed =
+            |all: &[ipsec::datagram::Datagram]| all.iter().map(|it| it.reversed()).collect::<Vec<_>>();
+        let to_lyon = [sites.paris.sleep(0), sites.paris.deliver_all(&reversed(&to_paris))].concat();
+        to_paris = sites.lyon.deliver_all(&reversed(&to_lyon));
+    }
+    assert_eq!(sites.paris.downs(), [CloseReason::Expired]);
+}

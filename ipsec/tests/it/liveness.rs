@@ -69,3 +69,20 @@ fn checks_wait_while_the_log_is_congested() {
     lab.log_load = LogLoad::Batched;
     assert_eq!(answer(&mut lab, &mut clients, 2 * DPD_MS).0, DPD_MS);
 }
+
+#[test]
+fn answered_check_ends_nothing_while_the_log_is_unavailable() {
+    let (mut lab, mut client) = crate::common::lab::connected();
+    let (spi, mut sent) = (lab.only().spi, lab.sleep(DPD_MS));
+    lab.hold = true;
+    for _ in 0..900 {
+        lab.continue_with(&mut client, &sent);
+        if lab.held.pop().is_some() {
+            lab.engine(|endpoint, ctx| endpoint.log_unavailable(spi, ctx));
+        }
+        sent = lab.sleep(1_000);
+    }
+    lab.hold = false;
+    lab.pass(&mut client, 2_000);
+    assert_eq!((lab.downs(), &lab.only().outstanding), (vec![], &None));
+}

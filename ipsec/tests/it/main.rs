@@ -18,6 +18,7 @@ mod configuration;
 mod connect;
 mod crl_wait;
 mod diagnosis;
+mod duplicates;
 mod eap;
 mod eap_tls;
 mod eapol;

@@ -3,7 +3,7 @@
 use crypto::cipher::OpenKey;
 use ipsec::datagram::Datagram;
 use ipsec::ike::DropReason;
-use ipsec::limits::FIRST_BLOCK;
+use ipsec::limits::SMALLEST_BLOCK;
 use ipsec::policy::Start;
 use ipsec::record::{Change, IkeRecord, Purpose, Side, Step};
 use ipsec::types::{EspSeq, MessageId};
@@ -131,7 +131,7 @@ fn replay_sync_skips_sequence_numbers_or_rekeys() {
     synchronise(&mut sites, 50, 40, Some(skip(100_000)));
     let after = sites.lyon.only().children[0].clone();
     assert_eq!(after.block.first, EspSeq(before.granted.0 + 100_001));
-    assert_eq!(after.granted, EspSeq(before.granted.0 + 100_000 + FIRST_BLOCK));
+    assert_eq!(after.granted, EspSeq(before.granted.0 + 100_000 + SMALLEST_BLOCK));
     synchronise(&mut sites, 60, 50, Some(skip(u32::MAX)));
     sites.pass(0);
     sites.assert_one();

@@ -115,6 +115,7 @@ fn spawn(node_toml: &Path) -> Result<Child, UserError> {
     let dir =
         node_toml.parent().ok_or_else(|| failed("its configuration path has no parent directory".into()))?;
     let mut command = Role::Node.command("node", dir)?;
+    command.env("PONTOON_LOG_RESERVE_MIB", "0");
     command.env(CONFIG, node_toml).env("NO_COLOR", "1").stdin(Stdio::null()).stdout(Stdio::null());
     command.spawn().map_err(|error| failed(error.to_string()))
 }

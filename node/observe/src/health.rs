@@ -42,7 +42,7 @@ health_codes! {
     DigestMismatch, "digest-mismatch", Critical, "stop the node that differs, keep a copy of its data_dir, and join it again as a new node";
     LogStopped, "log-stopped", Critical, "restart the node; if the log stops again, run `pontoon doctor` and check the disk";
     Hung, "hung", Critical, "if it persists, restart the node, and report it with the log; check the host for swapping";
-    DiskFull, "disk-full", Critical, "free space on the file system of data_dir";
+    DiskFull, "disk-full", Critical, "free space on the file system of data_dir; the node stops when the log has used up its reserve";
     Steering, "steering", Critical, "correct the reported problem, then run `pontoon doctor`";
     SteeringFilter, "steering-filter", Critical, "the kernel rejected the packet filter of shared-mac: run `pontoon doctor`, then restart the node";
     SteeringReception, "steering-reception", Critical, "configure the bridge or switch between the nodes to forward the reported frames, or use announce steering";
@@ -116,11 +116,12 @@ impl HealthCode {
     /// Returns true if `/readyz` fails while this code is raised.
     ///
     /// The exceptions are raised on all nodes at once while established tunnels still work. A load balancer that removed
-    /// every node for them would turn a partial outage into a total one.
+    /// every node for them would turn a partial outage into a total one. Stalled disks raise `no-quorum`; readiness has
+    /// its own check that a majority responds.
     pub fn blocks_readiness(self) -> bool {
-        use HealthCode::{CertificateExpired, DigestMismatch, SegmentsUnowned};
+        use HealthCode::{CertificateExpired, DigestMismatch, DiskFull, NoQuorum, SegmentsUnowned};
         self.severity() == Severity::Critical
-            && !matches!(self, CertificateExpired | DigestMismatch | SegmentsUnowned)
+            && !matches!(self, CertificateExpired | DigestMismatch | DiskFull | NoQuorum | SegmentsUnowned)
     }
 }
 

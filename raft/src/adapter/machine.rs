@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::{Stream, StreamExt};
@@ -41,6 +41,9 @@ const AWAITED_MAX: usize = 4096;
 
 /// The number of entries that `replay` reads at a time.
 const REPLAY_STEP: u64 = 1024;
+
+/// The pause between attempts to write a snapshot on a full disk.
+const SNAPSHOT_RETRY: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// A notification of the changes at an index. Refused commands change nothing and are not reported.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,6 +88,7 @@ pub struct Published {
     pub(crate) receipts: Receipts,
     /// The size of the batches that were applied since they last caused a snapshot.
     pub(crate) batch_bytes: AtomicUsize,
+    pub(crate) is_snapshot_postponed: AtomicBool,
 }
 
 /// Callers that wait for the state directly after a given entry, to compare it with another node's.
@@ -123,6 +127,7 @@ impl Published {
             journal: JournalWriter::default(),
             receipts: Receipts::default(),
             batch_bytes: AtomicUsize::new(0),
+            is_snapshot_postponed: AtomicBool::new(false),
         })
     }
 
@@ -228,6 +233,8 @@ pub struct StateMachine {
     published: Arc<Published>,
     /// The journal entries that wait for the state to be published.
     unpublished: Vec<JournalEntry>,
+    /// Ends a postponed snapshot when it is dropped, because the node may have left its cluster.
+    running: tokio::sync::watch::Sender<()>,
 }
 
 /// A snapshot builder, holding a copy of the state that later entries do not change.
@@ -236,6 +243,8 @@ pub struct Builder {
     state: State,
     meta: Meta,
     snapshots: Arc<Snapshots>,
+    published: Arc<Published>,
+    running: tokio::sync::watch::Receiver<()>,
 }
 
 impl StateMachine {
@@ -247,8 +256,16 @@ impl StateMachine {
         };
         let Meta { last, members, members_at } = meta;
         let unpublished = vec![JournalEntry::Skipped { index: last.map_or(0, |last| last.index) }];
-        let mut machine =
-            StateMachine { state, last, members, members_at, snapshots, published, unpublished };
+        let mut machine = StateMachine {
+            state,
+            last,
+            members,
+            members_at,
+            snapshots,
+            published,
+            unpublished,
+            running: Default::default(),
+        };
         machine.enter_era();
         machine.publish(std::iter::empty());
         Ok(machine)
@@ -446,6 +463,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             state: self.state.clone(),
             meta: Meta { last: self.last, members: self.members.clone(), members_at: self.members_at },
             snapshots: self.snapshots.clone(),
+            published: self.published.clone(),
+            running: self.running.subscribe(),
         }
     }
 
@@ -485,10 +504,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;
 
+    /// Waits while the disk is full, because any error stops openraft. The log is not purged meanwhile.
     async fn build_snapshot(&mut self) -> Result<OrSnapshot, io::Error> {
-        let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
-        let write = move || snapshots.create(meta, |out| state.encode_snapshot(out));
-        let file = run_in_background(write).await.map_err(io::Error::other)??;
+        let file = loop {
+            let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
+            let write = move || snapshots.create(meta, |out| state.encode_snapshot(out));
+            match run_in_background(write).await.map_err(io::Error::other)? {
+                Err(error) if error.is_disk_full() => tracing::warn!(%error, "postponing the snapshot"),
+                written => break written?,
+            }
+            self.published.is_snapshot_postponed.store(true, Ordering::Relaxed);
+            if tokio::time::timeout(SNAPSHOT_RETRY, self.running.changed()).await.is_ok() {
+                return Err(io::Error::other("Raft has stopped"));
+            }
+        };
+        self.published.is_snapshot_postponed.store(false, Ordering::Relaxed);
         Ok(Snapshot { meta: or_meta(&file.meta).map_err(io::Error::other)?, snapshot: file })
     }
 }

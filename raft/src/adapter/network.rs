@@ -10,15 +10,15 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 
 use super::guard::ContinuityGuard;
 use super::{
-    OrVote, TypeConfig, append, or_appended, or_log_id, or_transferred, or_vote, or_vote_reply, request_vote, transfer,
-    vote,
+    OrVote, TypeConfig, append, or_appended, or_log_id, or_transferred, or_vote, or_vote_reply, request_vote,
+    transfer, vote,
 };
 use crate::continuity::NOT_VERIFIED;
 use crate::state::NodeId;

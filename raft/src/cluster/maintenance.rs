@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Data deleted from the replicated state, SA keys in particular, therefore becomes unreadable on disk within two hours
-//! (I12). This needs a quorum; a node without one keeps its old keys. A process that was stopped in between starts a
+//! (I12). This needs a quorum and room on the disk; a node without them keeps its old keys. A process that was stopped in between starts a
 //! new rotation, whose end destroys all earlier generations. A key outside the data directory is managed by the
 //! administrator and is not rotated, but `pontoon rotate` seals all data with the first generation in its file.
 
@@ -104,11 +104,18 @@ async fn rotate_once(cluster: &Cluster) -> Result<(), String> {
     if let Some(current) = &*current {
         cluster.end_old_generations(current).await?;
     }
+    // A beginning that fails, as on a full disk, can leave files under the old key. It must not be ended.
+    *current = None;
     *current = Some(cluster.begin_generation().await?);
     Ok(())
 }
 
 impl Cluster {
+    /// Returns true while a snapshot waits for room on the disk.
+    pub fn is_snapshot_postponed(&self) -> bool {
+        self.inner.published.is_snapshot_postponed.load(Relaxed)
+    }
+
     /// Switches to a new storage key. Immediately reseals the files other than the log and the snapshots.
     pub async fn begin_generation(&self) -> Result<Generation, String> {
         let inner = self.inner.clone();

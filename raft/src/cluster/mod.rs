@@ -55,7 +55,7 @@ use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::seal::Keyring;
 use crate::store::seed::Seed;
 use crate::store::snapshot::Snapshots;
-use crate::store::{Engine, LogEngine, LogStore, Peer, StopReason, StoreError};
+use crate::store::{Engine, LogEngine, LogOptions, LogStore, Peer, StopReason, StoreError};
 use crate::timing::Timing;
 use crate::transport::{Attachment, Links, MemberMap, ProposalFailure, Reply, Request};
 
@@ -178,7 +178,7 @@ pub enum Fatal {
 impl Cluster {
     /// Opens `data_dir` and, if the node belongs to a cluster, starts Raft. Quarantines the directory if it is damaged.
     pub async fn open(options: Options) -> Result<Opened, OpenError> {
-        let engine = Arc::new(options.engine);
+        let engine = Arc::new(LogOptions { engine: options.engine, reserve_len: 0 });
         Cluster::open_on(options, engine).await
     }
 

@@ -19,6 +19,11 @@ pub trait Disk: Debug + Send + Sync {
 
     fn remove(&self, path: &Path) -> io::Result<()>;
 
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Returns the bytes that are free on the file system of `dir`.
+    fn free_len(&self, dir: &Path) -> io::Result<u64>;
+
     /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
@@ -39,6 +44,9 @@ pub trait DiskFile: Debug + Send + Sync {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
     fn set_size(&self, size: u64) -> io::Result<()>;
+
+    /// Allocates the blocks for the first `len` bytes, without changing the size.
+    fn allocate(&self, len: u64) -> io::Result<()>;
 
     /// Flushes the written data and the file size to stable storage.
     fn sync(&self) -> io::Result<()>;
@@ -62,6 +70,15 @@ impl Disk for RealDisk {
         fs::remove_file(path)
     }
 
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn free_len(&self, dir: &Path) -> io::Result<u64> {
+        let stats = rustix::fs::statvfs(dir)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }
@@ -82,6 +99,10 @@ impl DiskFile for File {
 
     fn set_size(&self, size: u64) -> io::Result<()> {
         self.set_len(size)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(self, rustix::fs::FallocateFlags::KEEP_SIZE, 0, len)?)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -64,9 +64,12 @@ pub(super) trait EngineWriter: Send {
     /// Removes the entries up to `upto`, which may be beyond the last entry.
     fn purge(&mut self, upto: LogId) -> Result<(), StoreError>;
 
-    /// Deletes a small batch of purged data while the writer is idle. Returns whether more remains.
-    fn collect_garbage(&mut self) -> Result<bool, StoreError> {
-        Ok(false)
+    /// Deletes a little purged data or allocates a little space, while the writer is idle. Returns whether more remains.
+    fn maintain(&mut self) -> Result<bool, StoreError>;
+
+    /// Returns whether a write has left work for `maintain` since the last call. A start and a purge always do.
+    fn take_maintenance_due(&mut self) -> bool {
+        false
     }
 }
 

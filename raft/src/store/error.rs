@@ -74,6 +74,11 @@ impl StoreError {
         matches!(self, StoreError::Damaged { .. } | StoreError::Quarantined { .. })
     }
 
+    pub(crate) fn is_disk_full(&self) -> bool {
+        let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        matches!(self, StoreError::Io { source, .. } if is_full(source.kind()))
+    }
+
     /// Returns the hint for the `try` line of an error message.
     pub fn remedy(&self) -> String {
         match self {

@@ -306,12 +306,11 @@ fn lock(path: &Path) -> Result<File, StoreError> {
         .map_err(StoreError::io("open", &name))?;
     match file.try_lock() {
         Ok(()) => {
-            // The PID is informational; the kernel enforces the lock.
-            let noted = file
+            // The PID is informational; the kernel enforces the lock. A full disk must not prevent the start.
+            let _ = file
                 .set_len(0)
                 .and_then(|()| file.rewind())
                 .and_then(|()| writeln!(file, "{}", std::process::id()));
-            noted.map_err(StoreError::io("write", &name))?;
             Ok(file)
         }
         Err(TryLockError::WouldBlock) => {

@@ -38,6 +38,14 @@ impl StopReason {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub struct LogOptions {
+    /// The engine for a newly created log.
+    pub engine: Engine,
+    /// The bytes that a write-ahead log allocates ahead, for a full disk.
+    pub reserve_len: u64,
+}
+
 /// A `LogStore` on disk; see the module documentation.
 #[derive(Debug)]
 pub struct DiskLog {
@@ -59,7 +67,14 @@ impl DiskLog {
         timings: Arc<Timings>,
         engine: Engine,
     ) -> Result<DiskLog, StoreError> {
-        DiskLog::open_on(Arc::new(RealDisk), dir, identity, keyring, timings, engine)
+        DiskLog::open_on(
+            Arc::new(RealDisk),
+            dir,
+            identity,
+            keyring,
+            timings,
+            LogOptions { engine, reserve_len: 0 },
+        )
     }
 
     /// Like `open`, with the write-ahead log and the high-water mark on `disk`. sled always uses the real file system.
@@ -69,7 +84,7 @@ impl DiskLog {
         identity: &Identity,
         keyring: Arc<Keyring>,
         timings: Arc<Timings>,
-        engine: Engine,
+        LogOptions { engine, reserve_len }: LogOptions,
     ) -> Result<DiskLog, StoreError> {
         let may_create = identity.phase != Phase::Member;
         let folder = dir.file("log");
@@ -81,7 +96,7 @@ impl DiskLog {
         let high_water = HighWaterFile::open(&*disk, &dir.file("witness"), may_create, dir.path())?;
         let sealer = Arc::new(Sealer { keyring, cluster: identity.cluster, node: identity.node });
         let mut opened = match existing.unwrap_or(engine) {
-            Engine::Wal => wal::open(disk.clone(), dir.path(), may_create, sealer, timings)?,
+            Engine::Wal => wal::open(disk.clone(), dir.path(), may_create, reserve_len, sealer, timings)?,
             Engine::Sled => sled::open(dir.path(), may_create, sealer, timings)?,
         };
         check_high_water(dir.path(), &opened, high_water.mark())?;
@@ -237,7 +252,7 @@ impl LogStore for DiskLog {
     }
 }
 
-impl LogEngine for Engine {
+impl LogEngine for LogOptions {
     fn open(
         &self,
         dir: &DataDir,
@@ -245,7 +260,7 @@ impl LogEngine for Engine {
         keyring: Arc<Keyring>,
         timings: Arc<Timings>,
     ) -> Result<Arc<dyn LogStore>, StoreError> {
-        Ok(Arc::new(DiskLog::open(dir, identity, keyring, timings, *self)?))
+        Ok(Arc::new(DiskLog::open_on(Arc::new(RealDisk), dir, identity, keyring, timings, *self)?))
     }
 }
 

@@ -43,7 +43,7 @@ mod writer;
 pub use crate::proto::store::{LogId, Vote};
 pub use engine::Engine;
 pub use error::StoreError;
-pub use log::{DiskLog, StopReason};
+pub use log::{DiskLog, LogOptions, StopReason};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -57,8 +57,8 @@ pub struct Writer {
     /// The hard state on disk, and the one for the next flush.
     hard_state: HardState,
     next: HardState,
-    /// Whether the engine may have purged data to delete.
-    has_garbage: bool,
+    /// Whether the engine may have work for `maintain`.
+    needs_maintenance: bool,
 }
 
 impl Writer {
@@ -79,7 +79,7 @@ impl Writer {
             last: bounds.last,
             hard_state,
             next: hard_state,
-            has_garbage: true,
+            needs_maintenance: true,
         }
     }
 
@@ -88,12 +88,12 @@ impl Writer {
         loop {
             let first = match deferred.take() {
                 Some(op) => op,
-                None if self.has_garbage => match self.ops.try_recv() {
+                None if self.needs_maintenance => match self.ops.try_recv() {
                     Ok(op) => op,
                     Err(TryRecvError::Empty) => {
                         // An error stops the store and is reported by the next operation.
                         let _ = self.guarded(|writer| {
-                            writer.has_garbage = writer.engine.collect_garbage()?;
+                            writer.needs_maintenance = writer.engine.maintain()?;
                             Ok(())
                         });
                         continue;
@@ -139,7 +139,7 @@ impl Writer {
 
     /// Runs `work` unless the store has failed. An error or a panic in `work` stops the store.
     fn guarded(&mut self, work: impl FnOnce(&mut Self) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        lock(&self.tail).check().inspect_err(|_| self.has_garbage = false)?;
+        lock(&self.tail).check().inspect_err(|_| self.needs_maintenance = false)?;
         let outcome = catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| {
             let why = panic
                 .downcast_ref::<String>()
@@ -151,7 +151,7 @@ impl Writer {
         if let Err(error) = &outcome {
             tracing::error!(%error, "stopping the log store");
             lock(&self.tail).failed = Some(Arc::new(error.clone()));
-            self.has_garbage = false;
+            self.needs_maintenance = false;
         }
         outcome
     }
@@ -174,6 +174,7 @@ impl Writer {
             return Ok(());
         }
         self.engine.write(&entries, self.next)?;
+        self.needs_maintenance |= self.engine.take_maintenance_due();
         self.hard_state = self.next;
         self.last = entries.last().map(|entry| entry.id).or(self.last);
         self.high_water.write(self.current_mark())?;
@@ -201,7 +202,7 @@ impl Writer {
             return Ok(());
         }
         self.engine.purge(upto)?;
-        self.has_garbage = true;
+        self.needs_maintenance = true;
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last.index < upto.index) {
             self.last = Some(upto);

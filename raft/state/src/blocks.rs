@@ -17,6 +17,7 @@ use ipsec::mutants::Mutant;
 use ipsec::record::{self, Block, ChildRecord, Guard, IkeRecord};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Spi};
 
+use super::State;
 use super::limits::RESERVE_MAX;
 use super::outcome::{Refusal, Reserved};
 use super::sas::Sas;
@@ -37,6 +38,20 @@ pub struct BlockRequest {
     pub child: ChildSpi,
     pub count: u64,
     pub upto: EspSeq,
+}
+
+/// The start of an epoch, with the size of the block that its entry grants to each Child SA.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Renewal {
+    pub epoch: Epoch,
+    pub count: u32,
+}
+
+impl State {
+    /// Returns the size of a first block for the entry that is being applied.
+    pub(super) fn first_block(&self) -> u64 {
+        first_block(self.cluster.as_ref().map_or(1, |cluster| cluster.version))
+    }
 }
 
 /// Grants the requested blocks. The caller has checked the guard. Skips Child SAs that were deleted while the request
@@ -70,7 +85,7 @@ pub(super) fn reserve(sas: &mut Sas, reserve: &Reserve) -> Result<Reserved, Refu
 /// Grants a new block to every Child SA of the record at the start of an epoch, discarding the rest of the old one. An
 /// exhausted Child SA gets an empty block and sends nothing until it is rekeyed. With `replay = "strict"`, every number
 /// that the previous epoch could have accepted counts as received.
-pub(super) fn renew(record: &mut IkeRecord, epoch: Epoch) {
+pub(super) fn renew(record: &mut IkeRecord, Renewal { epoch, count }: Renewal) {
     for child in &mut record.children {
         let old_ceiling = child.claimed.map(|claimed| claimed.ceiling);
         child.claim_for_new_epoch();
@@ -78,7 +93,7 @@ pub(super) fn renew(record: &mut IkeRecord, epoch: Epoch) {
         assert!(floor >= old_ceiling, "no two epochs accept the same inbound number");
         if Mutant::OldBlock.is_injected() {
             child.block.epoch = epoch;
-        } else if grant(child, epoch, first_block()).is_none() {
+        } else if grant(child, epoch, count.into()).is_none() {
             child.block = Block { epoch, first: EspSeq(child.granted.0 + 1), last: child.granted };
         }
         assert_eq!(child.block.epoch, epoch, "no Child SA remains in an older epoch");

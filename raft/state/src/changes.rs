@@ -30,7 +30,8 @@ impl State {
         // While a clone exists, each write copies its tree nodes.
         let affects_stale = !self.stale.is_empty() || self.stale.has_process(change.guard.incarnation);
         let before = affects_stale.then(|| self.sas.clone());
-        let written = self.sas.apply(&mut self.leases, self.applied, change)?;
+        let first_block = self.first_block();
+        let written = self.sas.apply(&mut self.leases, self.applied, first_block, change)?;
         if let Some(before) = before {
             self.stale.update(change, &written, &before, &self.sas);
         }

@@ -208,8 +208,9 @@ impl State {
                 let deposed = self.segments.deposed_by(assign);
                 let assigned = self.segments.assign(assign, &self.members)?;
                 deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
+                let count = self.first_block() as u32;
                 for &(segment, epoch) in &assigned {
-                    self.sas.records.renew(segment, epoch);
+                    self.sas.records.renew(segment, blocks::Renewal { epoch, count });
                 }
                 let mut touched: Vec<Touched> =
                     assigned.iter().map(|&(segment, _)| Touched::Segment(segment)).collect();

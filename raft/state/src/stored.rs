@@ -3,17 +3,17 @@
 //! An assignment gives every Child SA of its segments a new block. Doing that while the entry is applied would delay a
 //! takeover by microseconds per SA, on every node. It therefore happens in two later steps: the first access to a
 //! segment marks its records, and the first read of a record copies it. Each step depends only on the previous version
-//! and the epoch, so no reader can tell the difference. A node that does not own a segment seldom reads its records, so
-//! several assignments may be pending.
+//! and on the `Renewal` that the entry has fixed, so no reader can tell the difference. A node that does not own a segment
+//! seldom reads its records, so several assignments may be pending, also from before an upgrade.
 
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use imbl::OrdMap;
 use ipsec::record::IkeRecord;
-use ipsec::types::{Epoch, Segment, Spi};
+use ipsec::types::{Segment, Spi};
 
-use super::blocks;
+use super::blocks::{self, Renewal};
 
 /// The most assignments that are deferred for one segment or record.
 const PENDING_MAX: usize = 7;
@@ -77,9 +77,9 @@ impl Records {
     }
 
     /// Starts a new epoch for all records of a segment, without visiting them; see `blocks::renew`.
-    pub fn renew(&mut self, segment: Segment, epoch: Epoch) {
+    pub fn renew(&mut self, segment: Segment, renewal: Renewal) {
         if let Some(records) = self.segments.get_mut(&segment) {
-            *records = Arc::new(records.renewed(epoch));
+            *records = Arc::new(records.renewed(renewal));
         }
     }
 
@@ -110,21 +110,21 @@ impl PartialEq for StoredRecord {
 
 /// A value that changes at the start of an epoch.
 trait Renew: Clone {
-    fn renew(&mut self, epoch: Epoch);
+    fn renew(&mut self, renewal: Renewal);
 }
 
 impl Renew for Arc<IkeRecord> {
-    fn renew(&mut self, epoch: Epoch) {
-        blocks::renew(Arc::make_mut(self), epoch);
+    fn renew(&mut self, renewal: Renewal) {
+        blocks::renew(Arc::make_mut(self), renewal);
     }
 }
 
 impl Renew for SegmentRecords {
-    fn renew(&mut self, epoch: Epoch) {
+    fn renew(&mut self, renewal: Renewal) {
         let spis: Vec<Spi> = self.keys().copied().collect();
         for spi in spis {
             let stored = self.get_mut(&spi).expect("the record was just listed");
-            *stored = StoredRecord::new(stored.record.renewed(epoch));
+            *stored = StoredRecord::new(stored.record.renewed(renewal));
         }
     }
 }
@@ -141,7 +141,7 @@ struct Deferred<T> {
 #[derive(Clone, Debug)]
 struct Pending<T> {
     base: T,
-    epochs: [Epoch; PENDING_MAX],
+    renewals: [Renewal; PENDING_MAX],
     len: usize,
 }
 
@@ -150,14 +150,14 @@ impl<T: Renew> Deferred<T> {
         Deferred { value: OnceLock::from(value), pending: Mutex::new(None) }
     }
 
-    /// Returns the version that follows this one at the start of `epoch`.
-    fn renewed(&self, epoch: Epoch) -> Deferred<T> {
+    /// Returns the version that follows this one after `renewal`.
+    fn renewed(&self, renewal: Renewal) -> Deferred<T> {
         let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut pending = pending.filter(|pending| pending.len < PENDING_MAX).unwrap_or_else(|| {
             // Computing this version now keeps chains of versions from forming.
-            Box::new(Pending { base: self.get().clone(), epochs: [epoch; PENDING_MAX], len: 0 })
+            Box::new(Pending { base: self.get().clone(), renewals: [renewal; PENDING_MAX], len: 0 })
         });
-        pending.epochs[pending.len] = epoch;
+        pending.renewals[pending.len] = renewal;
         pending.len += 1;
         Deferred { value: OnceLock::new(), pending: Mutex::new(Some(pending)) }
     }
@@ -169,8 +169,8 @@ impl<T: Renew> Deferred<T> {
         }
         let lock = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let pending = lock().as_deref().cloned();
-        if let Some(Pending { mut base, epochs, len }) = pending {
-            epochs[..len].iter().for_each(|&epoch| base.renew(epoch));
+        if let Some(Pending { mut base, renewals, len }) = pending {
+            renewals[..len].iter().for_each(|&renewal| base.renew(renewal));
             self.value.get_or_init(|| base);
             // Freed after the lock is released.
             let _previous = lock().take();

@@ -134,6 +134,19 @@ impl Disk for SimulatedDisk {
         Ok(())
     }
 
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut shared = self.shared();
+        self.find(&shared.power, from)?;
+        let ((folder, from), (_, to)) = (self.split(&shared.power, from)?, self.split(&shared.power, to)?);
+        shared.record_moment(|| format!("rename {from}"));
+        shared.power.execute(Op::Rename { from: (folder, from.to_owned()), to: (folder, to.to_owned()) });
+        Ok(())
+    }
+
+    fn free_len(&self, _: &Path) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut shared = self.shared();
         let folder = self.find(&shared.power, dir)?;
@@ -179,6 +192,10 @@ impl DiskFile for SimulatedFile {
         Ok(())
     }
 
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.shared.lock().unwrap().sync(self.inode)
     }
@@ -199,7 +216,8 @@ impl Member {
 
     fn open(&self, disk: Arc<SimulatedDisk>, phase: Phase) -> Result<DiskLog, StoreError> {
         let keyring = Arc::new(self.data_dir.keyring()?);
-        DiskLog::open_on(disk, &self.data_dir, &identity(phase), keyring, Arc::default(), Engine::Wal)
+        let options = raft::store::LogOptions { engine: Engine::Wal, reserve_len: disk.file_len() };
+        DiskLog::open_on(disk, &self.data_dir, &identity(phase), keyring, Arc::default(), options)
     }
 
     /// Returns a disk with a newly created log.

@@ -10,6 +10,7 @@
 //!   restore     high-water marks and eras after restores  I1   models Raft, not time
 //!   recover     new clusters beside the old one           I1   models one tunnel, not time
 //!   rotation    a new CA while the old one is stolen      I12  models links, not Raft
+//!   upgrade     a larger first block, computed lazily     I1   models two replicas, not leases
 //!   log         one committed sequence, applied at each node's own pace
 //!   lease       time, as ages in whole ticks
 //!   variants    each rule disabled, and the property that then fails
@@ -37,6 +38,7 @@ pub mod report;
 pub mod restore;
 pub mod rotation;
 pub mod takeover;
+pub mod upgrade;
 pub mod variants;
 
 use membership::Membership;
@@ -47,9 +49,10 @@ use report::{Exploration, VariantResult};
 use restore::Restore;
 use rotation::Rotation;
 use takeover::Takeover;
+use upgrade::Upgrade;
 use variants::{
     OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RECOVER, OF_RESTORE, OF_ROTATION,
-    OF_TAKEOVER, Rule,
+    OF_TAKEOVER, OF_UPGRADE, Rule,
 };
 
 /// The size of the exploration.
@@ -93,6 +96,9 @@ pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
         .chain(restores)
         .chain(recoveries)
         .chain(rotation)
+        .chain(std::iter::once_with(|| {
+            report::explore("upgrade", "4 entries".into(), Upgrade { without: None })
+        }))
 }
 
 /// Finds the shortest counterexample for each disabled rule.
@@ -148,6 +154,7 @@ pub fn explore_variants() -> impl Iterator<Item = VariantResult> {
         .chain(restores)
         .chain(recoveries)
         .chain(rotations)
+        .chain(OF_UPGRADE.iter().map(|it| report::shortest(it, Upgrade { without: Some(it.without) })))
 }
 
 /// Runs `cargo model`. Returns true if the protocol holds and each rule is needed.

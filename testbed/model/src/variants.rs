@@ -81,6 +81,9 @@ pub enum Rule {
     ReplayedKeysIgnored,
     TrustBeforeSwitch,
     SwitchBeforeRetire,
+    // The size of a first block.
+    SizeByVersion,
+    SizeFromEntry,
 }
 
 /// The protocol without one rule.
@@ -216,4 +219,9 @@ pub const OF_ROTATION: [Variant; 11] = [
     variant(Rule::ReplayedKeysIgnored, "a member demands the keys of a replayed state", CONNECTED),
     variant(Rule::TrustBeforeSwitch, "new certificates are presented at once", CONNECTED),
     variant(Rule::SwitchBeforeRetire, "a member drops the old CA when it switches", CONNECTED),
+];
+
+pub const OF_UPGRADE: [Variant; 2] = [
+    variant(Rule::SizeByVersion, "a new program uses the larger block at once", numbers::NUMBERS_ONCE),
+    variant(Rule::SizeFromEntry, "the size is decided when the record is read", numbers::NUMBERS_ONCE),
 ];

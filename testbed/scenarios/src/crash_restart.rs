@@ -13,6 +13,8 @@ scenarios! {
     "restart::kill" => |env| crash(env, &[1_000]),
     /// kill -9 four times, each 300 ms after the start
     "restart::kill_quickly" => |env| crash(env, &[1_000, 300, 300, 300]),
+    /// an outage outlasts the Child SA's lifetime: the client gets a new one
+    "restart::expired_child" => expired_child,
 }
 
 const BYTES: u64 = 256 * MIB;
@@ -66,6 +68,17 @@ fn crash(env: &TestEnv, uptimes_ms: &[u64]) -> Result {
     eventually(Duration::from_secs(5), || super::rekey::wait_single_sa_pair(&connected))?;
     let file = capture.stop()?;
     check_capture(env, &connected, &file, &[])
+}
+
+fn expired_child(env: &TestEnv) -> Result {
+    let mut connected = Connected::new(env)?;
+    connected.node.apply(&Gateway::default().toml().replace("\nreplay", "\nrekey.after = \"1m\"\nreplay"))?;
+    let before = connected.client.only_sa(ALICE)?;
+    connected.node.kill()?;
+    std::thread::sleep(Duration::from_secs(73));
+    connected.node.restart_and_wait()?;
+    connected.client.wait_child_replaced(&before, Duration::from_secs(30))?;
+    connected.ping()
 }
 
 /// Returns the segment and epoch of every SA.

@@ -19,7 +19,7 @@ scenarios! {
     "health::firewall" => firewall,
     /// other hosts take an IPv4 and an IPv6 service address without announcing it
     "health::address_conflict" => address_conflict,
-    /// a full disk and a lost link fail /healthz, /readyz and `status --check` alike
+    /// a full disk and a lost link fail /healthz and `status --check`, and only the link fails /readyz
     "health::readiness" => readiness,
 }
 
@@ -181,7 +181,7 @@ fn readiness(env: &TestEnv) -> Result {
     let bytes = (stats.f_bavail * stats.f_frsize) as usize - (512 << 10);
     std::fs::File::create(&filler)?.write_all(&vec![0; bytes])?;
     node.wait_raised("disk-full", "critical")?;
-    readyz(503)?;
+    readyz(200)?;
     std::fs::remove_file(&filler)?;
     node.wait_cleared("disk-full")?;
     readyz(200)?;

@@ -221,7 +221,26 @@ fn crossed(env: &TestEnv) -> Result {
     env.note(format_args!("two IKE SAs came up and one remained in {crossed} of {rounds} rounds"));
     // A busy machine may delay one side by more than the link delay.
     ensure!(crossed * 2 > rounds, "the initiations collided only {crossed} times");
-    Ok(())
+    settles_with_reopening_peer(&client, &cluster)
+}
+
+/// The peer opens a new IKE SA for each duplicate that the gateway deletes.
+fn settles_with_reopening_peer(client: &Charon, cluster: &Cluster) -> Result {
+    client.load(&Connection { reopens: true, ..branch() })?;
+    let mark = client.log_length();
+    initiate_both(client, cluster.any()?)?;
+    std::thread::sleep(Duration::from_secs(15));
+    let created = client.log_since(mark).matches("established between").count();
+    ensure!(created <= 4, "{created} IKE SAs came up");
+    echo(&cluster.client)
+}
+
+fn initiate_both(client: &Charon, node: &Pontoon) -> Result {
+    std::thread::scope(|scope| {
+        let theirs = scope.spawn(|| client.initiate(BRANCH));
+        node.cli_ok(&["initiate", BRANCH])?;
+        theirs.join().map_err(|_| "the client panicked")?
+    })
 }
 
 /// Initiates from both sides at once, `rounds` times, starting without SAs. Returns how often both IKE SAs came up.
@@ -234,11 +253,7 @@ fn initiate_from_both_sides(
     let mut crossed = 0;
     for _ in 0..rounds {
         let mark = client.log_length();
-        std::thread::scope(|scope| -> Result {
-            let theirs = scope.spawn(|| client.initiate(BRANCH));
-            node.cli_ok(&["initiate", BRANCH])?;
-            theirs.join().map_err(|_| "the client panicked")?
-        })?;
+        initiate_both(client, node)?;
         expect_tunnel(client, node, namespace)?;
         client.terminate(BRANCH)?;
         wait_no_sas(client, node, TIMEOUT)?;

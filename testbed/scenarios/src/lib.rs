@@ -111,6 +111,7 @@ mod runbook;
 mod same_as_strongswan;
 mod session_history;
 mod settings;
+mod shared_storage;
 mod site_repair;
 mod site_to_site;
 mod snat;
@@ -154,6 +155,7 @@ pub fn all() -> Vec<Scenario> {
         many_tunnels::LIST,
         crash_restart::LIST,
         disk_full::LIST,
+        shared_storage::LIST,
         wire_checks::LIST,
         capture::LIST,
         events_and_log::LIST,

@@ -145,7 +145,7 @@ impl World {
             }
             return;
         }
-        let blocks = ipsec::limits::first_block();
+        let blocks = ipsec::limits::smallest_block();
         self.log_event(
             "formed",
             format!("{} nodes, {} clients, blocks of {blocks}", self.hosts.len(), self.clients.len()),

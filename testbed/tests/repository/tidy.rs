@@ -188,6 +188,8 @@ fn files_are_replaced_in_one_module(source: &Source) -> Vec<String> {
         "raft/src/store/sled/open.rs",
         "node/cli/src/setup/mod.rs",
         "node/daemon/src/history/files.rs",
+        // The log renames an empty file, and syncs the directory itself.
+        "raft/src/store/disk.rs",
         // A socket, and a file that must never wait for the disk.
         "node/control/src/server.rs",
         "node/daemon/src/failover/replay_checkpoint/file.rs",

@@ -14,11 +14,11 @@
 //! That owner also repairs the connection, whichever side has opened its IKE SA. `reconcile` schedules the requests for
 //! missing Child SAs (`gap`), and `unresponsive` has a silent IKE SA replaced. Both reach the SA's segment by `notice`.
 //!
-//! Both sides may initiate at the same time. Then both IKE SAs come up, and we delete the one with the lower initiator
-//! SPI. Both sides see both SAs, so two pontoon clusters choose the same one, and other peers need not know the rule.
+//! Both sides may initiate at the same time; see `duplicates`.
 
 pub(super) mod auth;
 pub(super) mod child;
+pub(super) mod duplicates;
 pub(super) mod gap;
 pub(super) mod init;
 pub(super) mod intermediate;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use crypto::cipher::{OpenKey, SealKey};
 
 use crate::limits;
-use crate::policy::{Child, Connection, Identity, Start as When, Unique};
+use crate::policy::{Child, Connection, Identity, Start as When};
 use crate::record::{CloseReason, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment, Spi};
 use crate::wire::{ExchangeType, NotifyType};
@@ -45,6 +45,7 @@ use super::initiator::init::Init;
 use super::initiator::intermediate::Intermediate;
 use super::{Action, Context, Endpoint, Event, ExchangeResult, reauth};
 
+use duplicates::Duplicates;
 use gap::Gap;
 use notice::{Notice, NoticeKind};
 use reconcile::Retry;
@@ -73,6 +74,7 @@ struct Start {
     wanted: BTreeSet<String>,
     retries: BTreeMap<Gap, Retry>,
     unresponsive: Unresponsive,
+    duplicates: Duplicates,
     /// Consecutive failed attempts.
     failures: u32,
     /// The time of the next check.
@@ -211,7 +213,7 @@ impl Endpoint {
         }
         // An IKE SA with an outstanding request may turn out to be unresponsive.
         if let Some((winner, loser)) =
-            find_duplicates(connection, sas, ctx).or_else(|| reauth::needless_pair(sas, ctx))
+            start.duplicates.find(connection, sas, ctx).or_else(|| reauth::needless_pair(sas, ctx))
             && winner.outstanding.is_none()
         {
             return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
@@ -322,30 +324,6 @@ fn failure_event(
 fn backoff_ms(earlier: u32, max_ms: u64, ctx: &mut Context<'_>) -> u64 {
     let longest_ms = (limits::START_WAIT_MS << earlier.min(16)).min(max_ms);
     longest_ms - ctx.rng.u64() % (longest_ms / 4)
-}
-
-/// Returns (winner, loser) if both we and the same peer initiated an IKE SA for a connection that allows only one.
-//= CL-46
-fn find_duplicates<'a>(
-    connection: &Connection,
-    sas: &'a [Arc<IkeRecord>],
-    ctx: &Context<'_>,
-) -> Option<(&'a Arc<IkeRecord>, &'a Arc<IkeRecord>)> {
-    let current = || sas.iter().filter(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx));
-    let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
-    let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
-        let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id == ours.peer_id)?;
-        Some((ours, theirs))
-    })?;
-    let pair = if ours.spis() > theirs.spis() { (ours, theirs) } else { (theirs, ours) };
-    (connection.unique == Unique::Replace).then_some(pair)
-}
-
-/// Returns true if we initiated this IKE SA so recently that the peer may not have known of it. A new IKE SA does not
-/// replace it.
-//= CL-46
-pub(super) fn may_be_simultaneous(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    record.initiator == Side::Us && ctx.utc.since(record.established_at) < limits::SIMULTANEOUS_START_MS
 }
 
 impl Starts {
@@ -490,6 +468,7 @@ impl Default for Start {
             wanted: BTreeSet::new(),
             retries: BTreeMap::new(),
             unresponsive: Unresponsive::default(),
+            duplicates: Duplicates::default(),
             failures: 0,
             at: NEVER,
             idle: false,

@@ -10,11 +10,12 @@
 use crate::limits::recovery::{CHILD_REQUESTS_MAX, RETRY_MS};
 use crate::record::{ChildPhase, ChildRecord, ChildRekey, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, Millis, Revision};
-use crate::wire::{NotifyType, Payload, Payloads};
+use crate::wire::{NotifyType, Payloads};
 
 use super::failed;
 use crate::ike::exchange::Conclusion;
 use crate::ike::informational::delete_ike;
+use crate::ike::rekey_child::without_rekey_notify;
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint, Event, SaCommand};
 
@@ -75,13 +76,8 @@ impl Endpoint {
             steps = closing_steps(record, CloseReason::Refused);
             events.push(failed(record, "the peer refuses to replace a child SA"));
             delete_ike()
-        } else if let Some(mut request) = self.child_rekey_request(record, child, ctx) {
-            let rekey_sa =
-                |it: &Payload| matches!(it, Payload::Notify(it) if it.kind == NotifyType::REKEY_SA);
-            let kept =
-                request.payloads.iter().filter(|payload| method == Method::Rekey || !rekey_sa(payload));
-            request.payloads = kept.cloned().collect();
-            request
+        } else if let Some(request) = self.child_rekey_request(record, child, ctx) {
+            if method == Method::Rekey { request } else { without_rekey_notify(request) }
         } else {
             // The child is no longer configured.
             self.command(SaCommand::TerminateChild(record.spi, child.spi_in), ctx);

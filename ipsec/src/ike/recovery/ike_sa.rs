@@ -15,9 +15,9 @@ use std::sync::Arc;
 use crate::datagram::Datagram;
 use crate::limits::recovery::{
     CLOSING_TIMEOUT_MS, CROWDED_FROM, EXTENSION_MS, GAP_MIN, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS,
-    PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
+    KEPT_PROBES, PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
 };
-use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Step};
+use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Purpose, Step};
 use crate::types::{MessageId, Millis};
 use crate::wire::Header;
 
@@ -34,6 +34,8 @@ pub(super) struct StaleIke {
     /// A request from the peer, or a packet for one of the Child SAs, has arrived.
     pub peer_active: bool,
     search: Search,
+    /// The probes with the lowest IDs. strongSwan repeats a response only for the very bytes that it has answered.
+    probes: Vec<(MessageId, Vec<u8>)>,
     /// Requests from this ID on were made after the discontinuity. An earlier one may have been answered in the lost history, and the
     /// recorded response would derive the keys of that history again.
     first_fresh: MessageId,
@@ -72,6 +74,7 @@ impl StaleIke {
         StaleIke {
             peer_active,
             search: Search::new(floor, ctx.now),
+            probes: Vec::new(),
             first_fresh: if has_fresh_request(record, ctx) { floor } else { record.next_request },
             request: None,
             ending: false,
@@ -105,6 +108,7 @@ impl StaleIke {
         }
         if !self.ending && matches!(record.phase, Phase::Replaced { .. } | Phase::Closing { .. }) {
             (self.ending, self.deadline, self.not_before) = (true, now.after(CLOSING_TIMEOUT_MS), now);
+            self.probes = Vec::new();
             if request.is_none() || self.search.found {
                 self.search = Search::new(self.search.floor, now);
             }
@@ -216,7 +220,7 @@ impl Endpoint {
         Ok(Action::Wait)
     }
 
-    /// Sends the next batch of probes. A fresh outstanding request goes first, in place of the probe with its ID.
+    /// Sends the next batch of probes. A fresh outstanding request goes first, in place of a new probe with its ID.
     pub(super) fn probe(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
         let stale = self.recovery.ike.get_mut(&record.spi)?;
         // A search with a short timeout must reach the wide rounds, unless its Delete follows a rekey.
@@ -228,13 +232,31 @@ impl Endpoint {
         let payloads = if stale.ending { delete_ike } else { liveness_request };
         let mut datagrams =
             request.map(|request| mobike::retransmissions(record, request)).unwrap_or_default();
+        let (floor, is_overdue, mut probes) =
+            (stale.search.floor, stale.search.is_overdue(), std::mem::take(&mut stale.probes));
+        probes.retain(|(id, _)| *id >= floor);
         let mut numbered = record.clone();
-        for id in batch.into_iter().filter(|id| request.is_none_or(|it| it.message_id != *id)) {
-            numbered.next_request = id;
-            if let (Step::Requested(probe), _) = self.seal_request(&numbered, payloads())? {
-                datagrams.extend(mobike::retransmissions(record, &probe));
-            }
+        for message_id in batch {
+            let is_requested = request.is_some_and(|it| it.message_id == message_id);
+            let octets = match probes.iter().find(|(id, _)| *id == message_id) {
+                // If the response to this probe was lost, the request has a spent ID. The peer answers only one of them.
+                Some((_, octets)) if !is_requested || is_overdue => octets.clone(),
+                _ if is_requested => continue,
+                _ => {
+                    numbered.next_request = message_id;
+                    let (Step::Requested(probe), _) = self.seal_request(&numbered, payloads())? else {
+                        continue;
+                    };
+                    probes.extend(
+                        (message_id.0 - floor.0 < KEPT_PROBES).then(|| (message_id, probe.octets.clone())),
+                    );
+                    probe.octets
+                }
+            };
+            let probe = Outstanding { message_id, octets, purpose: Purpose::Liveness };
+            datagrams.extend(mobike::retransmissions(record, &probe));
         }
+        self.recovery.ike.get_mut(&record.spi)?.probes = probes;
         Some(Action::Send { datagrams, events: Vec::new() })
     }
 

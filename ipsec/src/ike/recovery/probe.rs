@@ -92,6 +92,11 @@ impl Search {
         self.has_fewer_tries(QUIET_TRIES)
     }
 
+    /// Returns true once a request has been unanswered for so long that a probe may have spent its ID.
+    pub fn is_overdue(&self) -> bool {
+        !self.has_fewer_tries(QUIET_TRIES + 1)
+    }
+
     fn has_fewer_tries(&self, tries: u32) -> bool {
         !self.found && self.request.is_some_and(|request| request.tries < tries)
     }

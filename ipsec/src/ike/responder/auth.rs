@@ -33,7 +33,7 @@ use crate::ike::diagnosis::{self, Cause, Failure, authentication as explain};
 use crate::ike::eap::radius::assigned_address;
 use crate::ike::exchange::resend_reply;
 use crate::ike::follow_up::keyed_child;
-use crate::ike::initiator::may_be_simultaneous;
+use crate::ike::initiator::duplicates::{may_be_simultaneous, spare_reopened};
 use crate::ike::keys::Nonces;
 use crate::ike::nodes::{NodeState, Nodes};
 use crate::ike::{
@@ -194,6 +194,9 @@ impl Endpoint {
             let refused = Cause::Superseded
                 .because("the peer has established a newer IKE SA since this attempt started");
             return self.fail(header, datagram, answer, Failure::from(refused).of_sa(&record));
+        }
+        if !payloads.has_notify(NotifyType::INITIAL_CONTACT) {
+            spare_reopened(&mut older, &record, ctx);
         }
         if let Some(keys) = mixed {
             record.keys = (**keys).clone();

@@ -262,7 +262,7 @@ impl Lab {
         if change.guard != self.guard {
             return Err(Refusal::Deposed);
         }
-        let writes = change.apply(&|spi| self.records.get(&spi).cloned())?;
+        let writes = change.apply(ipsec::limits::SMALLEST_BLOCK, &|spi| self.records.get(&spi).cloned())?;
         if change.steps.iter().any(|step| matches!(step, ipsec::record::Step::Requested(_))) {
             self.stale.requested.insert(change.spi);
         }

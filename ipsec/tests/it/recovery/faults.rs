@@ -91,6 +91,35 @@ fn a_rekey_does_not_overtake_the_probe_with_the_next_id() {
     assert_recovered(&lab, &client);
 }
 
+/// Like strongSwan, the peer repeats a response only for an identical request.
+#[test]
+fn late_and_lost_responses_cost_less_than_ten_seconds() {
+    for (late, lost, delay_ms) in
+        (0..4).flat_map(|late| (0..5).flat_map(move |lost| [300, 900, 2_500].map(|ms| (late, lost, ms))))
+    {
+        let (mut lab, mut client) = restored();
+        let (mut answered, mut flying, mut count) = (BTreeMap::new(), Vec::new(), 0);
+        for _ in 0..200 {
+            let now = lab.now;
+            let arrived: Vec<_> = flying.extract_if(.., |(at, _)| *at <= now).map(|(_, it)| it).collect();
+            for request in [lab.deliver_all(&arrived), lab.sleep(50)].concat() {
+                let header = Header::peek(&request.octets).unwrap();
+                let id = (header.sender_spi(), header.message_id);
+                if answered.get(&id).is_some_and(|first| *first != request.octets) {
+                    continue;
+                }
+                for response in lab.client_handle(&mut client, std::slice::from_ref(&request)) {
+                    answered.insert(id, request.octets.clone());
+                    let at = now + if count == late { delay_ms } else { 0 };
+                    flying.extend((count != lost).then_some((at, response)));
+                    count += 1;
+                }
+            }
+        }
+        assert_eq!(working(&lab, &[client]), 1, "response {late} is {delay_ms} ms late, {lost} is lost");
+    }
+}
+
 #[test]
 fn crowded_segment_probes_sparingly_and_still_finds_distant_ids() {
     let mut lab = Lab::new();

@@ -144,8 +144,9 @@ async fn run_daemon(
     std::fs::create_dir_all(&config.data_dir).map_err(|error| {
         StartError::file(&config.data_dir, "create the data directory", error).user_error()
     })?;
+    let log = raft::store::LogOptions { engine: config.engine, reserve_len: startup::log_reserve_len()? };
     let opened = raft
-        .run(Cluster::open(raft_options(&config, Arc::new(links.clone()))))
+        .run(Cluster::open_on(raft_options(&config, Arc::new(links.clone())), Arc::new(log)))
         .await
         .map_err(|error| open_error(&config, error))?;
 

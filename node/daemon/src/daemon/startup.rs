@@ -21,6 +21,19 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// The disk space that the log allocates ahead. The liveness checks of 1,000 idle tunnels use up to half of it in an hour.
+const LOG_RESERVE_MIB: u16 = 256;
+const LOG_RESERVE_VARIABLE: &str = "PONTOON_LOG_RESERVE_MIB";
+
+/// Returns the size of the log's reserve in bytes.
+pub(super) fn log_reserve_len() -> Result<u64, UserError> {
+    let given = std::env::var_os(LOG_RESERVE_VARIABLE);
+    let mib = given.map_or(Some(LOG_RESERVE_MIB), |text| text.to_str()?.parse().ok());
+    let invalid =
+        || UserError::usage(format!("{LOG_RESERVE_VARIABLE} must be a number from 0 to {}", u16::MAX));
+    Ok(u64::from(mib.ok_or_else(invalid)?) << 20)
+}
+
 /// Starts the datapath, retrying while the previous process's resources are in use. The kernel releases its TUN device
 /// and sockets a few milliseconds after `kill -9` returns, and a supervisor may restart the daemon sooner.
 pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {

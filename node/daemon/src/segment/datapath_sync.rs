@@ -38,6 +38,16 @@ impl SegmentActor {
     /// Returns the commands that sync the worker with one record. Returns none once the epoch has changed: a node that
     /// catches up applies that change in one batch with later entries, whose blocks it must not use or log.
     pub(super) fn sync_record(&mut self, state: &State, spi: Spi) -> Vec<WorkerCommand> {
+        self.sync_record_with(state, spi, &[])
+    }
+
+    /// Like `sync_record`, and stops the traffic of the Child SAs in `expired` until the next call.
+    pub(super) fn sync_record_with(
+        &mut self,
+        state: &State,
+        spi: Spi,
+        expired: &[ChildSpi],
+    ) -> Vec<WorkerCommand> {
         if !state.holds(&self.guard) {
             return Vec::new();
         }
@@ -46,7 +56,8 @@ impl SegmentActor {
         if let Some(record) = record {
             let (gateway, stats) =
                 (self.context.gateway.load(), self.context.worker.segment_stats(spi.segment()));
-            let now = Installed::new(record, state, &gateway, self.context.cluster_clock.utc());
+            let now =
+                Installed::new(record, state, &gateway, self.context.cluster_clock.utc()).suspending(expired);
             let tallies = self.context.tallies(spi.segment());
             let installs = now.installs(before.as_ref(), state, &gateway, &stats, &tallies);
             commands.extend(installs.into_iter().map(|install| WorkerCommand::Install(Box::new(install))));

@@ -18,8 +18,8 @@ use raft::state::State;
 pub(super) struct Installed {
     /// Shared with the replicated state.
     record: Arc<IkeRecord>,
-    /// The Child SAs whose selectors differ from the record's.
-    restricted: Vec<(ChildRecord, Denial)>,
+    /// The Child SAs whose selectors differ from the record's, each with the reason.
+    restricted: Vec<(ChildRecord, &'static str)>,
     /// The Child SAs whose routing is not the default.
     routed: Vec<(ChildSpi, Routing)>,
     sizing: Sizing,
@@ -35,7 +35,7 @@ impl Installed {
                 Ok(connection) => (admission::restricted(connection, record, child)?, Denial::Children),
                 Err(denial) => (Default::default(), denial),
             };
-            Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial))
+            Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial.text()))
         };
         let route = |child: &ChildRecord| {
             let policy = connection?.ok()?.children.iter().find(|policy| policy.name == child.name)?;
@@ -54,6 +54,15 @@ impl Installed {
             sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
             restricted: record.children.iter().filter_map(restrict).collect(),
         }
+    }
+
+    /// Removes all selectors of the Child SAs in `expired`.
+    pub fn suspending(mut self, expired: &[ChildSpi]) -> Installed {
+        for child in expired.iter().filter_map(|&spi_in| self.record.child(spi_in)) {
+            let suspended = ChildRecord { local_ts: Vec::new(), remote_ts: Vec::new(), ..child.clone() };
+            self.restricted.insert(0, (suspended, "its lifetime has ended"));
+        }
+        self
     }
 
     pub fn record(&self) -> &IkeRecord {
@@ -115,11 +124,10 @@ impl Installed {
     }
 
     fn log_changes(&self, known: Option<&ChildRecord>, child: &ChildRecord, revision: u64) {
-        if let Some((_, denial)) = self.restriction(child.spi_in)
+        if let Some((_, reason)) = self.restriction(child.spi_in)
             && known
                 .is_none_or(|known| known.local_ts != child.local_ts || known.remote_ts != child.remote_ts)
         {
-            let reason = denial.text();
             tracing::info!(ike = %self.record.spi, child = %child.spi_in, revision, reason, "dropping traffic that the configuration does not admit");
         }
         if known.is_none_or(|known| known.block != child.block) {
@@ -128,7 +136,7 @@ impl Installed {
         }
     }
 
-    fn restriction(&self, spi_in: ChildSpi) -> Option<&(ChildRecord, Denial)> {
+    fn restriction(&self, spi_in: ChildSpi) -> Option<&(ChildRecord, &'static str)> {
         self.restricted.iter().find(|(child, _)| child.spi_in == spi_in)
     }
 }

@@ -42,6 +42,7 @@ use self::installed::Installed;
 use self::migration::MigratedSegment;
 use self::migration::wire::Part;
 use self::pending_report::PendingReport;
+use self::stalled::Uncommitted;
 use self::view::{AddressReservation, SegmentView};
 use crate::cluster::rpc::Method;
 
@@ -60,6 +61,7 @@ pub(crate) mod notices;
 pub(crate) mod own_addresses;
 pub(crate) mod peer_routes;
 mod pending_report;
+mod stalled;
 pub(crate) mod supervisor;
 pub(crate) mod throttle_sync;
 pub mod view;
@@ -85,6 +87,7 @@ struct SegmentActor {
     /// The Child SAs of pending local requests that the worker expects, by IKE SA.
     expected: HashMap<Spi, ChildSpi>,
     commits: JoinSet<Completion>,
+    uncommitted: Uncommitted,
     /// Whether a request for sequence numbers is in flight.
     reserving: bool,
     wanted: HashMap<ChildSpi, BlockRequest>,
@@ -167,6 +170,7 @@ impl SegmentActor {
             installed: inherited.records().map(|record| (record.spi, inherited.installed(record))).collect(),
             expected,
             commits: JoinSet::new(),
+            uncommitted: Uncommitted::default(),
             reserving: false,
             wanted: HashMap::new(),
             half_open_reported: 0,
@@ -257,7 +261,11 @@ impl SegmentActor {
     /// Handles `first`, and then runs until the mailbox closes.
     async fn run(mut self, mut first: Option<Message>, mut mailbox: mpsc::Receiver<Message>) {
         loop {
-            let timeout = self.endpoint.next_timeout().into_iter().chain(self.accounts.next_tick()).min();
+            let timeout =
+                [self.endpoint.next_timeout(), self.accounts.next_tick(), self.uncommitted.next_check()]
+                    .into_iter()
+                    .flatten()
+                    .min();
             let next = async { if first.is_some() { first.take() } else { mailbox.recv().await } };
             tokio::select! {
                 message = next => match message {
@@ -273,6 +281,7 @@ impl SegmentActor {
                 () = sleep_until_deadline(timeout) => {}
             }
             self.handle_timeouts().await;
+            self.suspend_expired().await;
             self.mirror();
             self.accounts.tick(&self.context);
             self.report_half_open();
@@ -391,6 +400,7 @@ impl SegmentActor {
             return;
         };
         let cluster = self.context.cluster.clone();
+        self.uncommitted.insert(spi);
         let receipt = cluster.receipt(&change);
         self.meters.on_decision(&self.context, &change, &events, &receipt);
         let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
@@ -406,9 +416,7 @@ impl SegmentActor {
                     CommitOutcome::Applied { index, datagrams }
                 }
                 Err(ProposeError::Unknown) => {
-                    while cluster.barrier().await.is_err() {
-                        tokio::time::sleep(BARRIER_RETRY).await;
-                    }
+                    resolve_unknown(&cluster).await;
                     CommitOutcome::Resolved
                 }
                 Err(error) => CommitOutcome::Refused(error),
@@ -437,6 +445,9 @@ impl SegmentActor {
             }
         };
         drop(reservation);
+        if !matches!(outcome, CommitOutcome::Refused(ProposeError::NotLeader(_))) {
+            self.uncommitted.remove(spi);
+        }
         match outcome {
             CommitOutcome::Applied { index, datagrams } => {
                 self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
@@ -455,6 +466,9 @@ impl SegmentActor {
                 match error {
                     ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
                         self.retry_address(spi).await;
+                    }
+                    ProposeError::NotLeader(_) => {
+                        self.engine(|endpoint, ctx| endpoint.log_unavailable(spi, ctx))
                     }
                     _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
                 }
@@ -490,8 +504,11 @@ impl SegmentActor {
         let cluster = self.context.cluster.clone();
         self.commits.spawn_boxed(async move {
             // Whatever the outcome, the worker repeats any request that was not granted.
-            if let Err(error) = cluster.propose(command).await {
-                tracing::debug!(%error, "cannot reserve sequence numbers");
+            match cluster.propose(command).await {
+                Ok(_) => {}
+                // A stalled log would grant every repetition in the end, and the next owner would skip them all.
+                Err(ProposeError::Unknown) => resolve_unknown(&cluster).await,
+                Err(error) => tracing::debug!(%error, "cannot reserve sequence numbers"),
             }
             Completion::Reserve
         });
@@ -544,6 +561,13 @@ fn engine<T>(
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })
+}
+
+/// Waits until the state reflects a proposal whose outcome was unknown.
+async fn resolve_unknown(cluster: &raft::Cluster) {
+    while cluster.barrier().await.is_err() {
+        tokio::time::sleep(BARRIER_RETRY).await;
+    }
 }
 
 fn addresses_of(change: &Change) -> Vec<IpAddr> {

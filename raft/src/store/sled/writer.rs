@@ -185,7 +185,7 @@ impl EngineWriter for SledWriter {
         Ok(())
     }
 
-    fn collect_garbage(&mut self) -> Result<bool, StoreError> {
+    fn maintain(&mut self) -> Result<bool, StoreError> {
         let SledLog { db, dir, .. } = &self.log;
         let end = self.purged.map_or(0, |purged| purged.id.index + 1);
         let mut batch = Batch::default();

@@ -12,12 +12,14 @@
 //!   elsewhere, a missing entry, or a log that ends below the high-water mark leads to quarantine and a new node id.
 //! - **A purge** removes whole segments from the front once none of their entries is needed. Each segment starts with
 //!   the log's metadata, so older segments are needed only for their entries.
+//! - **A full disk** does not stop the log while its `reserve` lasts.
 //! - **An error** is final (`store::writer`). The kernel may mark a page clean after a failed write, so the next start
 //!   rewrites the last frame before relying on it.
 
 pub(crate) mod frame;
 mod index;
 mod open;
+mod reserve;
 #[cfg(test)]
 mod tests;
 mod writer;

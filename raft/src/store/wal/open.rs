@@ -20,6 +20,7 @@ pub fn open(
     disk: Arc<dyn Disk>,
     dir: &Path,
     may_create: bool,
+    reserve_len: u64,
     sealer: Arc<Sealer>,
     timings: Arc<Timings>,
 ) -> Result<Opened, StoreError> {
@@ -31,7 +32,7 @@ pub fn open(
     };
     let (bounds, first) = (content.index.bounds, content.index.first);
     let wal = Arc::new(WalState { dir: dir.to_owned(), sealer, content: RwLock::new(content) });
-    let engine_writer = Box::new(WalWriter::new(disk, wal.clone(), timings, end));
+    let engine_writer = Box::new(WalWriter::new(disk, wal.clone(), timings, end, reserve_len));
     Ok(Opened { bounds, first, engine_writer, reader: wal })
 }
 

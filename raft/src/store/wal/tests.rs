@@ -100,7 +100,8 @@ fn purge_removes_obsolete_segments() {
     (0..20).for_each(|index| append(&log, vec![entry(index, 1 << 20)]));
     let before = fixture.segments();
     assert!(before.len() >= 4, "{before:?}");
-    wait(|done| log.purge(id(9), done));
+    // A segment has room for three of these entries.
+    wait(|done| log.purge(id(7), done));
     assert!(!before[0].exists() && !before[1].exists() && before[2].exists());
     wait(|done| log.purge(id(100), done));
     assert_eq!(fixture.segments().len(), 1);

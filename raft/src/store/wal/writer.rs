@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use ipsec::mutants::Mutant;
 
-use super::frame::{Builder, Change, Digest, SegmentHeader};
+use super::frame::{Builder, Change, Digest, SECTOR, SegmentHeader};
+use super::reserve::Reserve;
 use super::{WalState, path_of};
 use crate::metrics::Timings;
 use crate::store::disk::{Disk, DiskFile};
@@ -15,6 +16,9 @@ use crate::store::engine::{EngineWriter, HardState};
 use crate::store::error::StoreError;
 use crate::store::record::RECORD_LEN_MAX;
 use crate::store::{Entry, LogId};
+
+/// An upper bound of what sealing and framing add to the weight of an entry, in bytes.
+const RECORD_OVERHEAD_MAX: usize = 64;
 
 /// The end of the log.
 #[derive(Debug)]
@@ -36,28 +40,44 @@ pub struct WalWriter {
     wal: Arc<WalState>,
     timings: Arc<Timings>,
     end: End,
+    reserve: Reserve,
+    has_new_segment: bool,
 }
 
 impl WalWriter {
-    pub fn new(disk: Arc<dyn Disk>, wal: Arc<WalState>, timings: Arc<Timings>, end: End) -> WalWriter {
-        WalWriter { disk, folder: wal.dir.join("log"), wal, timings, end }
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        wal: Arc<WalState>,
+        timings: Arc<Timings>,
+        end: End,
+        reserve_len: u64,
+    ) -> WalWriter {
+        let folder = wal.dir.join("log");
+        let reserve = Reserve::new(disk.clone(), folder.clone(), reserve_len);
+        WalWriter { disk, folder, wal, timings, end, reserve, has_new_segment: false }
     }
 
-    /// Starts the next frame, in a new segment if the last one is full.
-    fn frame(&mut self) -> Result<Builder, StoreError> {
-        if self.end.at >= self.disk.file_len() {
-            let header = {
-                let index = &self.wal.content().index;
-                let sealer = &self.wal.sealer;
-                let (cluster, node) = (sealer.cluster, sealer.node);
-                let segment = self.end.segment + 1;
-                SegmentHeader { cluster, node, segment, bounds: index.bounds, first: index.first }
-            };
-            let (file, end) = create_segment(&*self.disk, &self.folder, &header, &self.end.digest)?;
-            self.wal.content_mut().segments.insert(header.segment, file);
-            self.end = end;
+    /// Starts the frame for `len` bytes of entries, in a new segment if they may exceed the allocated length of the last.
+    fn frame(&mut self, len: usize) -> Result<Builder, StoreError> {
+        if self.end.at + (len + SECTOR) as u64 > self.disk.file_len() && self.end.at > SECTOR as u64 {
+            self.next_segment()?;
         }
         Ok(Builder::new(&self.end.digest))
+    }
+
+    fn next_segment(&mut self) -> Result<(), StoreError> {
+        let header = {
+            let index = &self.wal.content().index;
+            let sealer = &self.wal.sealer;
+            let (cluster, node) = (sealer.cluster, sealer.node);
+            let segment = self.end.segment + 1;
+            SegmentHeader { cluster, node, segment, bounds: index.bounds, first: index.first }
+        };
+        self.reserve.take(header.segment);
+        let (file, end) = create_segment(&*self.disk, &self.folder, &header, &self.end.digest)?;
+        self.wal.content_mut().segments.insert(header.segment, file);
+        (self.end, self.has_new_segment) = (end, true);
+        Ok(())
     }
 
     /// Writes the frame to stable storage and makes its records visible to readers.
@@ -124,13 +144,25 @@ impl EngineWriter for WalWriter {
         written.map_err(|error| StoreError::io("write", path_of(&self.folder, self.end.segment))(error))?;
         self.end.last_frame = Vec::new();
         self.disk.sync_dir(&self.folder).map_err(StoreError::io("sync the directory", &self.folder))?;
+        if !self.reserve.resume(self.end.segment) {
+            self.next_segment()?;
+        }
         self.remove_unneeded()
+    }
+
+    fn maintain(&mut self) -> Result<bool, StoreError> {
+        Ok(self.reserve.grow(self.end.segment))
+    }
+
+    fn take_maintenance_due(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_segment)
     }
 
     /// Writes one frame if the entries fit. Otherwise the vote is in the first frame and the committed id in the last.
     fn write(&mut self, entries: &[&Entry], hard_state: HardState) -> Result<(), StoreError> {
         let known = self.wal.content().index.bounds;
-        let mut frame = self.frame()?;
+        let len = entries.iter().map(|entry| entry.weight() + RECORD_OVERHEAD_MAX).sum();
+        let mut frame = self.frame(len)?;
         if let Some(vote) =
             hard_state.vote.filter(|_| hard_state.vote != known.vote && !Mutant::LostVote.is_injected())
         {
@@ -142,7 +174,7 @@ impl EngineWriter for WalWriter {
             })?;
             if !frame.has_room(&record) {
                 self.commit(frame)?;
-                frame = self.frame()?;
+                frame = self.frame(len)?;
             }
             frame.entry(&record);
         }
@@ -154,14 +186,14 @@ impl EngineWriter for WalWriter {
 
     fn truncate(&mut self, after: Option<LogId>) -> Result<(), StoreError> {
         after.map_or(Ok(()), |id| self.check(id))?;
-        let mut frame = self.frame()?;
+        let mut frame = self.frame(0)?;
         frame.change(&Change::Truncate(after));
         self.commit(frame)
     }
 
     fn purge(&mut self, upto: LogId) -> Result<(), StoreError> {
         self.check(upto)?;
-        let mut frame = self.frame()?;
+        let mut frame = self.frame(0)?;
         frame.change(&Change::Purge(upto));
         self.commit(frame)?;
         self.remove_unneeded()
@@ -181,7 +213,10 @@ pub fn create_segment(
     let path = path_of(folder, header.segment);
     let write = || {
         let file = disk.open(&path, true)?;
-        file.set_size(0)?;
+        // Truncation would also free the blocks of an empty spare.
+        if file.size()? > 0 {
+            file.set_size(0)?;
+        }
         file.write_at(&bytes, 0)?;
         file.sync()?;
         disk.sync_dir(folder)?;

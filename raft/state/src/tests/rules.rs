@@ -1,6 +1,6 @@
 //! Tests of the rules for members, segments, blocks, configuration, cookies and versions.
 
-use ipsec::limits::{FIRST_BLOCK, FIRST_CLAIM, LARGEST_BLOCK};
+use ipsec::limits::{FIRST_CLAIM, LARGEST_BLOCK, SMALLEST_BLOCK};
 use ipsec::record::{self, Claimed};
 
 use super::*;
@@ -157,17 +157,17 @@ fn an_assignment_gives_every_child_a_fresh_block() {
     world.apply_ok(reserve(old, spi(SEG, 1), child_spi(SEG, 1), 500));
     let block = |world: &World, segment| world.state.find_child(child_spi(segment, 1)).unwrap().1.block;
     let first = |epoch, first, last| Block { epoch: Epoch(epoch), first: EspSeq(first), last: EspSeq(last) };
-    assert_eq!(block(&world, SEG), first(1, 1, FIRST_BLOCK + 500));
+    assert_eq!(block(&world, SEG), first(1, 1, SMALLEST_BLOCK + 500));
 
     world.apply_ok(assign(seg_at_epoch(1), b, RUN_B));
-    assert_eq!(block(&world, SEG), first(2, FIRST_BLOCK + 501, 2 * FIRST_BLOCK + 500));
-    assert_eq!(block(&world, other), first(1, 1, FIRST_BLOCK), "other segments keep theirs");
+    assert_eq!(block(&world, SEG), first(2, SMALLEST_BLOCK + 501, 2 * SMALLEST_BLOCK + 500));
+    assert_eq!(block(&world, other), first(1, 1, SMALLEST_BLOCK), "other segments keep theirs");
     assert_eq!(world.apply_err(reserve(old, spi(SEG, 1), child_spi(SEG, 1), 5)), DEPOSED);
     let guard = world.guard(SEG);
     world.apply_ok(reserve(guard, spi(SEG, 1), child_spi(SEG, 1), 5));
     assert_eq!(
         block(&world, SEG),
-        first(2, FIRST_BLOCK + 501, 2 * FIRST_BLOCK + 505),
+        first(2, SMALLEST_BLOCK + 501, 2 * SMALLEST_BLOCK + 505),
         "the block is extended"
     );
 }
@@ -204,7 +204,7 @@ fn numbers_without_esn_end_at_the_32_bit_limit() {
     world.establish(ike, child, "alice", &[]);
     let guard = world.guard(SEG);
     let last = u64::from(u32::MAX);
-    let mut granted = FIRST_BLOCK;
+    let mut granted = SMALLEST_BLOCK;
     while granted < last {
         let Effect::Reserved(reserved) = world.apply_ok(reserve(guard, ike, child, u64::MAX)) else {
             panic!()

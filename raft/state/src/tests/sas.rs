@@ -295,7 +295,30 @@ fn renewed_blocks_do_not_depend_on_when_records_are_read() {
     }
     assert!(unread.snapshot().eq(world.state.snapshot()));
     assert_eq!((block(&before).epoch, block(&unread).epoch), (Epoch(1), Epoch(20)));
-    assert_eq!(block(&unread).first.0, block(&before).last.0 + 18 * ipsec::limits::first_block() + 1);
+    assert_eq!(block(&unread).first.0, block(&before).last.0 + 18 * ipsec::limits::smallest_block() + 1);
     let decoded = through_snapshot(&unread);
     assert_eq!(decoded.digest(), world.state.digest(), "cached hashes equal new ones");
+}
+
+#[test]
+fn block_size_is_fixed_by_the_granting_entry() {
+    use ipsec::limits::{FIRST_BLOCK, SMALLEST_BLOCK};
+    for (before, after) in [(1, 0), (0, 1), (3, 2), (9, 9)] {
+        let mut world = alice_and_bob();
+        world.apply_ok(start_supporting(4, RUN_A, A, RUN_B));
+        world.apply_ok(Command::SetClusterVersion(3));
+        let mut unread = world.state.clone();
+        let mut commands: Vec<Command> =
+            (1..=before + after).map(|epoch| assign(vec![(SEG, Epoch(epoch))], A, RUN_B)).collect();
+        commands.insert(before as usize, Command::SetClusterVersion(4));
+        for command in commands {
+            world.apply_ok(command.clone());
+            unread.apply(world.index, &command);
+        }
+        let granted = |state: &State, ike| state.record(ike).expect("established").children[0].granted.0;
+        let expected = u64::from(1 + before) * SMALLEST_BLOCK + u64::from(after) * FIRST_BLOCK;
+        assert_eq!([granted(&unread, ALICE), granted(&world.state, ALICE)], [expected; 2]);
+        world.establish(spi(SEG, 9), child_spi(SEG, 9), "carol", &[]);
+        assert_eq!(granted(&world.state, spi(SEG, 9)), FIRST_BLOCK);
+    }
 }

@@ -190,6 +190,8 @@ pub struct Connection {
     pub ikev1: bool,
     /// Reconnects indefinitely when a request times out.
     pub reconnects: bool,
+    /// Initiates again when the peer deletes an SA.
+    pub reopens: bool,
 }
 
 impl Connection {
@@ -321,6 +323,7 @@ impl Connection {
             .with("rekey_time", &rekey)
             .with("rekey_bytes", "0")
             .with("dpd_action", if self.reconnects { "restart" } else { "none" })
+            .with("close_action", if self.reopens { "start" } else { "none" })
             .with("mode", "tunnel");
         if self.reconnects && self.rekey_seconds > 0 {
             // The margin of charon's default lifetimes, which outlasts the retransmissions of a rekey.

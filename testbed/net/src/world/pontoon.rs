@@ -144,7 +144,7 @@ impl Pontoon {
         };
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
         let filter = if measured().is_some() { "info" } else { LOG_FILTER };
-        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter);
+        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter).env("PONTOON_LOG_RESERVE_MIB", "0");
         if let Some(variable) = self.build.variable() {
             if !ipsec::tiny::COMPILED_IN {
                 return Err(Stop::Skipped(format!(

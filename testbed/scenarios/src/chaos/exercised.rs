@@ -328,8 +328,8 @@ mod tests {
                 "a restore",
             ),
             (
-                missing_in(Load::Fast, round(wiped), &Evidence { blocks: 3, ..complete_evidence() }),
-                "4 blocks",
+                missing_in(Load::Fast, round(wiped), &Evidence { blocks: 1, ..complete_evidence() }),
+                "2 blocks",
             ),
         ] {
             assert_eq!(missing.len(), 1, "{wanted}: {missing:?}");

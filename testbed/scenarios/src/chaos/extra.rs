@@ -25,15 +25,15 @@ use crate::prelude::*;
 /// Number of test clients in a storm.
 const STORM_CLIENTS: u64 = 6;
 
-/// Exhausts a block every two or three seconds.
+/// Needs its second block after 75 s. The `tiny` load covers frequent renewals.
 const FAST: Pace = Pace { per_second: 4_000, pause: Duration::from_millis(2) };
 /// Bursts of 200 packets, more than three tiny blocks. The steady load exhausts a block only if a commit is slow.
 const BURSTS: Pace = Pace { per_second: 400, pause: Duration::from_millis(500) };
 /// The discard service (RFC 863).
 const DISCARD: u16 = 9;
 /// Number of blocks that one SA must use under the `fast` load.
-pub const MANY_BLOCKS: usize = 4;
-const MANY_BLOCKS_TIMEOUT: Duration = Duration::from_secs(30);
+pub const MANY_BLOCKS: usize = 2;
+const MANY_BLOCKS_TIMEOUT: Duration = Duration::from_secs(120);
 
 const IDLE_TUNNELS: usize = 40;
 const MOVES_MIN: u64 = 5;

@@ -114,7 +114,7 @@ impl ConfigStore for Daemon {
             return Err(revision_conflict(current, wanted));
         }
         let replaced = cluster.state().configuration().map_or(0, |configuration| configuration.toml.len());
-        let timeout = enforce_timeout(source.size().max(replaced));
+        let timeout = enforce_timeout(&self.config.timing, source.size().max(replaced));
         let configure = Configure {
             expected_revision: current,
             toml: source.toml,
@@ -162,7 +162,8 @@ impl ConfigStore for Daemon {
     async fn config_confirm(&self, revision: u64) -> ControlResult<ConfigRevision> {
         let (cluster, stored) = (self.member()?, self.config_source(Some(revision))?);
         let index = cluster.state().applied();
-        self.confirm(&cluster, revision, index, enforce_timeout(stored.source.size())).await?;
+        self.confirm(&cluster, revision, index, enforce_timeout(&self.config.timing, stored.source.size()))
+            .await?;
         // A node that does not respond copies the new CRLs from the others.
         self.fan_out::<(), ()>(self.all_gateways(), Method::RefreshRevocations, |_| ()).await;
         Ok(stored.about)
@@ -274,8 +275,9 @@ impl Daemon {
     }
 }
 
-fn enforce_timeout(bytes: usize) -> Duration {
-    ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (bytes >> 20) as u32
+/// The profiles for slow links and machines allow more time. The first `snat` also waits for the kernel to load modules.
+fn enforce_timeout(timing: &node_config::Timing, bytes: usize) -> Duration {
+    ENFORCE_TIMEOUT.max(timing.raft.lag_max()) + ENFORCE_TIMEOUT_PER_MIB * (bytes >> 20) as u32
 }
 
 fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {

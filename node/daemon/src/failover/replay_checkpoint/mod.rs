@@ -29,9 +29,6 @@ use self::table::{RECEIVED, Reader, Table};
 /// Interval between writes while there is traffic.
 pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of checkpoints from which rewriting the files would stall the runtime, and with it a handover.
-const BLOCKING_WRITE_FROM: usize = 2_000;
-
 /// Name of the file in the data directory.
 const FILE: &str = "replay.marks";
 
@@ -124,10 +121,13 @@ impl ReplayCheckpoints {
         loop {
             ticker.tick().await;
             self.collect(&worker);
-            let (checkpoints, is_large) = (self.clone(), self.lock().len() >= BLOCKING_WRITE_FROM);
+            if !self.lock().has_unwritten() && files.iter().all(file::Writer::is_current) {
+                continue;
+            }
+            let checkpoints = self.clone();
+            // Even a small write can block for as long as the disk stalls.
             let write = move || (checkpoints.write(&mut files).err(), files);
-            let written = if is_large { raft::blocking::run_blocking(write).await } else { Ok(write()) };
-            let Ok((error, writers)) = written else { return };
+            let Ok((error, writers)) = raft::blocking::run_blocking(write).await else { return };
             files = writers;
             if !std::mem::replace(&mut failing, error.is_some())
                 && let Some((error, file)) = error

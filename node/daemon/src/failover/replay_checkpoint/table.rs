@@ -115,6 +115,10 @@ impl Table {
         }
     }
 
+    pub fn has_unwritten(&self) -> bool {
+        !self.removed.is_empty() || !self.changed[Reader::File as usize].is_empty()
+    }
+
     /// Returns the checkpoints that `reader` is due to get. The file also gets the removed ones, as zero.
     pub fn take_changed(&mut self, reader: Reader) -> Vec<(ChildSpi, EspSeq)> {
         let mut changed = Vec::new();

@@ -43,9 +43,6 @@ const DIGEST_EVERY: usize = 20;
 /// second is bounded.
 const DIGEST_ENTRIES_PER_CHECK: usize = 200;
 
-/// A flush slower than this at the 99th percentile delays commits, and therefore IKE replies.
-const SLOW_FLUSH: Duration = Duration::from_millis(30);
-
 /// The handles that the health task reads.
 #[derive(Debug)]
 pub struct HealthContext {
@@ -64,7 +61,7 @@ pub struct HealthContext {
 
 /// Runs until dropped.
 pub async fn run(context: HealthContext, data_dir: PathBuf) {
-    tokio::join!(disk::watch(context.observe.clone(), data_dir), watch(&context));
+    tokio::join!(disk::watch(context.observe.clone(), context.member.clone(), data_dir), watch(&context));
 }
 
 async fn watch(context: &HealthContext) {
@@ -344,7 +341,7 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
         }
         _ => format!("there are {voters} voters, which tolerate no more failures than {}", voters - 1),
     });
-    let slow = cluster.timings().fsync.quantile(0.99).filter(|time| *time > SLOW_FLUSH);
+    let slow = disk::slow_flush_time(&cluster.timings().fsync);
     observe.check(HealthCode::DiskSlow, slow.is_some(), || {
         format!("a flush takes {} ms at the 99th percentile", slow.unwrap_or_default().as_millis())
     });

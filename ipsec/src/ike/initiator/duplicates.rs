@@ -1,0 +1,73 @@
+//! Decides which of a site's IKE SAs are duplicates to delete, with `unique = "replace"`.
+//!
+//! If both sides initiate at the same time, both IKE SAs come up, and we delete the one with the lower initiator SPI. Both
+//! sides see both SAs, so two pontoon clusters choose the same one, and other peers need not know the rule.
+//!
+//! Many firewalls open a new IKE SA for each that we delete (strongSwan: `close_action = start`). Deleting the next
+//! duplicate too would never end, so such a peer keeps its two.
+
+use std::sync::Arc;
+
+use crate::ike::{Context, reauth};
+use crate::limits::{REOPEN_MS, REOPENED_MAX, SIMULTANEOUS_START_MS};
+use crate::policy::{Connection, Unique};
+use crate::record::{IkeRecord, Phase, Side};
+use crate::types::Spi;
+
+/// The last pair of duplicates of one connection: the IKE SA that we initiated, and the peer's.
+#[derive(Default)]
+pub(super) struct Duplicates(Option<(Spi, Spi)>);
+
+impl Duplicates {
+    /// Returns (winner, loser) if both we and the same peer initiated an IKE SA for a connection that allows only one.
+    //= CL-46
+    pub fn find<'a>(
+        &mut self,
+        connection: &Connection,
+        sas: &'a [Arc<IkeRecord>],
+        ctx: &Context<'_>,
+    ) -> Option<(&'a Arc<IkeRecord>, &'a Arc<IkeRecord>)> {
+        let current = || sas.iter().filter(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx));
+        let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
+        let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
+            let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id == ours.peer_id)?;
+            Some((ours, theirs))
+        })?;
+        let is_reopened = match self.0 {
+            Some((known, other)) if known == ours.spi => other != theirs.spi,
+            // An earlier owner has kept both.
+            _ => ours.established_at < theirs.established_at && !is_recent(theirs, ctx),
+        };
+        if is_reopened || connection.unique != Unique::Replace {
+            return None;
+        }
+        self.0 = Some((ours.spi, theirs.spi));
+        Some(if ours.spis() > theirs.spis() { (ours, theirs) } else { (theirs, ours) })
+    }
+}
+
+/// Returns true if we initiated this IKE SA so recently that the peer may not have known of it. A new IKE SA does not
+/// replace it.
+//= CL-46
+pub(in crate::ike) fn may_be_simultaneous(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    record.initiator == Side::Us && ctx.utc.since(record.established_at) < SIMULTANEOUS_START_MS
+}
+
+/// Removes the IKE SAs from `older` that stay beside `new`, because the peer would open them again. An inner address has
+/// one holder (I9), so a client's IKE SA never stays.
+pub(in crate::ike) fn spare_reopened(older: &mut Vec<Arc<IkeRecord>>, new: &IkeRecord, ctx: &Context<'_>) {
+    let stays = |old: &IkeRecord| {
+        old.initiator == Side::Peer
+            && old.inner_addresses.is_empty()
+            && !old.children.is_empty()
+            && old.path.peer.ip() == new.path.peer.ip()
+            && is_recent(old, ctx)
+    };
+    if older.len() <= REOPENED_MAX {
+        older.retain(|old| !stays(old));
+    }
+}
+
+fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    ctx.utc.since(record.established_at) < REOPEN_MS
+}
