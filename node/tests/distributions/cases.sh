@@ -64,8 +64,7 @@ upgrade() {
 [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
     # With that setting, the kernel no longer renews this route.
     run gw1 'ip -6 route flush 2001:db8:1::/64 proto kernel'
-    # The release is a debug build, which is too slow for `lan` under emulation.
-    join_all gw1 "$SHARED --timing ci"
+    join_all gw1 "$SHARED"
     add_branch gw1
     expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon; eventually pontoon upgrade'
     run gw1 'systemctl disable pontoon'
