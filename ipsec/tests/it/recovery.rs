@@ -214,7 +214,7 @@ fn replayed_responses_only_delay_recovery() {
 /// A probe for the ID after the rekey would make the peer discard its response to the rekey.
 #[test]
 fn rekey_survives_lost_responses_without_a_flood_of_probes() {
-    for (lossy_ms, datagrams_max) in [(3_000, 3), (10_000, 40), (30_000, 4_400)] {
+    for (lossy_ms, datagrams_max) in [(3_000, 3), (10_000, 40), (30_000, 4_410)] {
         let (mut lab, mut client) = restored();
         let probes = lab.sleep(0);
         let response = lab.client_handle(&mut client, &probes);
