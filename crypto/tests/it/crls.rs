@@ -53,13 +53,21 @@ fn other_key_revokes_only_with_a_path_to_the_same_anchor() {
 fn new_key_closes_a_tunnel_on_a_node_that_never_saw_the_old_key() {
     let (root, old, new) = (ca("root", 1), ca("issuing", 3), ca("issuing", 4));
     let cas = [root.root(), new.by(&root)];
-    let [first, next] = [crl(&[]), crl(&[9])].map(|crl| {
-        let verifier = Verifier::new(&cas, PathRules::Rfc5280, RevocationPolicy::Relaxed);
-        assert!(verifier.put(&crl.by(&new), &cas));
-        verifier.store
-    });
-    let path = first.verify(&[peer(9).by(&old), old.by(&root)], CLIENT, NOW).unwrap();
-    assert_eq!(next.revalidate(&path, NOW), REVOKED);
+    let issuer = RevocationList::issuers_of(&crl(&[]).by(&old)).unwrap().pop();
+    for ca_name in [None, issuer] {
+        let [first, next] = [crl(&[]), crl(&[9])].map(|crl| {
+            let verifier = Verifier::new(&cas, PathRules::Rfc5280, RevocationPolicy::Relaxed);
+            assert!(verifier.put(&crl.by(&new), &cas));
+            let known_cas = Arc::new(cas.to_vec());
+            verifier.store.with_rules(PeerRules {
+                known_cas,
+                ca_name: ca_name.clone(),
+                ..PeerRules::default()
+            })
+        });
+        let path = first.verify(&[peer(9).by(&old), old.by(&root)], CLIENT, NOW).unwrap();
+        assert_eq!([first, next].map(|it| it.revalidate(&path, NOW)), [Ok(()), REVOKED]);
+    }
 }
 
 #[test]
@@ -161,11 +169,21 @@ fn wrong_date_blocks_no_revocation() {
 }
 
 #[test]
+fn both_crls_revoke_where_dates_and_numbers_disagree() {
+    let (by_date, by_number) = (crl(&[7]).dated(YESTERDAY), Crl { number: Some(2), ..crl(&[8]) }.dated(PAST));
+    for crls in [[by_date.clone(), by_number.clone()], [by_number, by_date]] {
+        let verifier = with_crls(PathRules::Rfc5280, &crls);
+        assert_eq!([7, 8, 9].map(|it| outcome(&verifier, peer(it))), [REVOKED, REVOKED, Ok(())]);
+    }
+}
+
+#[test]
 fn only_a_later_crl_ends_an_entry() {
     for (what, date, number, expected) in [
         ("a replay", NEXT_YEAR, 4, REVOKED),
         ("a release from hold", NEXT_YEAR, 6, Ok(())),
-        ("a reinstalled CA", PAST, 1, Ok(())),
+        ("a reinstalled CA, or a wrong date that has passed", PAST, 1, REVOKED),
+        ("the next CRL", PAST, 6, Ok(())),
     ] {
         let crls =
             [Crl { number: Some(5), ..crl(&[7]) }.dated(date), Crl { number: Some(number), ..crl(&[]) }];

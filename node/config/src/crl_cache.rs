@@ -25,8 +25,8 @@ pub const CRL_LEN_MAX: usize = 16 << 20;
 
 /// The subdirectory of the data directory.
 const FOLDER: &str = "revocations";
-/// The extensions of the files with the regular and the early CRL of a URL, by `RevocationList::is_early`.
-const CRL_EXTENSIONS: [(bool, &str); 2] = [(false, "crl"), (true, "early")];
+/// The most CRLs that are kept for one URL. Normally there is one.
+const LISTS_MAX: usize = 4;
 /// The extension of the file that holds the learned source of a CRL.
 const POINT_EXTENSION: &str = "point";
 /// The file with the learned OCSP responders. It has a folder of its own, which `retain` leaves alone.
@@ -34,7 +34,7 @@ const RESPONDERS_FILE: &str = "ocsp/responders";
 /// The part of `WAIT_MAX` that OCSP may take: two responders that time out, and the other nodes.
 const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
 
-/// The newest CRL for each URL, and one that arrived before its date. Clones share state.
+/// The newest CRL for each URL, and earlier ones that it does not replace. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct CrlCache(Arc<Inner>);
 
@@ -42,7 +42,7 @@ pub struct CrlCache(Arc<Inner>);
 struct Inner {
     /// `None` disables persistence.
     dir: Option<PathBuf>,
-    /// In the order of arrival.
+    /// In the order of arrival, except that an older CRL of another series comes first.
     entries: Mutex<BTreeMap<String, Vec<CachedCrl>>>,
     learned: LearnedPoints,
     responders: LearnedPoints,
@@ -90,6 +90,8 @@ pub enum CrlRejection {
     Older,
     #[error("it is a delta CRL, but this URL has supplied the base CRL")]
     Delta,
+    #[error("this URL has supplied {LISTS_MAX} other CRLs that are still in force")]
+    TooMany,
 }
 
 /// Returns the time at which a CRL arrives, in Unix seconds. Stored CRLs are read before the cluster time is known.
@@ -112,7 +114,7 @@ impl CrlCache {
         }
     }
 
-    /// Returns the CRL that was stored last.
+    /// Returns the current CRL, which sets the time of the next download.
     pub fn get(&self, url: &str) -> Option<CachedCrl> {
         self.lists_at(url).pop()
     }
@@ -232,8 +234,8 @@ impl CrlCache {
             cached.retain(|it| cas.iter().any(|ca| IssuerId::of(ca) == it.list.issuer()));
         }
         if let Some(file) = self.file(url).filter(|_| self.get(url).is_none()) {
-            for (was_early, extension) in CRL_EXTENSIONS {
-                if let Ok(bytes) = read_bounded(&file.with_extension(extension), CRL_LEN_MAX) {
+            for (was_early, age) in slots([false, true]) {
+                if let Ok(bytes) = read_bounded(&slot_file(&file, was_early, age), CRL_LEN_MAX) {
                     // An unusable CRL is fetched again.
                     let _ = self.verify_and_insert(url, &bytes, cas, was_early);
                 }
@@ -270,9 +272,9 @@ impl CrlCache {
     fn save_lists(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
         let (cached, mut unused) = (self.lists_at(url), Vec::new());
         // The early one first: an earlier release has stored it in the other file.
-        for (is_early, extension) in CRL_EXTENSIONS.into_iter().rev() {
-            let file = crl_file.with_extension(extension);
-            match cached.iter().find(|it| it.list.is_early() == is_early) {
+        for (is_early, age) in slots([true, false]) {
+            let file = slot_file(crl_file, is_early, age);
+            match cached.iter().rev().filter(|it| it.list.is_early() == is_early).nth(age) {
                 Some(it) => write(&file, it.list.as_der())?,
                 None => unused.push(file),
             }
@@ -313,15 +315,28 @@ impl CrlCache {
                     .any(|(other, it)| other != url && it.iter().any(|it| it.list.can_replace(known)))
         };
         let mut cached = all.get(url).cloned().unwrap_or_default();
-        if let Some(blocking) = cached.iter().find(|it| it.list.blocks(&list)) {
-            return if blocking.hash == hash { Ok(StoreOutcome::Same) } else { Err(CrlRejection::Older) };
+        if cached.iter().any(|it| it.list.is_same_series(&list) && it.list.blocks(&list)) {
+            let is_known = cached.iter().any(|it| it.hash == hash);
+            return if is_known { Ok(StoreOutcome::Same) } else { Err(CrlRejection::Older) };
         }
         // Otherwise a forged HTTP response could remove the base CRL's entries from the cache.
         if list.is_delta() && cached.iter().any(|it| is_only_base(&it.list)) {
             return Err(CrlRejection::Delta);
         }
-        cached.retain(|it| !list.displaces(&it.list));
-        cached.push(CachedCrl { list, hash, confirmed_at: None });
+        // So could a genuine CRL of another CA, key or partition.
+        let now_s = local_time_s();
+        cached.retain(|CachedCrl { list: old, .. }| {
+            let is_successor = old.is_same_series(&list) && old.issuer() == list.issuer();
+            !(list.displaces(old) && (is_successor || old.is_expired(now_s)))
+        });
+        if cached.len() >= LISTS_MAX {
+            return Err(CrlRejection::TooMany);
+        }
+        let is_stale = cached.iter().any(|it| it.list.blocks(&list));
+        if is_stale && list.is_expired(now_s) {
+            return Err(CrlRejection::Older);
+        }
+        cached.insert(if is_stale { 0 } else { cached.len() }, CachedCrl { list, hash, confirmed_at: None });
         all.insert(url.to_owned(), cached);
         Ok(StoreOutcome::New)
     }
@@ -361,6 +376,17 @@ impl CrlCache {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Vec<CachedCrl>>> {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Lists the places of one URL's CRLs by `RevocationList::is_early` and by age, the oldest of each kind first.
+fn slots(kinds: [bool; 2]) -> impl Iterator<Item = (bool, usize)> {
+    kinds.into_iter().flat_map(|is_early| (0..LISTS_MAX).rev().map(move |age| (is_early, age)))
+}
+
+/// Earlier releases read only the last regular CRL, which is in `crl_file` itself.
+fn slot_file(crl_file: &Path, is_early: bool, age: usize) -> PathBuf {
+    let kind = if is_early { "early" } else { "crl" };
+    crl_file.with_extension(if age == 0 { kind.to_owned() } else { format!("{kind}{age}") })
 }
 
 /// Replaces `file`, and creates its directory if necessary. Blocks until both are on disk.

@@ -86,7 +86,7 @@ impl RevocationList {
     }
 
     /// Also accepts a delta CRL whose issuing distribution point is its own URL, as given in the base CRL.
-    fn shares_scope(&self, other: &RevocationList) -> bool {
+    pub(super) fn shares_scope(&self, other: &RevocationList) -> bool {
         let names = |base: &RevocationList, delta: &RevocationList| {
             let mut urls = base.delta_urls.iter().flatten();
             delta.is_delta() && delta.scope.as_ref().is_some_and(|scope| urls.any(|url| scope.has_url(url)))

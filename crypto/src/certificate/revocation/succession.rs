@@ -3,6 +3,9 @@
 //! Normally the later `thisUpdate` wins. A CRL that arrives before that time is *early*: its date does not tell which
 //! CRLs it follows. One early CRL is therefore kept beside the regular one, and both revoke. It stays early when its date
 //! passes, or it would then replace the CRLs that were issued in the meantime.
+//!
+//! A wrong date that has passed on arrival looks like a CA that has restarted its numbering. So where dates and numbers
+//! disagree, both CRLs are kept too.
 
 use super::RevocationList;
 use super::delta::value;
@@ -32,7 +35,7 @@ impl RevocationList {
     /// Returns whether this stored CRL is a reason to drop `new`.
     pub fn blocks(&self, new: &RevocationList) -> bool {
         match (self.is_early, new.is_early) {
-            (false, false) => !new.is_newer_than(self),
+            (false, false) => !new.is_newer_than(self) && !new.may_follow(self, new.received_at),
             (false, true) => {
                 !new.is_newer_than(self)
                     || self.has_higher_number(new) && self.includes(new) && !self.is_expired(new.received_at)
@@ -55,8 +58,19 @@ impl RevocationList {
                     || !self.is_expired(self.received_at)
                         && (self.has_higher_number(old) || self.includes(old))
             }
-            (new, old) => new == old,
+            (false, false) => self.is_newer_than(old) && !old.may_follow(self, self.received_at),
+            (true, is_old_early) => is_old_early,
         }
+    }
+
+    /// Returns whether both have the same issuer name and scope. Only then can one follow the other.
+    pub fn is_same_series(&self, other: &RevocationList) -> bool {
+        self.signer.subject_id == other.signer.subject_id && self.shares_scope(other)
+    }
+
+    /// Returns whether this CRL may have revoked a certificate after `other` was issued, whatever their dates say.
+    fn may_follow(&self, other: &RevocationList, now: i64) -> bool {
+        self.has_higher_number(other) && !self.is_expired(now) && !other.includes(self)
     }
 
     fn has_higher_number(&self, other: &RevocationList) -> bool {

@@ -93,11 +93,13 @@ impl<'a> StatusCheck<'a> {
         let cas: Vec<_> =
             path.links.iter().map(|link| self.known().find(|it| it.id == link.issuer)).collect();
         let requires_name = self.store.rules.as_ref().is_some_and(|rules| rules.ca_name.is_some());
-        let first_name =
-            path.profile.as_ref().and_then(|it| it.ca_name.as_deref()).filter(|_| !requires_name);
+        let stored_name = path.profile.as_ref().and_then(|it| it.ca_name.as_deref()).map(NameId::of);
+        // The path has the name of its first CA, or else the required one, whose place follows only by elimination.
+        let is_only_unknown =
+            cas.iter().flatten().filter(|ca| Some(ca.subject_id) != stored_name).count() + 1 == cas.len();
         path.links.iter().enumerate().any(|(at, link)| {
-            let name =
-                cas[at].map(|ca| ca.subject_id).or_else(|| first_name.filter(|_| at == 0).map(NameId::of));
+            let is_named = if requires_name { is_only_unknown } else { at == 0 };
+            let name = cas[at].map(|ca| ca.subject_id).or(stored_name.filter(|_| is_named));
             let above = cas[at..].iter().flatten().copied().collect::<Vec<_>>();
             name.is_some_and(|name| self.is_listed_by_other((name, link.issuer), &link.serial, &above, &[]))
         })

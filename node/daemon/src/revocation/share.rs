@@ -37,7 +37,11 @@ fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
     let all = cache.all();
     if request.hash.is_empty() {
         let listed = |is_early: bool| {
-            let chosen = all.iter().filter(|(_, it)| it.list.is_early() == is_early);
+            // The other node would reject an expired CRL that is not the current one, at every sync.
+            let chosen = all.iter().filter(|(url, it)| {
+                let is_current = || cache.get(url).is_some_and(|current| current.hash == it.hash);
+                it.list.is_early() == is_early && (!it.list.is_expired(local_time_s()) || is_current())
+            });
             chosen.map(|(url, cached)| describe(url, cached)).collect()
         };
         return CrlResponse {
@@ -73,14 +77,14 @@ fn describe(url: &str, cached: &CachedCrl) -> CrlInfo {
 
 /// Returns whether to download a CRL of another node. `regular` has that node's regular CRLs.
 fn is_wanted(info: &CrlInfo, was_early: bool, regular: &[CrlInfo], cached: &[CachedCrl]) -> bool {
-    let own = cached.iter().find(|it| !it.list.is_early());
-    if !was_early && info.this_update <= local_time_s() {
-        let order = (info.this_update, info.number.len(), &info.number[..]);
-        return own.is_none_or(|own| order > own.list.order());
+    if cached.iter().any(|it| it.hash[..] == info.hash) {
+        return false;
     }
-    // A node with another regular CRL may still have an early one that this node's has displaced.
-    own.is_none_or(|own| regular.iter().any(|it| it.url == info.url && it.hash == own.hash))
-        && cached.iter().all(|it| it.hash[..] != info.hash)
+    let Some(own) = cached.iter().rfind(|it| !it.list.is_early()) else { return true };
+    let is_newer = (info.this_update, info.number.len(), &info.number[..]) > own.list.order();
+    // Any other CRL matters only if that node keeps it beside this node's. Otherwise this node's may have displaced it.
+    !was_early && info.this_update <= local_time_s() && is_newer
+        || regular.iter().any(|it| it.url == info.url && it.hash == own.hash)
 }
 
 /// Copies the CRLs that are newer on `node`. Returns the URLs whose CRL changed.

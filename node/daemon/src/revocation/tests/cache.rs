@@ -78,3 +78,43 @@ fn postdated_crl_that_an_earlier_release_stored_blocks_no_revocation() {
         assert_eq!(restart().1, in_force);
     }
 }
+
+#[test]
+fn crl_that_may_not_follow_evicts_nothing_across_a_restart() {
+    let (root, other, (from, until)) = (Ca::root("corp"), Ca::root("other"), VALID_PERIOD);
+    let cas = [certificates(&root), certificates(&other)].concat();
+    let revoking = root.base_crl(6, &[7], VALID_PERIOD, "ldap:///delta");
+    for unrelated in
+        [other.revoke(&[], (from + 1, until)), root.base_crl(5, &[], (from + 1, until), "ldap:///delta")]
+    {
+        for order in [[&revoking, &unrelated], [&unrelated, &revoking]] {
+            let (dir, gateway) = (tempfile::tempdir().unwrap(), gateway(&root, &[URL]));
+            let cache = CrlCache::open(dir.path());
+            for expected in [StoreOutcome::New, StoreOutcome::Same] {
+                assert_eq!(order.map(|it| cache.store(URL, it, &cas)), [Ok(expected); 2]);
+            }
+            CrlCache::open(dir.path()).fill(&gateway);
+            assert!(gateway.revocations.lists_of(IssuerId::of(&cas[0])).iter().any(|it| it.len() == 1));
+        }
+    }
+}
+
+#[test]
+fn crls_of_one_url_are_limited() {
+    let cache = CrlCache::default();
+    let store = |ca: Ca| cache.store(URL, &ca.revoke(&[7], VALID_PERIOD), &certificates(&ca)).err();
+    assert_eq!(
+        ["a", "b", "c", "d", "e"].map(Ca::root).map(store),
+        [None, None, None, None, Some(CrlRejection::TooMany)]
+    );
+}
+
+#[test]
+fn newest_crl_is_current_beside_those_of_other_cas() {
+    let (cache, (from, until)) = (CrlCache::default(), VALID_PERIOD);
+    for (name, this_update) in [("corp", from), ("corp", from + 2), ("other", from + 1)] {
+        let ca = Ca::root(name);
+        cache.store(URL, &ca.revoke(&[7], (this_update, until)), &certificates(&ca)).unwrap();
+    }
+    assert_eq!((cache.lists_at(URL).len(), cache.get(URL).unwrap().list.this_update), (3, from as i64 + 2));
+}
