@@ -45,7 +45,8 @@ children.net = {{ local_ts = ["{NET}"], rekey = {{ after = "1m" }} }}
     std::thread::sleep(Duration::from_secs(13));
     // strongSwan's userspace ESP cannot take these rates, so the switch counts the streams in front of it.
     cluster.fabric.add_rule(&format!("oifname out-client udp length > {STREAM_PAYLOAD_LEN} counter drop"))?;
-    let (epochs, overflowed) = (cluster.epochs()?, cluster.overflowed()?);
+    let takeovers = || cluster.total("pontoon_handovers_total", "cause=\"failure\"");
+    let (taken_over, overflowed) = (takeovers()?, cluster.overflowed()?);
     let probe = EchoProbe::start(&cluster.client, echoed, Duration::from_millis(20))?;
 
     let busy = stream(&cluster.server, busy, 50_000, WARM_UP + STALL)?;
@@ -75,12 +76,31 @@ children.net = {{ local_ts = ["{NET}"], rekey = {{ after = "1m" }} }}
     ensure!(cluster.total("pontoon_esp_block_waits_total", "")? == 0, "packets waited for sequence numbers");
     eventually(TIMEOUT, || echo(expiring))?;
     (0..3).try_for_each(|number| client.rekey_child(&format!("client{number}")).map(drop))?;
-    ensure!(cluster.epochs()? == epochs, "segments have moved");
+    ensure!(takeovers()? == taken_over, "segments were taken over");
     ensure!(
         cluster.logs().iter().all(|(_, log)| !log.contains("made no progress")),
         "a node counted as hung"
     );
-    Ok(())
+    no_handover_starts(&mut cluster, &storage, echoed)
+}
+
+/// In a stall, neither a requested move nor a brief silence of its owner stops the tunnel of `address`.
+fn no_handover_starts(cluster: &mut Cluster, storage: &Path, address: IpAddr) -> Result {
+    let sas = cluster.any()?.sas()?;
+    let sa = sas.iter().find(|sa| sa.to_string().contains(&format!("\"{address}\""))).context("no tunnel")?;
+    let segment = sa["segment"].to_string();
+    let (leader, owner) = (cluster.leader()?, cluster.follower()?);
+    cluster.any()?.cli_ok(&["segments", "move", &segment, &owner.to_string()])?;
+    cluster.wait_rebalanced()?;
+    cluster.wait_no_moves()?;
+    let _frozen = Frozen::new(storage)?;
+    cluster.pause(owner)?;
+    std::thread::sleep(Duration::from_millis(500));
+    cluster.resume(owner)?;
+    let moved = cluster.any()?.cli(&["segments", "move", &segment, &leader.to_string()])?;
+    ensure!(moved.code != Some(0), "a segment moved in a stall: {}", moved.stdout);
+    expect_ready(cluster)?;
+    echo_from(&cluster.client, SERVER.into(), Some(address), 20)
 }
 
 fn full(env: &TestEnv) -> Result {

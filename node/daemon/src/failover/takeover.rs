@@ -218,7 +218,7 @@ impl Takeovers {
     }
 
     /// Waits until the target process can no longer send. Returns the granting voters, or none if the process is gone.
-    /// Returns `None` if it responds again or has restarted, or this node is no longer the leader.
+    /// Returns `None` if it responds again or has restarted, or if this node cannot reassign its segments.
     async fn await_fence(
         &self,
         target: FenceTarget,
@@ -226,6 +226,7 @@ impl Takeovers {
         mut voters_since: VotersSince,
     ) -> Option<FenceEvidence> {
         let mut grants: BTreeMap<NodeId, ReceivedGrant> = BTreeMap::new();
+        let mut can_commit = false;
         loop {
             let lost = self.cluster.status().role != Role::Leader
                 || self.monitor.is_isolated()
@@ -237,6 +238,16 @@ impl Takeovers {
                 None | Some(PeerState::Alive) => return None,
                 Some(PeerState::Gone) => return Some(FenceEvidence::default()),
                 Some(PeerState::Silent) => {}
+            }
+            // Only a commit lifts a fence. While the disks stall, it would stop a node that was only briefly silent.
+            if !can_commit {
+                let has_target =
+                    !self.planned_takeovers(&self.cluster.state(), target.node, reason).is_empty();
+                can_commit = has_target && self.next_commit().await;
+                if !can_commit {
+                    return None;
+                }
+                continue;
             }
             let voters = voters(&self.cluster);
             voters_since.update(voters.at, SystemClock.now());
@@ -256,6 +267,15 @@ impl Takeovers {
             } else {
                 self.request_grants(&voters, target, &mut grants).await;
             }
+        }
+    }
+
+    /// Waits until any entry is applied, and returns false if none is. The owner's lease runs out meanwhile.
+    async fn next_commit(&self) -> bool {
+        let mut applied = self.cluster.applied();
+        tokio::select! {
+            result = self.cluster.barrier() => result.is_ok(),
+            Ok(_) = applied.recv() => true,
         }
     }
 

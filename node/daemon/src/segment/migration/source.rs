@@ -42,6 +42,8 @@ impl Migrator {
         cause: Cause,
     ) -> Result<(), String> {
         let _turn = self.transfer_lock.lock().await;
+        // Only a commit reopens a closed segment, so no move starts while the disks stall.
+        self.cluster.barrier().await.map_err(|error| format!("the log takes no changes: {error}"))?;
         let state = self.cluster.state();
         let is_owned = |&&(segment, epoch): &&(Segment, Epoch)| {
             let grant = state.segment(segment);
