@@ -62,6 +62,10 @@ struct DiskState {
     /// The number of queued operations in the current flush, and its end time.
     flushing: Option<(usize, u64)>,
     health: Health,
+    /// No flush completes.
+    stalled: bool,
+    /// Only the log has room, in its reserve.
+    full: bool,
     /// An operation has failed, so the process must exit.
     failed: bool,
     rng: SimRng,
@@ -80,6 +84,8 @@ impl Disk {
             queue: VecDeque::new(),
             flushing: None,
             health: Health::GOOD,
+            stalled: false,
+            full: false,
             failed: false,
             rng,
             checker,
@@ -94,8 +100,21 @@ impl Disk {
         self.lock().health = health;
     }
 
+    pub fn set_stalled(&self, stalled: bool) {
+        self.lock().stalled = stalled;
+    }
+
+    pub fn set_full(&self, full: bool) {
+        self.lock().full = full;
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.lock().full
+    }
+
     pub fn is_good(&self) -> bool {
-        self.lock().health == Health::GOOD
+        let disk = self.lock();
+        disk.health == Health::GOOD && !disk.stalled && !disk.full
     }
 
     /// Returns the bounds of the log that would survive a power cut.
@@ -150,7 +169,7 @@ impl Disk {
     pub fn poll(&self, now: u64) {
         let done = {
             let mut disk = self.lock();
-            let Some((taken, _)) = disk.flushing.filter(|(_, end)| *end <= now) else {
+            let Some((taken, _)) = disk.flushing.filter(|(_, end)| *end <= now && !disk.stalled) else {
                 return disk.start_flush(now);
             };
             disk.flushing = None;

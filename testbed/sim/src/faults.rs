@@ -55,6 +55,10 @@ pub enum Fault {
     /// The same for all packets from the host.
     HeardLate(Host, u64),
     SlowDisk(Host),
+    /// No flush completes on the hosts of one storage system.
+    StalledDisks(Hosts),
+    /// Their writes fail for lack of space, except to the log. A snapshot is due meanwhile.
+    FullDisks(Hosts),
     /// Every write fails, and the process exits on the first failure.
     BadDisk(Host),
     /// UTC steps forward or back.
@@ -77,7 +81,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const KINDS: usize = 24;
+    pub const KINDS: usize = 26;
 
     pub fn name(self) -> &'static str {
         match self {
@@ -95,6 +99,8 @@ impl Fault {
             Fault::HearsLate(..) => "hears-late",
             Fault::HeardLate(..) => "heard-late",
             Fault::SlowDisk(_) => "slow-disk",
+            Fault::StalledDisks(_) => "stalled-disks",
+            Fault::FullDisks(_) => "full-disks",
             Fault::BadDisk(_) => "bad-disk",
             Fault::ClockJump(..) => "clock-jump",
             Fault::Compact(_) => "compact",
@@ -208,6 +214,8 @@ impl World {
             }
             21 => Fault::DeadPort(host, self.rng.index(2)),
             22 => Fault::HungWorker(host),
+            23 => Fault::StalledDisks(self.draw_hosts()),
+            24 => Fault::FullDisks(self.draw_hosts()),
             _ => self.draw_restore(Scope::All),
         }
     }
@@ -268,6 +276,15 @@ impl World {
             Fault::BadDisk(host) => {
                 self.hosts[host].disk.set_health(Health { broken: true, ..Health::GOOD });
             }
+            Fault::StalledDisks(hosts) => {
+                hosts.iter().for_each(|host| self.hosts[host].disk.set_stalled(true))
+            }
+            Fault::FullDisks(hosts) => {
+                for host in hosts.iter() {
+                    self.hosts[host].disk.set_full(true);
+                    self.start_fault(Fault::Compact(host));
+                }
+            }
             Fault::ClockJump(host, ms) => self.hosts[host].utc_skew_ms = ms,
             Fault::Compact(host) => {
                 if let Some(member) = self.hosts[host].member() {
@@ -317,6 +334,10 @@ impl World {
                 self.hosts[host].disk.set_health(Health::GOOD);
                 self.start(host);
             }
+            Fault::StalledDisks(hosts) => {
+                hosts.iter().for_each(|host| self.hosts[host].disk.set_stalled(false))
+            }
+            Fault::FullDisks(hosts) => hosts.iter().for_each(|host| self.hosts[host].disk.set_full(false)),
             Fault::ClockJump(host, _) => self.hosts[host].utc_skew_ms = 0,
             // A leaving node keeps getting the command until it has left.
             Fault::Compact(_) | Fault::Leave(_) | Fault::Backup(_) => {}

@@ -277,10 +277,13 @@ impl Host {
         self.enter_clock(now);
         let (index, network) = (self.index, &self.network);
         let Some(Process { parts, runtime }) = &mut self.process else { return };
+        // `join` fails on a full disk, so the administrator makes room first.
+        libc::set_full((self.disk.is_full() && self.retired_node.is_none()).then(|| self.dir.clone()));
         runtime.block_on(async {
             parts.poll(index, network, now, sent);
             tokio::time::sleep(Duration::from_millis(1)).await;
         });
+        libc::set_full(None);
         let end = parts.progress.exit.get().cloned();
         if self.disk.has_failed() {
             // Exit as the daemon does, because other nodes would otherwise consider this one alive.

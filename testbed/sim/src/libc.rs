@@ -3,16 +3,18 @@
 //! ```text
 //!   Instant, SystemTime, SystemClock ─> clock_gettime ─┐
 //!   tokio, when idle ─────────────────> epoll_wait ────┼─> this file, in a thread that has called `enter_simulation`
-//!   OsRng, HashMap, openraft, tokio ──> getrandom ─────┘
+//!   OsRng, HashMap, openraft, tokio ──> getrandom ─────┤
+//!   files on a full disk ─────────────> write ─────────┘
 //! ```
 //!
-//! Overrides three libc functions by symbol name, in the `sim` program only. Code that makes these system calls without
+//! Overrides four libc functions by symbol name, in the `sim` program only. Code that makes these system calls without
 //! libc, as `rustix` does, is not intercepted. Other threads of the program, and the process CPU clock, use the real
 //! functions. Computation takes no simulated time on any clock.
 #![allow(unsafe_code)] // libc functions take and return raw pointers
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_uint, c_void};
+use std::path::PathBuf;
 
 const NS_PER_MS: u64 = 1_000_000;
 
@@ -26,6 +28,7 @@ thread_local! {
     static STARTED: Cell<u64> = const { Cell::new(0) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
     static LOOKS: Cell<u32> = const { Cell::new(0) };
+    static FULL: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
 
 /// Switches this thread to simulated time and to randomness derived from `seed`.
@@ -39,6 +42,11 @@ pub fn set_clocks(now_ms: u64, utc_ms: u64) {
     NOW.set(Some(now_ms * NS_PER_MS));
     STARTED.set(utc_ms.saturating_sub(now_ms) * NS_PER_MS);
     LOOKS.set(0);
+}
+
+/// Makes this thread's writes to files below `dir` fail for lack of space, until the next call.
+pub fn set_full(dir: Option<PathBuf>) {
+    FULL.set(dir);
 }
 
 /// Returns the real CPU time of this process.
@@ -124,4 +132,19 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uin
     }
     RANDOM.set(state);
     len as isize
+}
+
+/// # Safety
+/// As for the libc function: `buffer` must hold `len` bytes.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn write(file: c_int, buffer: *const c_void, len: usize) -> isize {
+    let contains =
+        |dir| std::fs::read_link(format!("/proc/self/fd/{file}")).is_ok_and(|it| it.starts_with(dir));
+    if FULL.try_with(|full| full.borrow().clone().is_some_and(contains)) == Ok(true) {
+        // SAFETY: the pointer is to this thread's `errno`.
+        unsafe { *libc::__errno_location() = libc::ENOSPC };
+        return -1;
+    }
+    // SAFETY: forwards the same arguments to the system call.
+    unsafe { libc::syscall(libc::SYS_write, file, buffer, len) as isize }
 }
