@@ -21,6 +21,8 @@ scenarios! {
     "chaos::paths" => paths,
     /// three nodes with own addresses: MOBIKE clients follow their owners through partitions, a crash and a pause
     "chaos::own" => |env| chaos::own::run(env, 8, &[OwnerAlone, Killed, Bridge, Stopped, LeaderAlone]),
+    /// join, leave, drain, rotate, apply, roll back, disable a user and reboot all, with snat, access rules and a site
+    "operations::walk" => |env| chaos::operations::run(env, 1, env.choose(8, 200)),
     /// two gateways and a witness: partitions and a crash
     "chaos::witness" => witness,
 }

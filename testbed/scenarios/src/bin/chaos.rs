@@ -15,7 +15,7 @@ struct Arguments {
     /// Faults to inject: halves, majority-ring, bridge, mute, one-way, deaf, leader-alone, owner-alone, killed,
     /// stopped, wiped, gone, starved, rough, slow, disk-slow, disk-failing, disk-full, clocks, combined,
     /// everything, restored, restored-rebooted, restored-majority; all by default.
-    /// Or `recover` alone, which replaces the cluster
+    /// Or `recover` alone, which replaces the cluster, or `operations` alone, a walk over operators' commands
     names: Vec<String>,
     /// Seed for the order and targets of the faults; a new one by default
     #[arg(long)]
@@ -41,6 +41,8 @@ fn run(Arguments { names, seed, rounds, nodes, witness, load }: Arguments) -> Re
     let seed = seed.unwrap_or_else(now_us);
     let result = if names == ["recover"] {
         harness::run(|env| chaos::recover::run(env, nodes.into(), seed))
+    } else if names == ["operations"] {
+        harness::run(|env| chaos::operations::run(env, seed, rounds))
     } else {
         let drawn = chaos::Plan::from_seed(nodes.into(), seed, rounds, &parse_faults(&names)?);
         let plan = chaos::Plan { load: load.unwrap_or(drawn.load), witness, ..drawn };

@@ -20,6 +20,7 @@ mod extra_checks;
 mod interrupted;
 mod load;
 pub mod nemesis;
+pub mod operations;
 pub mod own;
 pub mod recover;
 mod rekey_collision;
@@ -86,17 +87,9 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws `rounds` faults from `among` in an order set by the seed. Each kind occurs once before any repeats.
+    /// Draws `rounds` faults from `among` in an order set by the seed.
     pub fn from_seed(nodes: usize, seed: u64, rounds: usize, among: &[Nemesis]) -> Plan {
-        let mut rng = SeededRng::new(seed);
-        let mut faults = Vec::new();
-        let mut left: Vec<Nemesis> = Vec::new();
-        while faults.len() < rounds && !among.is_empty() {
-            if left.is_empty() {
-                left = among.to_vec();
-            }
-            faults.push(left.swap_remove(rng.u32() as usize % left.len()));
-        }
+        let faults = shuffled(seed, rounds, among);
         Plan { nodes, seed, faults, load: Load::of_seed(seed), witness: false, timed: true }
     }
 
@@ -118,6 +111,18 @@ impl Plan {
         }
         Ok(Plan { faults, ..self.clone() })
     }
+}
+
+/// Draws `count` items from `among`. Each occurs once before any repeats.
+fn shuffled<T: Copy>(seed: u64, count: usize, among: &[T]) -> Vec<T> {
+    let (mut rng, mut drawn, mut left) = (SeededRng::new(seed), Vec::new(), Vec::new());
+    while drawn.len() < count && !among.is_empty() {
+        if left.is_empty() {
+            left = among.to_vec();
+        }
+        drawn.push(left.swap_remove(rng.u32() as usize % left.len()));
+    }
+    drawn
 }
 
 /// The result of one round.
