@@ -20,9 +20,20 @@ const UNAVAILABLE: i32 = 77;
 /// The lines of a failed run's transcript that the summary repeats.
 const REPEATED_LINES: usize = 20;
 
+/// They share the cases, to fit in 20 minutes. The older kernel gets those with the most nftables rules.
 pub const ALL: [Distribution; 2] = [
-    Distribution { name: "debian-12", suite: "bookworm", network_manager: "ifupdown" },
-    Distribution { name: "debian-13", suite: "trixie", network_manager: "networkd" },
+    Distribution {
+        name: "debian-12",
+        suite: "bookworm",
+        network_manager: "ifupdown",
+        cases: &["getting_started", "shared_mac", "upgrade", "one_device"],
+    },
+    Distribution {
+        name: "debian-13",
+        suite: "trixie",
+        network_manager: "networkd",
+        cases: &["getting_started", "external", "own"],
+    },
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -30,9 +41,11 @@ pub struct Distribution {
     pub name: &'static str,
     suite: &'static str,
     network_manager: &'static str,
+    /// The cases that run unless others are named.
+    cases: &'static [&'static str],
 }
 
-/// Runs `cases`, or all, on the named distribution, or on both at once. Returns whether none failed.
+/// Runs `cases` on the named distribution, or on both at once. Returns whether none failed.
 pub fn run(name: Option<&str>, cases: &[String]) -> Result<bool> {
     let chosen = ALL.into_iter().filter(|it| name.is_none_or(|name| name == it.name));
     Ok(summarise(&parallel_map(ALL.len(), chosen, |it| Item::new(it.name, it.test(cases)))))
@@ -54,12 +67,13 @@ impl Distribution {
         self.script("image", |command| command.arg(self.suite)).map(PathBuf::from)
     }
 
-    /// Builds what is missing, and runs `cases`, or all.
+    /// Builds what is missing, and runs `cases`, or its own.
     pub fn test(self, cases: &[String]) -> Result {
         let (image, [released, current]) = (self.image()?, packages()?);
         exec::settle_disk();
         let arguments = [&image, Path::new(self.network_manager), &current, &released];
-        self.script("run", |command| command.args(arguments).args(cases)).map(drop)
+        let own = if cases.is_empty() { self.cases } else { &[] };
+        self.script("run", |command| command.args(arguments).args(cases).args(own)).map(drop)
     }
 
     /// Runs a script with its output in a file, and returns the last line.

@@ -19,7 +19,7 @@ pub fn deb() -> Result<PathBuf> {
     pack(&root(), &cargo::target_dir()?)
 }
 
-/// Builds the package of an earlier release, with its own files and a development build of its program.
+/// Builds the package of an earlier release, with its own files.
 pub fn released_deb(release: Release) -> Result<PathBuf> {
     release.build()?;
     let source = release.unpack()?;

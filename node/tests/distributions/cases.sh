@@ -1,6 +1,5 @@
 # The cases of run.sh, and their steps. gw1 is the virtual machine; gw2 and gw3 run the same program in namespaces.
 
-CASES=(getting_started shared_mac external own upgrade one_device)
 SHARED='--address 192.0.2.1 --inside-address 10.10.0.1'
 SERVER=10.10.0.100
 

@@ -65,8 +65,9 @@ place() {
 # traffic ADDRESS: 20 pings get one reply each, and a download is intact.
 traffic() {
     eventually ping -c 1 -W 1 "$1"
-    ping -q -c 20 -i 0.1 -W 5 "$1" | tee ping.out
-    grep -q ' 20 received, 0% packet loss' ping.out
+    # Whatever its -W, ping waits only two round trips for the last reply. With -w, it continues until it has enough.
+    ping -c 25 -i 0.1 -w 30 "$1" > ping.out
+    diff <(seq 20) <(sed -n 's/.*bytes from.*icmp_seq=\([0-9]*\).*/\1/p' ping.out | sort -n | head -n 20) || fail "$(< ping.out)"
     curl --silent --show-error --max-time 60 "http://$1/download" | cmp - download
 }
 

@@ -19,9 +19,10 @@ power_on() {
     exec {fd}<> "$WORLD/shell.in"; input[gw1]=$fd
     exec {fd}<> "$WORLD/shell.out"; status[gw1]=$fd
     { declare -f && echo 'guest_shell'; } > "$WORLD/guest.sh"
-    # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts.
+    # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts. The options
+    # after it save time: at random addresses, for example, QEMU translates each process's code again.
     qemu-system-x86_64 -accel tcg -m 1024 -nodefaults -display none -kernel "$1/kernel" -initrd "$1/initrd" \
-        -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests' \
+        -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0' \
         -drive "file=$1/disk,format=raw,if=virtio,snapshot=on" -device virtio-rng \
         -virtfs "local,path=$WORLD,mount_tag=world,security_model=none,multidevs=remap" \
         -netdev tap,id=eth0,ifname=vm-outside,script=no,downscript=no -device virtio-net,netdev=eth0,romfile= \
@@ -58,7 +59,7 @@ guest_shell() {
     systemctl is-system-running --wait
     exec 3<> /dev/virtio-ports/shell &> /dev/virtio-ports/output
     cd $WORLD/home
-    trap 'set +e; pontoon status; journalctl -u pontoon -n 60; echo failed >&3' EXIT
+    trap 'set +e; pontoon status; journalctl -o short-precise -u pontoon -n 200; echo failed >&3' EXIT
     set -e
     echo booted >&3
     while read -r -u 3 line; do eval "$line"; done

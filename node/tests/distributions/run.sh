@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the package on a stock distribution in a virtual machine, and runs the cases of cases.sh on one boot disk.
 #
-# Usage: run.sh IMAGE ifupdown|networkd PACKAGE RELEASED_PACKAGE [CASE]...
+# Usage: run.sh IMAGE ifupdown|networkd PACKAGE RELEASED_PACKAGE CASE...
 # IMAGE is a directory from image.sh. Exits with 77 if the machine lacks something.
 set -eu
 tests=$(realpath "$(dirname "$0")") && here=$tests/../how_to
@@ -46,7 +46,7 @@ libc=$(dpkg-deb --field "$package" Depends | sed 's/.*libc6 (>= \([^)]*\)).*/\1/
 dpkg --compare-versions "$(< "$WORLD/home/libc")" ge "$libc" || unavailable "a package that is built here needs libc6 $libc"
 run gw1 'apt-get install -y ./pontoon.deb'
 
-for case in "${@-${CASES[@]}}"; do
+for case; do
     [ "$case" = getting_started ] || reset
     $case
     echo "passed: $case, after $SECONDS s"

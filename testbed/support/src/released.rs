@@ -45,11 +45,16 @@ impl Release {
             [&theirs[..profiles(&theirs)?], &ours[profiles(ours)?..]].concat(),
         )?;
         let mut build = cargo::command(&["build", "--locked", "--package", "node", "--target-dir", "target"]);
+        // The last release also runs under emulation, where a development build cannot keep its lease.
+        let (profile, folder) = if self == Release::LAST { ("release", "release") } else { ("dev", "debug") };
+        build.args(["--profile", profile]);
         // The wrapper gives the release's own crates other file names than ours, which may have the same version.
         build.env("RUSTC_WORKSPACE_WRAPPER", "/usr/bin/env").env("PONTOON_COMMIT", self.0);
         build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()?).env("CARGO_INCREMENTAL", "0");
         exec::run(build.current_dir(&dir))?;
-        fs::copy(dir.join("target/debug/pontoon"), dir.join("pontoon")).map(drop).context(dir.display())
+        fs::copy(dir.join(format!("target/{folder}/pontoon")), dir.join("pontoon"))
+            .map(drop)
+            .context(dir.display())
     }
 
     /// Writes the sources of the release to a directory, and returns it. Skips if the checkout lacks the commit.
