@@ -326,7 +326,7 @@ impl CrlCache {
         // So could a genuine CRL of another CA, key or partition.
         let now_s = local_time_s();
         cached.retain(|CachedCrl { list: old, .. }| {
-            let is_successor = old.is_same_series(&list) && old.issuer() == list.issuer();
+            let is_successor = old.is_same_series(&list) && (old.issuer() == list.issuer() || old.is_early());
             !(list.displaces(old) && (is_successor || old.is_expired(now_s)))
         });
         if cached.len() >= LISTS_MAX {
