@@ -131,7 +131,9 @@ impl Walk {
 
     /// Waits until both tunnels carry traffic under the current access rules.
     fn expect_traffic(&self) -> Result {
-        let (host, from) = (&self.fixture.cluster.client, SocketAddr::new(self.fixture.inner()?, 0));
+        // After a reboot the gateway rekeys, and the client has two IKE SAs meanwhile.
+        let inner = eventually(TIMEOUT, || self.fixture.inner())?;
+        let (host, from) = (&self.fixture.cluster.client, SocketAddr::new(inner, 0));
         wait_all_alive(std::slice::from_ref(&self.probe), Instant::now(), TIMEOUT)?;
         eventually(TIMEOUT, || initiator::echo(host)).context(BRANCH)?;
         wait_eq(TIMEOUT, "alice reaches the web server", self.allows_web, || {
