@@ -7,7 +7,6 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
 use testbed_support::outcome::{Context, Result, Stop};
-use testbed_support::parallel::parallel_map;
 use testbed_support::released::Release;
 use testbed_support::summary::{Item, summarise};
 use testbed_support::{cargo, ensure, exec, root};
@@ -45,10 +44,10 @@ pub struct Distribution {
     cases: &'static [&'static str],
 }
 
-/// Runs `cases` on the named distribution, or on both at once. Returns whether none failed.
+/// Runs `cases` on the named distribution, or on each. Returns whether none failed.
 pub fn run(name: Option<&str>, cases: &[String]) -> Result<bool> {
     let chosen = ALL.into_iter().filter(|it| name.is_none_or(|name| name == it.name));
-    Ok(summarise(&parallel_map(ALL.len(), chosen, |it| Item::new(it.name, it.test(cases)))))
+    Ok(summarise(&chosen.map(|it| Item::new(it.name, it.test(cases))).collect::<Vec<_>>()))
 }
 
 /// Returns the package of the last release and the current one, which the first call builds.

@@ -59,17 +59,17 @@ own() {
 }
 
 upgrade() {
+    # With 0.2.0, the administrator of a host with SLAAC needed this setting.
+    run gw1 'echo net.ipv6.conf.eth0.accept_ra=2 > /etc/sysctl.d/50-slaac.conf'
     run gw1 'apt-get purge -qq pontoon; apt-get install -qq ./released.deb; sysctl -q --system
 [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
-    # With that setting, the kernel no longer renews this route.
-    run gw1 'ip -6 route flush 2001:db8:1::/64 proto kernel'
     join_all gw1 "$SHARED"
     add_branch gw1
     expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon; eventually pontoon upgrade'
     run gw1 'systemctl disable pontoon'
     # The host must forward IPv6 as before, even without the daemon.
     reboot_machine
-    run gw1 '[ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]; systemctl enable --now pontoon'
+    run gw1 '[ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]; eventually has_slaac; systemctl enable --now pontoon'
     expect_healthy
     expect_forwarding client $SERVER outside inside
     expect_serving branch $SERVER

@@ -21,8 +21,9 @@ power_on() {
     { declare -f && echo 'guest_shell'; } > "$WORLD/guest.sh"
     # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts. The options
     # after it save time: at random addresses, for example, QEMU translates each process's code again.
-    qemu-system-x86_64 -accel tcg -m 1024 -nodefaults -display none -kernel "$1/kernel" -initrd "$1/initrd" \
-        -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0' \
+    # With one emulated CPU, or without preemption in the kernel, other work delays the daemon for longer than its lease.
+    qemu-system-x86_64 -accel tcg -smp 2 -m 1024 -nodefaults -display none -kernel "$1/kernel" -initrd "$1/initrd" \
+        -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0 preempt=full' \
         -drive "file=$1/disk,format=raw,if=virtio,snapshot=on" -device virtio-rng \
         -virtfs "local,path=$WORLD,mount_tag=world,security_model=none,multidevs=remap" \
         -netdev tap,id=eth0,ifname=vm-outside,script=no,downscript=no -device virtio-net,netdev=eth0,romfile= \

@@ -17,7 +17,6 @@ use std::process::Command;
 
 use clap::Args;
 use testbed_support::outcome::{Result, Stop};
-use testbed_support::parallel::parallel_map;
 use testbed_support::released::Release;
 use testbed_support::{cargo, ensure, exec, root};
 
@@ -81,8 +80,9 @@ pub fn verify(options: Options) -> Result<bool> {
         run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
     }
     if options.full && !options.without_scenarios {
-        let all = distributions::ALL;
-        parallel_map(all.len(), all.into_iter(), |it| run.step(it.name, || it.test(&[])));
+        for distribution in distributions::ALL {
+            run.step(distribution.name, || distribution.test(&[]));
+        }
         run.step("demo", demo);
     }
     run.finish()
