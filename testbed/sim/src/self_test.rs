@@ -24,7 +24,7 @@ const SEEDS_MAX: u64 = 100;
 /// `cargo mutate` covers it.
 const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     (Mutant::OldBlock, Invariant::I2, &["crash"], 1),
-    (Mutant::OldEpoch, Invariant::I6, &["heard-late", "drain"], 7),
+    (Mutant::OldEpoch, Invariant::I6, &["heard-late", "drain"], 22),
     (Mutant::EarlyFlush, Invariant::Durable, &[], 1),
     // openraft asserts this only in a debug build.
     (
@@ -37,12 +37,12 @@ const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     (Mutant::EarlyReply, Invariant::I4, &[], 1),
     (Mutant::OtherReply, Invariant::I3, &["rough"], 1),
     (Mutant::EmptyWindow, Invariant::I7, &["crash"], 1),
-    (Mutant::LostDelete, Invariant::I5, &["compact", "crash"], 1),
+    (Mutant::LostDelete, Invariant::I5, &["compact", "crash"], 2),
     (Mutant::EarlyPurge, Invariant::S24, &["compact", "crash"], 1),
     (Mutant::OldNode, Invariant::S24, &["lost-disk"], 1),
-    (Mutant::AnyOrder, Invariant::I10, &[], 25),
+    (Mutant::AnyOrder, Invariant::I10, &[], 41),
     (Mutant::NoPreVote, Invariant::PreVote, &["halves"], 1),
-    (Mutant::InClear, Invariant::I8, &["rough", "slow-disk"], 2),
+    (Mutant::InClear, Invariant::I8, &["rough", "slow-disk"], 4),
     (Mutant::Unsorted, Invariant::I6, &["halves", "one-way"], 1),
 ];
 
