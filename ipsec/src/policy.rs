@@ -114,6 +114,8 @@ pub enum Dialect {
     V2,
     /// The keys and meanings of cluster version 3.
     V3,
+    /// The keys and meanings of cluster version 4.
+    V4,
 }
 
 /// One `[connections.NAME]`.
@@ -329,14 +331,15 @@ impl Auth<Arc<TrustStore>> {
 }
 
 impl Dialect {
-    pub const LATEST: Dialect = Dialect::V3;
+    pub const LATEST: Dialect = Dialect::V4;
 
     /// Returns the dialect of the revisions that a cluster of this version stores.
     pub fn of_cluster_version(version: u32) -> Dialect {
         match version {
             0 | 1 => Dialect::V1,
             2 => Dialect::V2,
-            _ => Dialect::V3,
+            3 => Dialect::V3,
+            _ => Dialect::V4,
         }
     }
 }

@@ -214,6 +214,10 @@ impl<'a> Compiler<'a> {
         self.dialect >= Dialect::V3
     }
 
+    fn is_v4(&self) -> bool {
+        self.dialect >= Dialect::V4
+    }
+
     /// Reports a reference to a table of `section` that is not among the `known` ones. `fix` is the hint
     /// if no name is similar.
     fn undefined<'k>(

@@ -367,8 +367,11 @@ pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
 
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
-const DIALECT_MARKERS: [(Dialect, &str); 2] =
-    [(Dialect::V2, "pontoon:dialect-2"), (Dialect::V3, "pontoon:dialect-3")];
+const DIALECT_MARKERS: [(Dialect, &str); 3] = [
+    (Dialect::V2, "pontoon:dialect-2"),
+    (Dialect::V3, "pontoon:dialect-3"),
+    (Dialect::V4, "pontoon:dialect-4"),
+];
 
 fn is_marker(name: &str) -> bool {
     [RESTRICTIONS_MARKER, PATH_RULES_MARKER].contains(&name)
