@@ -69,6 +69,9 @@ pub struct MigratedChild {
     pub inbound_idle_ms: Option<u64>,
 }
 
+/// The rank of a Child SA among those with the same route.
+pub(super) type Preference = (Reverse<u32>, Millis, u64);
+
 /// One Child SA.
 pub struct Child {
     pub(super) ike: Spi,
@@ -300,7 +303,7 @@ impl Child {
     }
 
     /// Returns a sort key that is greater for a lower priority value, and then for newer Child SAs.
-    pub(super) fn preference(&self) -> (Reverse<u32>, Millis, u64) {
+    pub(super) fn preference(&self) -> Preference {
         (Reverse(self.installed.routing.priority), self.installed.child.established_at, self.order)
     }
 

@@ -65,6 +65,20 @@ pub enum Ports {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotIp;
 
+impl Flow {
+    /// Returns the flow of a reply.
+    #[must_use]
+    pub fn reversed(&self) -> Flow {
+        let ports = match self.ports {
+            Ports::Visible { source, destination } => {
+                Ports::Visible { source: destination, destination: source }
+            }
+            other => other,
+        };
+        Flow { source: self.destination, destination: self.source, ports, ..*self }
+    }
+}
+
 /// Returns the length stated in the IP header, checked to lie within `packet`. Any bytes beyond it are padding.
 pub fn stated_len(packet: &[u8]) -> Result<usize, NotIp> {
     let len = match packet.first().ok_or(NotIp)? >> 4 {

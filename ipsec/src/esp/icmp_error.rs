@@ -34,14 +34,7 @@ impl IcmpError {
             }
             _ => return None,
         };
-        let quoted = Flow::of(packet.get(header + ICMP_HEADER..)?).ok()?;
-        let ports = match quoted.ports {
-            Ports::Visible { source, destination } => {
-                Ports::Visible { source: destination, destination: source }
-            }
-            other => other,
-        };
-        let reply = Flow { source: quoted.destination, destination: quoted.source, ports, ..quoted };
+        let reply = Flow::of(packet.get(header + ICMP_HEADER..)?).ok()?.reversed();
         (!flow.is_fragment && reply.destination == flow.destination).then_some(IcmpError { reply })
     }
 

@@ -15,7 +15,7 @@
 //! | `claim` | the sequence numbers that may be accepted with `replay = "strict"` |
 //! | `pace` | when to request the next block or claim |
 //! | `lifetime` | the volume limits of an SA |
-//! | `flow`, `selectors`, `routes` | inner header parsing, selector matching, SA lookup |
+//! | `flow`, `selectors`, `routes`, `selection` | inner header parsing, selector matching, SA lookup |
 //! | `fragments`, `icmp_error` | matching by the first fragment, and by the quoted packet |
 //! | `access`, `denied` | the access rules, and the packets that they deny |
 //! | `tunnel`, `pmtu` | trailer, ECN, lengths, fragmentation, ICMP errors |
@@ -34,6 +34,7 @@ pub mod lifetime;
 pub mod pmtu;
 pub mod replay;
 mod routes;
+mod selection;
 pub mod selectors;
 pub mod tunnel;
 
@@ -66,7 +67,8 @@ pub use fragments::FragmentTracker;
 pub use icmp_error::IcmpError;
 pub use inbound::{Arrival, Origin};
 pub use outbound::Sealer;
-pub use routes::Routes;
+pub use routes::{Prefix, Routes};
+pub use selection::Selection;
 pub use table::{ChildIndex, Event, Install, Replay, Table, TableError};
 pub use tally::{Tally, Volume};
 pub use too_big::{QuotedHeader, TooBig};

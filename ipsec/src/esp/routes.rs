@@ -12,7 +12,7 @@ use crate::policy::Selector;
 
 type Level<T> = HashMap<u128, Box<[T]>, NumberHasher>;
 
-/// Prefixes of one family, each with its SAs, newest last.
+/// Prefixes of one family, each with its SAs in ascending order.
 #[derive(Clone, Debug)]
 struct Family<T> {
     /// (prefix length, prefix -> SAs), longest first; no level is empty.
@@ -26,59 +26,86 @@ pub struct Routes<T> {
     ipv6: Family<T>,
 }
 
+/// A key of `Routes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Prefix {
+    address: u128,
+    length: u32,
+    is_ipv4: bool,
+}
+
 impl<T> Default for Routes<T> {
     fn default() -> Self {
         Routes { ipv4: Family { levels: Vec::new() }, ipv6: Family { levels: Vec::new() } }
     }
 }
 
-impl<T: Copy + PartialEq> Routes<T> {
+impl<T: Copy + Ord> Routes<T> {
     pub fn insert(&mut self, selector: &Selector, sa: T) {
-        let (family, width) = self.family(selector.start);
-        for (prefix, length) in prefixes(number(selector.start), number(selector.end), width) {
-            let sas = family.level(length).entry(prefix).or_default();
-            if !sas.contains(&sa) {
-                *sas = sas.iter().copied().chain([sa]).collect();
+        for prefix in Prefix::of(selector) {
+            let sas = self.family(prefix).level(prefix.length).entry(prefix.address).or_default();
+            if let Err(at) = sas.binary_search(&sa) {
+                *sas = [&sas[..at], &[sa], &sas[at..]].concat().into();
             }
         }
     }
 
     pub fn remove(&mut self, selector: &Selector, sa: T) {
-        let (family, width) = self.family(selector.start);
-        for (prefix, length) in prefixes(number(selector.start), number(selector.end), width) {
-            let level = family.level(length);
-            if let Some(sas) = level.get_mut(&prefix) {
+        for prefix in Prefix::of(selector) {
+            let family = self.family(prefix);
+            let level = family.level(prefix.length);
+            if let Some(sas) = level.get_mut(&prefix.address) {
                 *sas = sas.iter().copied().filter(|other| *other != sa).collect();
                 if sas.is_empty() {
-                    level.remove(&prefix);
+                    level.remove(&prefix.address);
                 }
             }
+            family.levels.retain(|(_, level)| !level.is_empty());
         }
-        family.levels.retain(|(_, level)| !level.is_empty());
     }
 
-    /// Returns the candidate lists for `destination`, longest prefix first. Each list has its newest SA last.
+    /// Returns the candidate lists for `destination`, longest prefix first. Each list is in ascending order.
     pub fn candidates(&self, destination: IpAddr) -> impl Iterator<Item = &[T]> + '_ {
-        let (family, width) = match destination {
-            IpAddr::V4(_) => (&self.ipv4, 32),
-            IpAddr::V6(_) => (&self.ipv6, 128),
-        };
-        let address = number(destination);
-        family
-            .levels
-            .iter()
-            .filter_map(move |(length, level)| level.get(&mask(address, *length, width)).map(|sas| &sas[..]))
+        self.matches(destination).map(|(_, sas)| sas)
+    }
+
+    /// Like `candidates`, with the prefix of each list.
+    pub fn matches(&self, destination: IpAddr) -> impl Iterator<Item = (Prefix, &[T])> + '_ {
+        let is_ipv4 = destination.is_ipv4();
+        let (family, width) = if is_ipv4 { (&self.ipv4, 32) } else { (&self.ipv6, 128) };
+        let destination = number(destination);
+        family.levels.iter().filter_map(move |&(length, ref level)| {
+            let address = mask(destination, length, width);
+            level.get(&address).map(|sas| (Prefix { address, length, is_ipv4 }, &sas[..]))
+        })
+    }
+
+    /// Returns the SAs that have exactly this prefix.
+    pub(super) fn get(&self, prefix: Prefix) -> &[T] {
+        let family = if prefix.is_ipv4 { &self.ipv4 } else { &self.ipv6 };
+        let level = family.levels.iter().find(|(length, _)| *length == prefix.length);
+        level.and_then(|(_, level)| level.get(&prefix.address)).map_or(&[], |sas| sas)
     }
 
     pub fn is_empty(&self) -> bool {
         self.ipv4.levels.is_empty() && self.ipv6.levels.is_empty()
     }
 
-    fn family(&mut self, address: IpAddr) -> (&mut Family<T>, u32) {
-        match address {
-            IpAddr::V4(_) => (&mut self.ipv4, 32),
-            IpAddr::V6(_) => (&mut self.ipv6, 128),
-        }
+    fn family(&mut self, prefix: Prefix) -> &mut Family<T> {
+        if prefix.is_ipv4 { &mut self.ipv4 } else { &mut self.ipv6 }
+    }
+}
+
+impl Prefix {
+    /// Splits the addresses of a selector into prefixes.
+    pub(super) fn of(selector: &Selector) -> impl Iterator<Item = Prefix> + use<> {
+        let is_ipv4 = selector.start.is_ipv4();
+        prefixes(number(selector.start), number(selector.end), if is_ipv4 { 32 } else { 128 })
+            .map(move |(address, length)| Prefix { address, length, is_ipv4 })
+    }
+
+    pub fn is_default_route(self) -> bool {
+        self.length == 0
     }
 }
 

@@ -22,12 +22,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use crypto::cipher::SealKey;
 use crypto::rng::Rng;
 
-use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, RetainedWindow};
+use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, Preference, RetainedWindow};
 use super::claim::Claim;
 use super::hash::NumberHasher;
 use super::lifetime::{Age, Limits};
 use super::replay::WindowState;
-use super::routes::Routes;
+use super::selection::Selection;
 use super::selectors::Selectors;
 use super::{DropReason, Drops, Flow, FragmentTracker, Tally};
 use crate::policy::Sizing;
@@ -92,6 +92,13 @@ impl Install {
     pub fn destinations(&self) -> Cow<'_, [Selector]> {
         self.routing.destinations(&self.child.remote_ts)
     }
+
+    /// Returns true if both carry the same packets with the same preference.
+    fn is_routed_like(&self, other: &Install) -> bool {
+        let (own, others) = (&self.child, &other.child);
+        (&self.routing, &own.local_ts, &own.remote_ts, own.established_at)
+            == (&other.routing, &others.local_ts, &others.remote_ts, others.established_at)
+    }
 }
 
 /// The initial replay window of a Child SA.
@@ -155,7 +162,7 @@ pub struct Table {
     /// The Child SAs by IKE SA, and thereby by segment.
     by_ike: BTreeSet<(Segment, Spi, ChildSpi)>,
     free: Vec<ChildIndex>,
-    routes: Routes<ChildIndex>,
+    routes: Selection<ChildIndex, Preference>,
     /// With `key_tag`, because a new Child SA may draw the SPI of a removed one.
     removed: HashMap<u8, VecDeque<(ChildSpi, [u8; 4])>>,
     /// The replay windows of released segments. They let a restarted actor resume with exact windows.
@@ -184,7 +191,7 @@ impl Table {
             children: Vec::new(),
             by_ike: BTreeSet::new(),
             free: Vec::new(),
-            routes: Routes::default(),
+            routes: Selection::default(),
             removed: HashMap::new(),
             retained: BTreeMap::new(),
             drops: Drops::default(),
@@ -385,24 +392,17 @@ impl Table {
     //= ES-16
     pub fn select(&self, flow: &Flow) -> Result<ChildIndex, DropReason> {
         let mut reason = DropReason::NoPolicy;
-        for candidates in self.routes.candidates(flow.destination) {
-            let mut best: Option<(&Child, ChildIndex)> = None;
-            for &index in candidates {
-                let Some(child) = self.child(index) else { continue };
-                match child.selectors.admit_outbound(flow) {
-                    Err(DropReason::Fragment) => reason = DropReason::Fragment,
-                    Err(_) => {}
-                    Ok(()) if child.reported == Age::Hard => reason = DropReason::Expired,
-                    Ok(()) if !self.may_send_on(child) => {}
-                    Ok(()) if best.is_some_and(|(other, _)| other.preference() > child.preference()) => {}
-                    Ok(()) => best = Some((child, index)),
-                }
+        let selected = self.routes.select(flow, |index| {
+            let child = self.child(index)?;
+            match child.selectors.admit_outbound(flow) {
+                Err(DropReason::Fragment) => reason = DropReason::Fragment,
+                Err(_) => {}
+                Ok(()) if child.reported == Age::Hard => reason = DropReason::Expired,
+                Ok(()) => return self.may_send_on(child).then(|| child.preference()),
             }
-            if let Some((_, index)) = best {
-                return Ok(index);
-            }
-        }
-        Err(reason)
+            None
+        });
+        selected.ok_or(reason)
     }
 
     /// Selects the Child SA for a fragment, given the flow of its datagram. A Child SA of the same peer that admits the
@@ -435,10 +435,8 @@ impl Table {
 
     fn take(&mut self, spi_in: ChildSpi) -> Result<Box<Child>, TableError> {
         let index = self.by_spi.remove(&spi_in.0).ok_or(TableError::Unknown)?;
+        self.set_routed(index, false);
         let child = self.children[index.0 as usize].take().ok_or(TableError::Unknown)?;
-        for selector in child.installed.destinations().iter() {
-            self.routes.remove(selector, index);
-        }
         self.by_ike.remove(&(spi_in.segment(), child.ike, spi_in));
         self.free.push(index);
         let removed = self.removed.entry(spi_in.segment().0).or_default();
@@ -470,25 +468,18 @@ impl Table {
         if index.0 as usize == self.children.len() {
             self.children.push(None);
         }
-        for selector in child.installed.destinations().iter() {
-            self.routes.insert(selector, index);
-        }
         self.by_spi.insert(child.spi_in.0, index);
         self.children[index.0 as usize] = Some(child);
+        self.set_routed(index, true);
         Ok(())
     }
 
     fn update(&mut self, index: ChildIndex, install: Install) {
-        let Some(child) = self.children.get_mut(index.0 as usize).and_then(Option::as_mut) else { return };
-        let (before, after) = (child.installed.destinations(), install.destinations());
-        if before != after {
-            for selector in before.iter() {
-                self.routes.remove(selector, index);
-            }
-            for selector in after.iter() {
-                self.routes.insert(selector, index);
-            }
+        let is_rerouted = self.child(index).is_some_and(|child| !child.installed.is_routed_like(&install));
+        if is_rerouted {
+            self.set_routed(index, false);
         }
+        let Some(child) = self.children.get_mut(index.0 as usize).and_then(Option::as_mut) else { return };
         self.by_ike.remove(&(child.spi_in.segment(), child.ike, child.spi_in));
         self.by_ike.insert((child.spi_in.segment(), install.ike, child.spi_in));
         child.ike = install.ike;
@@ -504,6 +495,21 @@ impl Table {
         child.installed = Install { stats, ..install };
         child.last_allowed = None;
         child.set_path(path);
+        if is_rerouted {
+            self.set_routed(index, true);
+        }
+    }
+
+    /// Enters an installed Child SA into `routes`, or removes it from there.
+    fn set_routed(&mut self, index: ChildIndex, is_routed: bool) {
+        let child = |index: ChildIndex| self.children.get(index.0 as usize)?.as_deref();
+        let describe = |index| child(index).map(|it| (it.preference(), it.installed.child.local_ts.clone()));
+        let Some(destinations) = child(index).map(|it| it.installed.destinations()) else { return };
+        if is_routed {
+            self.routes.insert(destinations.iter(), index, describe);
+        } else {
+            self.routes.remove(destinations.iter(), index, describe);
+        }
     }
 
     pub(super) fn child(&self, index: ChildIndex) -> Option<&Child> {
