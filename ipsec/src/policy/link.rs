@@ -7,7 +7,7 @@ use super::{Child, Connection, Gateway, Network};
 /// A child's `link` and `learn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The subnet of both addresses.
+    /// The subnet of `local`. A `remote` outside it is reached by a host route.
     pub network: Network,
     pub local: IpAddr,
     pub remote: IpAddr,
@@ -19,6 +19,15 @@ pub struct Link {
 pub struct Learn {
     pub table: u8,
     pub max_routes: usize,
+    /// Whether a default route is accepted, and a summary that covers the cluster's own networks.
+    pub accepts_default: bool,
+}
+
+impl Link {
+    /// Returns the remote address if it lies outside the subnet.
+    pub fn distant_peer(&self) -> Option<IpAddr> {
+        (!self.network.contains(self.remote)).then_some(self.remote)
+    }
 }
 
 impl Gateway {

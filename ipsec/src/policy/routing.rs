@@ -44,6 +44,13 @@ impl Routing {
     }
 }
 
+impl Selector {
+    /// Returns true if the addresses are those of a default route.
+    pub fn has_all_addresses(&self) -> bool {
+        self.start.is_unspecified() && self.end == Network { address: self.start, prefix: 0 }.last()
+    }
+}
+
 impl Child {
     /// Returns the local selectors for IKE SAs at these service addresses.
     pub fn local_selectors(&self, service: &[IpAddr]) -> Cow<'_, [Selector]> {
@@ -88,11 +95,12 @@ impl Connection {
 }
 
 impl Gateway {
-    /// Returns true if `ip` is in a pool, or is routed into a connection other than the named one.
+    /// Returns true if `ip` is in a pool, or is routed into a connection other than the named one. A default route
+    /// does not count.
     pub fn routes_elsewhere(&self, ip: IpAddr, connection: &str) -> bool {
         let is_routed = |other: &Connection| {
             let mut routed = other.children.iter().flat_map(|child| other.destinations(child, self.dialect));
-            routed.any(|selector| (selector.start..=selector.end).contains(&ip))
+            routed.any(|it| (it.start..=it.end).contains(&ip) && !it.has_all_addresses())
         };
         self.pools.iter().flat_map(|pool| &pool.addresses).any(|network| network.contains(ip))
             || self.connections.iter().filter(|other| other.name != connection).any(is_routed)

@@ -31,6 +31,7 @@ use crate::reader::{Reader, nearest};
 
 mod access;
 mod certificates;
+mod default_routes;
 mod domains;
 mod enforceable;
 mod identities;
@@ -191,6 +192,7 @@ impl<'a> Compiler<'a> {
         self.check_secrets(&gateway, &spans);
         self.check_shared_secrets(&gateway, &spans);
         self.check_links(&gateway, &spans);
+        self.check_default_routes(&gateway, &spans);
         self.check_ppks(&gateway, &spans);
         self.check_shadowing(&gateway, &spans);
         self.check_radius_pools(&gateway, &spans);

@@ -65,6 +65,7 @@ impl<C: Clock> WorkerCore<C> {
             WorkerCommand::Keepalive(paths) => paths.iter().for_each(|path| self.send_keepalive(path)),
             WorkerCommand::Link(link) => self.relay.set_link(link),
             WorkerCommand::Senders(senders) => self.relay.senders = senders,
+            WorkerCommand::TunnelRoutes(routes) => self.transit.routes = routes,
             WorkerCommand::KeepInitialRequests => self.relay.keeps_initial = true,
             WorkerCommand::Owners(owners) => {
                 for (segment, owner) in owners {

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use ipsec::esp::DropReason;
+use ipsec::types::Segment;
 use ipsec::wire;
 use node_io as io;
 use node_observe::{Direction, Metrics};
 
 use super::relay::RelayDrop;
 use super::traffic::SegmentTraffic;
+use super::transit::AsymmetricFlow;
 
 const ESP: usize = DropReason::ALL.len();
 const WIRE: usize = wire::DropReason::ALL.len();
@@ -41,6 +43,7 @@ pub struct Counters {
     pub relay_lost: Arc<AtomicU64>,
     /// Written directly by the worker, through `LocalCounters::traffic`.
     pub(super) traffic: Arc<SegmentTraffic>,
+    pub asymmetric: Arc<AsymmetricFlow>,
     esp: [AtomicU64; ESP],
     wire: [AtomicU64; WIRE],
     io: [AtomicU64; IO],
@@ -68,6 +71,13 @@ impl LocalCounters {
     /// Returns the number of packets that the worker has opened, sealed or passed on.
     pub fn packets(&self) -> u64 {
         self.packets_in + self.packets_out + self.relayed + self.handed_off
+    }
+
+    /// Counts a decrypted packet of `len` bytes.
+    pub fn count_opened(&mut self, segment: Segment, len: usize) {
+        self.packets_in += 1;
+        self.octets_in += len as u64;
+        self.traffic.count(segment, len);
     }
 
     pub fn count_wire(&mut self, reason: wire::DropReason) {

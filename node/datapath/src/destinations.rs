@@ -9,6 +9,8 @@ use ipsec::record::{ChildPhase, ChildRecord};
 use ipsec::types::Spi;
 use raft_state::State;
 
+use super::directory::Entry;
+
 /// A range of destinations, and the rank of its SA among the others with that range: the lowest carries the packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
@@ -40,7 +42,7 @@ impl ChildRoutes {
     }
 
     /// Returns the Child SAs of an IKE SA, each with its routing.
-    pub fn children<'a>(&self, state: &'a State, spi: Spi) -> Vec<(&'a ChildRecord, Routing)> {
+    fn children<'a>(&self, state: &'a State, spi: Spi) -> Vec<(&'a ChildRecord, Routing)> {
         let Some(record) = state.record(spi) else { return Vec::new() };
         let configured = self.0.get(&record.connection);
         let routing = |child: &ChildRecord| {
@@ -48,6 +50,12 @@ impl ChildRoutes {
             state.learned().added_to(routing, &record.connection, &child.name)
         };
         record.children.iter().map(|child| (child, routing(child))).collect()
+    }
+
+    /// Returns the directory's entry for an IKE SA, which removes it if it is gone.
+    pub fn entry<'a>(&self, state: &'a State, spi: Spi) -> Entry<'a> {
+        let is_client = state.record(spi).is_some_and(|record| !record.inner_addresses.is_empty());
+        Entry { spi, is_client, children: self.children(state, spi) }
     }
 
     /// Returns the destinations of an IKE SA, or none if it is gone.

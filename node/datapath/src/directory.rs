@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::flow::Ports;
-use ipsec::esp::{Flow, IcmpError, Routes, selectors};
+use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, selectors};
 use ipsec::policy::snat::{Snat, is_alias};
 use ipsec::policy::{Routing, Selector};
 use ipsec::record::ChildRecord;
@@ -20,6 +20,7 @@ use ipsec::types::{Millis, Segment, Spi};
 
 use super::admitted::Admitted;
 use super::destinations::sends;
+use super::transit::TunnelRoutes;
 
 /// The most routes of a Child SA that a lookup compares one by one.
 const SCANNED_MAX: usize = 16;
@@ -30,14 +31,29 @@ pub struct Directory(Arc<RwLock<Index>>);
 
 #[derive(Default)]
 pub(super) struct Index {
-    routes: Routes<Spi>,
-    /// By segment, because the workers wait while a hash table grows.
-    sas: Vec<HashMap<Spi, Box<[Child]>>>,
+    selection: Selection<Spi, Preference>,
+    sas: Sas,
     /// For each Child SA with more routes than `SCANNED_MAX`, by its position: the positions of its routes.
     indexed: BTreeMap<(Spi, usize), Routes<usize>>,
     /// The segments whose inner packets the filter of `shared-mac` passes.
     admitted: Admitted,
     snat: Snat,
+}
+
+/// The Child SAs of each IKE SA. By segment, because the workers wait while a hash table grows.
+#[derive(Default)]
+struct Sas(Vec<HashMap<Spi, Box<[Child]>>>);
+
+type Preference = (Reverse<u32>, Millis);
+
+/// An IKE SA, as `Directory::update` takes it.
+#[derive(Debug)]
+pub struct Entry<'a> {
+    pub spi: Spi,
+    /// Whether the peer has leased an address.
+    pub is_client: bool,
+    /// An empty list removes the IKE SA.
+    pub children: Vec<(&'a ChildRecord, Routing)>,
 }
 
 /// The parts of a Child SA that decide which packets it carries.
@@ -46,21 +62,21 @@ struct Child {
     /// The local selectors, followed by the routed part of the remote ones.
     selectors: Box<[Selector]>,
     local_len: usize,
-    preference: (Reverse<u32>, Millis),
+    preference: Preference,
+    is_client: bool,
 }
 
 impl Directory {
-    /// Replaces the Child SAs of IKE SAs; an empty list removes the IKE SA. Workers wait for the changes to be entered,
-    /// so pass a few hundred SAs at most.
-    pub fn update<'a>(&self, sas: impl IntoIterator<Item = (Spi, Vec<(&'a ChildRecord, Routing)>)>) {
+    /// Replaces the Child SAs of IKE SAs. Workers wait for the changes to be entered, so pass a few hundred SAs at most.
+    pub fn update<'a>(&self, sas: impl IntoIterator<Item = Entry<'a>>) {
         let index = self.read();
         let changed: Vec<(Spi, Box<[Child]>)> = sas
             .into_iter()
-            .map(|(spi, children)| {
+            .map(|Entry { spi, is_client, children }| {
                 let sending = children.into_iter().filter(|(child, _)| sends(child));
-                (spi, sending.map(Child::of).collect::<Box<[Child]>>())
+                (spi, sending.map(|child| Child::of(child, is_client)).collect::<Box<[Child]>>())
             })
-            .filter(|(spi, children)| index.children(*spi) != &children[..])
+            .filter(|(spi, children)| index.sas.children(*spi) != &children[..])
             .collect();
         drop(index);
         if !changed.is_empty() {
@@ -81,7 +97,7 @@ impl Directory {
 
     /// Returns the SPIs of all IKE SAs in the directory.
     pub fn spis(&self) -> Vec<Spi> {
-        self.read().sas.iter().flat_map(HashMap::keys).copied().collect()
+        self.read().sas.0.iter().flat_map(HashMap::keys).copied().collect()
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -94,10 +110,10 @@ impl Index {
     /// returned without reading its selectors: its owner checks the selectors in any case.
     pub fn segment(&self, flow: &Flow, exact: bool) -> Option<Segment> {
         if let Some(client) = self.snat.client_of_alias(flow.destination) {
-            let flow = Flow { destination: client, ..*flow };
-            return self.best_segment(&flow, |_, _, _| true);
+            let sas = self.selection.routes().candidates(client).next()?;
+            return self.preferred(sas);
         }
-        let mut levels = self.routes.candidates(flow.destination);
+        let mut levels = self.selection.routes().candidates(flow.destination);
         if let (false, Some([only]), None) = (exact, levels.next(), levels.next()) {
             return Some(only.segment());
         }
@@ -114,35 +130,70 @@ impl Index {
         }
     }
 
+    /// Returns the segment whose owner's kernel must see a packet that has left a tunnel of segment `from`. The replies
+    /// get the same result, so one node's connection tracking sees the whole flow.
+    pub fn tracking_segment(&self, packet: &[u8], flow: &Flow, from: Segment) -> Segment {
+        let flow = match IcmpError::of(packet, flow) {
+            Some(error) => error.reply,
+            // One kernel must reassemble the datagram, whichever fragment has the ports.
+            None if flow.is_fragment => Flow { ports: Ports::Hidden, ..*flow },
+            None => *flow,
+        };
+        let Some(to) = self.best_segment(&flow, selectors::may_admit_outbound) else {
+            // The packet can enter a tunnel only with a translated source. Replies to that address have no route into
+            // a tunnel, so they cross the kernel of the node that decrypts them.
+            let is_specific = |(prefix, _): &(Prefix, _)| !prefix.is_default_route();
+            let routed = self.selection.routes().matches(flow.destination).find(is_specific);
+            return routed.and_then(|(_, sas)| self.preferred(sas)).unwrap_or(from);
+        };
+        match (self.is_client(flow.source), self.is_client(flow.destination)) {
+            (true, false) => to,
+            (false, true) => from,
+            _ => from.min(to),
+        }
+    }
+
+    /// Returns the segment of the best of these IKE SAs, whatever their selectors admit.
+    fn preferred(&self, sas: &[Spi]) -> Option<Segment> {
+        sas.iter().max_by_key(|spi| self.sas.preference(**spi)).map(|spi| spi.segment())
+    }
+
+    fn is_client(&self, address: IpAddr) -> bool {
+        let children = self.routed(address).next().map(|spi| self.sas.children(spi));
+        children.and_then(<[Child]>::first).is_some_and(|child| child.is_client)
+    }
+
     fn best_segment(
         &self,
         flow: &Flow,
         admit: impl Fn(&[Selector], &[Selector], &Flow) -> bool,
     ) -> Option<Segment> {
-        let best = |&spi: &Spi| {
+        let preference = |spi| {
             let carrying = self.matching(spi, flow.destination, |local, remote| admit(local, remote, flow));
-            Some((carrying.map(|child| child.preference).max()?, spi))
+            carrying.map(|child| child.preference).max()
         };
-        let (_, spi) =
-            self.routes.candidates(flow.destination).find_map(|sas| sas.iter().filter_map(best).max())?;
-        Some(spi.segment())
+        self.selection.select(flow, preference).map(Spi::segment)
     }
 
     /// Returns the IKE SAs with a route to `destination`, of any prefix length.
     pub fn routed(&self, destination: IpAddr) -> impl Iterator<Item = Spi> {
-        self.routes.candidates(destination).flatten().copied()
+        self.selection.routes().candidates(destination).flatten().copied()
     }
 
     /// Returns true if a packet of `segment` may have come by the shared MAC address, so that its owner has a copy. One
     /// that has come out of a tunnel has not.
-    pub fn may_be_shared(&self, flow: &Flow, segment: Segment, now: Millis) -> bool {
+    pub fn may_be_shared(&self, flow: &Flow, segment: Segment, routes: &TunnelRoutes, now: Millis) -> bool {
         let has = |selectors: &[Selector], ip| selectors.iter().any(|it| (it.start..=it.end).contains(&ip));
         let accepts = |local: &[Selector], remote: &[Selector]| {
             has(remote, flow.source) && has(local, flow.destination)
         };
-        self.admitted.contains(segment, now)
-            && !is_alias(flow.destination)
-            && !self.routed(flow.source).any(|spi| self.matching(spi, flow.source, accepts).next().is_some())
+        let is_from_tunnel = || {
+            routes.may_lead_to(flow.source)
+                && self
+                    .routed(flow.source)
+                    .any(|spi| self.matching(spi, flow.source, accepts).next().is_some())
+        };
+        self.admitted.contains(segment, now) && !is_alias(flow.destination) && !is_from_tunnel()
     }
 
     /// Returns the Child SAs whose local selectors and routes pass `test`, which may get only routes that contain `remote`.
@@ -152,7 +203,7 @@ impl Index {
         remote: IpAddr,
         test: impl Fn(&[Selector], &[Selector]) -> bool,
     ) -> impl Iterator<Item = &Child> {
-        self.children(spi).iter().enumerate().filter_map(move |(at, child)| {
+        self.sas.children(spi).iter().enumerate().filter_map(move |(at, child)| {
             let (local, routes) = child.selectors.split_at(child.local_len);
             let passes = match self.indexed.get(&(spi, at)) {
                 Some(index) => index.candidates(remote).flatten().any(|&n| test(local, &routes[n..=n])),
@@ -162,37 +213,55 @@ impl Index {
         })
     }
 
-    fn children(&self, spi: Spi) -> &[Child] {
-        self.sas
-            .get(usize::from(spi.segment().0))
-            .and_then(|sas| sas.get(&spi))
-            .map_or(&[], |children| children)
-    }
-
     fn set(&mut self, spi: Spi, children: Box<[Child]>) {
-        self.sas.resize_with(Segment::COUNT, HashMap::new);
-        let segment = usize::from(spi.segment().0);
-        let before = self.sas[segment].remove(&spi).unwrap_or_default();
-        before.iter().flat_map(Child::remote).for_each(|selector| self.routes.remove(selector, spi));
-        children.iter().flat_map(Child::remote).for_each(|selector| self.routes.insert(selector, spi));
+        let before = self.sas.children(spi);
+        self.selection.remove(before.iter().flat_map(Child::remote), spi, |spi| self.sas.describe(spi));
         (0..before.len()).for_each(|at| drop(self.indexed.remove(&(spi, at))));
         for (at, child) in children.iter().enumerate().filter(|(_, child)| child.remote().len() > SCANNED_MAX)
         {
             let index = self.indexed.entry((spi, at)).or_default();
             child.remote().iter().enumerate().for_each(|(n, route)| index.insert(route, n));
         }
-        if !children.is_empty() {
-            self.sas[segment].insert(spi, children);
+        self.sas.set(spi, children);
+        let routes = self.sas.children(spi).iter().flat_map(Child::remote);
+        self.selection.insert(routes, spi, |spi| self.sas.describe(spi));
+    }
+}
+
+impl Sas {
+    fn children(&self, spi: Spi) -> &[Child] {
+        let of_segment = self.0.get(usize::from(spi.segment().0));
+        of_segment.and_then(|sas| sas.get(&spi)).map_or(&[], |children| children)
+    }
+
+    fn set(&mut self, spi: Spi, children: Box<[Child]>) {
+        self.0.resize_with(Segment::COUNT, HashMap::new);
+        let of_segment = &mut self.0[usize::from(spi.segment().0)];
+        if children.is_empty() {
+            of_segment.remove(&spi);
+        } else {
+            of_segment.insert(spi, children);
         }
+    }
+
+    fn preference(&self, spi: Spi) -> Option<Preference> {
+        self.children(spi).iter().map(|child| child.preference).max()
+    }
+
+    /// Returns what `Selection` needs to know of an IKE SA.
+    fn describe(&self, spi: Spi) -> Option<(Preference, Vec<Selector>)> {
+        let local = self.children(spi).iter().flat_map(|child| &child.selectors[..child.local_len]);
+        Some((self.preference(spi)?, local.copied().collect()))
     }
 }
 
 impl Child {
-    fn of((record, routing): (&ChildRecord, Routing)) -> Child {
+    fn of((record, routing): (&ChildRecord, Routing), is_client: bool) -> Child {
         Child {
             selectors: [&record.local_ts[..], &routing.destinations(&record.remote_ts)].concat().into(),
             local_len: record.local_ts.len(),
             preference: (Reverse(routing.priority), record.established_at),
+            is_client,
         }
     }
 

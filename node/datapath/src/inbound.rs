@@ -12,7 +12,7 @@ use ipsec::datagram::Datagram;
 use ipsec::esp::{Arrival, DropReason, Origin};
 use ipsec::ike;
 use ipsec::record::Side;
-use ipsec::types::Millis;
+use ipsec::types::{Millis, Segment};
 use ipsec::wire::Class;
 use node_io::clock::Clock;
 use node_io::{Coalescer, Inside};
@@ -119,26 +119,32 @@ fn open<C: Clock>(
         return;
     }
     core.install_for_arrivals(arena, arrivals, now);
-    let stats = &mut core.stats;
+    let (stats, transit) = (&mut core.stats, &mut core.transit);
     let mut unopened = arrivals.iter();
     core.table.open(now, origin, arena, arrivals, &mut |arena, inner| {
-        stats.packets_in += 1;
-        stats.octets_in += inner.len() as u64;
-        stats.traffic.count_opened(arena, &inner, &mut unopened);
-        coalescer.push(arena, inner);
+        // Packets are opened in order and in place, and the first byte of an ESP packet is its segment.
+        let arrival = unopened.find(|arrival| arrival.range.contains(&inner.start));
+        let segment = Segment(arrival.map_or(0, |arrival| arena[arrival.range.start]));
+        stats.count_opened(segment, inner.len());
+        if !transit.defer(now, segment, arena, &inner) {
+            coalescer.push(arena, inner);
+        }
     });
+    core.route_deferred(arena, coalescer);
     write(core, inside, coalescer, arena);
     for (segment, mut fragment) in core.table.take_released() {
-        core.stats.packets_in += 1;
-        core.stats.octets_in += fragment.len() as u64;
-        core.stats.traffic.count(segment, fragment.len());
-        coalescer.push(&fragment, 0..fragment.len());
+        let whole = 0..fragment.len();
+        core.stats.count_opened(segment, fragment.len());
+        if !core.transit.defer(now, segment, &fragment, &whole) {
+            coalescer.push(&fragment, whole);
+        }
+        core.route_deferred(&fragment, coalescer);
         write(core, inside, coalescer, &mut fragment);
     }
 }
 
 /// Writes the coalescer's packets, which are in `arena`, to the TUN device.
-fn write<C: Clock>(
+pub(super) fn write<C: Clock>(
     core: &mut WorkerCore<C>,
     inside: &mut dyn Inside,
     coalescer: &mut Coalescer,

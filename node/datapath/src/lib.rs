@@ -32,6 +32,7 @@
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `related` | outbound fragments and ICMP errors, whose SA follows from another packet |
 //! | `relay` | passing packets to the node and worker that serve their segment |
+//! | `transit` | decrypted packets that go into another tunnel |
 //! | `directory` | the segment of an inner packet, among all SAs of the cluster |
 //! | `destinations` | the destinations and priorities of all SAs of the cluster |
 //! | `admitted` | the segments whose packets come by the shared MAC address |
@@ -68,6 +69,7 @@ mod related;
 pub mod relay;
 pub mod tap;
 pub mod traffic;
+pub mod transit;
 pub mod traps;
 mod waiting;
 mod worker;

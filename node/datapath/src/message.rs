@@ -14,6 +14,7 @@ use super::backlog::InheritedSas;
 use super::held::{DigestKey, Forwarded};
 use super::relay::{Owner, RelayLink};
 use super::tap::Tap;
+use super::transit::TunnelRoutes;
 use super::traps::Trap;
 
 /// A command for a worker. Stale commands, such as those for a deleted Child SA or an old epoch, are ignored: the log
@@ -52,6 +53,8 @@ pub enum WorkerCommand {
     Owners(Vec<(Segment, Option<Owner>)>),
     /// Set the source addresses whose packets another node sends, each with that node. Needs cluster version 3.
     Senders(Vec<(IpAddr, NodeId)>),
+    /// Set the destinations for which decrypted packets may be relayed. Needs cluster version 4.
+    TunnelRoutes(TunnelRoutes),
     /// Relay no IKE_SA_INIT request while this node owns a segment.
     KeepInitialRequests,
     /// Start a migration to this node: hold the segment's packets until `Release`.

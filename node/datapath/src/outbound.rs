@@ -57,7 +57,10 @@ impl<C: Clock> EventLoop<C> {
                 directory.segment(&datagram, exact).or_else(|| directory.related_segment(packet, &datagram));
             let foreign =
                 segment.filter(|segment| self.core.shared_mac.inside && !self.core.serves(*segment));
-            Some((flow, segment, foreign.is_some_and(|segment| directory.may_be_shared(&flow, segment, now))))
+            let seen_by_all = foreign.is_some_and(|segment| {
+                directory.may_be_shared(&flow, segment, &self.core.transit.routes, now)
+            });
+            Some((flow, segment, seen_by_all))
         }));
         drop(directory);
         let EventLoop { core, read, flows, moderation, inside_intake, .. } = self;

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::records::{OURS, PEERS, address, child, net, path, peer};
 use super::counters::Counters;
-use super::directory::Directory;
+use super::directory::{Directory, Entry};
 use super::handle::{REPORTS_MAX, SharedMacSides, Worker};
 use super::message::{ClosedSegment, WorkerCommand, WorkerReport};
 use super::ports::{Port, PortKind};
@@ -33,6 +33,7 @@ mod related;
 mod relay;
 mod sizing;
 mod traffic;
+mod transit;
 mod traps;
 mod workers;
 
@@ -125,7 +126,8 @@ impl TestWorker {
 
     /// Enters an IKE SA with these Child SAs in the directory.
     fn enter(&self, ike: Spi, children: Vec<ChildRecord>) {
-        self.directory.update([(ike, children.iter().map(|child| (child, Default::default())).collect())]);
+        let children = children.iter().map(|child| (child, Default::default())).collect();
+        self.directory.update([Entry { spi: ike, is_client: ike == IKE, children }]);
     }
 
     fn with(index: usize, inlet: Inlet, outlet: inlet::Outlet, directory: Directory) -> TestWorker {

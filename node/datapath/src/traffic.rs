@@ -3,11 +3,8 @@
 //! Each worker has its own counters and is their only writer, so a load and a store replace an atomic addition. Only
 //! authenticated packets count: forged ones must not cause moves, which write to the log (I11).
 
-use std::ops::Range;
-use std::slice;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use ipsec::esp::Arrival;
 use ipsec::types::Segment;
 
 use super::DatapathHandle;
@@ -49,15 +46,6 @@ impl SegmentTraffic {
         let (packets, octets) = &self.0[usize::from(segment.0)];
         packets.store(packets.load(Relaxed) + 1, Relaxed);
         octets.store(octets.load(Relaxed) + len as u64, Relaxed);
-    }
-
-    /// Counts the packet that was decrypted in place at `inner`. Packets are opened in order, so this advances
-    /// `arrivals` past the rejected ones to its ESP packet, whose first byte is the segment.
-    #[inline]
-    pub fn count_opened(&self, arena: &[u8], inner: &Range<usize>, arrivals: &mut slice::Iter<'_, Arrival>) {
-        if let Some(arrival) = arrivals.find(|arrival| arrival.range.contains(&inner.start)) {
-            self.count(Segment(arena[arrival.range.start]), inner.len());
-        }
     }
 
     pub fn get(&self, segment: Segment) -> Traffic {

@@ -30,6 +30,7 @@ use super::relay::frame::RelayPayload;
 use super::relay::inlet::{Frames, Inlet, Outlet};
 use super::relay::{Relay, RelayDrop};
 use super::tap::{Envelope, Taps};
+use super::transit::Transit;
 use super::traps::Traps;
 use super::waiting::WaitQueues;
 use crate::lease::{Lease, LeaseSnapshot};
@@ -73,6 +74,7 @@ pub(super) struct WorkerCore<C> {
     pub stats: LocalCounters,
     pub replies: Replies,
     pub relay: Relay,
+    pub transit: Transit,
     pub held: HeldPackets,
     pub early: EarlyPackets,
     pub watched: ForwardedLog,
@@ -154,6 +156,7 @@ impl<C: Clock> EventLoop<C> {
                 stats: LocalCounters { traffic: counters.traffic.clone(), ..LocalCounters::default() },
                 replies: Replies::default(),
                 relay,
+                transit: Transit::new(queues.directory.clone(), counters.asymmetric.clone()),
                 held: HeldPackets::default(),
                 early: EarlyPackets::default(),
                 watched: ForwardedLog::default(),

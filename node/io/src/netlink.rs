@@ -18,7 +18,7 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{AddressAddRequest, Handle, LinkUnspec, RouteMessageBuilder};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -50,13 +50,15 @@ pub struct Link {
 }
 
 /// An address with the length of its on-link prefix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     pub link: u32,
     pub ip: IpAddr,
     pub prefix: u8,
     /// Duplicate address detection has not finished, or has failed (RFC 4862, 5.4).
     pub tentative: bool,
+    /// The other end, if the address is that of a point-to-point link.
+    pub peer: Option<IpAddr>,
 }
 
 /// A route in the main table. Among routes to the same network, the lowest metric wins.
@@ -73,7 +75,7 @@ pub enum Via {
     Link(u32),
     /// To a router on the device with this index. Only read, never added.
     Gateway(u32),
-    /// Silently discarded.
+    /// Discarded. A route of the type `unreachable` or `prohibit` is read as this too.
     Blackhole,
 }
 
@@ -143,27 +145,37 @@ impl Netlink {
         self.dump("addresses", GetAddress(AddressMessage::default()), read).await
     }
 
-    /// Like `addresses`, without those that give the device `tun` a subnet: the link addresses, which move between nodes.
+    /// Like `addresses`, without those that give the device `tun` a subnet or a peer: the link addresses, which move between nodes.
     pub async fn addresses_without_links(&self, tun: &str) -> Result<Vec<Address>, NetlinkError> {
         let tun = self.link(tun).await?.map(|link| link.index);
         let mut addresses = self.addresses().await?;
-        addresses.retain(|own| Some(own.link) != tun || own.prefix == host_prefix(own.ip));
+        addresses
+            .retain(|own| Some(own.link) != tun || (own.prefix, own.peer) == (host_prefix(own.ip), None));
         Ok(addresses)
     }
 
     /// Adds a host address without duplicate address detection and waits until it is usable.
     pub async fn add_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
-        self.add_address(link, ip, host_prefix(ip)).await
+        self.add_address(Address::host(link, ip)).await
     }
 
-    /// Like `add_host_address`, for an address with a subnet.
-    pub async fn add_address(&self, link: u32, ip: IpAddr, prefix: u8) -> Result<(), NetlinkError> {
-        let mut request = self.handle.address().add(link, ip, prefix).replace();
+    /// Like `add_host_address`, for an address with a subnet or a peer.
+    pub async fn add_address(&self, address: Address) -> Result<(), NetlinkError> {
+        let (ip, mut request) = (address.ip, self.address_request(address).replace());
         if ip.is_ipv6() {
             request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
         request.execute().await.map_err(|error| request_error(format!("add the address {ip}"), error))?;
         if ip.is_ipv6() { self.wait_until_local(ip).await } else { Ok(()) }
+    }
+
+    fn address_request(&self, Address { link, ip, prefix, peer, .. }: Address) -> AddressAddRequest {
+        let mut request = self.handle.address().add(link, ip, prefix);
+        if let Some(peer) = peer {
+            request.message_mut().attributes =
+                vec![AddressAttribute::Local(ip), AddressAttribute::Address(peer)];
+        }
+        request
     }
 
     /// Waits until the local route for `ip` exists. Linux installs it for IPv6 from a work queue (`addrconf_dad_work`)
@@ -195,12 +207,12 @@ impl Netlink {
 
     /// Removes a host address. Succeeds if the address does not exist.
     pub async fn remove_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
-        self.remove_address(link, ip, host_prefix(ip)).await
+        self.remove_address(Address::host(link, ip)).await
     }
 
-    /// Like `remove_host_address`, for an address with a subnet.
-    pub async fn remove_address(&self, link: u32, ip: IpAddr, prefix: u8) -> Result<(), NetlinkError> {
-        let message = self.handle.address().add(link, ip, prefix).message_mut().clone();
+    /// Like `remove_host_address`, for an address with a subnet or a peer.
+    pub async fn remove_address(&self, address: Address) -> Result<(), NetlinkError> {
+        let (ip, message) = (address.ip, self.address_request(address).message_mut().clone());
         ignore_not_found(self.handle.address().del(message).execute().await)
             .map_err(|error| request_error(format!("remove the address {ip}"), error))
     }
@@ -251,6 +263,13 @@ impl Netlink {
     }
 }
 
+impl Address {
+    /// Returns an address without a subnet.
+    pub fn host(link: u32, ip: IpAddr) -> Address {
+        Address { link, ip, prefix: host_prefix(ip), tentative: false, peer: None }
+    }
+}
+
 impl Drop for Netlink {
     fn drop(&mut self) {
         self.connection.abort();
@@ -290,7 +309,8 @@ fn read_address(message: &AddressMessage) -> Option<Address> {
     });
     let ip = local.or(address)?;
     let tentative = message.header.flags.contains(AddressHeaderFlags::Tentative);
-    Some(Address { link: message.header.index, ip, prefix: message.header.prefix_len, tentative })
+    let peer = address.filter(|other| *other != ip);
+    Some(Address { link: message.header.index, ip, prefix: message.header.prefix_len, tentative, peer })
 }
 
 fn route_to(address: IpAddr, prefix: u8) -> RouteMessage {
@@ -344,7 +364,9 @@ fn read_route(message: &RouteMessage) -> Vec<RouteEntry> {
     }
     match header.kind {
         // IPv6 attaches its blackholes to the loopback device.
-        RouteType::BlackHole => hops = vec![(Via::Blackhole, None)],
+        RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => {
+            hops = vec![(Via::Blackhole, None)]
+        }
         RouteType::Unicast => {}
         _ => hops.clear(),
     }

@@ -132,6 +132,8 @@ pub enum Hook {
     /// After defragmentation, before connection tracking and all other processing.
     Prerouting,
     Forward,
+    /// Forwarded packets, before the host's filters.
+    EarlyForward,
     /// Locally generated packets, after destination NAT.
     Output,
     /// Packets to the host, with this priority.
@@ -256,6 +258,7 @@ impl Table {
                         Hook::Ingress(_) => (libc::NF_NETDEV_INGRESS, INGRESS_PRIORITY),
                         Hook::Prerouting => (libc::NF_INET_PRE_ROUTING, libc::NF_IP_PRI_RAW),
                         Hook::Forward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_FILTER),
+                        Hook::EarlyForward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_RAW),
                         Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
                         Hook::Input(priority) => (libc::NF_INET_LOCAL_IN, *priority),
                         Hook::SourceNat => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 1),

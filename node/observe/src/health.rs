@@ -59,10 +59,11 @@ health_codes! {
     NeighbourProxy, "neighbour-proxy", Warning, "correct the reported problem; until then hosts on the inside link cannot reach clients with an address in their subnet";
     Snat, "snat", Warning, "correct the reported problem; until then translated connections may fail on this node";
     GuardMissing, "guard-missing", Warning, "load nf_tables, or make data_dir writable; until then cleartext may leave after a crash or a boot";
-    RouteConflict, "route-conflict", Warning, "remove the reported route, or narrow the pool or remote_ts";
+    RouteConflict, "route-conflict", Warning, "remove the reported route or give it a metric above 50, or narrow the pool or remote_ts";
     DynamicRoutes, "dynamic-routes", Warning, "filter the reported route in the routing daemon, or see `pontoon routes` and docs/clients/bgp.md";
     FirewallDrops, "firewall-drops", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept packets from and to the TUN device in that table, for Docker in DOCKER-USER (docs/deploy/firewalls.md)";
     FirewallBlocks, "firewall-blocks", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept these packets in that chain (docs/deploy/firewalls.md)";
+    AsymmetricRouting, "asymmetric-routing", Warning, "exempt the peer's networks from connection tracking on every node (docs/deploy/firewalls.md#redundant-tunnels), or let the peer prefer the same tunnel";
     Removed, "removed", Critical, "run `pontoon leave` on this node to delete its state; it can then join again";
     NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";
     NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";

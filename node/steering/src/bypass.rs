@@ -6,8 +6,9 @@
 //!   rule 32765   packets from a `local_ts` ───────────> table 214   the outer addresses of connected peers: TUN, blackhole
 //! ```
 //!
-//! The rules come just before the main table, so an administrator's rules with lower numbers apply first. Like the
-//! blackholes, rules and tables outlive the process. Nothing is installed unless the configuration needs it.
+//! The rules come just before the main table, or before those of `default_route`, so an administrator's rules with lower
+//! numbers apply first. Like the blackholes, rules and tables outlive the process. Nothing is installed unless the
+//! configuration needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,12 +16,12 @@ use std::net::IpAddr;
 use ipsec::esp::flow::protocol::{ESP, UDP};
 use ipsec::policy::Network;
 use ipsec::spec::{PORT_IKE, PORT_NAT_T};
-use node_io::netlink::policy::{Packets, Rule, TABLE_MAIN, TableRoute};
+use node_io::netlink::policy::{Action, Packets, Rule, TABLE_MAIN, TableRoute};
 use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
 
 use super::ranges::{Ranges, host, supernets};
 use super::route_plan::RoutePlan;
-use super::{METRIC_BLACKHOLE, METRIC_OPEN};
+use super::{METRIC_BLACKHOLE, METRIC_OPEN, default_route};
 
 const TABLE_DIRECT: u8 = 213;
 const TABLE_PEERS: u8 = 214;
@@ -36,6 +37,8 @@ pub(super) struct Bypass {
     direct: BTreeSet<Network>,
     /// The destinations of table 214; `None` keeps those that it has.
     peers: Option<BTreeSet<IpAddr>>,
+    /// The sources whose packets take a default route into the TUN.
+    default_sources: Ranges,
 }
 
 impl Bypass {
@@ -47,9 +50,16 @@ impl Bypass {
         peers: Option<&BTreeSet<IpAddr>>,
     ) -> Bypass {
         let members = if plan.bypasses { members } else { &[] };
-        let mut bypass = Bypass { peers: peers.cloned(), ..Bypass::default() };
-        let mut add = |priority, table, packets: &[Packets]| {
-            bypass.rules.extend(packets.iter().map(|&packets| Rule { priority, table, packets }));
+        let mut bypass = Bypass {
+            rules: default_route::rules(&plan.default_sources).collect(),
+            peers: peers.cloned(),
+            default_sources: plan.default_sources.clone(),
+            ..Bypass::default()
+        };
+        let ahead = if bypass.rules.is_empty() { 0 } else { default_route::PRIORITIES };
+        let mut add = |priority: u32, table, packets: &[Packets]| {
+            let (priority, action) = (priority - ahead, Action::Lookup(table));
+            bypass.rules.extend(packets.iter().map(|&packets| Rule { priority, action, packets }));
         };
         let inside: Vec<IpAddr> = members.iter().copied().filter(|member| routed.contains(*member)).collect();
         for ipv6 in [false, true] {
@@ -106,14 +116,19 @@ impl Bypass {
                 let is_tunnel = protocol == ROUTE_PROTOCOL || Some(route.route.via) == tun.map(Via::Link);
                 !is_tunnel && direct.overlaps(to.first(), to.last())
             }
-            table => protocol == ROUTE_PROTOCOL && [TABLE_DIRECT, TABLE_PEERS].contains(&table),
+            table => {
+                protocol == ROUTE_PROTOCOL
+                    && [TABLE_DIRECT, TABLE_PEERS, default_route::TABLE].contains(&table)
+            }
         };
         let (foreign, found): (BTreeSet<_>, BTreeSet<_>) =
             netlink.table_routes(is_relevant).await?.into_iter().partition(|route| route.table == TABLE_MAIN);
         let mut wanted = direct_routes(&self.direct, &foreign);
-        if self.rules.iter().any(|rule| rule.table == TABLE_PEERS) {
+        if self.rules.iter().any(|rule| rule.action == Action::Lookup(TABLE_PEERS)) {
             wanted.extend(self.peer_routes(&found, tun));
         }
+        let defaults = default_route::networks(&self.default_sources);
+        wanted.extend(defaults.flat_map(|to| into_tunnel(default_route::TABLE, to, tun)));
 
         let mut errors = Vec::new();
         for route in wanted.difference(&found) {
@@ -138,16 +153,18 @@ impl Bypass {
         let Some(peers) = &self.peers else {
             return found.iter().filter(|route| route.table == TABLE_PEERS).copied().collect();
         };
-        let hops = [Some((Via::Blackhole, METRIC_BLACKHOLE)), tun.map(|tun| (Via::Link(tun), METRIC_OPEN))];
-        let routes = |&peer: &IpAddr| {
-            hops.into_iter().flatten().map(move |(via, metric)| TableRoute {
-                table: TABLE_PEERS,
-                route: Route { to: host(peer), via, metric },
-                router: None,
-            })
-        };
-        peers.iter().flat_map(routes).collect()
+        peers.iter().flat_map(|&peer| into_tunnel(TABLE_PEERS, host(peer), tun)).collect()
     }
+}
+
+/// Returns a table's blackhole for `to`, and its route into the TUN if that exists.
+pub(super) fn into_tunnel(table: u8, to: Network, tun: Option<u32>) -> impl Iterator<Item = TableRoute> {
+    let hops = [Some((Via::Blackhole, METRIC_BLACKHOLE)), tun.map(|tun| (Via::Link(tun), METRIC_OPEN))];
+    hops.into_iter().flatten().map(move |(via, metric)| TableRoute {
+        table,
+        route: Route { to, via, metric },
+        router: None,
+    })
 }
 
 /// Returns the routes that reach `networks` as the `foreign` routes do. Where these have no route, a blackhole keeps

@@ -177,7 +177,7 @@ mod tests {
             ("192.0.2.1", 0, "2001:db8::1", false),
         ] {
             let service = ServiceAddress { ip: service.parse().unwrap(), prefix };
-            let own = Address { link: 1, ip: own.parse().unwrap(), prefix: 24, tentative: false };
+            let own = Address { prefix: 24, ..Address::host(1, own.parse().unwrap()) };
             assert_eq!(in_subnet(&service, &own), fits, "{service:?} {own:?}");
         }
     }

@@ -38,6 +38,7 @@ struct Family {
     destination_at: u32,
     len: u32,
     echo: (libc::c_int, u8),
+    highest_forwarded: &'static [u8],
 }
 
 const FAMILIES: [Family; 2] = [
@@ -49,6 +50,7 @@ const FAMILIES: [Family; 2] = [
         destination_at: 16,
         len: 4,
         echo: (libc::IPPROTO_ICMP, 8),
+        highest_forwarded: &[254, 255, 255, 255],
     },
     Family {
         hosts: "hosts6",
@@ -58,6 +60,7 @@ const FAMILIES: [Family; 2] = [
         destination_at: 24,
         len: 16,
         echo: (libc::IPPROTO_ICMPV6, 128),
+        highest_forwarded: &(u128::MAX - (1 << 120)).to_be_bytes(),
     },
 ];
 
@@ -261,19 +264,23 @@ impl Family {
         // The kernel resets the priority when it forwards the packet.
         let segment = libc::NFT_META_PRIORITY as u32;
         let find_segment = |map| vec![destination(), Expression::Map(map), Expression::SetMeta(segment)];
-        let accept_owned = |map| {
-            let set_host_type = Expression::SetPacketType(PACKET_HOST);
-            let if_owned =
-                vec![Expression::Meta(segment), Expression::In(OWNED), set_host_type, Expression::Accept];
-            [find_segment(map), if_owned].concat()
-        };
+        let is_owned =
+            |map| [find_segment(map), vec![Expression::Meta(segment), Expression::In(OWNED)]].concat();
+        let accept = || vec![Expression::SetPacketType(PACKET_HOST), Expression::Accept];
+        // A default route also contains the service addresses, the aliases of source NAT and IPv6 multicast groups.
+        let is_forwarded = vec![
+            destination(),
+            Expression::AtMost(self.highest_forwarded.to_vec()),
+            Expression::DestinationType,
+            Expression::IsNot(u32::from(libc::RTN_LOCAL).to_ne_bytes().to_vec()),
+        ];
         vec![
             rule([echo(), segment_0, vec![Expression::Accept]].concat()),
             rule([echo(), vec![Expression::Drop]].concat()),
-            rule(accept_owned(self.hosts)),
+            rule([is_owned(self.hosts), accept()].concat()),
             // A host entry of another node's segment overrides a network of an owned segment.
             rule([find_segment(self.hosts), vec![Expression::Drop]].concat()),
-            rule(accept_owned(self.sites)),
+            rule([is_owned(self.sites), is_forwarded, accept()].concat()),
         ]
     }
 }

@@ -8,6 +8,9 @@
 //! Network managers remove routes that they did not add, but not firewall tables. The table has no owner, so it survives a
 //! crash and a stop. The `direct` sets hold the destinations of more specific routes, such as a LAN inside a wide
 //! `remote_ts`, which are not reached through a tunnel.
+//!
+//! With a default route into a tunnel, the `direct` sets hold all other routes of the host. What is left is dropped if it
+//! is forwarded from one of the route's sources, or is an ICMP error that quotes a packet to one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -19,8 +22,8 @@ use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 use node_io::netlink::{Route, Via};
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
-use super::METRIC_OPEN;
 use super::ranges::{Ranges, octets, predecessor, successor, supernets};
+use super::{METRIC_OPEN, default_route};
 
 const TABLE: &str = "pontoon_guard";
 const FORWARD: &str = "forward";
@@ -30,14 +33,17 @@ const OUTPUT: &str = "output";
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// The sets of one address family, and the position of the destination address in its header.
+/// The sets of one address family, and the positions of the addresses in its headers.
 struct Family {
     protected: &'static str,
     direct_forward: &'static str,
     direct_output: &'static str,
     key: Key,
     protocol: libc::c_int,
+    source: Expression,
     destination: Expression,
+    /// The protocol and types of ICMP errors and redirects, and the position of the quoted destination in one.
+    errors: (libc::c_int, &'static [u8], Expression),
     highest: IpAddr,
 }
 
@@ -48,7 +54,9 @@ const FAMILIES: [Family; 2] = [
         direct_output: "direct_output4",
         key: Key::Ipv4,
         protocol: libc::NFPROTO_IPV4,
+        source: Expression::Network { at: 12, len: 4 },
         destination: Expression::Network { at: 16, len: 4 },
+        errors: (libc::IPPROTO_ICMP, &[3, 5, 11, 12], Expression::Transport { at: 8 + 16, len: 4 }),
         highest: IpAddr::V4(Ipv4Addr::from_bits(u32::MAX)),
     },
     Family {
@@ -57,24 +65,29 @@ const FAMILIES: [Family; 2] = [
         direct_output: "direct_output6",
         key: Key::Ipv6,
         protocol: libc::NFPROTO_IPV6,
+        source: Expression::Network { at: 8, len: 16 },
         destination: Expression::Network { at: 24, len: 16 },
+        errors: (libc::IPPROTO_ICMPV6, &[1, 2, 3, 4], Expression::Transport { at: 8 + 24, len: 16 }),
         highest: IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)),
     },
 ];
 
-/// The content of the guard's sets.
+/// What the guard's sets and rules contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) protected: Ranges,
     pub(super) direct_forward: Ranges,
     pub(super) direct_output: Ranges,
+    /// The sources of default routes into tunnels, and the node's own addresses among them.
+    pub(super) default_sources: Ranges,
+    pub(super) own: Ranges,
 }
 
 impl Policy {
     /// Protects `networks`, except where one of the `foreign` routes is preferred to the route into the TUN. A route
     /// through a router on the device `outside` never exempts forwarded packets: that would be cleartext on the outside.
     ///
-    /// Also returns the conflicts: such routes, and routes that replace a whole network.
+    /// Also returns the conflicts: such routes, and routes that replace a whole network, even if they discard its packets.
     pub(super) fn new(networks: &[Network], foreign: &[Route], outside: Option<u32>) -> (Policy, Vec<Route>) {
         let known: BTreeSet<Network> = networks.iter().copied().collect();
         let is_preferred = |route: &&Route| {
@@ -82,12 +95,13 @@ impl Policy {
             let network = wider.find(|wider| known.contains(wider));
             network.is_some_and(|network| network != route.to || route.metric < METRIC_OPEN)
         };
-        let preferred: Vec<&Route> =
-            foreign.iter().filter(|route| route.via != Via::Blackhole).filter(is_preferred).collect();
+        let preferred: Vec<&Route> = foreign.iter().filter(is_preferred).collect();
         let leaves = |route: &Route| Some(route.via) == outside.map(Via::Gateway);
         let direct = |exempts: &dyn Fn(&Route) -> bool| {
             let tunnels = networks.iter().map(|network| (*network, METRIC_OPEN, false));
-            let others = preferred.iter().map(|route| (route.to, route.metric, exempts(route)));
+            let others = preferred
+                .iter()
+                .map(|route| (route.to, route.metric, route.via != Via::Blackhole && exempts(route)));
             let mut layers: Vec<(Network, u32, bool)> = tunnels.chain(others).collect();
             // The route that the kernel selects comes last, and overwrites the others.
             layers.sort_by_key(|(to, metric, exempt)| (to.prefix, Reverse(*metric), !*exempt));
@@ -105,9 +119,31 @@ impl Policy {
             protected: Ranges::of(networks.iter().copied()),
             direct_forward: direct(&|route| !leaves(route)),
             direct_output: direct(&|_| true),
+            ..Policy::default()
         };
         let conflicts = preferred.into_iter().filter(|route| leaves(route) || known.contains(&route.to));
         (policy, conflicts.copied().collect())
+    }
+
+    /// Protects the default route of `sources`. The `foreign` routes that are more specific stay usable.
+    pub(super) fn protect_default(&mut self, sources: &Ranges, foreign: &[Route], own: &Ranges) {
+        let defaults = Ranges::of(default_route::networks(sources));
+        let is_specific =
+            |it: &&Route| it.to.prefix > 0 && it.via != Via::Blackhole && defaults.contains(it.to.address);
+        let mut specific = Ranges::of(foreign.iter().filter(is_specific).map(|route| route.to));
+        specific.remove_all(&self.protected);
+        self.direct_forward.add_all(&specific);
+        self.direct_output.add_all(&specific);
+        self.default_sources = sources.clone();
+        self.own = Ranges::of(own.networks().filter(|it| sources.overlaps(it.first(), it.last())));
+    }
+
+    /// Returns the destinations to which the kernel may forward packets through the TUN.
+    pub(super) fn tunnelled(&self) -> Ranges {
+        let mut ranges = Ranges::of(default_route::networks(&self.default_sources));
+        ranges.add_all(&self.protected);
+        ranges.remove_all(&self.direct_forward);
+        ranges
     }
 
     /// Lets the node's own packets to these addresses pass.
@@ -149,7 +185,10 @@ impl Guard {
         let written = self.written.as_ref().filter(|(written, _)| *written == policy);
         let is_intact = written.is_some_and(|(_, rules)| {
             table.describe(&[FORWARD, OUTPUT]).is_ok_and(|found| found == *rules)
-                && read(&mut table).is_ok_and(|found| found == policy)
+                && read(&mut table).is_ok_and(|found| {
+                    (&found.protected, &found.direct_forward, &found.direct_output)
+                        == (&policy.protected, &policy.direct_forward, &policy.direct_output)
+                })
         });
         if !is_intact {
             table.replace(&content(&policy, &self.tun))?;
@@ -178,6 +217,7 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
     let protocol = |number: libc::c_int| {
         vec![Expression::Meta(libc::NFT_META_L4PROTO as u32), Expression::Is(vec![number as u8])]
     };
+    let is_type = |kind| vec![Expression::Transport { at: 0, len: 1 }, Expression::Is(vec![kind])];
     let mut content = vec![
         Change::Chain { name: FORWARD, hook: Hook::Forward },
         Change::Chain { name: OUTPUT, hook: Hook::Output },
@@ -194,8 +234,11 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
     }
     // Such a peer may also be a neighbour, or be the router.
     for kind in [NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT] {
-        let of_kind = vec![Expression::Transport { at: 0, len: 1 }, Expression::Is(vec![kind])];
-        content.push(rule(OUTPUT, &[protocol(libc::IPPROTO_ICMPV6), of_kind].concat(), Expression::Accept));
+        content.push(rule(
+            OUTPUT,
+            &[protocol(libc::IPPROTO_ICMPV6), is_type(kind)].concat(),
+            Expression::Accept,
+        ));
     }
     for family in &FAMILIES {
         for (name, ranges) in [
@@ -209,6 +252,21 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
         for (chain, direct) in [(FORWARD, family.direct_forward), (OUTPUT, family.direct_output)] {
             content.push(rule(chain, &family.destination_in(direct), Expression::Accept));
             content.push(rule(chain, &family.destination_in(family.protected), Expression::Drop));
+        }
+        for from in family.within(&family.source, &policy.default_sources) {
+            content.push(rule(FORWARD, &[&family.matches()[..], &from].concat(), Expression::Drop));
+        }
+        // Such an error would take the host's default route, with the beginning of a packet from the tunnel.
+        let (icmp, kinds, quoted) = &family.errors;
+        for (ranges, verdict) in
+            [(&policy.own, Expression::Accept), (&policy.default_sources, Expression::Drop)]
+        {
+            for quotes in family.within(quoted, ranges) {
+                for &kind in *kinds {
+                    let matches = [&family.matches()[..], &protocol(*icmp), &is_type(kind), &quotes].concat();
+                    content.push(rule(OUTPUT, &matches, verdict.clone()));
+                }
+            }
         }
     }
     content
@@ -225,13 +283,20 @@ fn read(table: &mut Table) -> io::Result<Policy> {
 }
 
 impl Family {
-    fn destination_in(&self, set: &'static str) -> [Expression; 4] {
-        [
-            Expression::Meta(libc::NFT_META_NFPROTO as u32),
-            Expression::Is(vec![self.protocol as u8]),
-            self.destination.clone(),
-            Expression::In(set),
-        ]
+    fn matches(&self) -> [Expression; 2] {
+        [Expression::Meta(libc::NFT_META_NFPROTO as u32), Expression::Is(vec![self.protocol as u8])]
+    }
+
+    fn destination_in(&self, set: &'static str) -> Vec<Expression> {
+        [self.matches(), [self.destination.clone(), Expression::In(set)]].concat()
+    }
+
+    /// Returns one condition for each of the family's `ranges`: that it contains the address in `field`.
+    fn within(&self, field: &Expression, ranges: &Ranges) -> impl Iterator<Item = [Expression; 3]> {
+        let own = ranges.iter().filter(|(first, _)| first.is_ipv4() == self.highest.is_ipv4());
+        own.map(|(first, last)| {
+            [field.clone(), Expression::AtLeast(octets(first)), Expression::AtMost(octets(last))]
+        })
     }
 
     /// Encodes each range as its first address and the address after its last. A range at the top of the address space
@@ -284,6 +349,9 @@ mod tests {
             ("172.16.0.0/12", Via::Gateway(INSIDE), 0),
             ("172.16.1.0/24", Via::Gateway(INSIDE), METRIC_OPEN),
             ("172.16.2.0/24", Via::Gateway(INSIDE), 0),
+            ("172.16.1.0/24", Via::Blackhole, 0),
+            ("172.16.2.0/24", Via::Blackhole, 1_000),
+            ("10.13.0.0/16", Via::Blackhole, 0),
         ]
         .map(|(to, via, metric)| Route { to: network(to), via, metric });
         let (policy, conflicts) = Policy::new(&networks, &foreign, Some(OUTSIDE));
@@ -305,7 +373,7 @@ mod tests {
                 "{ip}"
             );
         }
-        assert_eq!(conflicts, [foreign[3], foreign[7]]);
+        assert_eq!(conflicts, [foreign[3], foreign[7], foreign[8]]);
     }
 
     #[test]

@@ -27,6 +27,7 @@
 mod bypass;
 mod check;
 mod conflicts;
+mod default_route;
 pub mod dynamic;
 mod error;
 mod filter;
@@ -56,7 +57,7 @@ use std::time::Duration;
 
 pub use error::SteeringError;
 pub use filter::Filter;
-pub use firewall::{FirewallCheck, FirewallFindings, FirewallNeeds};
+pub use firewall::{AsymmetryWatch, FirewallCheck, FirewallFindings, FirewallNeeds};
 use ipsec::policy::Network;
 pub use node_config::{LinkAddress as ServiceAddress, Steering as Mode};
 use node_datapath::relay;

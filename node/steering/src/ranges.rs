@@ -71,6 +71,18 @@ impl Ranges {
         }
     }
 
+    pub(super) fn add_all(&mut self, other: &Ranges) {
+        other.iter().for_each(|(first, last)| self.insert(first, last));
+    }
+
+    pub(super) fn remove_all(&mut self, other: &Ranges) {
+        other.iter().for_each(|(first, last)| self.remove(first, last));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn contains(&self, ip: IpAddr) -> bool {
         self.overlaps(ip, ip)
     }
@@ -82,6 +94,15 @@ impl Ranges {
     /// Returns the fewest prefixes that cover exactly these addresses.
     pub(super) fn networks(&self) -> impl Iterator<Item = Network> {
         self.iter().filter_map(|(first, last)| cover(first, last)).flatten()
+    }
+
+    /// Like `networks`, with a default route as its two halves. The kernel takes a request to remove a routing rule without
+    /// a source for any rule of that priority.
+    pub(super) fn rule_sources(&self) -> impl Iterator<Item = Network> {
+        self.networks().flat_map(|network| match network.prefix {
+            0 => vec![masked(network.first(), 1), masked(network.last(), 1)],
+            _ => vec![network],
+        })
     }
 
     /// Returns the first and last address of each range, in ascending order.

@@ -58,7 +58,7 @@ impl Reconciler {
         // After a boot, all routes are missing.
         let is_first = self.tun.is_none();
         let required =
-            sysctl::required(&self.config, routes.networks().iter().map(|network| network.address));
+            sysctl::required(&self.config, routes.networks().into_iter().map(|network| network.address));
         for device in
             [&self.config.tun, &self.config.outside.device, &self.config.inside.device].map(String::clone)
         {

@@ -22,6 +22,10 @@ pub struct RoutePlan {
     /// The sources whose packets belong into a tunnel if they go to the outer address of a connected peer, or to a lease
     /// outside all pool networks.
     pub(super) peer_sources: BTreeSet<Network>,
+    /// The sources whose forwarded packets take a default route into a tunnel.
+    pub(super) default_sources: Ranges,
+    /// The local addresses of the links, which only a tunnel's owner has.
+    pub(super) link_addresses: Vec<IpAddr>,
 }
 
 impl RoutePlan {
@@ -40,7 +44,7 @@ impl RoutePlan {
                 let local = child.local_selectors(&gateway.addresses);
                 let destinations = connection.destinations(child, gateway.dialect);
                 for network in destinations.iter().filter_map(|it| cover(it.start, it.end)).flatten() {
-                    plan.networks.entry(network).or_default().extend(local.iter());
+                    plan.add(network, &local);
                 }
                 for pool in &connection.pools {
                     of_pool.entry(pool).or_default().extend(local.iter());
@@ -51,7 +55,7 @@ impl RoutePlan {
             }
         }
         plan.add_links(gateway, learned, machine);
-        plan.peer_sources = sources.networks().flat_map(halve_default).collect();
+        plan.peer_sources = sources.rule_sources().collect();
         if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
             plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());
         }
@@ -69,6 +73,16 @@ impl RoutePlan {
         plan
     }
 
+    /// Routes `network` into the TUN for a child with these local selectors.
+    fn add(&mut self, network: Network, local: &[Selector]) {
+        if network.prefix > 0 {
+            return self.networks.entry(network).or_default().extend(local);
+        }
+        for source in local.iter().filter(|it| it.start.is_ipv4() == network.address.is_ipv4()) {
+            self.default_sources.insert(source.start, source.end);
+        }
+    }
+
     fn add_links(&mut self, gateway: &Gateway, learned: &LearnedRoutes, machine: &Host) {
         let is_connected = |to: &Network| {
             let mut own = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
@@ -77,16 +91,21 @@ impl RoutePlan {
         for (connection, child, link) in gateway.links() {
             // Without a host route or a named source, the owner reaches the peer from the link address.
             self.networks.remove(&host(link.remote));
-            self.networks.insert(link.network, Vec::new());
-            let prefixes =
-                link.learn.and_then(|_| learned.get(&ChildName::new(&connection.name, &child.name)));
-            for (prefix, _) in prefixes.into_iter().flatten().filter(|(prefix, _)| !is_connected(prefix)) {
-                self.networks.entry(*prefix).or_default().extend(&child.local_ts);
+            for network in link.distant_peer().map(host).into_iter().chain([link.network]) {
+                self.networks.insert(network, Vec::new());
+            }
+            self.link_addresses.push(link.local);
+            let Some(learn) = link.learn else { continue };
+            let prefixes = learned.get(&ChildName::new(&connection.name, &child.name)).into_iter().flatten();
+            for (&prefix, _) in prefixes.filter(|(prefix, _)| !is_connected(prefix)) {
+                if prefix.prefix > 0 || learn.accepts_default {
+                    self.add(prefix, &child.local_ts);
+                }
             }
         }
     }
 
-    /// Returns the networks to route into the TUN.
+    /// Returns the networks that the main table routes into the TUN.
     pub fn networks(&self) -> Vec<Network> {
         self.networks.keys().copied().collect()
     }
@@ -96,13 +115,5 @@ impl RoutePlan {
         let local = self.networks.get(&network)?;
         let mut of_family = addresses.iter().copied().filter(|ip| ip.is_ipv4() == network.address.is_ipv4());
         of_family.find(|ip| local.iter().any(|selector| (selector.start..=selector.end).contains(ip)))
-    }
-}
-
-/// Splits a default route in two. The kernel takes a request to remove a rule without a source for any of these rules.
-fn halve_default(network: Network) -> Vec<Network> {
-    match network.prefix {
-        0 => vec![masked(network.first(), 1), masked(network.last(), 1)],
-        _ => vec![network],
     }
 }

@@ -14,14 +14,16 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use ipsec::policy::Network;
+use node_datapath::transit::TunnelRoutes;
 use node_io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
+use tokio::sync::watch;
 
 use super::bypass::Bypass;
 use super::guard::{Guard, Policy};
-use super::ranges::Ranges;
+use super::ranges::{Ranges, host};
 use super::route_plan::RoutePlan;
 use super::saved_guard::{SavedGuard, has_member};
-use super::{Config, SteeringError, check, log_cleanup_error, sysctl};
+use super::{Config, SteeringError, check, default_route, log_cleanup_error, sysctl};
 
 /// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
 pub const METRIC_OPEN: u32 = 50;
@@ -49,6 +51,7 @@ pub struct RouteManager {
     members: Vec<IpAddr>,
     /// The outer addresses of connected peers that are routed into their tunnels; `None` while they are unknown.
     peers: Option<BTreeSet<IpAddr>>,
+    tunnel_routes: watch::Sender<TunnelRoutes>,
 }
 
 /// The origin of `RouteManager::networks`.
@@ -86,6 +89,7 @@ impl RouteManager {
             plan: RoutePlan::default(),
             members: Vec::new(),
             peers: None,
+            tunnel_routes: watch::Sender::default(),
         }
     }
 
@@ -106,7 +110,8 @@ impl RouteManager {
     /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
         check::networks(&self.netlink, networks, &self.config).await?;
-        sysctl::prepare_forwarding(&self.config, networks.iter().map(|network| network.address))?;
+        let all = networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
+        sysctl::prepare_forwarding(&self.config, all.map(|network| network.address))?;
         let outcome = self.install(networks, true).await?;
         if let (Some(_), Some(error)) = (outcome.guard, outcome.errors.into_iter().next()) {
             return Err(error.into());
@@ -136,9 +141,15 @@ impl RouteManager {
         &self.config.tun
     }
 
-    /// Returns the networks of the last successful `set`.
-    pub fn networks(&self) -> &[Network] {
-        if self.source == Source::Configured { &self.networks } else { &[] }
+    /// Returns the networks of the last successful `set`, and its default routes.
+    pub fn networks(&self) -> Vec<Network> {
+        let all = self.networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
+        if self.source == Source::Configured { all.collect() } else { Vec::new() }
+    }
+
+    /// Subscribes to the destinations to which the kernel forwards packets through the TUN.
+    pub fn tunnel_routes(&self) -> watch::Receiver<TunnelRoutes> {
+        self.tunnel_routes.subscribe()
     }
 
     /// Removes the routes into the TUN. The blackholes and the guard stay.
@@ -162,9 +173,14 @@ impl RouteManager {
         if self.source == Source::Unknown {
             self.members = Bypass::inherited_members(&self.netlink).await?;
             self.members.extend(self.saved.iter().flat_map(|saved| &saved.members));
+            self.plan.default_sources =
+                self.saved.as_ref().map(|saved| saved.policy.default_sources.clone()).unwrap_or_default();
             (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
         }
-        if self.source == Source::Inherited && self.networks.is_empty() {
+        if self.source == Source::Inherited
+            && self.networks.is_empty()
+            && self.plan.default_sources.is_empty()
+        {
             // A saved ruleset may have brought back the guard of an earlier membership.
             return Ok(Outcome { guard: Guard::remove().err(), ..Outcome::default() });
         }
@@ -193,9 +209,12 @@ impl RouteManager {
         let outside = self.netlink.link(&self.config.outside.device).await?.map(|link| link.index);
         let outside = outside.filter(|_| self.config.outside.device != self.config.inside.device);
         let covered = Ranges::of(networks.iter().copied());
+        let has_default = !self.plan.default_sources.is_empty();
         let routes = self
             .netlink
-            .routes(|entry| is_pontoon_route(entry) || covered.contains(entry.route.to.address))
+            .routes(|entry| {
+                has_default || is_pontoon_route(entry) || covered.contains(entry.route.to.address)
+            })
             .await?;
         let (ours, foreign): (Vec<RouteEntry>, Vec<RouteEntry>) =
             routes.into_iter().partition(is_pontoon_route);
@@ -206,6 +225,13 @@ impl RouteManager {
             .filter(|route| Some(route.via) != tun.map(Via::Link))
             .collect();
         let (mut policy, conflicts) = Policy::new(networks, &foreign, outside);
+        let addresses = self.netlink.addresses_without_links(&self.config.tun).await?;
+        let own = addresses.iter().map(|own| own.ip).chain(self.plan.link_addresses.iter().copied());
+        let own = Ranges::of(own.map(host));
+        policy.protect_default(&self.plan.default_sources, &foreign, &own);
+        if open {
+            self.publish_tunnel_routes(&policy, &own);
+        }
         if self.plan.bypasses || !open {
             policy.exempt_own(&self.members);
         }
@@ -232,7 +258,7 @@ impl RouteManager {
         let opening = tun.filter(|_| open).into_iter().flat_map(|tun| routes(Via::Link(tun), METRIC_OPEN));
         let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
         let mut found: BTreeMap<Route, RouteEntry> = ours.iter().map(|entry| (entry.route, *entry)).collect();
-        let sources = self.sources().await?;
+        let sources = self.sources(addresses).await?;
         let mut missing = Vec::new();
         for route in wanted {
             let source = self.plan.source(route.to, &sources).filter(|_| route.via != Via::Blackhole);
@@ -273,6 +299,14 @@ impl RouteManager {
         Ok(outcome)
     }
 
+    fn publish_tunnel_routes(&self, policy: &Policy, own: &Ranges) {
+        let mut ranges = policy.tunnelled();
+        self.peers.iter().flatten().for_each(|&peer| ranges.insert(peer, peer));
+        ranges.remove_all(own);
+        let routes = TunnelRoutes(ranges.iter().collect());
+        self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
+    }
+
     async fn save(&mut self, next: SavedGuard) -> io::Result<()> {
         let Some(data_dir) = self.data_dir.clone() else { return Ok(()) };
         self.saved = None;
@@ -283,10 +317,9 @@ impl RouteManager {
 
     /// Returns the possible sources of the node's own packets, best first. A reply is delivered on the node that owns
     /// the tunnel, and reaches this node from there only if it is sent to an address of this node alone.
-    async fn sources(&self) -> Result<Vec<IpAddr>, NetlinkError> {
+    async fn sources(&self, mut addresses: Vec<Address>) -> Result<Vec<IpAddr>, NetlinkError> {
         let inside = self.netlink.link(&self.config.inside.device).await?.map(|link| link.index);
         let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let mut addresses: Vec<Address> = self.netlink.addresses_without_links(&self.config.tun).await?;
         addresses.retain(|own| !own.tentative && !own.ip.is_loopback() && !is_link_local(own.ip));
         let is_shared = |ip| self.config.service_addresses().any(|service| service == ip);
         addresses.sort_by_key(|own| (is_shared(own.ip), Some(own.link) != inside));

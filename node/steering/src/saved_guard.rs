@@ -6,6 +6,8 @@
 //!   member 10.10.0.12               stays reachable, or the node could not learn the configuration
 //!   direct-forward 10.10.0.0/24     the exemptions for the host's own routes, which do not exist yet at boot
 //!   direct-output 10.10.0.0/24
+//!   default-source 10.10.0.0/24     has a default route into a tunnel; only from cluster version 4 on
+//!   own 10.10.0.11/32               the node's addresses among these sources
 //! ```
 
 use std::collections::BTreeSet;
@@ -18,8 +20,8 @@ use ipsec::policy::Network;
 use node_config::networks::network;
 use node_io::netlink::{Netlink, Route, Via};
 
-use super::METRIC_BLACKHOLE;
 use super::guard::{Guard, Policy};
+use super::{METRIC_BLACKHOLE, default_route};
 
 const FILE: &str = "guard";
 
@@ -40,6 +42,7 @@ impl SavedGuard {
             return Ok(0);
         };
         policy.exempt_own(&members);
+        let sources = policy.default_sources.clone();
         let mut result = Guard::new(&tun).enforce(policy);
         let netlink = Netlink::open().map_err(io::Error::other)?;
         let found =
@@ -49,7 +52,8 @@ impl SavedGuard {
             let route = Route { to, via: Via::Blackhole, metric: METRIC_BLACKHOLE };
             result = result.and(netlink.add_route(route, None, false).await.map_err(io::Error::other));
         }
-        result.map(|()| networks.len())
+        result = result.and(default_route::block(&netlink, &sources).await.map_err(io::Error::other));
+        result.map(|()| networks.len() + default_route::networks(&sources).count())
     }
 
     /// Like `restore`, unless the kernel has a guard.
@@ -92,6 +96,8 @@ impl SavedGuard {
         text.extend(self.members.iter().map(|member| format!("member {member}\n")));
         text.extend(self.policy.direct_forward.networks().map(|to| format!("direct-forward {to}\n")));
         text.extend(self.policy.direct_output.networks().map(|to| format!("direct-output {to}\n")));
+        text.extend(self.policy.default_sources.networks().map(|it| format!("default-source {it}\n")));
+        text.extend(self.policy.own.networks().map(|it| format!("own {it}\n")));
         text
     }
 
@@ -110,6 +116,8 @@ impl SavedGuard {
                 "member" => saved.members.push(to.address),
                 "direct-forward" => saved.policy.direct_forward.insert(to.first(), to.last()),
                 "direct-output" => saved.policy.direct_output.insert(to.first(), to.last()),
+                "default-source" => saved.policy.default_sources.insert(to.first(), to.last()),
+                "own" => saved.policy.own.insert(to.first(), to.last()),
                 _ => return None,
             }
         }
@@ -129,7 +137,8 @@ mod tests {
     #[test]
     fn text_round_trips_and_damage_is_refused() {
         let text = "tun pontoon0\nnetwork 10.0.0.0/8\nnetwork fd00::/64\nmember 10.10.0.12\nmember fd00::2\n\
-                    direct-forward 10.10.0.0/24\ndirect-output 10.10.0.0/23\n";
+                    direct-forward 10.10.0.0/24\ndirect-output 10.10.0.0/23\n\
+                    default-source 10.10.0.0/24\nown 10.10.0.11/32\n";
         assert_eq!(SavedGuard::parse(text).unwrap().text(), text);
         for damaged in
             ["", "\n", "network 10.0.0.0/8\n", "tun a\nnetwork 10.0.0.0", "tun a\nnet 10.0.0.0/8\n"]

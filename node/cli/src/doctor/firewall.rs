@@ -21,7 +21,7 @@ pub fn check(config: &NodeConfig, status: Option<&Status>) -> io::Result<Vec<Che
     }
     let mut firewall = FirewallCheck::new(steering_config(config));
     firewall.update(&needs)?;
-    let FirewallFindings { forwarded, ike, esp, cluster } = firewall.findings().clone();
+    let FirewallFindings { forwarded, ike, esp, cluster, .. } = firewall.findings().clone();
     let has_peers = config.is_witness() || status.is_some_and(|status| status.nodes.len() > 1);
     let mut checks = Vec::new();
     for (texts, state, code) in [

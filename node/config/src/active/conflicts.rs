@@ -4,7 +4,7 @@
 //!
 //! | routed network | result | fatal |
 //! |---|---|---|
-//! | a default route, or of a family that is not forwarded | nothing works | yes |
+//! | a default route other than in `routes`, or of a family that is not forwarded | nothing works | yes |
 //! | part of a connected network, with an address of the node or of another member | the node is cut off | yes |
 //! | wider than a connected network | that part bypasses the tunnel | no |
 //! | contains a service or `advertise` address that is not on a connected network | depends on other routes | no |
@@ -39,6 +39,8 @@ struct Routed<'a> {
     key: String,
     /// The local networks of the same Child SA.
     local_ts: &'a [Selector],
+    /// A default route applies only to forwarded packets from `local_ts`.
+    is_scoped: bool,
 }
 
 /// Returns the conflicts between `gateway` and a machine in a cluster whose members have these `advertise` addresses.
@@ -147,11 +149,14 @@ pub fn members(state: &State) -> Vec<Advertised> {
 /// Returns the first problem of one network, and whether it is fatal.
 fn conflict(routed: &Routed<'_>, host: &Host, members: &[Advertised]) -> Option<(bool, String)> {
     let network = routed.network;
-    if network.prefix == 0 {
+    if network.prefix == 0 && !routed.is_scoped {
         return Some((true, "would replace the default route".to_owned()));
     }
     if let Some(why) = if network.address.is_ipv4() { &host.no_ipv4 } else { &host.no_ipv6 } {
         return Some((true, format!("cannot be forwarded: {why}")));
+    }
+    if network.prefix == 0 {
+        return None;
     }
     let service = || host.outside.iter().chain(&host.inside);
     let links = || service().chain(&host.connected).filter(|own| !is_host_address(own));
@@ -181,19 +186,27 @@ fn routed(gateway: &Gateway) -> Vec<Routed<'_>> {
     let mut all = Vec::new();
     for pool in &gateway.pools {
         let key = format!("pools.{}.addresses", pool.name);
-        all.extend(pool.addresses.iter().map(|&network| Routed { network, key: key.clone(), local_ts: &[] }));
+        all.extend(pool.addresses.iter().map(|&network| Routed {
+            network,
+            key: key.clone(),
+            local_ts: &[],
+            is_scoped: false,
+        }));
     }
     for connection in &gateway.connections {
         for child in &connection.children {
             let key = if child.routing.routes.is_some() { "routes" } else { "remote_ts" };
             let key = format!("connections.{}.children.{}.{key}", connection.name, child.name);
-            let routed = |network| Routed { network, key: key.clone(), local_ts: &child.local_ts };
+            let is_scoped = gateway.dialect >= Dialect::V4 && child.routing.routes.is_some();
+            let routed = |network| Routed { network, key: key.clone(), local_ts: &child.local_ts, is_scoped };
             all.extend(connection.destinations(child, gateway.dialect).iter().flat_map(prefixes).map(routed));
         }
     }
     for (connection, child, link) in gateway.links() {
         let key = format!("connections.{}.children.{}.link", connection.name, child.name);
-        all.push(Routed { network: link.network, key, local_ts: &[] });
+        let peer = link.distant_peer().and_then(|ip| Selector::host(ip).as_network());
+        let routed = |network| Routed { network, key: key.clone(), local_ts: &[], is_scoped: false };
+        all.extend(peer.into_iter().chain([link.network]).map(routed));
     }
     all
 }

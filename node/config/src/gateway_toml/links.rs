@@ -1,11 +1,12 @@
 //! Reads the keys for routing daemons: a child's `link` and `learn`, and `routing.publish_table`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
 use ipsec::policy::{Gateway, Learn, Link, Network, Selector};
 use ipsec::types::Segment;
+use node_io::netlink::host_prefix;
 use raft_state::limits::LEARNED_ROUTES_MAX;
 
 use super::Compiler;
@@ -30,7 +31,7 @@ impl<'a> Compiler<'a> {
         if !self.is_v3() {
             return None;
         }
-        let learn = learn(child);
+        let learn = learn(child, self.is_v4());
         let mut table = child.table("link")?;
         table.require("local", "local = \"169.254.10.2/30\"");
         table.require("remote", "remote = \"169.254.10.1\"");
@@ -42,15 +43,24 @@ impl<'a> Compiler<'a> {
         let refuse = |text: String, help: &str| {
             child.error(Code::Conflict, "link", text).help(help);
         };
-        if local == remote || !network.contains(remote) {
+        let is_distant = self.is_v4() && !network.contains(remote) && remote.is_ipv4() == local.is_ipv4();
+        if local == remote || !network.contains(remote) && !is_distant {
             refuse(
                 format!("{remote} is not another address of {network}"),
                 "take both addresses from one subnet",
             );
         }
-        if local.is_loopback() || matches!(local, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+        if is_distant && network.first() != network.last() {
+            let text = format!("{remote} is outside {network}, and is reached by a host route");
+            let help = format!("if that is intended, write  local = \"{local}/{}\"", host_prefix(local));
+            self.notes.warning(Code::Advice, child.key_span("link"), text).help(help);
+        }
+        let is_unroutable =
+            |ip: &IpAddr| ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let is_no_host = |ip: &IpAddr| is_distant && (ip.is_unspecified() || ip.is_multicast());
+        if let Some(ip) = [local, remote].into_iter().find(|ip| is_unroutable(ip) || is_no_host(ip)) {
             refuse(
-                format!("{local} cannot be routed into a tunnel"),
+                format!("{ip} cannot be routed into a tunnel"),
                 "use a subnet of 169.254.0.0/16 or fd00::/8",
             );
         }
@@ -87,6 +97,7 @@ impl<'a> Compiler<'a> {
     pub(super) fn check_links(&self, gateway: &Gateway, spans: &[Range<usize>]) {
         let mut taken: Vec<Network> =
             gateway.pools.iter().flat_map(|pool| &pool.addresses).copied().collect();
+        let mut shared: BTreeSet<Network> = BTreeSet::new();
         let mut initiated: BTreeMap<Segment, &str> = BTreeMap::new();
         for (connection, span) in gateway.connections.iter().zip(spans) {
             let name = connection.name.as_str();
@@ -104,11 +115,18 @@ impl<'a> Compiler<'a> {
                     .help("if they are redundant, rename one of them");
             }
             for link in connection.children.iter().filter_map(|child| child.link.as_deref()) {
-                if let Some(other) = taken.iter().find(|other| other.overlaps(&link.network)) {
-                    let text = format!("the link {} overlaps the link or pool {other}", link.network);
-                    self.notes.error(Code::Conflict, span, text).help("give each link a subnet of its own");
+                // Linux lets several point-to-point links share an IPv4 address.
+                let peer = link.distant_peer().map(|ip| masked(ip, host_prefix(ip)));
+                let is_shared = peer.is_some() && link.local.is_ipv4() && !shared.insert(link.network);
+                for network in peer.into_iter().chain((!is_shared).then_some(link.network)) {
+                    if let Some(other) = taken.iter().find(|other| other.overlaps(&network)) {
+                        let text = format!("the link {network} overlaps the link or pool {other}");
+                        self.notes
+                            .error(Code::Conflict, span, text)
+                            .help("give each link a subnet of its own");
+                    }
+                    taken.push(network);
                 }
-                taken.push(link.network);
                 if link.learn.is_some_and(|learn| Some(learn.table) == gateway.publish_table) {
                     let text = "learn.table is the same as routing.publish_table";
                     self.notes
@@ -120,14 +138,15 @@ impl<'a> Compiler<'a> {
     }
 }
 
-fn learn(child: &mut Reader<'_>) -> Option<Learn> {
+fn learn(child: &mut Reader<'_>, is_v4: bool) -> Option<Learn> {
     let mut learn = child.table("learn")?;
     child.require("link", "link = { local = \"169.254.10.2/30\", remote = \"169.254.10.1\" }");
     learn.require("table", "table = 100");
     let table = kernel_table(&mut learn, "table");
     let max_routes = learn.integer("max_routes", 1..=LEARNED_ROUTES_MAX).unwrap_or(LEARNED_ROUTES_MAX);
+    let accepts_default = is_v4 && learn.flag("default").is_some_and(|flag| flag.value);
     learn.finish();
-    Some(Learn { table: table?, max_routes })
+    Some(Learn { table: table?, max_routes, accepts_default })
 }
 
 fn kernel_table(reader: &mut Reader<'_>, key: &'static str) -> Option<u8> {
@@ -173,6 +192,31 @@ mod tests {
             );
             let notes = site(&both, Dialect::V3).1;
             assert_eq!(notes.contains("in the same segment"), is_shared, "{notes}");
+        }
+    }
+
+    #[test]
+    fn links_with_a_peer_outside_the_subnet_may_share_their_address() {
+        let azure = |local: &str, remote: &str| {
+            CHILD.replace("169.254.10.2/30", local).replace("169.254.10.1", remote).replace("0.0.0.0/0", ANY)
+        };
+        const ANY: &str = "0.0.0.0/0', '::/0";
+        let both = |local, first, second| {
+            let both =
+                format!("{}[connections.c.children.other]\n{}", azure(local, first), azure(local, second));
+            both.replace("'0.0.0.0/0', '::/0'", "['0.0.0.0/0', '::/0']")
+        };
+        for (child, is_valid, note) in [
+            (both("10.51.255.254/32", "10.12.255.4", "10.12.255.5"), true, ""),
+            (both("10.51.255.254/30", "10.12.255.4", "10.12.255.5"), true, "is reached by a host route"),
+            (both("10.51.255.254/32", "10.12.255.4", "10.12.255.4"), false, "overlaps the link"),
+            (both("10.51.255.254/32", "10.12.255.4", "224.0.0.5"), false, "cannot be routed"),
+            (both("10.51.255.254/32", "10.12.255.4", "fd00::5"), false, "not another address"),
+            (both("fd00::1/128", "fd00::4", "fd00::5"), false, "overlaps the link"),
+        ] {
+            let (gateway, notes) = site(&child, Dialect::V4);
+            assert!(gateway.is_some() == is_valid && notes.contains(note), "{child}: {notes}");
+            assert!(site(&child, Dialect::V3).0.is_none(), "{child}");
         }
     }
 

@@ -84,7 +84,11 @@ impl<'a> Compiler<'a> {
         };
         for route in &routes {
             let selector = Selector::network(route.value);
-            self.routable(&selector, &route.span);
+            if route.value.prefix == 0 && self.is_v4() {
+                self.default_route(route, remote_ts);
+            } else {
+                self.routable(&selector, &route.span);
+            }
             if remote_ts.iter().all(|remote| remote.value.intersect(&selector).is_none()) {
                 let text = format!("the route {} is outside remote_ts, so no SA can carry it", route.value);
                 let help = "add the network to remote_ts; a route-based tunnel has 0.0.0.0/0 or ::/0 there";
@@ -101,7 +105,8 @@ impl<'a> Compiler<'a> {
             remote_ts.iter().partition(|at| reserved_block(&at.value).is_some());
         let first = wide.first()?;
         let text = format!("{} is not routed: it would capture the default route of every node", first.value);
-        let help = "list the networks to send into this tunnel:  routes = [\"10.20.0.0/16\"]";
+        let help = "list the networks to send into this tunnel:  routes = [\"10.20.0.0/16\"], or [\"0.0.0.0/0\"] for all \
+                    that is forwarded from local_ts";
         let key = self.notes.key("remote_ts", &first.span);
         self.notes.advice(&first.span, text).toml_help(help).help(format!(
             "list the networks behind the peer in {key}, or add routes after `pontoon config import`"

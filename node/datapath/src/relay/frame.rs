@@ -40,6 +40,8 @@ const NAT_T: u8 = 2;
 const ESP: u8 = 3;
 const INNER: u8 = 4;
 const PATH_MTU: u8 = 5;
+/// Sent only from cluster version 4 on.
+const DECRYPTED: u8 = 6;
 /// A flag on the kinds of outer packets. Nodes of 0.1.0 drop frames that have it.
 const OUTGOING: u8 = 0x20;
 const IPV6: u8 = 0x80;
@@ -64,6 +66,8 @@ pub enum RelayPayload {
     Outgoing { carries: PortKind, peer: SocketAddr, local: IpAddr },
     /// An inner packet from the protected network.
     Inner,
+    /// An inner packet from a tunnel, which the receiver writes to its TUN device; see `transit`.
+    Decrypted,
     /// A path MTU update: the SPI of an IKE SA and the path MTU to its peer.
     PathMtu,
 }
@@ -72,7 +76,7 @@ impl Header {
     /// Returns the number of octets that `emit` writes.
     pub fn emitted_len(&self) -> usize {
         match self.payload {
-            RelayPayload::Inner | RelayPayload::PathMtu => INNER_LEN,
+            RelayPayload::Inner | RelayPayload::Decrypted | RelayPayload::PathMtu => INNER_LEN,
             RelayPayload::Outer { local, .. } | RelayPayload::Outgoing { local, .. } => match local {
                 IpAddr::V4(_) => OUTER_LEN_V4,
                 IpAddr::V6(_) => OUTER_LEN_V6,
@@ -84,6 +88,7 @@ impl Header {
     pub fn emit(&self, out: &mut [u8]) {
         let (kind, endpoints) = match self.payload {
             RelayPayload::Inner => (INNER, None),
+            RelayPayload::Decrypted => (DECRYPTED, None),
             RelayPayload::PathMtu => (PATH_MTU, None),
             RelayPayload::Outer { carries, peer, local }
             | RelayPayload::Outgoing { carries, peer, local } => {
@@ -136,6 +141,7 @@ impl Header {
         let [kind, hops, tos, segment, a, b, c, d] = *front;
         let payload = match kind & !(IPV6 | OUTGOING) {
             INNER if kind == INNER => RelayPayload::Inner,
+            DECRYPTED if kind == DECRYPTED => RelayPayload::Decrypted,
             PATH_MTU if kind == PATH_MTU => RelayPayload::PathMtu,
             outer @ (IKE | NAT_T | ESP) => {
                 let carries = match outer {

@@ -126,6 +126,11 @@ impl Relay {
         self.workers.worker_of(segment) != self.index
     }
 
+    /// Returns whether the log assigns `segment` to another node.
+    pub fn is_other_nodes(&self, segment: Segment) -> bool {
+        self.owner(segment).is_some_and(|owner| owner.node.is_some())
+    }
+
     /// Sets a segment's owner, unless its epoch is older than the known one: the log still names this node while a
     /// segment that was closed here is migrating to its next owner.
     pub fn set_owner(&mut self, segment: Segment, owner: Option<Owner>) {

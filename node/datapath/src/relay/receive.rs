@@ -3,7 +3,7 @@
 
 use std::io;
 
-use ipsec::esp::{Arrival, DropReason, Origin};
+use ipsec::esp::{Arrival, DropReason, Flow, Origin};
 use ipsec::record::Side;
 use ipsec::types::Millis;
 use ipsec::wire::Class;
@@ -13,10 +13,10 @@ use node_io::clock::Clock;
 use super::frame::{HANDED_OFF, Header, RelayPayload};
 use super::inlet::Frames;
 use super::{RelayDrop, frame};
-use crate::ports;
 use crate::ports::PortKind;
 use crate::tap::Envelope;
 use crate::worker::EventLoop;
+use crate::{inbound, ports};
 
 impl<C: Clock> EventLoop<C> {
     /// Processes one batch of frames from the link. Returns false if it was empty.
@@ -68,9 +68,11 @@ impl<C: Clock> EventLoop<C> {
         if let Some(origin) = pending {
             self.open(now, origin, &mut frames.octets);
         }
+        inbound::write(&mut self.core, &mut *self.inside, &mut self.coalescer, &mut frames.octets);
     }
 
-    /// Processes one frame, except that an ESP packet is returned for the caller to open in a batch.
+    /// Processes one frame. An ESP packet is returned for the caller to open in a batch, and a decrypted one is left in
+    /// the coalescer.
     fn process_frame(&mut self, now: Millis, frames: &Frames, index: usize) -> Option<(Origin, Arrival)> {
         let core = &mut self.core;
         let range = frames.ranges[index].clone();
@@ -120,6 +122,13 @@ impl<C: Clock> EventLoop<C> {
             }
             RelayPayload::Inner => {
                 core.send_single(now, packet, !handed_off);
+                return None;
+            }
+            RelayPayload::Decrypted => {
+                match Flow::of(packet) {
+                    Ok(_) => self.coalescer.push(&frames.octets, range),
+                    Err(_) => core.stats.count_relay(RelayDrop::BadFrame),
+                }
                 return None;
             }
             RelayPayload::PathMtu => {

@@ -18,12 +18,22 @@ use super::{
 
 pub const TABLE_MAIN: u8 = RouteHeader::RT_TABLE_MAIN;
 
-/// A rule that pontoon added: it looks these packets up in a table, and continues if that has no route.
+/// A rule that pontoon added. If its lookup finds no route, the next rule applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     pub priority: u32,
-    pub table: u8,
+    pub action: Action,
     pub packets: Packets,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// Looks the packet up in this table.
+    Lookup(u8),
+    /// The same, but a default route counts as no route.
+    LookupSpecific(u8),
+    /// Continues at the rule with this priority.
+    Goto(u32),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,8 +42,12 @@ pub enum Packets {
     Own { ipv6: bool, protocol: u8, port: Option<u16> },
     /// The host's own packets to an address.
     OwnTo(IpAddr),
+    /// All of the host's own packets.
+    AllOwn { ipv6: bool },
     /// Own and forwarded packets from a network.
     From(Network),
+    /// Packets with exactly this mark.
+    Marked { ipv6: bool, mark: u32 },
 }
 
 /// A unicast or blackhole route with one next hop.
@@ -126,10 +140,20 @@ impl Netlink {
     }
 }
 
-fn write_rule(Rule { priority, table, packets }: Rule) -> RuleMessage {
+fn write_rule(Rule { priority, action, packets }: Rule) -> RuleMessage {
     let mut message = RuleMessage::default();
     let RuleMessage { header, attributes, .. } = &mut message;
-    (header.table, header.action) = (table, RuleAction::ToTable);
+    (header.table, header.action) = match action {
+        Action::Lookup(table) => (table, RuleAction::ToTable),
+        Action::LookupSpecific(table) => {
+            attributes.push(RuleAttribute::SuppressPrefixLen(0));
+            (table, RuleAction::ToTable)
+        }
+        Action::Goto(target) => {
+            attributes.push(RuleAttribute::Goto(target));
+            (0, RuleAction::Goto)
+        }
+    };
     attributes.extend([RuleAttribute::Priority(priority), RuleAttribute::Protocol(ROUTE_PROTOCOL.into())]);
     let own = RuleAttribute::Iifname("lo".into());
     let ipv6 = match packets {
@@ -145,6 +169,14 @@ fn write_rule(Rule { priority, table, packets }: Rule) -> RuleMessage {
             attributes.extend([own, RuleAttribute::Destination(ip)]);
             ip.is_ipv6()
         }
+        Packets::AllOwn { ipv6 } => {
+            attributes.push(own);
+            ipv6
+        }
+        Packets::Marked { ipv6, mark } => {
+            attributes.push(RuleAttribute::FwMark(mark));
+            ipv6
+        }
         Packets::From(network) => {
             header.src_len = network.prefix;
             attributes.push(RuleAttribute::Source(network.address));
@@ -159,8 +191,14 @@ fn write_rule(Rule { priority, table, packets }: Rule) -> RuleMessage {
 fn read_rule(message: &RuleMessage) -> Option<Rule> {
     let header = &message.header;
     let (mut is_ours, mut priority, mut packets, mut protocol, mut port) = (false, 0, None, None, None);
+    let (ipv6, mut action, mut own) =
+        (header.family == AddressFamily::Inet6, Action::Lookup(header.table), None);
     for attribute in &message.attributes {
         match attribute {
+            RuleAttribute::SuppressPrefixLen(0) => action = Action::LookupSpecific(header.table),
+            RuleAttribute::Goto(target) => action = Action::Goto(*target),
+            RuleAttribute::Iifname(_) => own = Some(Packets::AllOwn { ipv6 }),
+            RuleAttribute::FwMark(mark) => packets = Some(Packets::Marked { ipv6, mark: *mark }),
             RuleAttribute::Protocol(origin) => is_ours = u8::from(*origin) == ROUTE_PROTOCOL,
             RuleAttribute::Priority(value) => priority = *value,
             RuleAttribute::IpProtocol(number) => protocol = Some(u8::from(*number)),
@@ -172,9 +210,8 @@ fn read_rule(message: &RuleMessage) -> Option<Rule> {
             _ => {}
         }
     }
-    let ipv6 = header.family == AddressFamily::Inet6;
-    let packets = packets.or(protocol.map(|protocol| Packets::Own { ipv6, protocol, port }))?;
-    is_ours.then_some(Rule { priority, table: header.table, packets })
+    let packets = packets.or(protocol.map(|protocol| Packets::Own { ipv6, protocol, port })).or(own)?;
+    is_ours.then_some(Rule { priority, action, packets })
 }
 
 fn write_table_route(TableRoute { table, route, router }: TableRoute) -> RouteMessage {

@@ -39,6 +39,10 @@ pub enum Expression {
     DestinationType,
     /// Loads the name of the device of the destination's route; empty unless that is a unicast route.
     DestinationDevice,
+    /// The same for the packet's mark.
+    MarkedDestinationDevice,
+    /// Loads the bits of `ct state`.
+    TrackingState,
     /// Replaces the register with `(register & keep) ^ flip`.
     Bits {
         keep: Vec<u8>,
@@ -136,10 +140,10 @@ impl Expression {
             body.number(IMMEDIATE_DREG, REGISTER);
             value(body, IMMEDIATE_DATA, octets);
         };
-        let route = |body: &mut Body, result: u32| {
+        let route = |body: &mut Body, result: u32, flags: u32| {
             body.number(FIB_DREG, REGISTER);
             body.number(FIB_RESULT, result);
-            body.number(FIB_FLAGS, FIB_F_DADDR);
+            body.number(FIB_FLAGS, FIB_F_DADDR | flags);
         };
         let lookup = |body: &mut Body, set: &str| {
             body.text(LOOKUP_SET, set);
@@ -177,8 +181,15 @@ impl Expression {
                     payload(body, PAYLOAD_DREG, libc::NFT_PAYLOAD_TRANSPORT_HEADER, *at, *len)
                 });
             }
-            Expression::DestinationType => put("fib", &|body| route(body, FIB_RESULT_ADDRTYPE)),
-            Expression::DestinationDevice => put("fib", &|body| route(body, FIB_RESULT_OIFNAME)),
+            Expression::DestinationType => put("fib", &|body| route(body, FIB_RESULT_ADDRTYPE, 0)),
+            Expression::DestinationDevice => put("fib", &|body| route(body, FIB_RESULT_OIFNAME, 0)),
+            Expression::MarkedDestinationDevice => {
+                put("fib", &|body| route(body, FIB_RESULT_OIFNAME, FIB_F_MARK))
+            }
+            Expression::TrackingState => put("ct", &|body| {
+                body.number(CT_DREG, REGISTER);
+                body.number(CT_KEY, libc::NFT_CT_STATE as u32);
+            }),
             Expression::Bits { keep, flip } => put("bitwise", &|body| {
                 body.number(BITWISE_SREG, REGISTER);
                 body.number(BITWISE_DREG, REGISTER);
@@ -283,6 +294,7 @@ const FIB_FLAGS: u16 = 3;
 const FIB_RESULT_OIFNAME: u32 = 2;
 const FIB_RESULT_ADDRTYPE: u32 = 3;
 const FIB_F_DADDR: u32 = 2;
+const FIB_F_MARK: u32 = 4;
 const BITWISE_SREG: u16 = 1;
 const BITWISE_DREG: u16 = 2;
 const BITWISE_LEN: u16 = 3;

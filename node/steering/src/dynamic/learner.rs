@@ -14,36 +14,42 @@ use crate::ranges::{Ranges, host};
 /// How long a node that has taken a link keeps the routes that its own routing daemon has not learned yet.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// Unspecified, loopback, link-local, multicast and reserved addresses. A default route and its halves overlap them.
+/// Unspecified, loopback, link-local, multicast and reserved addresses. The halves of a default route overlap them.
 const RESERVED: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/127", "fe80::/10", "ff00::/8"];
 
-/// The addresses that no learned route may contain, each set with the reason.
+/// The networks that a learned route must not divert, each with the reason.
 #[derive(Debug)]
-pub struct Exclusions([(Ranges, &'static str); 4]);
+pub struct Exclusions {
+    reserved: Ranges,
+    own: Vec<(Network, &'static str)>,
+    /// The addresses of `own`, which spare most routes the comparison with each network.
+    covered: Ranges,
+    /// The remote addresses that links reach by a host route.
+    peers: BTreeSet<Network>,
+}
 
 impl Exclusions {
     /// `members` are the `advertise` addresses.
     pub fn new(gateway: &Gateway, machine: &Host, members: &[IpAddr]) -> Exclusions {
-        let pools = gateway.pools.iter().flat_map(|pool| &pool.addresses).copied();
         let connected = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
-        Exclusions([
-            (
-                Ranges::of(RESERVED.map(|text| network(text).expect("a valid constant"))),
-                "is a default route or has reserved addresses",
-            ),
-            (Ranges::of(members.iter().copied().map(host)), "contains a member's address"),
-            (Ranges::of(connected.map(|&(ip, prefix)| masked(ip, prefix))), "overlaps a connected network"),
-            (
-                Ranges::of(pools.chain(gateway.links().map(|(.., link)| link.network))),
-                "overlaps a pool or a link",
-            ),
-        ])
+        let pools = gateway.pools.iter().flat_map(|pool| &pool.addresses).copied();
+        let links = gateway.links().map(|(.., link)| link.network);
+        let mut own = Vec::from_iter(members.iter().map(|&ip| (host(ip), "contains a member's address")));
+        own.extend(connected.map(|&(ip, prefix)| (masked(ip, prefix), "overlaps a connected network")));
+        own.extend(pools.chain(links).map(|network| (network, "overlaps a pool or a link")));
+        Exclusions {
+            reserved: Ranges::of(RESERVED.map(|text| network(text).expect("a valid constant"))),
+            covered: Ranges::of(own.iter().map(|(network, _)| *network)),
+            own,
+            peers: gateway.links().filter_map(|(.., link)| link.distant_peer().map(host)).collect(),
+        }
     }
 
     /// Returns the reason why a child with this link and `remote_ts` cannot learn `prefix`, if there is one.
     pub fn refusal(&self, prefix: Network, link: &Link, remote_ts: &[Selector]) -> Option<&'static str> {
         let (first, last) = (prefix.first(), prefix.last());
+        let accepts_default = link.learn.is_some_and(|learn| learn.accepts_default);
         // Only the link's family is known to be forwarded on every node.
         if first.is_ipv4() != link.local.is_ipv4() {
             return Some("is not of the link's address family");
@@ -51,7 +57,24 @@ impl Exclusions {
         if !remote_ts.iter().any(|it| it.start <= first && last <= it.end) {
             return Some("is outside remote_ts");
         }
-        self.0.iter().find(|(ranges, _)| ranges.overlaps(first, last)).map(|(_, why)| *why)
+        if prefix.prefix == 0 {
+            return (!accepts_default).then_some("is a default route, which needs learn.default = true");
+        }
+        if self.reserved.overlaps(first, last) {
+            return Some("has reserved addresses");
+        }
+        if self.peers.contains(&prefix) && prefix != host(link.remote) {
+            return Some("is the remote address of another link");
+        }
+        if !self.covered.overlaps(first, last) {
+            return None;
+        }
+        // The more specific routes of these networks take precedence over a summary.
+        match self.own.iter().find(|(own, _)| own.prefix <= prefix.prefix && own.overlaps(&prefix)) {
+            Some((_, why)) => Some(why),
+            None if accepts_default => None,
+            None => Some("covers a network of this cluster, which needs learn.default = true"),
+        }
     }
 }
 
@@ -142,18 +165,28 @@ mod tests {
         let machine = Host { inside: vec![(ip("10.10.0.1"), 24)], ..Host::default() };
         let exclusions = Exclusions::new(&Gateway::default(), &machine, &[ip("10.30.0.7")]);
         let local = ip("169.254.10.2");
-        let link = Link { network: masked(local, 30), local, remote: ip("169.254.10.1"), learn: None };
-        for (prefix, remote_ts, expected) in [
-            ("10.20.0.0/16", "10.20.0.0/16", "learned"),
-            ("10.20.0.0/15", "10.20.0.0/16", "remote_ts"),
-            ("128.0.0.0/1", "0.0.0.0/0", "default"),
-            ("10.30.0.0/16", "0.0.0.0/0", "member"),
-            ("10.10.0.128/25", "0.0.0.0/0", "connected"),
-            ("fd00::/64", "::/0", "family"),
+        let remote = ip("169.254.10.1");
+        for (prefix, remote_ts, without_default, with_default) in [
+            ("10.20.0.0/16", "10.20.0.0/16", "learned", "learned"),
+            ("10.20.0.0/15", "10.20.0.0/16", "remote_ts", "remote_ts"),
+            ("0.0.0.0/0", "0.0.0.0/0", "learn.default", "learned"),
+            ("0.0.0.0/0", "10.0.0.0/8", "remote_ts", "remote_ts"),
+            ("128.0.0.0/1", "0.0.0.0/0", "reserved", "reserved"),
+            ("10.0.0.0/8", "0.0.0.0/0", "learn.default", "learned"),
+            ("10.30.0.0/16", "0.0.0.0/0", "learn.default", "learned"),
+            ("10.30.0.7/32", "0.0.0.0/0", "member", "member"),
+            ("10.10.0.0/24", "0.0.0.0/0", "connected", "connected"),
+            ("10.10.0.128/25", "0.0.0.0/0", "connected", "connected"),
+            ("fd00::/64", "::/0", "family", "family"),
         ] {
             let remote_ts = [Selector::network(network(remote_ts).unwrap())];
-            let found = exclusions.refusal(network(prefix).unwrap(), &link, &remote_ts).unwrap_or("learned");
-            assert!(found.contains(expected), "{prefix} {found}");
+            for (accepts_default, expected) in [(false, without_default), (true, with_default)] {
+                let learn = Some(ipsec::policy::Learn { table: 100, max_routes: 1, accepts_default });
+                let link = Link { network: masked(local, 30), local, remote, learn };
+                let found =
+                    exclusions.refusal(network(prefix).unwrap(), &link, &remote_ts).unwrap_or("learned");
+                assert!(found.contains(expected), "{prefix} {found}");
+            }
         }
     }
 }

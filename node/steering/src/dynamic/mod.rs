@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use ipsec::policy::{Link, Network};
 pub use learner::{Exclusions, Learner};
 use node_io::netlink::policy::{TABLE_MAIN, TableRoute};
-use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
+use node_io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
 pub use published::Published;
 
 use super::{SteeringError, check};
@@ -60,26 +60,33 @@ impl KernelTables {
         self.learned.remove(&(table, router)).unwrap_or_default()
     }
 
-    /// Gives the TUN the local addresses of `links`, and removes the others of `held`, which lists the addresses with
-    /// their prefix lengths from one call to the next. Calls `on_missing` for each address that it has to add.
+    /// Gives the TUN the local addresses of `links`, and removes the others of `held`, which lists the addresses from one
+    /// call to the next. Calls `on_missing` for each link whose address it has to add.
+    ///
+    /// An address with a remote one outside its subnet is added with that as its peer. Several links can then share it,
+    /// and a routing daemon has a neighbour only on the node that owns the neighbour's tunnel.
     pub async fn hold(
         &self,
         links: &[Link],
-        held: &mut BTreeSet<(IpAddr, u8)>,
-        mut on_missing: impl FnMut(IpAddr),
+        held: &mut BTreeSet<Address>,
+        mut on_missing: impl FnMut(&Link),
     ) -> Result<(), NetlinkError> {
-        let wanted: BTreeSet<(IpAddr, u8)> = links.iter().map(|it| (it.local, it.network.prefix)).collect();
-        for &(ip, prefix) in held.difference(&wanted) {
-            self.netlink.remove_address(self.tun, ip, prefix).await?;
-            tracing::info!(%ip, "link address removed");
+        let address = |link: &Link| match link.distant_peer() {
+            None => Address { prefix: link.network.prefix, ..Address::host(self.tun, link.local) },
+            peer => Address { peer, ..Address::host(self.tun, link.local) },
+        };
+        let wanted: BTreeSet<Address> = links.iter().map(address).collect();
+        for &address in held.difference(&wanted) {
+            self.netlink.remove_address(address).await?;
+            tracing::info!(ip = %address.ip, "link address removed");
         }
         *held = wanted;
         let found = self.netlink.addresses().await?;
-        for &(ip, prefix) in held.iter() {
-            if !found.iter().any(|it| (it.link, it.ip, it.prefix) == (self.tun, ip, prefix)) {
-                on_missing(ip);
-                self.netlink.add_address(self.tun, ip, prefix).await?;
-                tracing::info!(%ip, "link address added");
+        for link in links {
+            if !found.iter().any(|it| Address { tentative: false, ..*it } == address(link)) {
+                on_missing(link);
+                self.netlink.add_address(address(link)).await?;
+                tracing::info!(ip = %link.local, "link address added");
             }
         }
         Ok(())

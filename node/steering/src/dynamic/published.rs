@@ -63,7 +63,7 @@ impl Published {
         let is_published = |network: &Network| {
             let mut links = connection.children.iter().filter_map(|child| child.link.as_deref());
             *network != host(record.path.peer.ip().to_canonical())
-                && !links.any(|it| within(network, &it.network))
+                && !links.any(|it| within(network, &it.network) || *network == host(it.remote))
         };
         let widened = |network: Network| {
             let mut pools = gateway.pools_of(connection).flat_map(|pool| &pool.addresses);

@@ -5,11 +5,13 @@
 //! hold. A firewall that admits some hosts is therefore not reported, and the check needs no traffic and costs nothing per
 //! packet. ICMP and connections that are already established do not count, because ufw passes both by default.
 
+mod asymmetry;
 mod packet;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+pub use asymmetry::AsymmetryWatch;
 use ipsec::esp::flow::protocol::{ESP, TCP, UDP};
 use ipsec::policy::Network;
 use ipsec::policy::snat::ALIASES;
@@ -17,7 +19,7 @@ use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 use node_config::networks::masked;
 use node_io::nftables::legacy;
 use node_io::nftables::ruleset::{self, FilterTable};
-use packet::{ESTABLISHED, Interface, NEW, Packet, UNTRACKED};
+use packet::{ESTABLISHED, INVALID, Interface, NEW, Packet, UNTRACKED};
 
 use crate::ranges::{host, supernets};
 use crate::{Config, Mode};
@@ -42,6 +44,8 @@ pub struct FirewallNeeds {
     pub snat: Vec<IpAddr>,
     /// The addresses at which other nodes must reach this one.
     pub advertise: Vec<SocketAddr>,
+    /// The source and destination of a packet from a tunnel, whose replies cross another node.
+    pub asymmetric: Option<(IpAddr, IpAddr)>,
 }
 
 /// Sentences that each name a chain and the packets that it drops.
@@ -51,6 +55,8 @@ pub struct FirewallFindings {
     pub ike: Vec<String>,
     pub esp: Vec<String>,
     pub cluster: Vec<String>,
+    /// Applies only if the packet is tracked, which `AsymmetryWatch` finds out.
+    pub asymmetric: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +70,7 @@ struct Inputs {
     snat: Vec<IpAddr>,
     /// Each address with its device, if packets can arrive on only one.
     advertise: Vec<(SocketAddr, Option<String>)>,
+    asymmetric: Option<(IpAddr, IpAddr)>,
 }
 
 impl FirewallCheck {
@@ -83,6 +90,7 @@ impl FirewallCheck {
                 .filter_map(|is_ipv4| common_prefix(&needs.networks, is_ipv4))
                 .collect(),
             snat: needs.snat.clone(),
+            asymmetric: needs.asymmetric,
             advertise: needs.advertise.iter().map(|it| (*it, ruleset::device_with_subnet(it.ip()))).collect(),
         };
         if self.checked.as_ref() != Some(&inputs) {
@@ -126,6 +134,7 @@ impl FirewallCheck {
             }
         }
         found.forwarded.dedup();
+        found.asymmetric = inputs.asymmetric.and_then(|flow| blocked_asymmetric(tables, &devices, flow));
         found
     }
 }
@@ -174,6 +183,21 @@ fn blocked_replies(tables: &[FilterTable], from: &Interface, tun: &Interface) ->
     Some(format!(
         "{chain} drops the replies to snat that this node relays from {} to {}",
         from.name, tun.name
+    ))
+}
+
+/// Reports a chain that drops a packet from a tunnel because this node has not seen the other direction of its flow.
+fn blocked_asymmetric(
+    tables: &[FilterTable],
+    [tun, inside, _]: &[Interface; 3],
+    (source, destination): (IpAddr, IpAddr),
+) -> Option<String> {
+    let packet =
+        Packet { source: host(source), state: INVALID, ..packet_to(host(destination), tun, Some(inside)) };
+    Some(format!(
+        "{source} answers {destination} through another tunnel than the one that leads to it, and {} drops these \
+         packets as invalid",
+        packet.dropped_by(tables)?
     ))
 }
 

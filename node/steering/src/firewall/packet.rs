@@ -8,6 +8,7 @@ use node_io::nftables::ruleset::{self, Condition, Field, FilterTable, Verdict};
 use crate::ranges::octets;
 
 /// Bits of `ct state`, and the bit of `ct status` for destination NAT.
+pub(super) const INVALID: u32 = 1;
 pub(super) const ESTABLISHED: u32 = 1 << 1;
 pub(super) const NEW: u32 = 1 << 3;
 pub(super) const UNTRACKED: u32 = 1 << 6;

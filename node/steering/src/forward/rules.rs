@@ -29,6 +29,7 @@ use node_io::packet::{TEST_ETHERTYPE, TEST_PROTOCOL};
 use super::peers::PROBE_SOURCE;
 use super::prefixes::{Length, PrefixChange, Target};
 use super::{Ingress, PerSide, Port};
+use crate::default_route::LOOKUP_MARK;
 use crate::ranges::octets;
 
 pub(super) const TABLE: &str = "pontoon_forward";
@@ -194,11 +195,18 @@ fn inner(port: &Port, tun: &str) -> Vec<Change> {
     let reset = [Load(vec![0; 4]), SetMeta(SEGMENT)];
     let address = [Meta(SEGMENT), Map(owners(side)), SET_DESTINATION_MAC];
     let is_tunnelled = [DestinationDevice, Expression::is_device(tun)];
+    let has_default = [Expression::MarkedDestinationDevice, Expression::is_device(tun)];
+    let has_mark = |mark: u32| [Meta(libc::NFT_META_MARK as u32), Is(mark.to_ne_bytes().into())];
+    let set_mark = |mark: u32| [Load(mark.to_ne_bytes().into()), SetMeta(libc::NFT_META_MARK as u32)];
+    let forward = [&[Count(side.name())][..], &transmit(port)].concat();
     // The route is looked up last, which spares the packets of this node's own segments. A frame with another route gets
     // its destination back: `admission` has passed only those to this device.
     let mut content = vec![
         Change::Target { name: CHECK_ROUTE },
-        rule(CHECK_ROUTE, &[&is_tunnelled, &[Count(side.name())], &transmit(port)]),
+        rule(CHECK_ROUTE, &[&is_tunnelled, &forward]),
+        // A default route into a tunnel applies only to a marked lookup. A mark of the host's own is left alone.
+        rule(CHECK_ROUTE, &[&has_mark(0), &set_mark(LOOKUP_MARK), &has_default, &set_mark(0), &forward]),
+        rule(CHECK_ROUTE, &[&has_mark(LOOKUP_MARK), &set_mark(0)]),
         rule(CHECK_ROUTE, &[&[Load(port.mac.into()), SET_DESTINATION_MAC]]),
         Change::Target { name: TO_OWNER },
         rule(TO_OWNER, &[&address, &reset, &[Goto(CHECK_ROUTE)]]),

@@ -187,11 +187,11 @@ fn check_steps(program: &str, command: fn(&str, &str) -> String, steps: &[(&str,
         namespace.run("sh", &["-c", &command(program, rules)]).unwrap();
         let needs = FirewallNeeds {
             networks: networks.into(),
-            snat: Vec::new(),
             advertise: vec!["10.10.0.2:7400".parse().unwrap()],
+            ..FirewallNeeds::default()
         };
         check = namespace.within(move || check.update(&needs).map(|()| check)).unwrap().unwrap();
-        let FirewallFindings { forwarded, ike, esp, cluster } = check.findings();
+        let FirewallFindings { forwarded, ike, esp, cluster, .. } = check.findings();
         let found = [&forwarded[..], ike, esp, cluster].concat();
         let is_same = found.iter().zip(expected).all(|(found, expected)| found.ends_with(*expected));
         assert!(is_same && found.len() == expected.len(), "{rules}: {found:?}, not {expected:?}");

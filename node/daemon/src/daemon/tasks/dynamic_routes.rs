@@ -18,6 +18,7 @@ use ipsec::policy::{Gateway, Link, Network, Selector};
 use ipsec::record::Guard;
 use ipsec::types::Segment;
 use node_io::LinkWatch;
+use node_io::netlink::Address;
 use node_observe::HealthCode;
 use node_steering::dynamic::{Exclusions, KernelTables, Learner, Published};
 use node_steering::{RouteManager, RoutePlan, SteeringError};
@@ -94,12 +95,12 @@ struct Task<'a> {
     /// The links of `gateway`, each with its child's `remote_ts`.
     links: BTreeMap<ChildName, (Link, Vec<Selector>)>,
     /// The link addresses on the TUN.
-    held: BTreeSet<(IpAddr, u8)>,
-    /// By link address.
+    held: BTreeSet<Address>,
+    /// By the link's remote address.
     learners: BTreeMap<IpAddr, Learner>,
     published: Published,
-    /// The learned prefixes that the kernel routes, if they are known.
-    routed: Option<BTreeSet<Network>>,
+    /// The learned prefixes of each child that the kernel routes, if they are known.
+    routed: Option<Vec<(ChildName, Vec<Network>)>>,
     /// When this node last held its lease.
     leased_at: Option<Instant>,
 }
@@ -236,11 +237,11 @@ impl Task<'_> {
         let mut tables = KernelTables::read(&self.tun).await?;
         let up = duties.children.iter().filter(|(_, (_, is_up))| *is_up);
         let links: Vec<Link> = up.filter_map(|(name, _)| Some(self.links.get(name)?.0)).collect();
-        self.learners.retain(|ip, _| links.iter().any(|link| link.local == *ip));
-        tables.hold(&links, &mut self.held, |ip| drop(self.learners.remove(&ip))).await?;
+        self.learners.retain(|ip, _| links.iter().any(|link| link.remote == *ip));
+        tables.hold(&links, &mut self.held, |link| drop(self.learners.remove(&link.remote))).await?;
 
-        let learned =
-            Some(state.learned().iter().flat_map(|(_, prefixes)| prefixes.keys()).copied().collect());
+        let learned = state.learned().iter().map(|(name, all)| (name.clone(), all.keys().copied().collect()));
+        let learned = Some(learned.collect());
         if self.routed != learned {
             let mut routes = self.routes.lock().await;
             // Another revision may have been routed during the wait for the lock.
@@ -271,7 +272,8 @@ impl Task<'_> {
             let known = state.learned().get(name).unwrap_or(&none);
             let changes = match self.links.get(name) {
                 Some((link @ Link { learn: Some(learn), .. }, remote_ts)) if is_up => {
-                    let learner = self.learners.entry(link.local).or_insert_with(|| Learner::new(known, now));
+                    let learner =
+                        self.learners.entry(link.remote).or_insert_with(|| Learner::new(known, now));
                     let (changes, refused) = learner.compare(
                         &tables.take_learned(learn.table, link.remote),
                         known,

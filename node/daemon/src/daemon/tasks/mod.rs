@@ -20,4 +20,5 @@ pub mod resolver;
 pub mod stats;
 pub mod steering;
 pub mod time_sync;
+pub mod tunnel_routes;
 pub mod watchdog;

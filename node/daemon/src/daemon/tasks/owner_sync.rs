@@ -129,7 +129,7 @@ impl OwnerSync {
 
     async fn sync_sas(&self, state: &State, spis: &[Spi]) {
         for batch in spis.chunks(SAS_PER_BATCH) {
-            self.worker.directory().update(batch.iter().map(|&spi| (spi, self.routes.children(state, spi))));
+            self.worker.directory().update(batch.iter().map(|&spi| self.routes.entry(state, spi)));
             if batch.len() == SAS_PER_BATCH {
                 tokio::task::yield_now().await;
             }

@@ -35,7 +35,7 @@ use crate::daemon::tasks::dynamic_routes;
 use crate::daemon::tasks::health::firewall;
 use crate::daemon::tasks::hook;
 use crate::daemon::tasks::host::HostMonitor;
-use crate::daemon::tasks::peer_routes;
+use crate::daemon::tasks::{peer_routes, tunnel_routes};
 use crate::segment::supervisor::Mailboxes;
 use crate::snat::SourceNat;
 
@@ -89,6 +89,7 @@ pub async fn run(
         is_holder: watch::Sender::new(false),
     };
     let hooks = hook::run(hooks, task.is_holder.subscribe(), &context.observe);
+    let tunnel_routes = tunnel_routes::run(routes.tunnel_routes(), &context);
     let routes = Mutex::new(routes);
     tokio::select! {
         never = route(&routes, &context) => match never {},
@@ -96,6 +97,7 @@ pub async fn run(
         never = dynamic_routes::run(&routes, &context) => match never {},
         never = host.run(&routes, &context.observe) => match never {},
         never = firewall::watch(firewall_check, &routes, &context) => match never {},
+        never = tunnel_routes => match never {},
         never = hooks => match never {},
         never = task.run() => match never {},
         _ = stop.changed() => {}

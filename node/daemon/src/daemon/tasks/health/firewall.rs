@@ -1,11 +1,11 @@
-//! Raises `firewall-drops` while a forward chain of the host drops the tunnels' traffic, and `firewall-blocks` while an input
-//! chain blocks a port that the node needs.
+//! Raises `firewall-drops` while a forward chain of the host drops the tunnels' traffic, `asymmetric-routing` while it drops
+//! replies that come through another node's tunnel, and `firewall-blocks` while an input chain blocks a port that the node needs.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use node_observe::HealthCode;
-use node_steering::{FirewallCheck, FirewallFindings, FirewallNeeds, RouteManager};
+use node_steering::{AsymmetryWatch, FirewallCheck, FirewallFindings, FirewallNeeds, RouteManager};
 use tokio::sync::Mutex;
 
 use crate::daemon::tasks::steering::SteeringContext;
@@ -18,10 +18,13 @@ pub async fn watch(
     routes: &Mutex<RouteManager>,
     context: &SteeringContext,
 ) -> Infallible {
+    let mut asymmetry = AsymmetryWatch::new(routes.lock().await.tun());
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let networks = routes.lock().await.networks().to_vec();
-        let needs = FirewallNeeds { networks, ..needs_of_cluster(context) };
+        let networks = routes.lock().await.networks();
+        let samples = context.worker.counters().filter_map(|counters| counters.asymmetric.take());
+        let asymmetric = asymmetry.record(samples, Instant::now());
+        let needs = FirewallNeeds { networks, asymmetric, ..needs_of_cluster(context) };
         let mut next = check.clone();
         match raft::blocking::run_on_thread(move || next.update(&needs).map(|()| next)).await {
             Ok(Ok(updated)) => check = updated,
@@ -29,7 +32,12 @@ pub async fn watch(
             Ok(Err(error)) => tracing::debug!(%error, "cannot read the host's firewall"),
             Err(error) => tracing::debug!(%error, "the firewall check was cancelled"),
         }
-        let FirewallFindings { forwarded, ike, esp, cluster } = check.findings();
+        let FirewallFindings { forwarded, ike, esp, cluster, asymmetric } = check.findings();
+        // Without the counter, the rules alone decide.
+        let has_drops = asymmetry.has_drops(asymmetric.is_some(), Instant::now()).unwrap_or(true);
+        context
+            .observe
+            .check(HealthCode::AsymmetricRouting, has_drops, || asymmetric.clone().unwrap_or_default());
         let ports = [&ike[..], esp, cluster].concat();
         context.observe.check(HealthCode::FirewallDrops, !forwarded.is_empty(), || forwarded.join("; "));
         context.observe.check(HealthCode::FirewallBlocks, !ports.is_empty(), || ports.join("; "));
