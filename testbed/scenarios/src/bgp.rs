@@ -2,6 +2,8 @@
 
 use testbed_net::fixtures::cloud::{self, Cloud, EXTRA, HOST, PREFIXES, SERVER_TABLE, TUNNELS, table};
 
+use super::firewall::{self, DROP_INVALID};
+use super::routing::ping;
 use crate::prelude::*;
 
 scenarios! {
@@ -9,9 +11,20 @@ scenarios! {
     "bgp::failover" => failover,
     /// refused, limited, withdrawn and forgotten routes, with the guard and the published table
     "bgp::routes" => routes,
+    /// a default route and a summary of the inside are learned only on request, and stay guarded; a blackhole conflicts
+    "bgp::wide_routes" => wide_routes,
+    /// replies through the other tunnel meet `ct state invalid drop`: the health code, and the manual's remedy
+    "bgp::asymmetric" => asymmetric,
+    /// the manual's example for AWS
+    "bgp::aws" => |env| provider(env, "AWS", &manual_block("clients/bgp.md", "Setting up", "toml")?),
+    /// the manual's example for Azure, with one link address and peers outside its subnet
+    "bgp::azure" => |env| provider(env, "Azure", &manual_block(PROVIDERS, "Azure", "toml")?),
+    /// the manual's example for Google Cloud
+    "bgp::google" => |env| provider(env, "Google Cloud", &manual_block(PROVIDERS, "Google Cloud", "toml")?),
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+const PROVIDERS: &str = "clients/providers.md";
 
 fn failover(env: &TestEnv) -> Result {
     let mut cloud = Cloud::start(env, ClusterSpec::relaxed(), true)?;
@@ -95,6 +108,100 @@ fn routes(env: &TestEnv) -> Result {
         wait_eq(TIMEOUT, "routes of a removed link", false, || routes().map(remains))?;
     }
     Ok(())
+}
+
+fn wide_routes(env: &TestEnv) -> Result {
+    const BEHIND: [&str; 2] = ["203.0.113.9", "10.77.0.9"];
+    let cloud = Cloud::start(env, ClusterSpec::relaxed(), false)?;
+    let (cluster, [owner, _]) = (&cloud.cluster, cloud.wait_converged()?);
+    let reports = |code, text| cluster.node(owner).wait_health(code, text, TIMEOUT);
+    BEHIND.iter().try_for_each(|address| cloud.router.address("lo", &format!("{address}/32")))?;
+    cloud.birdc("router", "enable wide")?;
+    reports("dynamic-routes", Some("needs learn.default = true (2 refused)"))?;
+    ensure!(BEHIND.iter().all(|to| ping(&cluster.server, "", to).is_err()), "a route was learned unasked");
+
+    cluster.any()?.apply(&cloud::gateway().replace("learn.table", "learn.default = true\nlearn.table"))?;
+    reports("dynamic-routes", None)?;
+    wait_published(&cloud, PREFIXES + 2)?;
+    BEHIND.iter().try_for_each(|to| eventually(TIMEOUT, || ping(&cluster.server, "", to)))?;
+    // The nodes still reach their LAN, and each session still reaches its own link address.
+    cloud.birdc("router", &format!("restart {}", TUNNELS[1]))?;
+    wait_eq(TIMEOUT, "routes of the new session", [PREFIXES + 2, 0], || cloud.counts(1))?;
+    carries(&cloud, 0)?;
+
+    for kind in ["blackhole", "unreachable"] {
+        cluster.machine(owner).ip(&format!("route add {kind} 10.0.0.0/8"))?;
+        reports("route-conflict", Some("10.0.0.0/8 with metric 0"))?;
+        cluster.machine(owner).ip(&format!("route del {kind} 10.0.0.0/8"))?;
+        reports("route-conflict", None)?;
+    }
+    for edge in cluster.edges() {
+        cluster
+            .machine(edge)
+            .run("sh", &["-c", &manual_block("clients/bgp.md", "Prefixes that were never learned", "sh")?])?;
+    }
+    eventually(TIMEOUT, || ping(&cluster.server, "", BEHIND[1])).context("with the manual's blackhole")?;
+
+    cloud.birdc("router", "disable wide")?;
+    wait_published(&cloud, PREFIXES)?;
+    cluster.fabric.add_rule(&format!("oifname \"out-*\" ip daddr {} counter", BEHIND[0]))?;
+    let leaks = || {
+        ensure!(ping(&cluster.server, "", BEHIND[0]).is_err(), "a withdrawn default route is used");
+        Ok(cluster.fabric.matched_frames()? > 0)
+    };
+    ensure!(!leaks()?, "cleartext after the default route was withdrawn");
+    for name in TUNNELS {
+        cluster.any()?.cli_ok(&["routes", "forget", name, "--accept-risk", "cleartext"])?;
+    }
+    wait_eq(TIMEOUT, "cleartext after the default route was forgotten", true, leaks)
+}
+
+fn asymmetric(env: &TestEnv) -> Result {
+    let cloud = Cloud::start(env, ClusterSpec::relaxed(), false)?;
+    let (cluster, [_, backup]) = (&cloud.cluster, cloud.wait_converged()?);
+    let _server = http::Server::start(&cloud.router, http::PORT)?;
+    let reports = |text: Option<&str>| {
+        eventually(2 * TIMEOUT, || {
+            let answered = ping(&cluster.server, "", &HOST.to_string()).is_ok();
+            ensure!(answered == text.is_none(), "the ping was answered: {answered}");
+            cluster.node(backup).wait_health("asymmetric-routing", text, Duration::from_millis(300))
+        })
+    };
+    cloud.router.ip(&format!("route add {NET} dev {}", TUNNELS[1]))?;
+    reports(None).context("without a firewall")?;
+    firewall::install(cluster, DROP_INVALID)?;
+    reports(Some(&format!("{HOST} answers {SERVER}")))?;
+    env.note(cluster.node(backup).health_text("asymmetric-routing")?);
+    cluster.machine(backup).load_ruleset(&cluster.machine(backup).run("nft", &["list ruleset"])?)?;
+
+    let remedy = manual_block("deploy/firewalls.md", "Redundant tunnels", "text")?;
+    cluster.edges().try_for_each(|edge| cluster.machine(edge).run("nft", &[&remedy]).map(drop))?;
+    reports(None).context("with the remedy")?;
+    transfer_both_ways(&cluster.server, HOST, MIB).map(drop)
+}
+
+/// Runs an example with the names, outer addresses and secret of the test network. Here the peers initiate.
+fn provider(env: &TestEnv, name: &str, example: &str) -> Result {
+    let prefix = name.split(' ').next().unwrap_or(name).to_lowercase();
+    let mut toml = example
+        .replace(&format!("connections.{prefix}"), "connections.tunnel")
+        .replace("\"always\"", "\"none\"");
+    toml = toml.replace(&format!("{prefix}.psk"), "clients.psk");
+    for (n, address) in ["203.0.113.10", "203.0.113.20"].into_iter().enumerate() {
+        toml = toml.replace(&format!("address = \"{address}"), &format!("address = \"198.51.100.5{n}"));
+        toml = toml.replace(address, TUNNELS[n]);
+    }
+    let defines = manual_block(PROVIDERS, name, "text")?;
+    let mut cloud = Cloud::start_with(env, ClusterSpec::relaxed(), true, &toml, &defines)?;
+    cloud.birdc("router", "enable vnet")?;
+    wait_published(&cloud, PREFIXES + 1)?;
+    carries(&cloud, 0)?;
+    for edge in cloud.cluster.edges() {
+        cloud.cluster.node(edge).wait_health("dynamic-routes", None, TIMEOUT)?;
+    }
+    cloud.cluster.fail_over(cloud.owner(0)?)?;
+    cloud.wait_converged().context("after a takeover")?;
+    carries(&cloud, 0)
 }
 
 /// Checks the sessions, the link addresses, the traffic and the announcements inside. Returns the tunnels' owners.

@@ -29,12 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the first code block in `language` of a section of docs/deploy/networks.md.
 pub(super) fn manual_example(heading: &str, language: &str) -> Result<String> {
-    let page =
-        std::fs::read_to_string(root().join("docs/deploy/networks.md")).context("docs/deploy/networks.md")?;
-    let (_, section) = page.split_once(&format!("# {heading}\n")).context(format!("no section {heading}"))?;
-    let (_, block) =
-        section.split_once(&format!("```{language}\n")).context(format!("no {language} block"))?;
-    Ok(block.split("```").next().unwrap_or_default().to_owned())
+    manual_block("deploy/networks.md", heading, language)
 }
 
 fn single_vm(env: &TestEnv) -> Result {

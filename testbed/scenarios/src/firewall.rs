@@ -17,7 +17,7 @@ scenarios! {
     "firewall::external" => |env| firewalls(env, "external"),
 }
 
-const DROP_INVALID: &str = "policy accept; ct state invalid drop;";
+pub(super) const DROP_INVALID: &str = "policy accept; ct state invalid drop;";
 
 /// Only clients may open connections. docs/deploy/deployment.md shows these rules.
 const DEFAULT_DROP: &str = "policy drop; ct state established,related accept; ct state invalid drop; \
@@ -36,7 +36,7 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
     fixture.client.initiate(ALICE)?;
     fixture.reconnect_until(|owner| Ok(owner != fixture.cluster.holder()?))?;
     for rules in [DROP_INVALID, DEFAULT_DROP] {
-        install(&fixture, rules)?;
+        install(&fixture.cluster, rules)?;
         let owner = steer_past_owner(&fixture, steering)?;
         // The saved ruleset loads beside a running daemon, and later without one, when it is outdated.
         let saved = fixture.cluster.machine(owner).run("nft", &["list ruleset"])?;
@@ -56,7 +56,7 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
     }
     if steering != "shared-mac" {
         // The control: through the relay, the same firewall drops the replies.
-        install(&fixture, DROP_INVALID)?;
+        install(&fixture.cluster, DROP_INVALID)?;
         steer_past_owner(&fixture, steering)?;
         fixture.cluster.block_forwarding()?;
         ensure!(
@@ -67,12 +67,12 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
     Ok(())
 }
 
-fn install(fixture: &ClusterFixture, rules: &str) -> Result {
+pub(super) fn install(cluster: &Cluster, rules: &str) -> Result {
     let table = format!(
         "table inet filter {{}}; delete table inet filter; \
          table inet filter {{ chain forward {{ type filter hook forward priority filter; {rules} }}; }}"
     );
-    fixture.cluster.edges().try_for_each(|edge| fixture.cluster.machine(edge).run("nft", &[&table]).map(drop))
+    cluster.edges().try_for_each(|edge| cluster.machine(edge).run("nft", &[&table]).map(drop))
 }
 
 /// Makes the neighbours send to other nodes than the tunnel's owner, or in `shared-mac` to all. Returns the owner.

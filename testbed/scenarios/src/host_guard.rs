@@ -19,6 +19,8 @@ scenarios! {
     "host::networkd" => networkd,
     /// routes of other programs inside a tunnel network
     "host::other_routes" => other_routes,
+    /// a default route guards only forwarded packets from local_ts: without a tunnel, after a crash and at boot
+    "host::default_route" => default_route,
     /// routes with protocol 80 stay; old blackholes and `leave` clean up
     "host::calico" => calico,
 }
@@ -170,6 +172,83 @@ fn other_routes(env: &TestEnv) -> Result {
     wait_healthy(&node)?;
     ensure!(gateway.ip("route get 10.21.0.1")?.contains("pontoon0"), "10.21.0.0/16 is not routed");
     Ok(())
+}
+
+fn default_route(env: &TestEnv) -> Result {
+    const INTERNET: [&str; 2] = ["203.0.113.9", "2001:db8:9::9"];
+    const ANY: [&str; 2] = ["0.0.0.0/0", "::/0"];
+    let world = World::new(env)?;
+    let routed = site(&ANY).replace("esp  ", &format!("routes = {ANY:?}\nesp  "));
+    let mut node = Pontoon::start(&world, &routed)?;
+    let (gateway, wire) = (&world.gateway, Wire::watch(&world)?);
+    let check = |when: &str| {
+        INTERNET.iter().try_for_each(|address| {
+            let leaked = wire.leaked(&world.server, address)?;
+            ensure!(leaked == 0, "{when}, {leaked} forwarded packets to {address} left in clear");
+            wait_until!(
+                TIMEOUT,
+                wire.leaked(gateway, address)? > 0,
+                "{when}, the node cannot reach {address}"
+            )
+        })
+    };
+    check("without a tunnel")?;
+
+    // A more specific route of the host wins, and so does its default route for a source outside local_ts.
+    gateway.ip_all(&[
+        &format!("route add 203.0.113.64/26 via {CLIENT}"),
+        "-6 route add 2001:db8:8::/48 via 2001:db8:1::10",
+    ])?;
+    wire.expect_forwarded(&["203.0.113.70", "2001:db8:8::9"])?;
+    world.server.address("lo", "10.11.0.9/32")?;
+    gateway.ip(&format!("route add 10.11.0.0/24 via {SERVER}"))?;
+    world.server.ip("route add 203.0.113.10 via 10.10.0.2 src 10.11.0.9")?;
+    wire.expect_forwarded(&["203.0.113.10"])?;
+
+    // The error about an expired packet would quote it in clear. One about a packet to the node itself is still sent.
+    world.client.address("lo", &format!("{}/32", INTERNET[0]))?;
+    world.client.ip(&format!("route add {NET} via {NODE}"))?;
+    let reply = |to: &str| -> Result<String> {
+        let mut ping = world.client.command("ping");
+        let output = ping.args(["-nc1", "-W1", "-t1", "-I", INTERNET[0], to]).output()?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    world.client.ip(&format!("route add 10.11.0.0/24 via {NODE}"))?;
+    expect_text(&reply("10.11.0.9")?, &["Time to live exceeded"])?;
+    ensure!(
+        !reply(&SERVER.to_string())?.contains("Time to live"),
+        "an error has quoted a packet to local_ts"
+    );
+    world.client.ip(&format!("address del {}/32 dev lo", INTERNET[0]))?;
+    wait_healthy(&node)?;
+
+    node.kill()?;
+    gateway.load_ruleset(&gateway.run("nft", &["list ruleset"])?)?;
+    gateway.run("nft", &["flush ruleset"])?;
+    check("after a crash, without the guard")?;
+    let remove_rules =
+        "for v in -4 -6; do while ip $v rule del protocol 213; do :; done; ip $v route flush table 215; done";
+    gateway.run("sh", &["-c", remove_rules])?;
+    wire.expect_forwarded(&INTERNET)?;
+    let node_toml = node.data_dir().with_file_name("node.toml");
+    let guard =
+        || exec::run(gateway.command(pontoon::program()?).args(["guard", "--config"]).arg(&node_toml));
+    guard()?;
+    gateway.run("nft", &["flush ruleset"])?;
+    check("at boot, without the guard")?;
+    guard()?;
+    gateway.run("sh", &["-c", remove_rules])?;
+    check("at boot, without the rules")?;
+
+    node.restart_and_wait()?;
+    check("after a restart")?;
+    node.apply(&site(&["10.20.0.0/16"]))?;
+    wire.expect_forwarded(&INTERNET)?;
+    let left = || {
+        Ok((gateway.ip("-4 rule")? + &gateway.ip("-6 rule")? + &routes(gateway, "table all")?)
+            .contains(" 215"))
+    };
+    wait_eq(TIMEOUT, "rules and routes of the removed default route", false, left)
 }
 
 fn calico(env: &TestEnv) -> Result {

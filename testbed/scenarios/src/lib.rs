@@ -107,6 +107,8 @@ mod restore_cluster;
 mod restore_node;
 mod rolling_upgrade;
 mod routing;
+mod routing_default;
+mod routing_transit;
 mod runbook;
 mod same_as_strongswan;
 mod session_history;
@@ -193,6 +195,8 @@ pub fn all() -> Vec<Scenario> {
         post_quantum::LIST,
         site_to_site::LIST,
         routing::LIST,
+        routing_default::LIST,
+        routing_transit::LIST,
         independent_peers::LIST,
         checker_self_test::LIST,
         failover_download::LIST,

@@ -18,8 +18,8 @@ scenarios! {
     "routing::hosts_external" => |env| hosts(env, "external"),
 }
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-const ANY: &str = "0.0.0.0/0";
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const ANY: &str = "0.0.0.0/0";
 /// A host behind both route-based tunnels, and one behind both partners.
 const CLOUD: &str = "10.20.0.9";
 const PARTNER: &str = "10.30.0.9";
@@ -150,15 +150,15 @@ fn hosts(env: &TestEnv, steering: &'static str) -> Result {
 }
 
 /// A strongSwan host, named like its connection.
-struct Peer {
-    charon: Charon,
-    machine: Netns,
+pub(super) struct Peer {
+    pub charon: Charon,
+    pub machine: Netns,
     name: &'static str,
     address: Ipv4Addr,
 }
 
 impl Peer {
-    fn start(cluster: &mut Cluster, steering: &str, name: &'static str, host: u8) -> Result<Peer> {
+    pub fn start(cluster: &mut Cluster, steering: &str, name: &'static str, host: u8) -> Result<Peer> {
         let (machine, address) = (Netns::create(name)?, Ipv4Addr::new(198, 51, 100, host));
         cluster.fabric.connect(&Port::new(Net::Outside, name), &machine, "eth0")?;
         machine.address("eth0", &format!("{address}/24"))?;
@@ -169,7 +169,7 @@ impl Peer {
         Ok(Peer { charon: Charon::start(&machine, &cluster.path(name), &settings)?, machine, name, address })
     }
 
-    fn received(&self) -> Result<u64> {
+    pub fn received(&self) -> Result<u64> {
         Ok(self.charon.only_sa(self.name)?.child()?.packets_in)
     }
 
@@ -179,7 +179,7 @@ impl Peer {
 }
 
 /// Returns a `gateway.toml` with these connections: the peer's name, further keys, and the keys of the only child.
-fn gateway(connections: &[(&str, &str, &str)]) -> String {
+pub(super) fn gateway(connections: &[(&str, &str, &str)]) -> String {
     let connection = |(name, keys, child): &(&str, &str, &str)| {
         format!(
             "[connections.{name}]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote.id = '{name}'\nremote.auth = 'psk'\n\
@@ -193,13 +193,13 @@ fn gateway(connections: &[(&str, &str, &str)]) -> String {
     )
 }
 
-fn connection(name: &str, local_ts: &str, remote_ts: &str) -> Connection {
+pub(super) fn connection(name: &str, local_ts: &str, remote_ts: &str) -> Connection {
     let (local_ts, remote_ts) = (vec![local_ts.to_owned()], vec![remote_ts.to_owned()]);
     Connection { vips: Vec::new(), local_ts, remote_ts, ..Connection::client(name) }
 }
 
 /// Starts three nodes, and counts the pings on the outside network. With `external`, the first is the next hop.
-fn start(env: &TestEnv, steering: &'static str, toml: &str) -> Result<(Cluster, [Edge; 3])> {
+pub(super) fn start(env: &TestEnv, steering: &'static str, toml: &str) -> Result<(Cluster, [Edge; 3])> {
     let cluster = Cluster::start(env, ClusterSpec { steering, ..ClusterSpec::relaxed() }, toml)?;
     let edges: [Edge; 3] = cluster.present().try_into().map_err(|_| "three nodes are needed")?;
     if steering == "external" {
@@ -214,7 +214,7 @@ fn start(env: &TestEnv, steering: &'static str, toml: &str) -> Result<(Cluster, 
 }
 
 /// Establishes the tunnels, each in a segment of its own on the given node.
-fn connect(cluster: &Cluster, tunnels: &[(&Peer, Edge)]) -> Result {
+pub(super) fn connect(cluster: &Cluster, tunnels: &[(&Peer, Edge)]) -> Result {
     for (peer, owner) in tunnels {
         eventually(TIMEOUT, || {
             peer.charon.initiate(peer.name)?;
@@ -230,7 +230,7 @@ fn connect(cluster: &Cluster, tunnels: &[(&Peer, Edge)]) -> Result {
     Ok(())
 }
 
-fn place(cluster: &Cluster, peer: &Peer, owner: Edge) -> Result {
+pub(super) fn place(cluster: &Cluster, peer: &Peer, owner: Edge) -> Result {
     eventually(TIMEOUT, || {
         if cluster.owner_of(&peer.charon.only_sa(peer.name)?)? == owner {
             return Ok(());
@@ -240,7 +240,7 @@ fn place(cluster: &Cluster, peer: &Peer, owner: Edge) -> Result {
 }
 
 /// Sends one ping, from the address that the kernel chooses if `from` is empty.
-fn ping(machine: &Netns, from: &str, to: &str) -> Result {
+pub(super) fn ping(machine: &Netns, from: &str, to: &str) -> Result {
     let source = if from.is_empty() { Vec::new() } else { vec!["-I", from] };
     machine.run("ping", &[&["-n", "-q", "-c", "1", "-W", "1", to], &source[..]].concat()).map(drop)
 }
@@ -275,7 +275,7 @@ fn is_forwarded_in_kernel(cluster: &Cluster, entry: Edge, backup: Edge) -> Resul
     })
 }
 
-fn expect_no_cleartext(cluster: &Cluster) -> Result {
+pub(super) fn expect_no_cleartext(cluster: &Cluster) -> Result {
     let leaked = cluster.fabric.matched_frames()?;
     ensure!(leaked == 0, "{leaked} pings crossed the outside network in cleartext");
     Ok(())

@@ -122,3 +122,12 @@ pub fn measure_transfers(env: &TestEnv, world: &World, ipv6: bool, bytes: u64) -
 pub fn now_s() -> u64 {
     testbed_support::now_us() / 1_000_000
 }
+
+/// Returns the first code block in this language after a heading of the manual. `page` is relative to `docs`.
+pub fn manual_block(page: &str, heading: &str, language: &str) -> Result<String> {
+    let text = std::fs::read_to_string(testbed_support::root().join("docs").join(page)).context(page)?;
+    let (_, section) = text.split_once(&format!("# {heading}\n")).context(format!("no section {heading}"))?;
+    let (_, block) =
+        section.split_once(&format!("```{language}\n")).context(format!("no {language} block"))?;
+    Ok(block.split("```").next().unwrap_or_default().to_owned())
+}
