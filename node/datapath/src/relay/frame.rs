@@ -217,6 +217,7 @@ mod tests {
             (outer(PortKind::Esp, "[2001:db8::9]:0", "2001:db8::1"), OUTER_LEN_V6),
             (RelayPayload::Outgoing { carries: PortKind::Esp, peer, local }, OUTER_LEN_V6),
             (RelayPayload::Inner, INNER_LEN),
+            (RelayPayload::Decrypted, INNER_LEN),
             (RelayPayload::PathMtu, INNER_LEN),
         ] {
             let header =
@@ -229,7 +230,7 @@ mod tests {
                 assert_eq!(Header::parse(&frame[..cut]), None, "{cut} octets");
             }
         }
-        for kind in [0, 6, INNER | IPV6, INNER | OUTGOING, PATH_MTU | IPV6, 0x41] {
+        for kind in [0, 7, DECRYPTED | IPV6, INNER | IPV6, INNER | OUTGOING, PATH_MTU | IPV6, 0x41] {
             assert_eq!(Header::parse(&[kind; 60]), None, "kind {kind:#x}");
         }
     }
