@@ -116,10 +116,9 @@ impl Bypass {
                 let is_tunnel = protocol == ROUTE_PROTOCOL || Some(route.route.via) == tun.map(Via::Link);
                 !is_tunnel && direct.overlaps(to.first(), to.last())
             }
-            table => {
-                protocol == ROUTE_PROTOCOL
-                    && [TABLE_DIRECT, TABLE_PEERS, default_route::TABLE].contains(&table)
-            }
+            // Without a default route, this may be the administrator's `publish_table`.
+            default_route::TABLE => protocol == ROUTE_PROTOCOL && route.route.to.prefix == 0,
+            table => protocol == ROUTE_PROTOCOL && [TABLE_DIRECT, TABLE_PEERS].contains(&table),
         };
         let (foreign, found): (BTreeSet<_>, BTreeSet<_>) =
             netlink.table_routes(is_relevant).await?.into_iter().partition(|route| route.table == TABLE_MAIN);
