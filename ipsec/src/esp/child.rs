@@ -95,8 +95,6 @@ pub struct Child {
     pub(super) inner_mtu: usize,
     /// The path MTU that was reported for `path`, and when it expires.
     pub(super) reported_mtu: Option<(usize, Millis)>,
-    /// Whether the path MTU is configured or reported, so that TCP is told to fit `inner_mtu`.
-    pub(super) clamps_mss: bool,
     pub(super) probes: Probes,
     pub(super) stats: Arc<ChildStats>,
     /// The original installation: the record's path, the keys for the next epoch, and the selectors for removal.
@@ -170,7 +168,6 @@ impl Child {
             octets_out: install.stats.octets_out.load(Relaxed),
             inner_mtu: 0,
             reported_mtu: None,
-            clamps_mss: false,
             probes: Probes::default(),
             stats: install.stats.clone(),
             order,
@@ -291,7 +288,6 @@ impl Child {
         self.path = path;
         let outer = Outer { ipv6: path.peer.is_ipv6(), udp: path.encapsulates() };
         self.inner_mtu = outer.inner_mtu(self.protection(), self.path_mtu());
-        self.clamps_mss = self.installed.sizing.mtu.is_some() || self.reported_mtu.is_some();
         if before != (path.peer.ip(), self.inner_mtu) {
             self.probes = Probes::default();
         }

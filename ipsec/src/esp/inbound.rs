@@ -165,9 +165,7 @@ impl Table {
             }
             self.released.push((spi.segment(), fragment));
         }
-        if child.clamps_mss
-            && let Some(clamp) = Clamp::of(inner, child.inner_mtu)
-        {
+        if let Some(clamp) = Clamp::of(inner, child.inner_mtu.min(self.device_mtu)) {
             clamp.apply(inner);
         }
         if let Some(tally) = &child.installed.tally {

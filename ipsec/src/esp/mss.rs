@@ -25,6 +25,7 @@ pub(super) struct Clamp {
 
 impl Clamp {
     /// Returns the change if `packet` is a SYN whose MSS exceeds what fits inner packets of `mtu` bytes.
+    #[inline]
     pub fn of(packet: &[u8], mtu: usize) -> Option<Clamp> {
         let ip: &[u8; IPV4_HEADER] = packet.first_chunk()?;
         let is_first_fragment = u16::from_be_bytes([ip[6], ip[7]]) & 0x1fff == 0;

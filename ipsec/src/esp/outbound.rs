@@ -27,6 +27,7 @@ use crate::wire;
 pub struct Sealer<'a> {
     child: &'a mut Child,
     events: &'a mut Vec<Event>,
+    device_mtu: usize,
     now: Millis,
     packets: u64,
     /// Bytes of the inner packets.
@@ -40,7 +41,14 @@ impl Table {
             return Err(DropReason::NoPolicy);
         };
         child.age_path_mtu(now);
-        Ok(Sealer { child, events: &mut self.events, now, packets: 0, octets: 0 })
+        Ok(Sealer {
+            child,
+            events: &mut self.events,
+            device_mtu: self.device_mtu,
+            now,
+            packets: 0,
+            octets: 0,
+        })
     }
 }
 
@@ -79,9 +87,7 @@ impl Sealer<'_> {
     /// Writes the ESP packet for `inner` to the start of `slot` (at least `sealed_len` bytes) and returns its length.
     /// Fails with `Block` if no sequence number is left until the next grant, or `Expired` at the SA's hard limit.
     pub fn seal(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
-        if self.child.clamps_mss
-            && let Some(clamp) = Clamp::of(inner, self.child.inner_mtu)
-        {
+        if let Some(clamp) = Clamp::of(inner, self.child.inner_mtu.min(self.device_mtu)) {
             return self.seal_clamped(clamp, inner, slot);
         }
         self.seal_unchanged(inner, slot)

@@ -173,6 +173,7 @@ pub struct Table {
     pub(super) fragments: FragmentTracker,
     /// The held fragments that the last `open` has admitted.
     pub(super) released: Vec<(Segment, Box<[u8]>)>,
+    pub(super) device_mtu: usize,
     installs: u64,
 }
 
@@ -199,8 +200,14 @@ impl Table {
             advanced: Vec::new(),
             fragments: FragmentTracker::default(),
             released: Vec::new(),
+            device_mtu: usize::MAX,
             installs: 0,
         }
+    }
+
+    /// Sets the MTU of the device that inner packets pass, in bytes. The MSS of TCP is clamped to fit it, and each SA's path.
+    pub fn set_device_mtu(&mut self, mtu: usize) {
+        self.device_mtu = mtu;
     }
 
     /// Starts serving a segment assigned to the running incarnation under `epoch`. A higher epoch invalidates all

@@ -3,7 +3,7 @@
 /// `mtu` and `copy_df` of a connection. The default is the behaviour of [`super::Dialect::V1`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizing {
-    /// The largest outer packet in bytes, including its IP header. If set, the MSS of TCP is clamped to fit.
+    /// The largest outer packet in bytes, including its IP header.
     pub mtu: Option<usize>,
     pub df: OuterDf,
 }

@@ -59,6 +59,7 @@ impl<C: Clock> WorkerCore<C> {
             WorkerCommand::Confirm { child } => self.table.confirm(child)?,
             WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge)?,
             WorkerCommand::PathMtu { ike, octets } => self.update_path_mtu(ike, octets, now),
+            WorkerCommand::DeviceMtu(mtu) => self.table.set_device_mtu(mtu),
             WorkerCommand::Send(datagrams) => {
                 datagrams.iter().for_each(|datagram| self.send_ike(now, datagram))
             }

@@ -43,6 +43,8 @@ pub enum WorkerCommand {
     RaiseEdge { child: ChildSpi, edge: EspSeq },
     /// Lower the path MTU to a peer, including outer headers.
     PathMtu { ike: Spi, octets: usize },
+    /// Set the MTU of the TUN device, in bytes.
+    DeviceMtu(usize),
     /// Send IKE messages, after the preceding commands have taken effect.
     Send(Vec<Datagram>),
     /// Send a NAT keepalive on each path.

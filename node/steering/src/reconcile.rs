@@ -21,6 +21,8 @@ use super::{Config, Device, MTU_MIN, RouteManager, SteeringError, check};
 pub struct ReconcileReport {
     /// Why the TUN device is unusable.
     pub tun: Option<SteeringError>,
+    /// The MTU of the TUN device in bytes, if that exists.
+    pub tun_mtu: Option<u32>,
     /// Other reasons why the node cannot forward.
     pub faults: Vec<SteeringError>,
     /// Why the nftables guard is not in place.
@@ -107,7 +109,7 @@ impl Reconciler {
     /// Repairs the TUN, checks both sides, and publishes their devices to `Steering`.
     async fn devices(&mut self, report: &mut ReconcileReport) -> Result<(), SteeringError> {
         let addresses = self.netlink.addresses().await?;
-        let tun = self.repair_tun(&addresses).await.map_err(|error| report.tun = Some(error)).ok();
+        let tun = self.repair_tun(&addresses, report).await.map_err(|error| report.tun = Some(error)).ok();
         let devices = check::devices(&self.netlink, &self.config, &addresses, tun, &mut report.faults).await;
         let no_carrier: BTreeSet<&String> =
             devices.iter().filter(|device| !device.link.carrier).map(|device| &device.link.name).collect();
@@ -119,7 +121,11 @@ impl Reconciler {
     }
 
     /// Brings the TUN up with its MTU and the service addresses, and returns its index.
-    async fn repair_tun(&mut self, addresses: &[Address]) -> Result<u32, SteeringError> {
+    async fn repair_tun(
+        &mut self,
+        addresses: &[Address],
+        report: &mut ReconcileReport,
+    ) -> Result<u32, SteeringError> {
         let tun = check::device(&self.netlink, &self.config.tun, "inside.tun").await?;
         let limit = check::tun_mtu(&self.netlink, &self.config, addresses, tun.index).await?;
         // An administrator may lower the MTU, as long as IPv6 still works.
@@ -130,7 +136,7 @@ impl Reconciler {
             self.netlink.set_up(tun.index, mtu).await?;
             tracing::warn!(device = tun.name, was_up = tun.up, mtu, "reconfigured the TUN device");
         }
-        self.tun = Some((tun.index, limit));
+        (self.tun, report.tun_mtu) = (Some((tun.index, limit)), Some(mtu));
         let mut result = Ok(tun.index);
         for ip in self.config.service_addresses() {
             if !addresses.iter().any(|found| (found.link, found.ip) == (tun.index, ip)) {

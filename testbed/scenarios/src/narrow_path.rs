@@ -19,11 +19,14 @@ scenarios! {
     "narrow_path::fragments_only" => fragments_only,
     /// a narrow path without ICMP: with mtu, TCP works in both directions and families
     "narrow_path::mtu_clamp" => clamping,
+    /// the client's MTU exceeds that of the TUN device and the server ignores ICMP: downloads work with the defaults
+    "narrow_path::default_clamp" => default_clamping,
 }
 
 /// The address of the peer behind the router.
 pub(super) const PEER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const TIMEOUT: Duration = Duration::from_secs(20);
+const TOO_BIG_DROPPED: &str = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
 
 fn discovery(env: &TestEnv, steering: &'static str) -> Result {
     let spec = ClusterSpec { steering, ..ClusterSpec::relaxed() };
@@ -75,10 +78,9 @@ fn clamping(env: &TestEnv) -> Result {
     let (peer, client) = connect(&cluster)?;
     drop_fragments(&cluster, &peer)?;
     // The server must not learn the MTU either: only the MSS can make its segments fit.
-    let too_big = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
-    add_chain(&cluster.client, "output priority 0", too_big)?;
-    add_chain(&cluster.server, "input priority 0", too_big)?;
-    add_chain(&peer, "input priority 0", too_big)?;
+    add_chain(&cluster.client, "output priority 0", TOO_BIG_DROPPED)?;
+    add_chain(&cluster.server, "input priority 0", TOO_BIG_DROPPED)?;
+    add_chain(&peer, "input priority 0", TOO_BIG_DROPPED)?;
     // The established tunnel follows the new revision.
     cluster.any()?.apply(&toml.replace("[connections.clients]\n", "[connections.clients]\nmtu = 1300\n"))?;
     let transfer = || {
@@ -91,6 +93,25 @@ fn clamping(env: &TestEnv) -> Result {
     transfer()?;
     cluster.fail_over(cluster.owner_of(&client.only_sa(ALICE)?)?)?;
     transfer().context("after the takeover")
+}
+
+fn default_clamping(env: &TestEnv) -> Result {
+    let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let cluster = &fixture.cluster;
+    cluster.client.ip("link set ipsec0 mtu 1438")?;
+    add_chain(&cluster.server, "input priority 0", TOO_BIG_DROPPED)?;
+    let download = |ipv6| http::download(&cluster.client, job(server(ipv6))).map(drop);
+    [false, true].into_iter().try_for_each(download)?;
+    // The clamp follows an administrator's change of the device.
+    cluster.edges().try_for_each(|edge| cluster.machine(edge).ip("link set pontoon0 mtu 1300").map(drop))?;
+    eventually(TIMEOUT, || {
+        let address = (SERVER, http::PORT);
+        let stream = cluster.client.within(move || std::net::TcpStream::connect(address))??;
+        let mss = socket2::SockRef::from(&stream).tcp_mss()?;
+        ensure!(mss <= 1_260, "the MSS is {mss}");
+        Ok(())
+    })?;
+    download(false)
 }
 
 /// Makes the cluster's client machine a router, and returns a new machine behind it.

@@ -10,6 +10,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use node_datapath::{DatapathHandle, WorkerCommand};
 use node_io::LinkWatch;
 use node_observe::{HealthCode, Observe};
 use node_steering::requirements::{self, Requirement};
@@ -43,12 +44,21 @@ impl HostMonitor {
         self.impaired.subscribe()
     }
 
-    pub async fn run(&mut self, routes: &Mutex<RouteManager>, observe: &Observe) -> Infallible {
-        let mut failed_before = false;
+    pub async fn run(
+        &mut self,
+        routes: &Mutex<RouteManager>,
+        worker: &DatapathHandle,
+        observe: &Observe,
+    ) -> Infallible {
+        let (mut failed_before, mut known_mtu) = (false, None);
         loop {
             let start = Instant::now();
             let report = self.reconciler.reconcile(&mut *routes.lock().await).await;
             let took = start.elapsed();
+            if let Some(mtu) = report.tun_mtu.filter(|mtu| known_mtu.replace(*mtu) != Some(*mtu)) {
+                // Fails only while the process stops.
+                let _ = worker.broadcast(|| WorkerCommand::DeviceMtu(mtu as usize)).await;
+            }
             let failed = report.errors().next().is_some();
             // A pass can fail because the host changed under it, so a fault must be seen twice. A lost link is certain.
             let unconfirmed = failed && !failed_before && !report.faults.iter().any(is_link_loss);

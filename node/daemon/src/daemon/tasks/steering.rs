@@ -95,7 +95,7 @@ pub async fn run(
         never = route(&routes, &context) => match never {},
         never = peer_routes::run(&routes, &context) => match never {},
         never = dynamic_routes::run(&routes, &context) => match never {},
-        never = host.run(&routes, &context.observe) => match never {},
+        never = host.run(&routes, &context.worker, &context.observe) => match never {},
         never = firewall::watch(firewall_check, &routes, &context) => match never {},
         never = tunnel_routes => match never {},
         never = hooks => match never {},
