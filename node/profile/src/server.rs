@@ -43,6 +43,7 @@ impl Server {
             warnings
                 .push(format!("{address} reaches only one node; give --server a DNS name that lists all"));
         }
+        warnings.extend(has_own_addresses.then(|| outage(client)));
         let is_any = connection.local_id == Identity::ANY;
         let id = if is_any { Identity::parse(&address) } else { connection.local_id.clone() };
         if client == ClientKind::Apple && matches!(id.kind, IdKind::Dn | IdKind::KeyId) {
@@ -107,6 +108,24 @@ fn address(request: &Request, service: &[IpAddr], connection: &Connection) -> Re
             if request.client == ClientKind::Windows { unnamed(what) } else { UserError::usage(what) };
         error.hint("--server HOST")
     })
+}
+
+/// Says how long a client stays without traffic after its node has failed, if each node has its own address.
+fn outage(client: ClientKind) -> String {
+    let notices = match client {
+        ClientKind::Swanctl => {
+            "after about 11 s with the settings in the profile's comment, or else after 3 minutes"
+        }
+        ClientKind::Apple => "after up to a minute",
+        ClientKind::Android => {
+            "only at its next rekey, after up to two hours, or when the device changes its network"
+        }
+        ClientKind::Windows => "after an unknown time",
+    };
+    format!(
+        "with steering = \"own\", {} notices the failure of its node {notices}; see docs/deploy/own-addresses.md",
+        client.product()
+    )
 }
 
 fn is_host_name(text: &str) -> bool {

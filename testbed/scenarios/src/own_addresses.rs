@@ -110,6 +110,20 @@ fn filtering_nat(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::own(env, ClusterSpec { nat: true, ..ClusterSpec::wan() }, &toml)?;
     let dialled = fixture.cluster.follower()?;
     let sa = fixture.connect_by_profile(dialled)?;
+    let again = fixture.cluster.any()?.cli(&[
+        "profile",
+        ALICE,
+        "--for",
+        "swanctl",
+        "--server",
+        "192.0.2.9",
+        "--out",
+        "-",
+    ])?;
+    expect_text(
+        &again.stderr,
+        &["warning: with steering = \"own\", strongSwan notices the failure of its node"],
+    )?;
     let reconnected = |fixture: &ClusterFixture, old: &IkeSa| -> Result<(IkeSa, Edge)> {
         let (new, owner) = fixture.wait_at_owner(&old.name)?;
         ensure!(new.spi_i != old.spi_i && new.inner()? == old.inner()?, "{old:?} became {new:?}");

@@ -146,6 +146,11 @@ impl Report {
         if is_own {
             self.notes
                 .push(format!("add {} to the DNS name that clients use", plan.public.unwrap_or(address)));
+            self.notes.push(
+                "with --steering own, the clients of a failed node have no traffic until they notice it: Apple's after \
+                 a minute, Android's after two, the strongSwan app after up to two hours (docs/deploy/own-addresses.md)"
+                    .to_owned(),
+            );
         } else if is_single {
             self.notes
                 .push(format!("{address} is this host's own address, so no other node can take it over"));
