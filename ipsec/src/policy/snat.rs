@@ -28,6 +28,8 @@ pub struct Snat {
     /// The service addresses, in the order that numbers their aliases.
     pub addresses: Vec<Ipv4Addr>,
     pub runs: Vec<Run>,
+    /// The addresses of the pools with `snat_connections`, and the most translated connections of each address.
+    pub limits: Vec<(LeaseRange, u32)>,
 }
 
 /// Consecutive pool addresses with consecutive blocks of one service address.
@@ -85,6 +87,21 @@ impl Snat {
 
     pub fn masquerades(&self, client: IpAddr) -> bool {
         self.masqueraded.iter().any(|range| (range.first..=range.last).contains(&client))
+    }
+
+    /// Returns whether `client` is masqueraded, and its block. Its connections end when either changes.
+    pub fn translation(&self, client: IpAddr) -> (bool, Option<Block>) {
+        (self.masquerades(client), self.block(client))
+    }
+
+    pub fn translates(&self, client: IpAddr) -> bool {
+        self.translation(client) != (false, None)
+    }
+
+    /// Returns the `snat_connections` of a pool address, or `u32::MAX` if it has no limit.
+    pub fn limit(&self, client: IpAddr) -> u32 {
+        let found = self.limits.iter().find(|(range, _)| (range.first..=range.last).contains(&client));
+        found.map_or(u32::MAX, |(_, limit)| *limit)
     }
 
     pub fn block(&self, client: IpAddr) -> Option<Block> {

@@ -62,7 +62,7 @@ pub struct ConfigDiff {
     /// The reasons for which `apply` would refuse the file.
     #[serde(default)]
     pub conflicts: Vec<String>,
-    /// What would change in the validation of certificates.
+    /// Whose connections end, and what would change in the validation of certificates.
     #[serde(default)]
     pub notices: Vec<String>,
 }
@@ -78,6 +78,13 @@ pub struct ConfigImpact {
     /// Fixed addresses that no connection of their users can lease after the change.
     #[serde(default)]
     pub fixed_addresses_lost: u64,
+    /// Tunnels that stay up, but whose connections end because their source NAT changes. Omitted if 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub tunnels_with_changed_snat: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The backend's assessment of a source before it is applied.
@@ -86,7 +93,7 @@ pub struct ConfigPreview {
     pub impact: ConfigImpact,
     /// Settings that live nodes cannot enforce, one per line.
     pub conflicts: Vec<String>,
-    /// What would change in the validation of certificates.
+    /// Whose connections end, and what would change in the validation of certificates.
     pub notices: Vec<String>,
 }
 

@@ -263,8 +263,12 @@ fn impact_text(impact: Option<ConfigImpact>) -> String {
         0 => String::new(),
         n => format!("fixed addresses that their users can no longer lease: {n}; see pontoon user list\n"),
     };
+    let translated = match impact.tunnels_with_changed_snat {
+        0 => String::new(),
+        n => format!("; ends the connections in {}", counted(n, "tunnel")),
+    };
     format!(
-        "closes {}{children}; keeps {} authenticated with a replaced secret\n{fixed}",
+        "closes {}{children}{translated}; keeps {} authenticated with a replaced secret\n{fixed}",
         counted(impact.tunnels_ended, "tunnel"),
         counted(impact.tunnels_with_replaced_secret, "tunnel")
     )

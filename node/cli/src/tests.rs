@@ -236,6 +236,7 @@ fn changes_print_summary_and_undo_hint() {
         children_ended: 2,
         tunnels_with_replaced_secret: 3,
         fixed_addresses_lost: 0,
+        tunnels_with_changed_snat: 0,
     });
     let applied = api::ConfigApplied {
         revision: revision.clone(),

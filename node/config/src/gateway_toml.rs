@@ -35,6 +35,7 @@ mod default_routes;
 mod domains;
 mod enforceable;
 mod identities;
+mod ineffective;
 mod links;
 mod local_address;
 mod ocsp;
@@ -105,7 +106,7 @@ pub fn examine(source: &GatewaySource, revision: u64) -> (Option<Gateway>, Vec<D
 pub(crate) struct Context<'a> {
     pub revision: u64,
     /// The time at which certificates must be valid, in seconds since 1970. `None` omits that check, and the search
-    /// for shadowed connections, whose warnings no node would show.
+    /// for shadowed connections and ineffective settings, whose warnings no node would show.
     pub now_s: Option<i64>,
     /// The referenced files for which the notes already have an error.
     pub unreadable: HashSet<&'a str>,
@@ -132,7 +133,11 @@ fn read(
     let (mut file, dialect) = (Reader::root(model, &notes), source.dialect());
     let matching = identities::matching(&mut file, dialect);
     let credentials = certificates::Credentials::default();
+    let is_for_display = context.now_s.is_some();
     let gateway = Compiler { source, dialect, matching, notes: &notes, context, credentials }.gateway(file);
+    if is_for_display && !notes.has_errors() {
+        ineffective::check(&gateway, model, &notes);
+    }
     (gateway, notes.finish(&source.toml))
 }
 

@@ -787,6 +787,8 @@ pub struct SnatCopy {
     pub tcp_state: u32,
     #[prost(bool, tag = "7")]
     pub is_closed: bool,
+    #[prost(uint32, optional, tag = "8")]
+    pub timeout_s: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CloseStrandedRequest {

@@ -14,6 +14,7 @@
 
 mod annotation;
 pub mod conntrack;
+mod credit;
 mod expression;
 pub mod legacy;
 mod persistent;
@@ -23,6 +24,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::time::Duration;
 
+pub use credit::Credit;
 pub use expression::Expression;
 pub use persistent::Count;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -92,6 +94,11 @@ pub enum Change {
     Counter {
         name: &'static str,
     },
+    /// A timeout in seconds for tracked UDP flows over IPv4, which `Expression::SetTimeout` assigns.
+    UdpTimeout {
+        name: &'static str,
+        seconds: u32,
+    },
     Rule {
         chain: &'static str,
         expressions: Vec<Expression>,
@@ -108,6 +115,12 @@ pub enum Change {
         set: &'static str,
         elements: Vec<Element>,
     },
+    /// Adds or replaces a key of a `SetKind::Credits`. `Expression::In` charges it, and matches if none is left.
+    Grant {
+        set: &'static str,
+        key: Vec<u8>,
+        packets: u32,
+    },
     /// Removes all elements.
     Clear {
         set: &'static str,
@@ -122,6 +135,8 @@ pub enum SetKind {
     Intervals,
     /// Keys are added by `Expression::Refresh`, and expire.
     Expiring,
+    /// Keys have a `Credit`, and can be added by `Expression::Overdraws`.
+    Credits,
 }
 
 /// The netfilter hook of a chain.
@@ -138,6 +153,8 @@ pub enum Hook {
     Output,
     /// Packets to the host, with this priority.
     Input(i32),
+    /// The first packet of each connection, before `SourceNat`.
+    NewConnection,
     /// The first packet of each connection, before the host's own source NAT.
     SourceNat,
     /// After source NAT.
@@ -233,6 +250,7 @@ impl Table {
                         SetKind::Plain => 0,
                         SetKind::Intervals => libc::NFT_SET_INTERVAL as u32,
                         SetKind::Expiring => (libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL) as u32,
+                        SetKind::Credits => libc::NFT_SET_EVAL as u32,
                     };
                     body.text(SET_TABLE, table);
                     body.text(SET_NAME, name);
@@ -261,6 +279,7 @@ impl Table {
                         Hook::EarlyForward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_RAW),
                         Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
                         Hook::Input(priority) => (libc::NF_INET_LOCAL_IN, *priority),
+                        Hook::NewConnection => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 2),
                         Hook::SourceNat => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 1),
                         Hook::Postrouting => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC + 1),
                     };
@@ -274,7 +293,8 @@ impl Table {
                         }
                     });
                     body.number(CHAIN_POLICY, libc::NF_ACCEPT as u32);
-                    body.text(CHAIN_TYPE, if *hook == Hook::SourceNat { "nat" } else { "filter" });
+                    let is_nat = matches!(hook, Hook::NewConnection | Hook::SourceNat);
+                    body.text(CHAIN_TYPE, if is_nat { "nat" } else { "filter" });
                 })]
             }
             Change::Target { name } => vec![self.message(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
@@ -287,6 +307,21 @@ impl Table {
                 body.number(OBJ_TYPE, OBJECT_COUNTER);
                 body.nested(OBJ_DATA, |_| {});
             })],
+            Change::UdpTimeout { name, seconds } => {
+                vec![self.message(libc::NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
+                    body.text(OBJ_TABLE, table);
+                    body.text(OBJ_NAME, name);
+                    body.number(OBJ_TYPE, OBJECT_TIMEOUT);
+                    body.nested(OBJ_DATA, |data| {
+                        data.octets(TIMEOUT_FAMILY, &(libc::NFPROTO_IPV4 as u16).to_be_bytes());
+                        data.octets(TIMEOUT_PROTOCOL, &[libc::IPPROTO_UDP as u8]);
+                        data.nested(TIMEOUT_STATES, |states| {
+                            UDP_STATES.iter().for_each(|state| states.number(*state, *seconds));
+                        });
+                    });
+                })]
+            }
+            Change::Grant { set, key, packets } => self.grant(set, key, *packets),
             Change::Flush { chain } => vec![self.message(libc::NFT_MSG_DELRULE, 0, |body| {
                 body.text(RULE_TABLE, table);
                 body.text(RULE_CHAIN, chain);
@@ -539,3 +574,9 @@ const OBJ_NAME: u16 = 2;
 const OBJ_TYPE: u16 = 3;
 const OBJ_DATA: u16 = 4;
 const OBJECT_COUNTER: u32 = 1;
+const OBJECT_TIMEOUT: u32 = 7;
+const TIMEOUT_FAMILY: u16 = 1;
+const TIMEOUT_PROTOCOL: u16 = 2;
+const TIMEOUT_STATES: u16 = 3;
+/// Without and with a reply.
+const UDP_STATES: [u16; 2] = [1, 2];

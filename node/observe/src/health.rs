@@ -58,6 +58,8 @@ health_codes! {
     AddressConflict, "address-conflict", Warning, "remove the address from the host with that MAC address; if it is a node, run `pontoon doctor` on it";
     NeighbourProxy, "neighbour-proxy", Warning, "correct the reported problem; until then hosts on the inside link cannot reach clients with an address in their subnet";
     Snat, "snat", Warning, "correct the reported problem; until then translated connections may fail on this node";
+    SnatExhausted, "snat-exhausted", Warning, "run `pontoon diagnose PEER`, which names the remedy; other clients are not affected";
+    ConntrackFull, "conntrack-full", Warning, "raise net.netfilter.nf_conntrack_max on all nodes, or limit each client with snat_connections";
     GuardMissing, "guard-missing", Warning, "load nf_tables, or make data_dir writable; until then cleartext may leave after a crash or a boot";
     RouteConflict, "route-conflict", Warning, "remove the reported route or give it a metric above 50, or narrow the pool or remote_ts";
     DynamicRoutes, "dynamic-routes", Warning, "filter the reported route in the routing daemon, or see `pontoon routes` and docs/clients/bgp.md";

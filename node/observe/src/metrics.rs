@@ -134,6 +134,9 @@ metrics! {
     revocations_fetched: Family<Label, Counter> = plain("revocations_fetched", "CRL download attempts, by result");
     pub snat_exhausted: Counter = plain("snat_exhausted", "First packets of connections that found no free port");
     pub snat_copy_failures: Counter = plain("snat_copy_failures", "Failed requests to copy translated connections to another node");
+    pub snat_copies_refused: Counter = plain("snat_copies_refused", "Copies of translated connections for which this node had no room");
+    pub conntrack_entries: Gauge = plain("conntrack_entries", "Entries in the kernel's connection tracking table, while snat is set");
+    pub conntrack_entries_max: Gauge = plain("conntrack_entries_max", "Capacity of that table, while snat is set");
     pub actor_restarts: Counter = plain("actor_restarts", "Segment tasks that failed and were restarted");
     pub radius_rejections: Counter =
         plain("radius_restriction_rejections", "Users rejected for a RADIUS restriction that is not enforced");

@@ -59,6 +59,20 @@ pub fn validate(config: Option<&Config>, lease: Duration, snat: &Snat) -> Vec<Re
         !snat.is_empty(),
         result,
     ));
+    if !snat.is_empty() {
+        let parts = [
+            snat::rules::table(config, snat),
+            snat::rules::dns_timeout(config, snat),
+            snat::rules::limits(config, snat, 1),
+        ];
+        let result = check(Table::owned(TABLE), parts.concat());
+        results.push(describe(
+            "the timeouts and limits of snat",
+            "NF_CONNTRACK_TIMEOUT and nft_limit",
+            false,
+            result,
+        ));
+    }
     results
 }
 

@@ -117,6 +117,7 @@ mod shared_storage;
 mod site_repair;
 mod site_to_site;
 mod snat;
+mod snat_load;
 mod spare_voters;
 #[path = "../../../raft/tests/it/common/standalone.rs"]
 mod standalone;
@@ -224,6 +225,7 @@ pub fn all() -> Vec<Scenario> {
         ecmp::LIST,
         full_tunnel::LIST,
         snat::LIST,
+        snat_load::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

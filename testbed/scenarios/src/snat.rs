@@ -7,10 +7,11 @@ use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_net::world::spray;
 
 use super::external_steering::set_next_hops;
+use super::narrow_path::add_chain;
 use crate::prelude::*;
 
 scenarios! {
-    /// translated connections survive a drain and two kills; fragments and ICMP errors find the owner
+    /// translated connections survive a drain and two kills; fragments and ICMP errors find the owner; every node is reachable
     "snat::announce" => |env| handovers(env, "announce"),
     /// the same with steering by a shared MAC
     "snat::shared_mac" => |env| handovers(env, "shared-mac"),
@@ -18,6 +19,8 @@ scenarios! {
     "snat::external" => |env| handovers(env, "external"),
     /// a client is confined to its block, strays get no reset, and the history knows who had a port
     "snat::blocks" => blocks,
+    /// diff and apply name the peers whose connections a new pool ends
+    "snat::pool_added" => pool_added,
     /// masqueraded tunnels work on every owner and are not rebalanced
     "snat::node" => node,
 }
@@ -43,9 +46,10 @@ fn handovers(env: &TestEnv, steering: &'static str) -> Result {
         Ok(())
     };
     route(&fixture)?;
+    fixture.client.initiate(ALICE)?;
+    check_nodes(&fixture)?;
     let firewall = super::host_firewall::manual_ruleset()?;
     fixture.cluster.edges().try_for_each(|edge| fixture.cluster.machine(edge).load_ruleset(&firewall))?;
-    fixture.client.initiate(ALICE)?;
     let owner = fixture.reconnect_until(|owner| Ok(fixture.cluster.placement()?[0].owner != Some(owner)))?;
     let mut idle = Stream::open(&fixture, &remote, REMOTE)?;
     ensure!(idle.public.ip() == SERVICE, "translated to {}", idle.public);
@@ -128,6 +132,9 @@ fn blocks(env: &TestEnv) -> Result {
     );
     wait_eq(TIMEOUT, "refused connections", 5, || cluster.counter("pontoon_snat_exhausted_total", ""))?;
 
+    let named = format!("run out of its {BLOCK_PORTS} ports for UDP to {}", server.local_addr()?);
+    expect_shortage(&fixture, "snat-ports", &named)?;
+
     // Replies find several blocks on each node, while the first client's is exhausted.
     for name in ["b", "c", "d", "e"] {
         fixture
@@ -172,6 +179,41 @@ fn blocks(env: &TestEnv) -> Result {
         Ok(holder.run("nft", &["list tables"])?.contains("pontoon_nat")
             || holder.ip("route")?.contains("255.0.0.0"))
     })
+}
+
+fn pool_added(env: &TestEnv) -> Result {
+    let service = SERVICE.to_string();
+    let (fixture, remote) = internet::start(env, ClusterSpec::wan(), &gateway_toml(SMALL_POOL, &service))?;
+    let (cluster, node) = (&fixture.cluster, fixture.cluster.any()?);
+    fixture.client.initiate(ALICE)?;
+    let mut stream = Stream::open(&fixture, &remote, REMOTE)?;
+    // A pool with lower addresses moves every block. One that is masqueraded moves none.
+    let with_pool = |snat: &str| {
+        gateway_toml(SMALL_POOL, &service)
+            + &format!("[pools.new]\naddresses = '10.98.0.0/24'\nsnat = '{snat}'\n")
+    };
+    let file = cluster.path("more-pools.toml");
+    std::fs::write(cluster.path("clients.psk"), PSK)?;
+    let change = |verb: &str, toml: &str| -> Result<String> {
+        std::fs::write(&file, toml)?;
+        node.cli_ok(&["config", verb, &file.display().to_string()])
+    };
+    node.apply(&with_pool("node"))?;
+    stream.check().context("after a change that moves no block")?;
+    for verb in ["diff", "apply"] {
+        let printed = change(verb, &with_pool(&service))?;
+        env.note(format_args!("{printed}"));
+        expect_text(
+            &printed,
+            &["ends the connections in 1 tunnel", &format!("ends the connections of {ALICE}")],
+        )?;
+    }
+    wait_eq(TIMEOUT, "entries of the old block", 0, || {
+        Ok(entries(&fixture, fixture.owner()?)?.lines().count())
+    })?;
+    let printed = change("diff", &with_pool(&service).replace("0.0.0.0/0", "0.0.0.0/0\", \"10.7.0.0/16"))?;
+    ensure!(!printed.contains("ends the connections"), "{printed}");
+    Stream::open(&fixture, &remote, REMOTE)?.check().context("with the new block")
 }
 
 fn node(env: &TestEnv) -> Result {
@@ -256,21 +298,65 @@ pub(super) fn check_datagrams(fixture: &ClusterFixture, remote: &Netns) -> Resul
     Ok(())
 }
 
-fn check_echo(client: &UdpSocket, server: &UdpSocket) -> Result {
+/// Checks TCP and UDP to both addresses of each node through stateful firewalls, and that access rules still apply.
+fn check_nodes(fixture: &ClusterFixture) -> Result {
+    let (cluster, inner) = (&fixture.cluster, fixture.inner()?);
+    for edge in cluster.edges() {
+        for hook in ["input priority 0", "forward priority 0"] {
+            add_chain(cluster.machine(edge), hook, "ct state invalid drop")?;
+        }
+    }
+    for (edge, ip) in cluster.edges().flat_map(|edge| [(edge, edge.outside()), (edge, edge.inside())]) {
+        let machine = cluster.machine(edge);
+        cluster.client.run("ping", &["-c1", "-w15", "-I", &inner.to_string(), &ip.to_string()])?;
+        let mut stream = Stream::open(fixture, machine, ip).context(ip)?;
+        ensure!(stream.public.ip() == inner, "{edge} sees the client as {}", stream.public);
+        stream.check().context(ip)?;
+        check_echo(&udp(&cluster.client, inner)?, &udp(machine, ip.into())?).context(ip)?;
+    }
+    let [allowed, denied] = cluster.others(fixture.owner()?)[..] else {
+        return Err("not three nodes".into());
+    };
+    let open = gateway_toml(SMALL_POOL, &SERVICE.to_string());
+    let rule = format!("[access.ssh]\ngroups = '*'\nto = '{}[tcp]'\n", allowed.outside());
+    cluster.any()?.apply(
+        &(open.replace("[connections.clients]\n", "[connections.clients]\naccess = 'rules'\n") + &rule),
+    )?;
+    Stream::open(fixture, cluster.machine(allowed), allowed.outside())?.check()?;
+    udp(&cluster.client, inner)?.send_to(b"x", (denied.outside(), 53))?;
+    wait_eq(TIMEOUT, "denied", true, || {
+        Ok(cluster.counter("pontoon_esp_dropped_packets_total", "access")? > 0)
+    })?;
+    cluster.any()?.apply(&open).map(drop)
+}
+
+/// Waits until `diagnose` and the owner's health name the client with this cause and text.
+pub(super) fn expect_shortage(fixture: &ClusterFixture, cause: &str, text: &str) -> Result {
+    let (cluster, owner) = (&fixture.cluster, fixture.owner()?);
+    eventually(2 * TIMEOUT, || {
+        expect_text(
+            &cluster.node(cluster.other_than(&[owner])?).cli_ok(&["diagnose", ALICE])?,
+            &[cause, text],
+        )?;
+        expect_text(&cluster.node(owner).health_text("snat-exhausted")?, &[ALICE, text])
+    })
+}
+
+pub(super) fn check_echo(client: &UdpSocket, server: &UdpSocket) -> Result {
     client.send_to(b"x", server.local_addr()?)?;
     server.send_to(b"x", server.recv_from(&mut [0])?.1)?;
     client.recv(&mut [0])?;
     Ok(())
 }
 
-fn udp(host: &Netns, ip: IpAddr) -> Result<UdpSocket> {
+pub(super) fn udp(host: &Netns, ip: IpAddr) -> Result<UdpSocket> {
     let socket = host.within(move || UdpSocket::bind((ip, 0)))??;
     socket.set_read_timeout(Some(TIMEOUT))?;
     Ok(socket)
 }
 
 /// Lists the clients' connections to `REMOTE` in a node's kernel.
-fn entries(fixture: &ClusterFixture, edge: Edge) -> Result<String> {
+pub(super) fn entries(fixture: &ClusterFixture, edge: Edge) -> Result<String> {
     exec::require("conntrack")?;
     fixture.cluster.machine(edge).run("conntrack", &["-L", "-s", POOL, "-d", &REMOTE.to_string()])
 }

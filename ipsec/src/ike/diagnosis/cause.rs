@@ -94,6 +94,9 @@ causes! {
     Reconfigured "reconfigured"
     Overload "overload"
     Internal "internal"
+    /// Source NAT refuses connections of an established tunnel.
+    SnatPorts "snat-ports"
+    SnatLimit "snat-limit"
 }
 
 /// A cause with its description.

@@ -35,7 +35,8 @@ pub fn node_toml(plan: &Plan) -> String {
 }
 
 pub fn gateway_toml(Access { public_name, pool, networks, dns, snat }: &Access) -> String {
-    let snat = snat.as_ref().map(|it| format!("\nsnat      = {}", quoted(it))).unwrap_or_default();
+    let limit = "snat_connections = 10000    # of each client; 0 means no limit";
+    let snat = snat.as_ref().map(|it| format!("\nsnat      = {}\n{limit}", quoted(it))).unwrap_or_default();
     let networks = list(networks);
     let dns = match dns.is_empty() {
         true => "# dns     = [\"10.0.0.53\"]".to_owned(),

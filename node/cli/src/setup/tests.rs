@@ -123,6 +123,9 @@ fn full_tunnel_has_nat_and_passes_check() {
         let access = plan.access.unwrap();
         assert_eq!((access.snat.as_deref(), sizes.get("clients").copied()), (Some(snat), ports));
         assert_eq!(access.networks, [network("0.0.0.0/0").unwrap()]);
+        let gateway =
+            node_config::GatewaySource::load(&dir.path().join("gateway.toml")).unwrap().gateway.unwrap();
+        assert_eq!(Vec::from_iter(gateway.snat.limits.iter().map(|(_, limit)| *limit)), [10_000]);
     }
 }
 

@@ -34,15 +34,23 @@ impl<'a> Compiler<'a> {
         Some(Located { value: entries.into_iter().flatten().collect(), span })
     }
 
-    /// Combines the settings, of which each pool has one. Pools with the same addresses share their ports.
-    pub(super) fn snat(&self, pools: &[Pool], settings: Vec<Option<Setting>>) -> Snat {
+    /// Reads `snat_connections`. Returns `None` for no limit.
+    pub(super) fn snat_limit(&self, table: &mut Reader<'a>) -> Option<u32> {
+        let limit = self.is_v4().then(|| table.integer("snat_connections", 0..=u32::MAX as usize))??;
+        u32::try_from(limit).ok().filter(|limit| *limit > 0)
+    }
+
+    /// Combines the settings and limits, of which each pool has one. Pools with the same addresses share their ports.
+    pub(super) fn snat(&self, pools: &[Pool], settings: Vec<(Option<Setting>, Option<u32>)>) -> Snat {
         let mut snat = Snat::default();
         let mut groups: Vec<(Setting, Vec<LeaseRange>)> = Vec::new();
         let refuse = |span: &Range<usize>, text: &str, help: &str| {
             self.notes.error(Code::Conflict, span, text).help(help);
         };
-        for (pool, setting) in pools.iter().zip(settings) {
+        for (pool, (setting, limit)) in pools.iter().zip(settings) {
             let Some(setting) = setting else { continue };
+            let ranges = pool.leasable(true).chain(pool.leasable(false));
+            snat.limits.extend(ranges.clone().filter_map(|range| Some((range, limit?))));
             if pool.is_unbounded() {
                 refuse(
                     &setting.span,
@@ -50,7 +58,7 @@ impl<'a> Compiler<'a> {
                     "list the networks that the server assigns",
                 );
             } else if setting.value.is_empty() {
-                snat.masqueraded.extend(pool.leasable(true).chain(pool.leasable(false)));
+                snat.masqueraded.extend(ranges);
             } else if pool.leasable(true).next().is_none() {
                 refuse(
                     &setting.span,
@@ -140,6 +148,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn limit_applies_to_its_pool_from_version_4() {
+        let pools = [
+            ("10.99.0.0/24", "'192.0.2.1'\nsnat_connections = 50"),
+            ("10.98.0.0/24", "'192.0.2.1'\nsnat_connections = 0"),
+            ("fd00::/120", "'node'\nsnat_connections = 7"),
+        ];
+        let snat = compile(&pools, Dialect::V4).unwrap();
+        let limits =
+            ["10.99.0.254", "10.98.0.1", "fd00::9"].map(|client| snat.limit(client.parse().unwrap()));
+        assert_eq!(limits, [50, u32::MAX, 7]);
+        assert!(compile(&pools, Dialect::V3).unwrap_err().contains("unknown key"));
     }
 
     #[test]

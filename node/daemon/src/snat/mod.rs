@@ -7,7 +7,10 @@
 //! A copy goes straight into the other kernel, where no packet reaches it until that node serves the client
 //! (`node_steering::snat`). A takeover therefore has nothing to install. Without `snat`, the task has no timer or socket.
 
+mod budget;
+mod gateways;
 mod outbox;
+mod shortages;
 mod tracker;
 
 use std::convert::Infallible;
@@ -16,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use gateways::Gateways;
 use ipsec::policy::snat::Snat;
 use ipsec::types::{Epoch, Segment};
 use node_datapath::DatapathHandle;
@@ -24,6 +28,7 @@ use node_steering::{Config, snat};
 use outbox::{BATCH_MAX, Outbox};
 use raft::Cluster;
 use raft::state::NodeId;
+use shortages::report_table_use;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -35,7 +40,7 @@ use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::proto::SnatCopies;
 
-/// Interval at which a node that serves blocks reads the kernel's events.
+/// Interval at which a node that translates reads the kernel's events and credits.
 const EVENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval of repairs, and of retries after an error.
@@ -85,6 +90,7 @@ impl SourceNat {
             tokio::select! {
                 () = task.follow(&cluster) => {}
                 never = task.send_queued() => match never {},
+                never = task.follow_gateways(&cluster) => match never {},
             }
         }
     }
@@ -141,13 +147,26 @@ impl Task {
                 self.report(self.reconcile().await);
             }
             // An error that persists is reported by the next repair.
-            let serves = self.with_tracker(|tracker| Ok(!tracker.served.is_empty())).await.unwrap_or(false);
+            let review = |tracker: &mut Tracker| tracker.review().map(|()| tracker.has_clients());
+            let serves = self.with_tracker(review).await.unwrap_or(false);
             // Lets changes collect while passes over the kernel's table are slow.
             sleep((began.elapsed() * 2).min(EVENT_INTERVAL)).await;
             let interval = if serves { EVENT_INTERVAL } else { REPAIR_INTERVAL };
             if let Ok(Err(RecvError::Closed)) = timeout(interval, applied.recv()).await {
                 return;
             }
+        }
+    }
+
+    async fn follow_gateways(&self, cluster: &Cluster) -> Infallible {
+        let (mut wanted, mut gateways) = (self.wanted.subscribe(), Gateways::default());
+        loop {
+            let _ = wanted.wait_for(|snat| !snat.runs.is_empty()).await;
+            let addresses = gateways.refresh(cluster, &self.context.rpc).await;
+            if let Err(error) = self.with_tracker(move |tracker| tracker.set_gateways(addresses)).await {
+                tracing::debug!(%error, "cannot exempt the other gateways from source NAT yet");
+            }
+            sleep(REPAIR_INTERVAL).await;
         }
     }
 
@@ -170,10 +189,13 @@ impl Task {
                 }
                 tracker.follow(&cluster)?;
                 monitor.set_pinned(tracker.pinned());
-                tracker.maintain(&observe)?;
             }
-            if wanted.is_empty() {
+            if let Some(tracker) = slot.as_mut().filter(|_| !wanted.is_empty()) {
+                tracker.maintain(&config, &observe)?;
+            } else {
                 *slot = None;
+                observe.clear(HealthCode::SnatExhausted);
+                report_table_use(&observe, (0, None));
                 return snat::purge();
             }
             snat::unsuitable_setting(&config, &wanted).map_or(Ok(()), |text| Err(io::Error::other(text)))
@@ -269,7 +291,10 @@ impl Task {
         }
         let Some(entries) = request.copies.iter().map(outbox::decode).collect() else { return false };
         match self.with_tracker(move |tracker| tracker.accept(from, entries)).await {
-            Ok(()) => return true,
+            Ok(refused) => {
+                self.context.observe.metrics().snat_copies_refused.inc_by(refused);
+                return true;
+            }
             // The configuration is not in force yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {

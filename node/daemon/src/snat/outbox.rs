@@ -59,6 +59,7 @@ pub fn encode(entry: &Entry) -> Option<SnatCopy> {
         status: entry.status,
         tcp_state: entry.tcp_state.into(),
         is_closed: entry.is_closed,
+        timeout_s: Some(entry.timeout_s),
     })
 }
 
@@ -75,6 +76,7 @@ pub fn decode(copy: &SnatCopy) -> Option<Entry> {
         public: end(copy.public)?,
         status: copy.status,
         tcp_state: copy.tcp_state.try_into().ok()?,
+        timeout_s: copy.timeout_s.unwrap_or(u32::MAX),
         is_closed: copy.is_closed,
     })
 }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,13 @@ use ipsec::types::{Incarnation, Segment};
 use node_io::nftables::conntrack::{Conntrack, Edit, Entry, Events};
 use node_observe::Observe;
 use node_steering::Config;
-use node_steering::snat::{Translator, established_timeout};
+use node_steering::snat::{DNS_TIMEOUT_S, Timeouts, Translator, table_use};
 use raft::Cluster;
 use raft::state::{NodeId, State};
 
+use super::budget::{Budget, Kernel};
 use super::outbox::Outbox;
+use super::shortages::{Alarm, report_table_use};
 
 /// Interval at which all copies are renewed, and their timeout. A copy whose deletion is lost therefore expires.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,6 +33,9 @@ const COPY_TIMEOUT_S: u32 = 180;
 
 /// The most entries that wait for one node. Beyond that, it gets only the next renewal.
 const OUTBOX_MAX: usize = 1 << 20;
+
+/// Copies that are deleted and created again together. A takeover in between would miss them.
+const REPLACED_MAX: usize = 48;
 
 #[derive(Debug)]
 pub struct Tracker {
@@ -41,7 +46,7 @@ pub struct Tracker {
     /// The state that the kernel reflects.
     pub state: Arc<State>,
     /// The pool addresses with blocks that this node serves.
-    pub served: BTreeSet<IpAddr>,
+    served: BTreeSet<IpAddr>,
     /// The segment of each masqueraded lease, and their number in each segment.
     masqueraded: BTreeMap<IpAddr, Segment>,
     pinned: BTreeMap<Segment, usize>,
@@ -53,6 +58,11 @@ pub struct Tracker {
     is_stale: bool,
     renew_at: Instant,
     failed_inserts: u32,
+    /// `None` on a kernel that refuses the rules of the credits.
+    budget: Option<Budget>,
+    alarm: Alarm,
+    has_dns_timeout: bool,
+    gateways: BTreeSet<Ipv4Addr>,
 }
 
 /// The holder of a pool address, and the nodes that have its connections.
@@ -90,6 +100,10 @@ impl Tracker {
             events: None,
             is_stale: false,
             renew_at: Instant::now(),
+            budget: None,
+            alarm: Alarm::default(),
+            has_dns_timeout: false,
+            gateways: BTreeSet::new(),
         })
     }
 
@@ -100,9 +114,11 @@ impl Tracker {
             self.events = (!snat.runs.is_empty()).then(Events::open).transpose()?;
         }
         self.translator.install(config, snat)?;
+        (self.budget, self.has_dns_timeout) = (None, false);
+        self.translator.set_gateways(&self.gateways)?;
         let is_outdated = |entry: &Entry| {
             let client = entry.client();
-            let [before, now] = [&self.snat, snat].map(|snat| (snat.masquerades(client), snat.block(client)));
+            let [before, now] = [&self.snat, snat].map(|snat| snat.translation(client));
             // A node that restarts before a takeover continues its connections.
             let continues = || {
                 before == (false, None)
@@ -127,6 +143,9 @@ impl Tracker {
         let state = cluster.state();
         changed.into_iter().for_each(|entry| self.queue(&state, entry, Outbox::push_changed));
         let mut actions = self.compare(&state);
+        if let Some(budget) = &mut self.budget {
+            budget.is_outdated |= actions.values().any(|action| matches!(action, Action::Adopt));
+        }
         if self.is_stale {
             self.translator.set_served(&self.snat, &self.served)?;
             self.is_stale = false;
@@ -190,7 +209,7 @@ impl Tracker {
         if actions.is_empty() {
             return Ok(());
         }
-        let (mut edits, timeout) = (Vec::new(), established_timeout());
+        let (mut edits, timeouts) = (Vec::new(), Timeouts::read());
         for entry in self.conntrack.entries()?.into_iter().filter(Entry::is_translated) {
             match actions.get(&entry.client()) {
                 Some(Action::Delete) => edits.push(Edit::Delete(entry)),
@@ -199,14 +218,14 @@ impl Tracker {
                     edits.push(Edit::Delete(entry));
                 }
                 Some(Action::Adopt) => {
-                    edits.extend(entry.is_established().then_some(Edit::SetTimeout(entry, timeout)));
+                    edits.extend(timeouts.of(&entry).map(|timeout| Edit::SetTimeout(entry, timeout)));
                     self.queue(state, entry, Outbox::push_listed);
                 }
                 Some(Action::Copy) => self.queue(state, entry, Outbox::push_listed),
                 None => {}
             }
         }
-        self.conntrack.edit(&edits)
+        self.conntrack.edit(&edits).map(drop)
     }
 
     /// Queues the entries of `segments` for `to`, which also gets their changes from now on. Returns false if the
@@ -226,35 +245,108 @@ impl Tracker {
     }
 
     /// Writes the entries that `from` has sent into the kernel. None replaces a connection that this node serves, and
-    /// those of a deposed owner or another configuration are left out.
-    pub fn accept(&mut self, from: NodeId, entries: Vec<Entry>) -> io::Result<()> {
-        let (state, mut edits, timeout) = (self.state.clone(), Vec::new(), established_timeout());
+    /// those of a deposed owner or another configuration are left out. Returns the number for which there is no room.
+    pub fn accept(&mut self, from: NodeId, entries: Vec<Entry>) -> io::Result<u64> {
+        let (state, timeouts) = (self.state.clone(), Timeouts::read());
+        let (mut copies, mut passed) = (Vec::new(), Vec::new());
         for entry in entries {
             let owner = self.holder_of(&state, &entry).and_then(|holder| holder.owner);
             if owner == Some(from) {
-                edits.push(Edit::Delete(entry));
-                if !entry.is_closed {
-                    edits.extend([Edit::FreePort(entry), Edit::Create(entry, COPY_TIMEOUT_S)]);
-                }
+                copies.push(entry);
             } else if owner == Some(self.me) && !entry.is_closed {
-                edits
-                    .push(Edit::Create(entry, if entry.is_established() { timeout } else { COPY_TIMEOUT_S }));
+                passed.push(entry);
                 self.queue(&state, entry, Outbox::push_listed);
             }
         }
-        self.conntrack.edit(&edits)
+        if let Some(budget) = &mut self.budget {
+            budget.expect_copies(copies.len() + passed.len());
+        }
+        self.review()?;
+        let (mut unlimited, mut refused) = (u32::MAX, 0);
+        let room = self.budget.as_mut().map_or(&mut unlimited, |budget| &mut budget.copy_room);
+        let mut has_room = |entry: &Entry, is_replaced: bool| {
+            let left = room.saturating_add(is_replaced.into()).checked_sub((!entry.is_closed).into());
+            (*room, refused) = (left.unwrap_or(0), refused + u64::from(left.is_none()));
+            left.is_some() && !entry.is_closed
+        };
+        for part in copies.chunks(REPLACED_MAX) {
+            let deleted = self.conntrack.edit(&Vec::from_iter(part.iter().copied().map(Edit::Delete)))?;
+            let stored = part.iter().zip(deleted).filter(|(entry, is_deleted)| has_room(entry, *is_deleted));
+            let edits = stored.flat_map(|(it, _)| [Edit::FreePort(*it), Edit::Create(*it, copy_timeout(it))]);
+            self.conntrack.edit(&Vec::from_iter(edits))?;
+        }
+        passed.retain(|entry| has_room(entry, false));
+        let edits = passed.iter().map(|it| Edit::Create(*it, timeouts.of(it).unwrap_or(copy_timeout(it))));
+        self.conntrack.edit(&Vec::from_iter(edits))?;
+        if let Some(budget) = &mut self.budget {
+            budget.is_outdated |= !passed.is_empty();
+        }
+        Ok(refused)
     }
 
-    /// Repairs the rules and exports the kernel's counters.
-    pub fn maintain(&mut self, observe: &Observe) -> io::Result<()> {
+    /// Renews the credits that run low.
+    pub fn review(&mut self) -> io::Result<()> {
+        let Tracker { budget: Some(budget), translator, conntrack, snat, state, me, .. } = self else {
+            return Ok(());
+        };
+        let is_served = |client| holder(state, client).is_some_and(|holder| holder.owner == Some(*me));
+        budget.review(Kernel { translator, conntrack, snat }, is_served)
+    }
+
+    /// Returns whether this node may be translating connections.
+    pub fn has_clients(&self) -> bool {
+        !self.served.is_empty() || !self.masqueraded.is_empty()
+    }
+
+    /// Sets the addresses of the other gateways.
+    pub fn set_gateways(&mut self, addresses: BTreeSet<Ipv4Addr>) -> io::Result<()> {
+        if addresses != self.gateways {
+            self.translator.set_gateways(&addresses)?;
+            self.gateways = addresses;
+        }
+        Ok(())
+    }
+
+    /// Repairs and completes the rules, and reports the kernel's counters.
+    pub fn maintain(&mut self, config: &Config, observe: &Observe) -> io::Result<()> {
         self.translator.repair()?;
+        report_table_use(observe, table_use());
         let failed = self.conntrack.failed_inserts()?;
         let exhausted = failed.wrapping_sub(std::mem::replace(&mut self.failed_inserts, failed));
         observe.metrics().snat_exhausted.inc_by(exhausted.into());
         for (reason, packets) in self.translator.take_drops()? {
             observe.metrics().esp_dropped(reason, packets);
         }
-        Ok(())
+        let completed = self.complete_rules(config);
+        if let Some(budget) = &mut self.budget {
+            budget.lacked_ports |= exhausted > 0 && !self.served.is_empty();
+        }
+        self.review()?;
+        let shortages = self.budget.as_mut().map(|budget| std::mem::take(&mut budget.shortages));
+        self.alarm.update(observe, &self.state, shortages.unwrap_or_default());
+        completed
+    }
+
+    /// Adds the rules that translation can do without, each even if the kernel refuses the other.
+    fn complete_rules(&mut self, config: &Config) -> io::Result<()> {
+        let mut result = Ok(());
+        let refusal =
+            |what: &str, error| Err(io::Error::other(format!("the kernel refuses {what}: {error}")));
+        if !self.has_dns_timeout && !self.snat.runs.is_empty() {
+            match self.translator.shorten_dns_timeout(config, &self.snat) {
+                Ok(()) => self.has_dns_timeout = true,
+                Err(error) => {
+                    result = refusal("the timeout for DNS, which needs NF_CONNTRACK_TIMEOUT", error)
+                }
+            }
+        }
+        if !self.budget.as_ref().is_some_and(Budget::fits_host) {
+            match Budget::install(&mut self.translator, config, &self.snat) {
+                Ok(budget) => self.budget = Some(budget),
+                Err(error) => result = refusal("the limits on connections, which need nft_limit", error),
+            }
+        }
+        result
     }
 
     /// Returns the segments with masqueraded clients.
@@ -291,6 +383,11 @@ impl Tracker {
     fn owns(&self, holder: Option<Holder<'_>>) -> bool {
         holder.is_some_and(|holder| holder.owner == Some(self.me))
     }
+}
+
+/// A DNS query that outlived its original would keep a port from the client after a handover.
+fn copy_timeout(entry: &Entry) -> u32 {
+    if entry.is_dns() { entry.timeout_s.min(DNS_TIMEOUT_S) } else { COPY_TIMEOUT_S }
 }
 
 fn holder(state: &State, client: IpAddr) -> Option<Holder<'_>> {

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 
-use ipsec::esp::flow::protocol::{ICMP, ICMPV6, TCP};
+use ipsec::esp::flow::protocol::{ICMP, ICMPV6, TCP, UDP};
 use nix::sys::socket::{NetlinkAddr, bind, setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
@@ -20,6 +20,8 @@ const EVENTS_MAX: usize = 100_000;
 
 /// Requests per datagram: few enough for all their errors to fit the default receive buffer.
 const REQUESTS_MAX: usize = 96;
+
+pub const DNS_PORT: u16 = 53;
 
 /// One direction of a connection. For a ping, the port of the requester is the identifier, and the other is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +40,8 @@ pub struct Entry {
     pub status: u32,
     /// An `enum tcp_conntrack`; 0 for other protocols.
     pub tcp_state: u8,
+    /// The whole seconds after which the entry expires without another packet.
+    pub timeout_s: u32,
     /// The kernel has removed the entry.
     pub is_closed: bool,
 }
@@ -54,17 +58,41 @@ impl Entry {
     pub fn is_established(&self) -> bool {
         self.tcp_state == TCP_ESTABLISHED
     }
+
+    /// Returns whether the kernel takes the entry for more than one request and its reply.
+    pub fn is_assured(&self) -> bool {
+        self.status == SEEN_REPLY_AND_ASSURED
+    }
+
+    pub fn is_dns(&self) -> bool {
+        self.original.protocol == UDP && self.original.destination.port() == DNS_PORT
+    }
 }
 
 /// A change to the kernel's table. Timeouts are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub enum Edit {
-    /// Adds an IPv4 entry with liberal window tracking, unless one of its tuples is in use.
+    /// Adds an IPv4 entry with liberal window tracking, unless one of its tuples is in use. Packets do not extend the
+    /// timeout of a DNS entry: only a rule could give it a shorter one than the host's.
     Create(Entry, u32),
     SetTimeout(Entry, u32),
     Delete(Entry),
     /// Deletes whichever entry has this one's reply tuple.
     FreePort(Entry),
+}
+
+impl Edit {
+    /// Returns whether `errno` says only that the entry is missing, exists already, or is about to expire by itself.
+    fn tolerates(&self, errno: i32) -> bool {
+        match (self, errno) {
+            (_, libc::ENOENT | libc::EEXIST) => true,
+            // The kernel is removing the entry.
+            (Edit::SetTimeout(..), libc::ETIME) => true,
+            // Older kernels do not delete an entry while a flowtable forwards its packets.
+            (Edit::Delete(_) | Edit::FreePort(_), libc::EBUSY) => true,
+            _ => false,
+        }
+    }
 }
 
 /// A connection to the table of this network namespace. Its calls block.
@@ -87,10 +115,12 @@ impl Conntrack {
         Ok(counts.map(u32::from_be_bytes).fold(0, u32::wrapping_add))
     }
 
-    /// Makes the edits in order. An entry that is missing, or exists already, is no error.
-    pub fn edit(&mut self, edits: &[Edit]) -> io::Result<()> {
+    /// Makes the edits in order, and returns for each whether it took effect.
+    pub fn edit(&mut self, edits: &[Edit]) -> io::Result<Vec<bool>> {
         let (Table { socket, sequence, .. }, mut failure, mut reply) = (&mut self.0, None, [0; 1_024]);
-        for part in edits.chunks(REQUESTS_MAX) {
+        let mut effects = vec![true; edits.len()];
+        for (part, effects) in edits.chunks(REQUESTS_MAX).zip(effects.chunks_mut(REQUESTS_MAX)) {
+            let first = sequence.wrapping_add(1);
             let mut batch = Vec::new();
             for (at, edit) in part.iter().enumerate() {
                 let mut message = write(edit, if at + 1 == part.len() { ACK } else { 0 });
@@ -104,12 +134,15 @@ impl Conntrack {
                 let len = socket.read(&mut reply)?;
                 for (number, error) in errors(&reply[..len]) {
                     is_done |= number == *sequence;
-                    failure =
-                        failure.or(Some(-error).filter(|it| ![0, libc::ENOENT, libc::EEXIST].contains(it)));
+                    let at = number.wrapping_sub(first) as usize;
+                    if let Some(edit) = part.get(at).filter(|_| error != 0) {
+                        effects[at] = false;
+                        failure = failure.or(Some(-error).filter(|errno| !edit.tolerates(*errno)));
+                    }
                 }
             }
         }
-        failure.map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
+        failure.map_or(Ok(effects), |errno| Err(io::Error::from_raw_os_error(errno)))
     }
 }
 
@@ -182,6 +215,7 @@ fn read(body: &[u8], is_closed: bool) -> Option<Entry> {
         public: end(reply, DESTINATION, true)?,
         status: field(body, &[STATUS]).map_or(0, u32::from_be_bytes) & SEEN_REPLY_AND_ASSURED,
         tcp_state,
+        timeout_s: field(body, &[TIMEOUT]).map_or(0, u32::from_be_bytes),
         is_closed,
     })
 }
@@ -218,7 +252,8 @@ fn write(edit: &Edit, flags: u16) -> Vec<u8> {
                     });
                 });
                 body.number(TIMEOUT, seconds);
-                body.number(STATUS, (entry.status & SEEN_REPLY_AND_ASSURED) | CONFIRMED);
+                let fixed = if entry.is_dns() { FIXED_TIMEOUT } else { 0 };
+                body.number(STATUS, (entry.status & SEEN_REPLY_AND_ASSURED) | CONFIRMED | fixed);
                 if original.protocol == TCP {
                     body.nested(PROTOINFO, |info| {
                         info.nested(INFO_TCP, |tcp| {
@@ -300,4 +335,48 @@ const SCALE_MAX: u8 = 14;
 const SCALED_SACK_LIBERAL: u8 = 0x01 | 0x02 | 0x08;
 const SEEN_REPLY_AND_ASSURED: u32 = 0x02 | 0x04;
 const CONFIRMED: u32 = 0x08;
+const FIXED_TIMEOUT: u32 = 0x400;
 const STATS_INSERT_FAILED: u16 = 9;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn query(port: u16) -> Entry {
+        let [source, destination, public] =
+            [([10, 99, 0, 1], port), ([203, 0, 113, 9], DNS_PORT), ([192, 0, 2, 1], port)]
+                .map(SocketAddr::from);
+        let original = Tuple { source, destination, protocol: UDP };
+        Entry { original, public, status: 0, tcp_state: 0, timeout_s: 0, is_closed: false }
+    }
+
+    #[test]
+    fn each_edit_reports_its_effect() {
+        crate::tests::in_namespace("each_edit_reports_its_effect", || {
+            let mut conntrack = Conntrack::open().unwrap();
+            let ports = || 10_000..10_000 + 3 * REQUESTS_MAX as u16;
+            let even = Vec::from_iter(ports().step_by(2).map(|port| Edit::Create(query(port), 600)));
+            assert_eq!(conntrack.edit(&even).unwrap(), vec![true; even.len()]);
+            assert_eq!(conntrack.edit(&even).unwrap(), vec![false; even.len()]);
+            let deletions = Vec::from_iter(ports().map(|port| Edit::Delete(query(port))));
+            assert_eq!(
+                conntrack.edit(&deletions).unwrap(),
+                Vec::from_iter(ports().map(|port| port % 2 == 0))
+            );
+        });
+    }
+
+    #[test]
+    fn dying_and_offloaded_entries_are_no_errors() {
+        let entry = query(10_000);
+        for (edit, errno, is_tolerated) in [
+            (Edit::SetTimeout(entry, 1), libc::ETIME, true),
+            (Edit::Delete(entry), libc::EBUSY, true),
+            (Edit::FreePort(entry), libc::EBUSY, true),
+            (Edit::Create(entry, 1), libc::EBUSY, false),
+            (Edit::Create(entry, 1), libc::ENOMEM, false),
+        ] {
+            assert_eq!(edit.tolerates(errno), is_tolerated, "{edit:?} {errno}");
+        }
+    }
+}

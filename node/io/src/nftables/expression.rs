@@ -4,7 +4,7 @@ pub(super) mod decode;
 
 use std::time::Duration;
 
-use super::{Body, DATA_VALUE, LIST_ELEM, OBJECT_COUNTER};
+use super::{Body, DATA_VALUE, LIST_ELEM, OBJECT_COUNTER, OBJECT_TIMEOUT, credit};
 
 /// One step of a rule. All steps use the same register; a failed comparison or lookup ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +65,13 @@ pub enum Expression {
         set: &'static str,
         timeout: Duration,
     },
+    /// Charges the packet to the `Credit` of the key in the register, and matches if none is left. A new key gets `initial`.
+    Overdraws {
+        set: &'static str,
+        initial: u32,
+    },
+    /// Gives a new connection the named `Change::UdpTimeout`.
+    SetTimeout(&'static str),
     /// Adds the packet to a named counter.
     Count(&'static str),
     /// Transmits the frame on the device whose index is in the register. Only in a `netdev` table.
@@ -218,6 +225,17 @@ impl Expression {
                 body.number(DYNSET_SREG_KEY, REGISTER);
                 body.octets(DYNSET_TIMEOUT, &(timeout.as_millis() as u64).to_be_bytes());
             }),
+            Expression::Overdraws { set, initial } => put("dynset", &|body| {
+                body.text(DYNSET_SET, set);
+                body.number(DYNSET_OP, libc::NFT_DYNSET_OP_ADD as u32);
+                body.number(DYNSET_SREG_KEY, REGISTER);
+                body.number(DYNSET_FLAGS, DYNSET_F_EXPR);
+                body.nested(DYNSET_EXPRESSIONS, |list| credit::write(list, *initial));
+            }),
+            Expression::SetTimeout(name) => put("objref", &|body| {
+                body.number(OBJREF_TYPE, OBJECT_TIMEOUT);
+                body.text(OBJREF_NAME, name);
+            }),
             Expression::Count(name) => put("objref", &|body| {
                 body.number(OBJREF_TYPE, OBJECT_COUNTER);
                 body.text(OBJREF_NAME, name);
@@ -304,6 +322,9 @@ const DYNSET_SET: u16 = 1;
 const DYNSET_OP: u16 = 3;
 const DYNSET_SREG_KEY: u16 = 4;
 const DYNSET_TIMEOUT: u16 = 6;
+const DYNSET_FLAGS: u16 = 9;
+const DYNSET_EXPRESSIONS: u16 = 10;
+const DYNSET_F_EXPR: u32 = 2;
 const OBJREF_TYPE: u16 = 1;
 const OBJREF_NAME: u16 = 2;
 const FWD_SREG_DEV: u16 = 1;

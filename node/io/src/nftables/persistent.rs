@@ -23,7 +23,7 @@ const NLMSG_HEADER_LEN: usize = 16;
 const DATAGRAM_LEN_MAX: usize = 64 * 1_024;
 
 const COUNTER_BYTES: u16 = 1;
-const COUNTER_PACKETS: u16 = 2;
+pub(super) const COUNTER_PACKETS: u16 = 2;
 const TARGET_NAME: u16 = 1;
 
 /// The value of a named counter. An aggregate of the receive offload counts as one packet.
@@ -92,15 +92,19 @@ impl Table {
 
     /// Returns the keys of a set in ascending order. Fails with `NotFound` if the table or the set is missing.
     pub fn elements(&mut self, set: &str) -> io::Result<Vec<Element>> {
+        let mut elements = self.read_elements(set, read_element)?;
+        elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.is_end.cmp(&a.is_end)));
+        Ok(elements)
+    }
+
+    /// Returns what `read` finds in the attributes of each element of a set.
+    pub(super) fn read_elements<T>(&mut self, set: &str, read: fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         let replies = self.query(self.message(libc::NFT_MSG_GETSETELEM, DUMP, |body| {
             body.text(LIST_TABLE, &self.name);
             body.text(LIST_SET, set);
         }))?;
         let lists = replies.iter().flat_map(|reply| attributes(reply, LIST_ELEMENTS));
-        let mut elements: Vec<Element> =
-            lists.flat_map(|list| attributes(list, LIST_ELEM)).filter_map(read_element).collect();
-        elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.is_end.cmp(&a.is_end)));
-        Ok(elements)
+        Ok(lists.flat_map(|list| attributes(list, LIST_ELEM)).filter_map(read).collect())
     }
 
     /// Reads a named counter.
@@ -198,7 +202,7 @@ pub(super) fn text(parent: &[u8], wanted: u16) -> String {
     String::from_utf8_lossy(value).trim_end_matches('\0').to_owned()
 }
 
-fn read_element(element: &[u8]) -> Option<Element> {
+pub(super) fn read_element(element: &[u8]) -> Option<Element> {
     let key = attributes(attributes(element, ELEM_KEY).next()?, DATA_VALUE).next()?.to_vec();
     let flags = attributes(element, ELEM_FLAGS).find_map(|flags| flags.try_into().ok());
     let is_end = flags.is_some_and(|flags| u32::from_be_bytes(flags) & ELEM_INTERVAL_END != 0);

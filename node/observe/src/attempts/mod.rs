@@ -21,7 +21,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ipsec::ike::Cause;
 use node_api::diagnose::{Attempt, Attempts, LISTED_MAX, UNVERIFIED_LISTED_MAX};
-pub use report::{Details, record_success, report_failure, report_misdialled, report_unverified};
+pub use report::{
+    Details, record_refused_traffic, record_success, report_failure, report_misdialled, report_unverified,
+};
 
 use super::{lock, rfc3339};
 

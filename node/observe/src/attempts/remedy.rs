@@ -143,6 +143,10 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         Cause::PoolFull => {
             "add addresses to the pool under [pools], or end unused tunnels (pontoon sas lists them)".into()
         }
+        Cause::SnatPorts => "list more addresses in the pool's snat, or make the pool smaller".into(),
+        Cause::SnatLimit => {
+            "find the program that opens them; otherwise raise the pool's snat_connections or nf_conntrack_max".into()
+        }
         Cause::PoolMissing => {
             format!(
                 "give {table} a pool with addresses of the requested family, or change what the peer requests"

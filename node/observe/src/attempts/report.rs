@@ -6,7 +6,7 @@ use std::time::Instant;
 use ipsec::datagram::Datagram;
 use ipsec::ike::{self, Action, Cause, Diagnosis, RekeyFailure, Unverified};
 use ipsec::policy::Identity;
-use ipsec::record::{CloseReason, Side};
+use ipsec::record::{CloseReason, IkeRecord, Side};
 use ipsec::wire::NotifyType;
 use node_config::active::CurrentGateway;
 use node_config::words;
@@ -61,6 +61,18 @@ pub fn report_misdialled(observe: &Observe, peer: SocketAddr, own: IpAddr, servi
         };
         outcome(diagnosis, "the peer dialled a node's own address, not a service address", None)
     });
+}
+
+/// Records that the gateway refuses traffic of an established tunnel. Returns the peer's identity for display.
+pub fn record_refused_traffic(observe: &Observe, record: &IkeRecord, cause: Cause, why: &str) -> String {
+    let diagnosis = Diagnosis {
+        address: Some(record.path.peer.ip()),
+        peer: Some(record.peer_id.clone()),
+        connection: Some(record.connection.clone()),
+        ..Diagnosis::new(cause)
+    };
+    observe.attempts().record(outcome(diagnosis, why, None));
+    identity(&record.peer_id)
 }
 
 /// Reports an event that describes a failure.

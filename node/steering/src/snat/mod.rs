@@ -12,14 +12,18 @@
 //! The alias makes the kernel route a packet that is addressed to the host, and puts the port into every fragment. The
 //! set of served blocks may lag behind the log, because a worker returns the packets of its own segments to the kernel.
 
+mod credits;
 pub(crate) mod rules;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
+pub use credits::{Account, Credits};
+use ipsec::esp::flow::protocol::{ICMP, UDP};
 use ipsec::policy::snat::{ALIASES, Snat};
 use node_io::netlink::{Netlink, NetlinkError};
+use node_io::nftables::conntrack::Entry;
 use node_io::nftables::{Change, Element, Table};
 pub(crate) use rules::TABLE;
 
@@ -27,6 +31,9 @@ use crate::{Config, sysctl};
 
 /// Linux's default of `nf_conntrack_tcp_timeout_established`.
 const ESTABLISHED_TIMEOUT_S: u32 = 5 * 24 * 3_600;
+
+/// Seconds for which a DNS query keeps its port. Resolvers wait for 5 s, and a block of 218 ports serves 30 queries a second.
+pub const DNS_TIMEOUT_S: u32 = 6;
 
 /// The nftables tables of one configuration. Translation ends when this value is dropped or the process ends.
 #[derive(Debug)]
@@ -37,7 +44,7 @@ pub struct Translator {
     guard_content: Vec<Change>,
     guard_description: Vec<Vec<u8>>,
     /// The drops that `take_drops` has returned.
-    counted: [u64; 2],
+    counted: [u64; rules::DROPS.len()],
 }
 
 impl Translator {
@@ -48,7 +55,7 @@ impl Translator {
             guard: Table::persistent(rules::GUARD)?,
             guard_content: Vec::new(),
             guard_description: Vec::new(),
-            counted: [0; 2],
+            counted: Default::default(),
         })
     }
 
@@ -57,8 +64,20 @@ impl Translator {
         (self.guard_content, self.guard_description) = (rules::guard(config, snat), Vec::new());
         self.repair()?;
         self.table.replace(&rules::table(config, snat))?;
-        self.counted = [0; 2];
+        self.counted = Default::default();
         Ok(())
+    }
+
+    /// Adds the rules that apply `DNS_TIMEOUT_S`. Translation also works on a kernel that refuses them.
+    pub fn shorten_dns_timeout(&mut self, config: &Config, snat: &Snat) -> io::Result<()> {
+        self.table.commit(&rules::dns_timeout(config, snat))
+    }
+
+    /// Replaces the addresses of the other gateways, to which pools with blocks are not translated.
+    pub fn set_gateways(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> io::Result<()> {
+        let elements = addresses.iter().map(|address| Element::key(address.octets())).collect();
+        self.table
+            .commit(&[Change::Clear { set: rules::GATEWAYS }, Change::Put { set: rules::GATEWAYS, elements }])
     }
 
     /// Restores the table that other programs can change.
@@ -123,7 +142,37 @@ pub fn unsuitable_setting(config: &Config, snat: &Snat) -> Option<String> {
     Some(format!("a kernel setting is unsuitable (sysctl -w {fix})"))
 }
 
-/// Returns the seconds for which this kernel tracks an idle TCP connection.
-pub fn established_timeout() -> u32 {
-    sysctl::read("net.netfilter.nf_conntrack_tcp_timeout_established").unwrap_or(ESTABLISHED_TIMEOUT_S)
+/// Returns the entries in this kernel's connection tracking table, and its capacity if it has one.
+pub fn table_use() -> (u32, Option<u32>) {
+    let read = |name: &str| sysctl::read(&format!("net.netfilter.nf_conntrack_{name}"));
+    (read("count").unwrap_or(0), read("max").filter(|max| *max > 0))
+}
+
+/// The seconds for which this kernel tracks idle connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    established: u32,
+    udp: Option<u32>,
+    udp_stream: Option<u32>,
+    ping: Option<u32>,
+}
+
+impl Timeouts {
+    pub fn read() -> Timeouts {
+        let [established, udp, udp_stream, ping] =
+            ["tcp_timeout_established", "udp_timeout", "udp_timeout_stream", "icmp_timeout"]
+                .map(|name| sysctl::read(&format!("net.netfilter.nf_conntrack_{name}")));
+        Timeouts { established: established.unwrap_or(ESTABLISHED_TIMEOUT_S), udp, udp_stream, ping }
+    }
+
+    /// Returns `None` for DNS, and for TCP that is opening or closing.
+    pub fn of(&self, entry: &Entry) -> Option<u32> {
+        match entry.original.protocol {
+            UDP if entry.is_dns() => None,
+            UDP if entry.is_assured() => self.udp_stream,
+            UDP => self.udp,
+            ICMP => self.ping,
+            _ => entry.is_established().then_some(self.established),
+        }
+    }
 }

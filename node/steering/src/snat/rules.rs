@@ -2,8 +2,11 @@
 //!
 //! ```text
 //!   replies     to a port of a block ─> alias ─> steer      an alias from the TUN ─> restore; from elsewhere ─> drop
+//!               from a pool address to another gateway ─> untracked, and so not translated
 //!   steer       in `served` ─> restore                      else untracked, and routed into the TUN
 //!   restore     alias ─> service address
+//!   dns         a query of a pool address with a block ─> short timeout
+//!   limits      no credit left for the pool address or for the node ─> drop
 //!   translate   pool address ─> its block, or masqueraded   the host's own connections ─> a port below the blocks
 //!   leaks       still has a pool address or an alias ─> drop
 //!   strays      to a port of a block, and not translated ─> drop, before the host can reset it
@@ -16,31 +19,46 @@ use ipsec::policy::LeaseRange;
 use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Snat};
 use node_io::nftables::Expression::{
     Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade, Meta,
-    Network, SetDestination, SetPacketType, SourceNat, Transport, Untrack,
+    Network, NotIn, Overdraws, SetDestination, SetPacketType, SetTimeout, SourceNat, Transport, Untrack,
 };
+use node_io::nftables::conntrack::DNS_PORT;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind};
 
+use super::DNS_TIMEOUT_S;
 use crate::Config;
 use crate::ranges::octets;
 
 pub(crate) const TABLE: &str = "pontoon_nat";
 pub(super) const GUARD: &str = "pontoon_nat_guard";
 pub(super) const SERVED: &str = "served";
+pub(super) const GATEWAYS: &str = "gateways";
+/// The credits of IPv4 and of IPv6 pool addresses, and that of all together, whose key is zero.
+pub(super) const CLIENT_CREDITS: [CreditSets; 2] = [["initial4", "granted4"], ["initial6", "granted6"]];
+pub(super) const NODE_CREDIT: CreditSets = ["initial_node", "granted_node"];
 const BLOCKS: &str = "blocks";
 
 const REPLIES: &str = "replies";
 const BY_PORT: &str = "by_port";
 const STEER: &str = "steer";
 const RESTORE: &str = "restore";
+const TO_GATEWAY: &str = "to_gateway";
+const DNS: &str = "dns";
+const LIMITS: &str = "limits";
 const TRANSLATE: &str = "translate";
 const TO_BLOCK: &str = "to_block";
 const LEAKS: &str = "leaks";
 const STRAYS: &str = "strays";
 
+/// The set to which a packet adds its key, and the set of the grants, which takes precedence. One set cannot do both: a packet
+/// would add its key a second time while a transaction replaces that element.
+pub(super) type CreditSets = [&'static str; 2];
+
 /// The counters, whose names are also metric labels.
-pub(super) const DROPS: [&str; 2] = [UNMATCHED, UNTRANSLATED];
+pub(super) const DROPS: [&str; 4] = [UNMATCHED, UNTRANSLATED, LIMITED, TABLE_FULL];
 const UNMATCHED: &str = "snat_unmatched";
 const UNTRANSLATED: &str = "snat_untranslated";
+const LIMITED: &str = "snat_limited";
+const TABLE_FULL: &str = "snat_table_full";
 
 /// The host's own connections from a service address get the ports from this one up to the blocks.
 const OWN_FIRST_PORT: u16 = 5_000;
@@ -63,29 +81,83 @@ const QUOTED_TRANSPORT: u32 = QUOTED_IP + 20;
 pub(crate) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
     let (from_tun, to_tun) = (arrives(&config.tun), leaves(&config.tun));
     let to_link_local = between(DESTINATION, LINK_LOCAL[0].into(), LINK_LOCAL[1].into());
-    let mut content = vec![
-        Change::Counter { name: UNMATCHED },
-        Change::Counter { name: UNTRANSLATED },
+    let mut content = Vec::from(DROPS.map(|name| Change::Counter { name }));
+    content.extend([
+        Change::Set { name: GATEWAYS, key: Key::Ipv4, value: None, kind: SetKind::Plain },
         Change::Set { name: SERVED, key: Key::Ipv4, value: None, kind: SetKind::Intervals },
         Change::Chain { name: TRANSLATE, hook: Hook::SourceNat },
         Change::Chain { name: LEAKS, hook: Hook::Postrouting },
         rule(TRANSLATE, &[&to_tun, &[Accept]]),
         rule(TRANSLATE, &[&from_tun, &to_link_local, &carries(TCP), &[Accept]]),
         rule(LEAKS, &[&to_tun, &[Accept]]),
-    ];
+    ]);
     if !snat.runs.is_empty() {
         content.extend([blocks(config, snat), replies(config, snat)].concat());
         content.extend(strays(config, snat, -2, &[Count(UNMATCHED), Drop]));
     }
-    let masqueraded = snat.masqueraded.iter().map(|range| (from(*range), Masquerade));
-    let mapped = snat.runs.iter().map(|run| {
-        ([&leaves(device(config, run.first_block.address))[..], &from(run.range())].concat(), Goto(TO_BLOCK))
-    });
-    for (matches, action) in masqueraded.chain(mapped) {
-        content.push(rule(TRANSLATE, &[&from_tun, &matches, &[action]]));
-        content.push(rule(LEAKS, &[&from_tun, &matches, &[Count(UNTRANSLATED), Drop]]));
+    for (_, matches, action) in pools(config, snat) {
+        content.push(rule(TRANSLATE, &[&matches, &[action]]));
+        content.push(rule(LEAKS, &[&matches, &[Count(UNTRANSLATED), Drop]]));
     }
     content
+}
+
+/// Returns the addition to `table` that frees the ports of DNS queries early.
+pub(crate) fn dns_timeout(config: &Config, snat: &Snat) -> Vec<Change> {
+    let mut content = vec![
+        Change::UdpTimeout { name: DNS, seconds: DNS_TIMEOUT_S },
+        Change::Chain { name: DNS, hook: Hook::NewConnection },
+    ];
+    let to_port = [Transport { at: 2, len: 2 }, Is(DNS_PORT.to_be_bytes().into())];
+    for (_, matches, _) in pools(config, snat).filter(|(client, ..)| !snat.masquerades(*client)) {
+        content.push(rule(DNS, &[&carries(UDP), &to_port, &matches, &[SetTimeout(DNS)]]));
+    }
+    content
+}
+
+/// Returns the addition to `table` that charges each translated connection to two credits, or replaces its rules. A credit
+/// starts at `initial` connections, or at the pool's limit if that is lower.
+pub(crate) fn limits(config: &Config, snat: &Snat, initial: u32) -> Vec<Change> {
+    let mut content = Vec::new();
+    for (names, key) in
+        [(CLIENT_CREDITS[0], Key::Ipv4), (CLIENT_CREDITS[1], Key::Ipv6), (NODE_CREDIT, Key::Priority)]
+    {
+        content.extend(names.map(|name| Change::Set { name, key, value: None, kind: SetKind::Credits }));
+    }
+    content.extend([
+        Change::Chain { name: LIMITS, hook: Hook::NewConnection },
+        Change::Flush { chain: LIMITS },
+        rule(LIMITS, &[&leaves(&config.tun), &[Accept]]),
+    ]);
+    for (client, matches, _) in pools(config, snat) {
+        let own = CLIENT_CREDITS[usize::from(client.is_ipv6())];
+        for ([set, granted], key, initial, counter) in [
+            (own, &[source(client)][..], initial.min(snat.limit(client)), LIMITED),
+            (NODE_CREDIT, &Expression::zero_key(), initial, TABLE_FULL),
+        ] {
+            let refuse = [Count(counter), Drop];
+            content.push(rule(LIMITS, &[&matches, key, &[In(granted)], &refuse]));
+            content.push(rule(
+                LIMITS,
+                &[&matches, key, &[NotIn(granted)], key, &[Overdraws { set, initial }], &refuse],
+            ));
+        }
+    }
+    content
+}
+
+/// Returns for each range of pool addresses its first one, the conditions under which it is translated, and the translation.
+fn pools<'a>(
+    config: &'a Config,
+    snat: &'a Snat,
+) -> impl Iterator<Item = (IpAddr, Vec<Expression>, Expression)> + 'a {
+    let from_tun = |range| [&arrives(&config.tun)[..], &from(range)].concat();
+    let masqueraded = snat.masqueraded.iter().map(move |range| (range.first, from_tun(*range), Masquerade));
+    masqueraded.chain(snat.runs.iter().map(move |run| {
+        let device = leaves(device(config, run.first_block.address));
+        let matches = [&from_tun(run.range())[..], &device, &[DESTINATION, NotIn(GATEWAYS)]].concat();
+        (run.first_client.into(), matches, Goto(TO_BLOCK))
+    }))
 }
 
 /// Returns the content of the table that outlives the process.
@@ -135,8 +207,10 @@ fn replies(config: &Config, snat: &Snat) -> Vec<Change> {
         Change::Target { name: BY_PORT },
         Change::Target { name: STEER },
         Change::Target { name: RESTORE },
+        Change::Target { name: TO_GATEWAY },
         rule(REPLIES, &[&to_alias, &arrives(&config.tun), &[Goto(RESTORE)]]),
         rule(REPLIES, &[&to_alias, &[Count(UNMATCHED), Drop]]),
+        rule(REPLIES, &[&arrives(&config.tun), &ipv4(), &[DESTINATION, In(GATEWAYS), Goto(TO_GATEWAY)]]),
         // ESP and IKE leave at once.
         rule(
             BY_PORT,
@@ -149,6 +223,8 @@ fn replies(config: &Config, snat: &Snat) -> Vec<Change> {
         rule(STEER, &[&[Untrack]]),
         rule(LEAKS, &[&to_alias, &[Count(UNTRANSLATED), Drop]]),
     ];
+    // A gateway has the service address too, and so refuses it as a source. Its replies take the relay, past this kernel.
+    content.extend(snat.runs.iter().map(|run| rule(TO_GATEWAY, &[&from(run.range()), &[Untrack]])));
     for &address in &snat.addresses {
         let (first, last) = (snat.alias(address, 0), snat.alias(address, u16::MAX));
         let restore = [Load(address.octets().into()), SetDestination, Accept];
@@ -228,7 +304,12 @@ fn address_is(field: Expression, address: Ipv4Addr) -> Vec<Expression> {
 }
 
 fn from(LeaseRange { first, last }: LeaseRange) -> Vec<Expression> {
-    between(if first.is_ipv4() { SOURCE } else { Network { at: 8, len: 16 } }, first, last)
+    between(source(first), first, last)
+}
+
+/// Loads the source address of a packet of the family of `like`.
+fn source(like: IpAddr) -> Expression {
+    if like.is_ipv4() { SOURCE } else { Network { at: 8, len: 16 } }
 }
 
 fn between(field: Expression, first: IpAddr, last: IpAddr) -> Vec<Expression> {

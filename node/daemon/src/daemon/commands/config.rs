@@ -17,6 +17,7 @@ use ipsec::types::Millis;
 use node_api::access::AccessChange;
 use node_api::error::{Exit, UserError};
 use node_api::output::agreeing;
+use node_api::text::abridged;
 use node_api::{ConfigHistory, ConfigImpact, ConfigPreview, ConfigRevision, SaRef, Timing};
 use node_config::GatewaySource;
 use node_config::active::conflicts;
@@ -47,6 +48,9 @@ const ENFORCE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 /// Timeout and concurrency limit for terminating revoked tunnels on nodes of an older release.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_TERMINATIONS_MAX: usize = 16;
+
+/// The most peers of one pool that a notice names.
+const PEERS_NAMED_MAX: usize = 20;
 
 impl Handle<call::ConfigHistory> for Daemon {
     async fn handle(&self, _: call::ConfigHistory) -> ControlResult<ConfigHistory> {
@@ -89,13 +93,11 @@ impl ConfigStore for Daemon {
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
         let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
         let (paths, now_s) = (PathReports::new(&state, &nodes), self.clock.utc_s());
-        blocking(move || ConfigPreview {
-            impact: impact(&state, &old, &new, utc),
-            conflicts: new_conflicts(&state, &nodes, &old, &new)
-                .into_iter()
-                .chain(paths.conflict(&new))
-                .collect(),
-            notices: paths.notices(&old, &new, now_s),
+        blocking(move || {
+            let (impact, mut notices) = impact(&state, &old, &new, utc);
+            notices.extend(paths.notices(&old, &new, now_s));
+            let conflicts = new_conflicts(&state, &nodes, &old, &new).into_iter().chain(paths.conflict(&new));
+            ConfigPreview { impact, conflicts: conflicts.collect(), notices }
         })
         .await
     }
@@ -325,7 +327,9 @@ fn new_conflicts(
     found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
-fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> ConfigImpact {
+/// Returns the counts, and for each pool a notice that names the peers whose connections end.
+fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
+    let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     let fixed_addresses_lost = super::users::addresses_lost(state, old, new);
     let mut impact = ConfigImpact { fixed_addresses_lost, ..ConfigImpact::default() };
     for record in state.records().filter(|record| record.phase == Phase::Established) {
@@ -338,6 +342,18 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> Conf
             None => {}
         }
         impact.tunnels_with_replaced_secret += u64::from(admission::uses_replaced_secret(old, new, record));
+        let changed =
+            record.inner_addresses.iter().find(|ip| old.snat.translation(**ip) != new.snat.translation(**ip));
+        if let Some(pool) = changed.and_then(|ip| new.pools.iter().find(|pool| pool.contains(*ip))) {
+            impact.tunnels_with_changed_snat += 1;
+            interrupted.entry(&pool.name).or_default().insert(record.peer_id.to_string());
+        }
     }
-    impact
+    let notices = interrupted.into_iter().map(|(pool, peers)| {
+        let peers = abridged(&Vec::from_iter(peers), PEERS_NAMED_MAX, ", ");
+        format!(
+            "the ports or addresses of snat change for pool {pool}, which ends the connections of {peers}"
+        )
+    });
+    (impact, notices.collect())
 }
