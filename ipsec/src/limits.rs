@@ -100,7 +100,7 @@ pub const LIVENESS_BURST: u64 = 16;
 pub const LIVENESS_DEFERRALS_MAX: u8 = 7;
 /// From cluster version 3: the longest spacing of checks that are due together, and the granularity of their timers.
 pub const LIVENESS_BATCHED_SPACING_MS: u64 = 40;
-pub const LIVENESS_TICK_MS: u64 = 100;
+pub const LIVENESS_TICK_MS: u64 = 250;
 /// The first postponement of a check while the log is congested.
 pub const LIVENESS_PAUSE_MIN_MS: u64 = 500;
 

@@ -350,7 +350,20 @@ impl Endpoint {
     /// Reports that the change decided for `spi` has been applied on this node.
     pub fn committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         self.refresh(spi, ctx);
-        let record = ctx.view.record(spi);
+        self.end_commit(spi, ctx.view.record(spi), ctx);
+    }
+
+    /// Like `committed`, for a change that `is_window_only`. The peer's admission and certificate are not checked again.
+    pub fn window_committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        let record = ctx.view.record(spi).filter(|record| record.phase == Phase::Established);
+        let Some((record, sa)) = record.zip(self.sas.get_mut(&spi)) else { return self.committed(spi, ctx) };
+        sa.refresh(&record, ctx);
+        self.recovery.track(&record, ctx);
+        self.relocation.track(&record, ctx);
+        self.end_commit(spi, Some(record), ctx);
+    }
+
+    fn end_commit(&mut self, spi: Spi, record: Option<Arc<IkeRecord>>, ctx: &mut Context<'_>) {
         if let Some(sa) = self.sas.get_mut(&spi) {
             sa.free(|before| record.as_ref().is_none_or(|record| record.revision != before), ctx);
         }

@@ -18,7 +18,7 @@ use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revi
 
 use super::{
     AuthLifetime, AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, IkeKeys, IkeRecord,
-    Mobility, Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Reply, Tombstone, UsedSecret,
+    Mobility, Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Tombstone, UsedSecret,
 };
 
 /// The ownership under which a command was proposed. Checked again when the command is applied (I6).
@@ -158,14 +158,6 @@ impl Change {
         Tombstone { spi: ended, message_id, octets, at: self.at }
     }
 
-    /// Returns true if the change only starts a liveness check, or only concludes a request, as the check's response does.
-    pub fn is_liveness(&self) -> bool {
-        match &self.steps[..] {
-            [Step::Requested(request)] => request.purpose == Purpose::Liveness,
-            steps => matches!(steps, [Step::Concluded { .. }]),
-        }
-    }
-
     /// Returns the SPIs of all records that this change may write, in order and without duplicates.
     pub fn spis(&self) -> Vec<Spi> {
         let others = self.steps.iter().filter_map(|step| match step {
@@ -204,9 +196,13 @@ impl Draft<'_> {
                 self.establish(record.spi, record)
             }
             Step::Supersede { spi, silently } => self.supersede(*spi, *silently),
-            Step::Responded { message_id, octets } => self.record()?.record_response(*message_id, octets),
-            Step::Requested(outstanding) => self.record()?.record_request(outstanding),
-            Step::Concluded { message_id } => self.record()?.conclude_request(*message_id),
+            Step::Responded { .. } | Step::Requested(_) | Step::Concluded { .. } => {
+                let record = self.record()?;
+                let mut window = record.window();
+                window.step(step)?;
+                record.set_window(window);
+                Ok(())
+            }
             Step::Synchronised { expected, next_request, skip } => {
                 let epoch = self.change.guard.epoch;
                 self.record()?.synchronize((*expected, *next_request), *skip, epoch)
@@ -331,34 +327,6 @@ impl IkeRecord {
         let mut record = IkeRecord { children: Vec::new(), revision: self.revision.next(), ..self.clone() };
         record.close(why);
         record
-    }
-
-    fn record_response(&mut self, message_id: MessageId, octets: &[u8]) -> Result<(), Refusal> {
-        if message_id != self.expected {
-            return Err(Refusal::OutOfOrder);
-        }
-        self.expected = message_id.next().ok_or(Refusal::Exhausted)?;
-        self.last_reply = Some(Reply { message_id, octets: octets.to_vec() });
-        Ok(())
-    }
-
-    fn record_request(&mut self, outstanding: &Outstanding) -> Result<(), Refusal> {
-        if self.outstanding.is_some() || outstanding.message_id != self.next_request {
-            return Err(Refusal::OutOfOrder);
-        }
-        self.next_request = outstanding.message_id.next().ok_or(Refusal::Exhausted)?;
-        self.outstanding = Some(Box::new(outstanding.clone()));
-        Ok(())
-    }
-
-    fn conclude_request(&mut self, message_id: MessageId) -> Result<(), Refusal> {
-        match &self.outstanding {
-            Some(outstanding) if outstanding.message_id == message_id => {
-                self.outstanding = None;
-                Ok(())
-            }
-            _ => Err(Refusal::OutOfOrder),
-        }
     }
 
     fn record_collision(&mut self, nonce: &[u8], spi: u64) -> Result<(), Refusal> {

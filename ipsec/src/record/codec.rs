@@ -30,8 +30,20 @@ impl IkeRecord {
         pb::Ike::from(self).encode_to_vec()
     }
 
+    /// Like `encode`, without the fields of the `Window`.
+    pub fn encode_without_window(&self) -> Vec<u8> {
+        let (revision, next_request, outstanding, expected, last_reply) = Default::default();
+        pb::Ike { revision, next_request, outstanding, expected, last_reply, ..self.into() }.encode_to_vec()
+    }
+
     pub fn decode(octets: &[u8]) -> Result<IkeRecord> {
         pb::Ike::decode(octets).map_err(|_| DecodeError("an IKE record"))?.try_into()
+    }
+}
+
+impl Outstanding {
+    pub fn encode(&self) -> Vec<u8> {
+        pb::Outstanding::from(self).encode_to_vec()
     }
 }
 
@@ -269,7 +281,7 @@ fn additional_of(numbers: &[u32]) -> Result<AdditionalKe> {
 
 /// Encodes the keys in the order d, ai, ar, ei, er, pi, pr.
 pub(crate) fn ike_keys(IkeKeys { d, ai, ar, ei, er, pi, pr }: &IkeKeys) -> Vec<Vec<u8>> {
-    [d, ai, ar, ei, er, pi, pr].map(secret).to_vec()
+    [d, ai, ar, ei, er, pi, pr].map(secret).into()
 }
 
 pub(crate) fn read_ike_keys(keys: Vec<Vec<u8>>) -> Result<IkeKeys> {
@@ -496,7 +508,7 @@ impl From<&ChildRecord> for pb::Child {
             spi_in: child.spi_in.0,
             spi_out: child.spi_out.0,
             suite: Some((&child.suite).into()),
-            keys: [encr_in, integ_in, encr_out, integ_out].map(secret).to_vec(),
+            keys: [encr_in, integ_in, encr_out, integ_out].map(secret).into(),
             local_ts: child.local_ts.iter().map(Into::into).collect(),
             remote_ts: child.remote_ts.iter().map(Into::into).collect(),
             established_at: child.established_at.0,

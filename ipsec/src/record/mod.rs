@@ -8,7 +8,7 @@
 //! response and outstanding request, and the granted ESP sequence numbers. It omits what a new owner can do without: a
 //! just-learned NAT port, byte counters and the inbound replay window.
 //!
-//! `codec` contains the protobuf encoding.
+//! `window` is the part that every exchange changes. `codec` contains the protobuf encoding.
 
 mod auth_lifetime;
 mod certified;
@@ -23,6 +23,7 @@ mod sealed;
 mod session;
 mod synchronised;
 mod used_secret;
+mod window;
 
 pub use auth_lifetime::AuthLifetime;
 pub use change::{Change, Guard, Step};
@@ -32,6 +33,7 @@ pub use refusal::Refusal;
 pub use sealed::Sealed;
 pub use session::{RadiusGroups, Session};
 pub use used_secret::UsedSecret;
+pub use window::Window;
 
 use std::net::{IpAddr, SocketAddr};
 

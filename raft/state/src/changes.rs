@@ -18,18 +18,34 @@ impl State {
         self.cluster.as_ref().is_some_and(|cluster| cluster.version >= SA_BATCH_VERSION)
     }
 
-    /// Returns the SPIs of the written records.
-    pub(super) fn change_sa(&mut self, change: &Change) -> Result<Vec<Spi>, Refusal> {
+    /// Adds the written records to `touched`, each as `kind`.
+    pub(super) fn change_sa(
+        &mut self,
+        change: &Change,
+        kind: fn(Spi) -> Touched,
+        touched: &mut Vec<Touched>,
+    ) -> Result<(), Refusal> {
         self.segments.check_guard(&change.guard, &self.members)?;
+        let is_stale = self.stale.has_process(change.guard.incarnation) || self.stale.has_ike(change.spi);
+        if change.is_window_only() && !is_stale && self.sas.apply_to_window(&self.leases, change)? {
+            touched.push(kind(change.spi));
+        } else {
+            touched.extend(self.change_records(change)?.into_iter().map(kind));
+        }
+        Ok(())
+    }
+
+    /// Applies a change whose guard was checked. Returns the SPIs of the written records.
+    pub(super) fn change_records(&mut self, change: &Change) -> Result<Vec<Spi>, Refusal> {
         // Otherwise, replaying the initial exchanges could re-establish a deleted SA.
         //= CL-20
         if change.created_spis().any(|spi| self.tombstones.get(spi).is_some()) {
             return Err(record::Refusal::SpiTaken.into());
         }
         change.steps.iter().try_for_each(|step| self.check_login(step, change.at))?;
-        // While a clone exists, each write copies its tree nodes.
         let affects_stale = !self.stale.is_empty() || self.stale.has_process(change.guard.incarnation);
-        let before = affects_stale.then(|| self.sas.clone());
+        let before = affects_stale
+            .then(|| Vec::from_iter(change.spis().into_iter().filter_map(|spi| self.sas.get(spi).cloned())));
         let first_block = self.first_block();
         let written = self.sas.apply(&mut self.leases, self.applied, first_block, change)?;
         if let Some(before) = before {
@@ -48,8 +64,8 @@ impl State {
         }
         let (mut results, mut touched) = (Vec::with_capacity(changes.len()), Vec::new());
         for change in changes {
-            let kind = if change.is_liveness() { Touched::Request } else { Touched::Ike };
-            results.push(self.change_sa(change).map(|written| touched.extend(written.into_iter().map(kind))));
+            let kind = if change.is_window_only() { Touched::Request } else { Touched::Ike };
+            results.push(self.change_sa(change, kind, &mut touched));
         }
         Ok((Effect::Batch(results), touched))
     }

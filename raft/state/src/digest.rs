@@ -14,6 +14,7 @@ use crypto::hash::sha256;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipsec::policy::ManagedUser;
+use ipsec::record::Window;
 use ipsec::types::Segment;
 
 use super::State;
@@ -26,6 +27,9 @@ use super::upload::Hashed;
 
 /// The first cluster version whose nodes all have `RunningDigest`.
 const RUNNING_DIGEST_VERSION: u32 = 2;
+
+/// The first cluster version whose `RunningDigest` hashes a record's window apart from the rest of it.
+const WINDOW_DIGEST_VERSION: u32 = 4;
 
 type Hash = [u8; 32];
 
@@ -48,6 +52,10 @@ impl RunningDigest {
         if !RunningDigest::is_incremental(state) {
             return state.digest();
         }
+        if hashes_windows(state) != hashes_windows(&self.state) {
+            *self = RunningDigest::default();
+        }
+        let hash_sa = if hashes_windows(state) { hash_with_window } else { hash_sa };
         let (old, sum) = (std::mem::replace(&mut self.state, state.clone()), &mut self.sum);
         let empty = SegmentRecords::new();
         for segment in Segment::all() {
@@ -137,6 +145,21 @@ fn toggle<K: Ord, V: PartialEq>(
 
 fn hash_sa(stored: &StoredRecord) -> Hash {
     *stored.hash.get_or_init(|| sha256(&[&encode_sa(stored.get())]))
+}
+
+fn hashes_windows(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.version >= WINDOW_DIGEST_VERSION)
+}
+
+/// After a liveness check, this neither copies nor encodes the record.
+fn hash_with_window(stored: &StoredRecord) -> Hash {
+    let shared = stored.shared_hash.get_or_init(|| sha256(&[&stored.get().encode_without_window()]));
+    let (record, Window { revision, next_request, outstanding, expected, last_reply }) = stored.parts();
+    let request = outstanding.map(|request| request.encode()).unwrap_or_default();
+    let reply = last_reply.as_ref().or(record.last_reply.as_ref());
+    let (reply_id, reply) = reply.map_or((u64::MAX, &[][..]), |it| (it.message_id.0.into(), &it.octets));
+    let numbers = [revision.0, next_request.0.into(), expected.0.into(), reply_id, reply.len() as u64];
+    sha256(&[shared, numbers.map(u64::to_be_bytes).as_flattened(), reply, &request])
 }
 
 fn hash_lease(stored: &StoredLease) -> Hash {

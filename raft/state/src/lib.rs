@@ -239,7 +239,8 @@ impl State {
                 Ok((Effect::Done, vec![Touched::Members]))
             }
             Command::Sa(change) => {
-                Ok((Effect::Done, self.change_sa(change)?.into_iter().map(Touched::Ike).collect()))
+                let mut touched = Vec::new();
+                self.change_sa(change, Touched::Ike, &mut touched).map(|()| (Effect::Done, touched))
             }
             Command::SaBatch(changes) => self.change_sas(changes),
             Command::Terminate(terminate) => self.terminate(terminate),

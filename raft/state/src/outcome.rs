@@ -28,7 +28,7 @@ pub enum Touched {
     Segment(Segment),
     /// An IKE SA record that was created, changed or deleted, or whose learned routes have changed.
     Ike(Spi),
-    /// An IKE SA record in which a batch changed only the outstanding request. That concerns only its owner.
+    /// An IKE SA record in which a batch changed only the `Window`. That concerns only its owner.
     Request(Spi),
     Users,
     Configuration,

@@ -15,7 +15,9 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
-use ipsec::record::{AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
+use ipsec::record::{
+    AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Purpose, Refusal, Step,
+};
 use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
 use super::certificates::{IssuedCertificate, presented};
@@ -212,6 +214,22 @@ impl Sas {
         let written = writes.keys().copied().collect();
         self.write(writes);
         Ok(written)
+    }
+
+    /// Like `apply`, for a change that `is_window_only`, without a copy of the record. Returns false and changes nothing
+    /// if the change needs `apply`.
+    pub(super) fn apply_to_window(&mut self, leases: &Leases, change: &Change) -> Result<bool, Refusal> {
+        let Some(stored) = self.records.stored(change.spi) else { return Ok(false) };
+        let next = stored.with_window(|record, window| {
+            let may_be_indexed =
+                window.outstanding.as_ref().is_some_and(|it| it.purpose != Purpose::Liveness);
+            // In every release, any change to a record evicts a released lease from a full table (`move_leases`).
+            if may_be_indexed || leases.would_evict(record.inner_addresses.len()) {
+                return Ok(None);
+            }
+            change.apply_to_window(window).map(Some)
+        })?;
+        Ok(next.map(|next| self.records.replace(change.spi, next)).is_some())
     }
 
     /// Closes these IKE SAs. They keep their addresses, so no lease changes.

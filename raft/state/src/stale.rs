@@ -4,6 +4,8 @@
 //! the terms of the log entries, not from a command, and is excluded from the digest, so version 1 nodes without it
 //! compute the same state.
 
+use std::sync::Arc;
+
 use imbl::OrdSet;
 use ipsec::record::{Change, IkeRecord, Step};
 use ipsec::types::{ChildSpi, Incarnation, Spi};
@@ -63,15 +65,22 @@ impl Stale {
         self.children.extend(record.children.iter().map(|child| child.spi_in));
     }
 
-    /// Updates the table after `change` wrote the records `written`. Removes deleted SAs, and adds those that a stale
-    /// process wrote, because their keys may come from a half-open SA that the lost history also completed.
-    pub(super) fn update(&mut self, change: &Change, written: &[Spi], before: &Sas, after: &Sas) {
-        for &spi in written {
-            for child in before.get(spi).iter().flat_map(|record| &record.children) {
-                if after.find_child(child.spi_in).is_none() {
-                    self.children.remove(&child.spi_in);
-                }
+    /// Updates the table after `change` wrote the records `written`, of which `before` has the earlier versions. Removes
+    /// deleted SAs, and adds those that a stale process wrote, because their keys may come from a half-open SA that the
+    /// lost history also completed.
+    pub(super) fn update(
+        &mut self,
+        change: &Change,
+        written: &[Spi],
+        before: &[Arc<IkeRecord>],
+        after: &Sas,
+    ) {
+        for child in before.iter().flat_map(|record| &record.children) {
+            if after.ike_of(child.spi_in).is_none() {
+                self.children.remove(&child.spi_in);
             }
+        }
+        for &spi in written {
             match after.get(spi) {
                 None => {
                     self.ike.remove(&spi);

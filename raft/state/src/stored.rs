@@ -1,17 +1,21 @@
-//! The storage of the records, which defers the work that an assignment causes.
+//! The storage of the records, which defers the work that an assignment or a liveness check causes.
 //!
 //! An assignment gives every Child SA of its segments a new block. Doing that while the entry is applied would delay a
 //! takeover by microseconds per SA, on every node. It therefore happens in two later steps: the first access to a
 //! segment marks its records, and the first read of a record copies it. Each step depends only on the previous version
 //! and on the `Renewal` that the entry has fixed, so no reader can tell the difference. A node that does not own a segment
 //! seldom reads its records, so several assignments may be pending, also from before an upgrade.
+//!
+//! A change to a record's `Window` is deferred in the same way: the new version shares the record with the previous one
+//! until it is read.
 
+use std::convert::Infallible;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use imbl::OrdMap;
-use ipsec::record::IkeRecord;
-use ipsec::types::{Segment, Spi};
+use ipsec::record::{IkeRecord, Window};
+use ipsec::types::{Epoch, Segment, Spi};
 
 use super::blocks::{self, Renewal};
 
@@ -33,6 +37,8 @@ pub(super) struct StoredRecord {
     record: Deferred<Arc<IkeRecord>>,
     /// The record's contribution to the state digest.
     pub hash: OnceLock<[u8; 32]>,
+    /// The hash of the record without its window, which a version passes on with `with_window`.
+    pub shared_hash: OnceLock<[u8; 32]>,
 }
 
 impl Records {
@@ -41,7 +47,11 @@ impl Records {
     }
 
     pub fn get(&self, spi: Spi) -> Option<&Arc<IkeRecord>> {
-        self.of_segment(spi.segment())?.get(&spi).map(|stored| stored.get())
+        self.stored(spi).map(StoredRecord::get)
+    }
+
+    pub fn stored(&self, spi: Spi) -> Option<&StoredRecord> {
+        self.of_segment(spi.segment())?.get(&spi).map(|stored| &**stored)
     }
 
     /// Returns all records in SPI order.
@@ -72,6 +82,13 @@ impl Records {
         is_new
     }
 
+    /// Stores the next version of an existing record.
+    pub fn replace(&mut self, spi: Spi, next: StoredRecord) {
+        self.change(spi.segment(), |records| {
+            *records.get_mut(&spi).expect("the record exists") = Arc::new(next)
+        });
+    }
+
     pub fn remove(&mut self, spi: Spi) {
         self.len -= usize::from(self.change(spi.segment(), |records| records.remove(&spi).is_some()));
     }
@@ -84,20 +101,47 @@ impl Records {
     }
 
     fn change<T>(&mut self, segment: Segment, change: impl FnOnce(&mut SegmentRecords) -> T) -> T {
-        let mut records = self.of_segment(segment).cloned().unwrap_or_default();
+        let slot = self.segments.entry(segment).or_insert_with(|| Arc::new(Deferred::new(OrdMap::new())));
+        // An earlier change of the same entry has already made a private copy.
+        if let Some(records) = Arc::get_mut(slot).and_then(|records| records.value.get_mut()) {
+            return change(records);
+        }
+        let mut records = slot.get().clone();
         let result = change(&mut records);
-        self.segments.insert(segment, Arc::new(Deferred::new(records)));
+        *slot = Arc::new(Deferred::new(records));
         result
     }
 }
 
 impl StoredRecord {
     fn new(record: Deferred<Arc<IkeRecord>>) -> Arc<StoredRecord> {
-        Arc::new(StoredRecord { record, hash: OnceLock::new() })
+        Arc::new(StoredRecord { record, hash: OnceLock::new(), shared_hash: OnceLock::new() })
     }
 
     pub fn get(&self) -> &Arc<IkeRecord> {
         self.record.get()
+    }
+
+    /// Returns a record and the window of this version, without a copy of the record. That may be an earlier version,
+    /// which differs in its window and in its blocks.
+    pub fn parts(&self) -> (Arc<IkeRecord>, Window) {
+        let Pending { base, edit, .. } = self.record.pending();
+        let window = edit.unwrap_or_else(|| base.window());
+        (base, window)
+    }
+
+    /// Returns the version that follows this one with the window that `change` derives from `parts`. Returns `Ok(None)`
+    /// if `change` does.
+    pub fn with_window<E>(
+        &self,
+        change: impl FnOnce(&IkeRecord, Window) -> Result<Option<Window>, E>,
+    ) -> Result<Option<StoredRecord>, E> {
+        let mut pending = self.record.pending();
+        let window = pending.edit.take().unwrap_or_else(|| pending.base.window());
+        let Some(window) = change(&pending.base, window)? else { return Ok(None) };
+        pending.edit = Some(window);
+        let shared_hash = self.shared_hash.clone();
+        Ok(Some(StoredRecord { record: pending.into(), hash: OnceLock::new(), shared_hash }))
     }
 }
 
@@ -110,16 +154,31 @@ impl PartialEq for StoredRecord {
 
 /// A value that changes at the start of an epoch.
 trait Renew: Clone {
+    /// A further change that can be deferred. Its order with the renewals does not matter.
+    type Edit: Clone + std::fmt::Debug;
+
+    fn edit(&mut self, edit: Self::Edit);
+
     fn renew(&mut self, renewal: Renewal);
 }
 
 impl Renew for Arc<IkeRecord> {
+    type Edit = Window;
+
+    fn edit(&mut self, window: Window) {
+        Arc::make_mut(self).set_window(window);
+    }
+
     fn renew(&mut self, renewal: Renewal) {
         blocks::renew(Arc::make_mut(self), renewal);
     }
 }
 
 impl Renew for SegmentRecords {
+    type Edit = Infallible;
+
+    fn edit(&mut self, _: Infallible) {}
+
     fn renew(&mut self, renewal: Renewal) {
         let spis: Vec<Spi> = self.keys().copied().collect();
         for spi in spis {
@@ -129,20 +188,33 @@ impl Renew for SegmentRecords {
     }
 }
 
-/// A value whose renewals are carried out when it is first read.
+/// A value whose changes are carried out when it is first read.
 #[derive(Debug)]
-struct Deferred<T> {
+struct Deferred<T: Renew> {
     value: OnceLock<T>,
     /// Set until `value` is computed from it.
     pending: Mutex<Option<Box<Pending<T>>>>,
 }
 
-/// An earlier version, and the epochs that have started since.
+/// An earlier version, and the changes since.
 #[derive(Clone, Debug)]
-struct Pending<T> {
+struct Pending<T: Renew> {
     base: T,
+    edit: Option<T::Edit>,
     renewals: [Renewal; PENDING_MAX],
     len: usize,
+}
+
+impl<T: Renew> Pending<T> {
+    fn new(base: T) -> Pending<T> {
+        Pending { base, edit: None, renewals: [Renewal { epoch: Epoch(0), count: 0 }; PENDING_MAX], len: 0 }
+    }
+}
+
+impl<T: Renew> From<Pending<T>> for Deferred<T> {
+    fn from(pending: Pending<T>) -> Deferred<T> {
+        Deferred { value: OnceLock::new(), pending: Mutex::new(Some(Box::new(pending))) }
+    }
 }
 
 impl<T: Renew> Deferred<T> {
@@ -150,16 +222,22 @@ impl<T: Renew> Deferred<T> {
         Deferred { value: OnceLock::from(value), pending: Mutex::new(None) }
     }
 
+    /// Describes this version without computing it.
+    fn pending(&self) -> Pending<T> {
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).as_deref().cloned();
+        pending.unwrap_or_else(|| Pending::new(self.get().clone()))
+    }
+
     /// Returns the version that follows this one after `renewal`.
     fn renewed(&self, renewal: Renewal) -> Deferred<T> {
-        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut pending = pending.filter(|pending| pending.len < PENDING_MAX).unwrap_or_else(|| {
+        let mut pending = self.pending();
+        if pending.len == PENDING_MAX {
             // Computing this version now keeps chains of versions from forming.
-            Box::new(Pending { base: self.get().clone(), renewals: [renewal; PENDING_MAX], len: 0 })
-        });
+            pending = Pending::new(self.get().clone());
+        }
         pending.renewals[pending.len] = renewal;
         pending.len += 1;
-        Deferred { value: OnceLock::new(), pending: Mutex::new(Some(pending)) }
+        pending.into()
     }
 
     /// Concurrent readers each compute the value, so that a packet worker does not wait for a thread of low priority.
@@ -169,7 +247,8 @@ impl<T: Renew> Deferred<T> {
         }
         let lock = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let pending = lock().as_deref().cloned();
-        if let Some(Pending { mut base, renewals, len }) = pending {
+        if let Some(Pending { mut base, edit, renewals, len }) = pending {
+            edit.into_iter().for_each(|edit| base.edit(edit));
             renewals[..len].iter().for_each(|&renewal| base.renew(renewal));
             self.value.get_or_init(|| base);
             // Freed after the lock is released.

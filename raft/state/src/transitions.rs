@@ -68,7 +68,7 @@ impl State {
 
     /// Returns the transitions of `change`, which has just turned `before` into this state's SAs.
     pub fn transitions(&self, before: &Sas, change: &Change) -> Vec<Transition> {
-        let spis = if change.is_liveness() { Vec::new() } else { change.spis() };
+        let spis = if change.is_window_only() { Vec::new() } else { change.spis() };
         spis.into_iter().filter_map(|spi| self.transition(before, change, spi)).collect()
     }
 

@@ -240,7 +240,10 @@ impl Lab {
         let spi = change.spi;
         match self.apply(&change) {
             Ok(()) => {
-                self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
+                self.engine(|endpoint, ctx| match change.is_window_only() {
+                    true => endpoint.window_committed(spi, ctx),
+                    false => endpoint.committed(spi, ctx),
+                });
                 self.events.extend(events);
                 Ok(self.send(replies.open()))
             }

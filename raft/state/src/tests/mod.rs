@@ -18,6 +18,7 @@ mod transitions;
 mod upload;
 mod usage;
 mod users;
+mod window;
 mod witness;
 
 use std::collections::BTreeMap;
