@@ -3,7 +3,7 @@
 //! It exists before the log is replayed, so the reader also gets the entries that were applied during the start. Applying
 //! never waits for the reader: entries that do not fit are dropped and counted.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ipsec::types::Millis;
@@ -11,8 +11,11 @@ use tokio::sync::mpsc;
 
 use crate::state::Transition;
 
-/// Holds the ends and the starts of 100,000 sessions that reconnect at once. Memory is allocated only as the queue fills.
-const CAPACITY: usize = 262_144;
+/// The queue holds this many entries or, if that is more, the end and the start of a session for each of the most IKE SAs
+/// that this process has had. Memory is allocated only as the queue fills.
+const CAPACITY_MIN: usize = 262_144;
+const ENTRIES_PER_SA: usize = 2;
+const CAPACITY_MAX: usize = 1 << 26;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum JournalEntry {
@@ -35,15 +38,17 @@ pub struct Journal {
 #[derive(Debug)]
 pub struct JournalWriter {
     sender: mpsc::Sender<JournalEntry>,
+    capacity: AtomicUsize,
     dropped: Arc<AtomicU64>,
     reader: Mutex<Option<Journal>>,
 }
 
 impl Default for JournalWriter {
     fn default() -> JournalWriter {
-        let ((sender, entries), dropped) = (mpsc::channel(CAPACITY), Arc::<AtomicU64>::default());
+        let ((sender, entries), dropped) = (mpsc::channel(CAPACITY_MAX), Arc::<AtomicU64>::default());
         JournalWriter {
             sender,
+            capacity: AtomicUsize::new(CAPACITY_MIN),
             dropped: dropped.clone(),
             reader: Mutex::new(Some(Journal { entries, dropped })),
         }
@@ -61,9 +66,34 @@ impl JournalWriter {
         !self.sender.is_closed()
     }
 
+    /// Raises the capacity to that for `sas` IKE SAs.
+    pub fn allow_for(&self, sas: usize) {
+        self.capacity.fetch_max(sas * ENTRIES_PER_SA, Ordering::Relaxed);
+    }
+
     pub fn push(&self, entry: JournalEntry) {
-        if self.sender.try_send(entry).is_err() {
+        let is_full = CAPACITY_MAX - self.sender.capacity() >= self.capacity.load(Ordering::Relaxed);
+        if is_full || self.sender.try_send(entry).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_follows_the_highest_number_of_sas() {
+        let writer = JournalWriter::default();
+        let journal = writer.take_reader().unwrap();
+        let push = |count| {
+            (0..count).for_each(|_| writer.push(JournalEntry::Reached { index: 1 }));
+            (journal.entries.len(), journal.dropped.load(Ordering::Relaxed))
+        };
+        assert_eq!(push(CAPACITY_MIN + 1), (CAPACITY_MIN, 1));
+        writer.allow_for(CAPACITY_MIN / 2 + 5);
+        writer.allow_for(0);
+        assert_eq!(push(11), (CAPACITY_MIN + 10, 2));
     }
 }

@@ -4,14 +4,15 @@
 //! entries, the new state is published before the proposers get their responses, so a proposer always finds its effect
 //! in the published state.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::{Stream, StreamExt};
-use ipsec::types::Incarnation;
+use ipsec::record::{Change, Step};
+use ipsec::types::{Incarnation, Spi};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -45,7 +46,15 @@ const REPLAY_STEP: u64 = 1024;
 /// The pause between attempts to write a snapshot on a full disk.
 const SNAPSHOT_RETRY: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// A notification of the changes at an index. Refused commands change nothing and are not reported.
+/// A liveness check counts towards the next snapshot with this fraction of its bytes, because it is replayed that much
+/// faster than other changes.
+const CHECK_WEIGHT_DIVISOR: usize = 4;
+
+/// The usual size of a change in a batch, without the messages in it.
+const CHANGE_OVERHEAD: usize = 38;
+
+/// A notification of the changes at an index. Refused commands change nothing and are not reported. Neither is a
+/// `Touched::Request` whose proposer gets the outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     Command {
@@ -86,7 +95,9 @@ pub struct Published {
     pub(crate) superseded: watch::Sender<bool>,
     pub(crate) journal: JournalWriter,
     pub(crate) receipts: Receipts,
-    /// The size of the batches that were applied since they last caused a snapshot.
+    /// The IKE SAs for which a change to the window may take effect after its proposal has ended.
+    unresolved: Mutex<BTreeSet<Spi>>,
+    /// The weighted size of the batches that were applied since they last caused a snapshot.
     pub(crate) batch_bytes: AtomicUsize,
     pub(crate) is_snapshot_postponed: AtomicBool,
 }
@@ -126,6 +137,7 @@ impl Published {
             superseded,
             journal: JournalWriter::default(),
             receipts: Receipts::default(),
+            unresolved: Mutex::default(),
             batch_bytes: AtomicUsize::new(0),
             is_snapshot_postponed: AtomicBool::new(false),
         })
@@ -194,6 +206,25 @@ impl Published {
         kept.extend(outcomes.cloned());
         let surplus = kept.len().saturating_sub(AWAITED_MAX);
         kept.drain(..surplus);
+    }
+
+    /// Has the next change to this IKE SA reported, even if it is a `Touched::Request`.
+    pub fn report_next_change(&self, spi: Spi) {
+        self.unresolved.lock().unwrap_or_else(PoisonError::into_inner).insert(spi);
+    }
+
+    fn notification(&self, outcome: &Outcome) -> Option<Applied> {
+        let mut unresolved = self.unresolved.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reported = |touched: &Touched| match touched {
+            Touched::Request(spi) => unresolved.remove(spi),
+            Touched::Ike(spi) => {
+                unresolved.remove(spi);
+                true
+            }
+            _ => true,
+        };
+        let touched: Vec<Touched> = outcome.touched.iter().copied().filter(is_reported).collect();
+        (!touched.is_empty()).then(|| Applied::Command { index: outcome.index, touched: touched.into() })
     }
 
     pub fn state(&self) -> Arc<State> {
@@ -330,8 +361,8 @@ impl StateMachine {
                 for (change, is_accepted) in command.changes(&outcome) {
                     self.published.receipts.complete(change, is_accepted.then_some(id.index));
                 }
-                if matches!(command, Command::SaBatch(_)) {
-                    self.published.batch_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+                if let Command::SaBatch(changes) = &command {
+                    self.published.batch_bytes.fetch_add(weight(changes, bytes.len()), Ordering::Relaxed);
                 }
                 match self.state.cluster() {
                     Some(cluster) if cluster.version > supported_version() => {
@@ -402,6 +433,7 @@ impl StateMachine {
             self.published.superseded.send_replace(true);
         }
         self.published.state.send_replace(Arc::new(self.state.clone()));
+        self.published.journal.allow_for(self.state.sas().len());
         std::mem::take(&mut self.unpublished)
             .into_iter()
             .for_each(|entry| self.published.journal.push(entry));
@@ -448,7 +480,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         }
         self.published.keep_awaited(answers.iter().filter_map(|(answer, _)| answer.0.as_ref()));
-        self.publish(answers.iter().filter_map(|(answer, _)| notification(answer.0.as_ref()?)));
+        let published = self.published.clone();
+        self.publish(answers.iter().filter_map(|(answer, _)| published.notification(answer.0.as_ref()?)));
         for (answer, responder) in answers {
             if let Some(responder) = responder {
                 responder.send(answer);
@@ -523,9 +556,15 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-fn notification(outcome: &Outcome) -> Option<Applied> {
-    let touched = outcome.result.is_ok() && !outcome.touched.is_empty();
-    touched.then(|| Applied::Command { index: outcome.index, touched: outcome.touched.as_slice().into() })
+/// Returns the bytes with which a batch of `len` bytes counts towards the next snapshot.
+fn weight(changes: &[Change], len: usize) -> usize {
+    let len_of = |change: &Change| match &change.steps[..] {
+        [Step::Requested(request)] => CHANGE_OVERHEAD + request.octets.len(),
+        [Step::Responded { octets, .. }] => CHANGE_OVERHEAD + octets.len(),
+        _ => CHANGE_OVERHEAD,
+    };
+    let checks = changes.iter().filter(|change| change.is_window_only()).map(len_of).sum::<usize>().min(len);
+    len - checks + checks / CHECK_WEIGHT_DIVISOR
 }
 
 #[cfg(test)]
@@ -552,6 +591,26 @@ mod tests {
             at: Millis(1),
             takeover: Some(Takeover { from, fence_generation: 0, granters, voters, silent_ms: 1 }),
         })
+    }
+
+    #[test]
+    fn change_to_a_window_is_reported_only_after_an_unknown_outcome() {
+        let (published, [a, b]) = (Published::new(), [Spi(1), Spi(2)]);
+        let reported = |touched: &[Touched]| {
+            let outcome =
+                Outcome { index: 1, touched: touched.into(), result: Ok(crate::state::Effect::Done) };
+            match published.notification(&outcome)? {
+                Applied::Command { touched, .. } => Some(touched.to_vec()),
+                Applied::Snapshot { .. } => unreachable!(),
+            }
+        };
+        let checks = [Touched::Request(a), Touched::Request(b)];
+        assert_eq!(reported(&checks), None);
+        published.report_next_change(b);
+        assert_eq!(reported(&checks), Some(vec![Touched::Request(b)]));
+        published.report_next_change(a);
+        assert_eq!(reported(&[Touched::Ike(a), Touched::Request(b)]), Some(vec![Touched::Ike(a)]));
+        assert_eq!(reported(&checks), None);
     }
 
     /// Without a cluster, `State` refuses everything with `NoCluster`, which shows that the command reached it.

@@ -30,7 +30,10 @@ impl Receipts {
 
     /// Reports the log index of an applied change, or `None` if it was refused.
     pub fn complete(&self, change: &Change, index: Option<u64>) {
-        if let Some(sender) = self.lock().remove(&key(change)) {
+        let mut awaited = self.lock();
+        if !awaited.is_empty()
+            && let Some(sender) = awaited.remove(&key(change))
+        {
             sender.send_replace(index);
         }
     }

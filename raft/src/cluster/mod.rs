@@ -242,12 +242,23 @@ impl Cluster {
         if Mutant::EarlyReply.is_injected() {
             return Ok((0, replies.open()));
         }
-        let is_batched = self.state().supports_batches();
-        let index = match is_batched {
-            true => self.inner.batcher.commit(change).await?,
-            false => Box::pin(self.propose(Command::Sa(change))).await?.index,
+        let wait = Some(self.state())
+            .filter(|state| state.supports_batches())
+            .map(|state| batch::wait_of(&change, &state, self.node()));
+        let Some(wait) = wait else {
+            return Ok((Box::pin(self.propose(Command::Sa(change))).await?.index, replies.open()));
         };
-        Ok((index, replies.open()))
+        let unreported = change.is_window_only().then_some(change.spi);
+        let result = self.inner.batcher.commit(change, wait).await;
+        if let (Err(ProposeError::Unknown), Some(spi)) = (&result, unreported) {
+            self.inner.published.report_next_change(spi);
+        }
+        Ok((result?, replies.open()))
+    }
+
+    /// Proposes the liveness checks that wait for others, because further work waits for one of them.
+    pub fn hurry(&self) {
+        self.inner.batcher.hurry();
     }
 
     /// Returns true while so many of this node's changes wait for the log that optional ones should be postponed.

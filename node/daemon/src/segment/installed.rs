@@ -65,6 +65,19 @@ impl Installed {
         self
     }
 
+    /// Takes a later version of the record if that changes nothing for the worker. Returns whether it did.
+    pub fn follow(&mut self, record: &Arc<IkeRecord>) -> bool {
+        let old = &self.record;
+        let is_same = self.restricted.is_empty()
+            && (old.phase, old.path) == (record.phase, record.path)
+            && old.requested_child() == record.requested_child()
+            && old.children == record.children;
+        if is_same {
+            self.record = record.clone();
+        }
+        is_same
+    }
+
     pub fn record(&self) -> &IkeRecord {
         &self.record
     }

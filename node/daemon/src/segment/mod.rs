@@ -22,7 +22,7 @@ use ipsec::datagram::Datagram;
 use ipsec::ike::{Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, Ticket};
 use ipsec::limits;
 use ipsec::radius::AccessResponse;
-use ipsec::record::{self, Change, Guard, Path, Step};
+use ipsec::record::{self, Change, Guard, Path, Sealed, Step};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::WorkerCommand;
 use node_datapath::relay::Owner;
@@ -65,6 +65,7 @@ mod stalled;
 pub(crate) mod supervisor;
 pub(crate) mod throttle_sync;
 pub mod view;
+mod window_commit;
 
 pub use context::NodeContext;
 pub use message::Message;
@@ -88,6 +89,8 @@ struct SegmentActor {
     expected: HashMap<Spi, ChildSpi>,
     commits: JoinSet<Completion>,
     uncommitted: Uncommitted,
+    /// The number of `Completion::Window` among `commits`.
+    window_commits: usize,
     /// Whether a request for sequence numbers is in flight.
     reserving: bool,
     wanted: HashMap<ChildSpi, BlockRequest>,
@@ -103,6 +106,13 @@ enum Completion {
         outcome: CommitOutcome,
         events: PendingReport<Vec<ipsec::ike::Event>>,
         reservation: AddressReservation,
+        started_at: Instant,
+    },
+    /// A change of `window_commit`.
+    Window {
+        spi: Spi,
+        outcome: CommitOutcome,
+        events: Vec<ipsec::ike::Event>,
         started_at: Instant,
     },
     Reserve,
@@ -171,6 +181,7 @@ impl SegmentActor {
             expected,
             commits: JoinSet::new(),
             uncommitted: Uncommitted::default(),
+            window_commits: 0,
             reserving: false,
             wanted: HashMap::new(),
             half_open_reported: 0,
@@ -221,6 +232,7 @@ impl SegmentActor {
         let is_in_segment =
             |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
         let mut has_changes = true;
+        self.hurry();
         while !self.commits.is_empty() {
             if std::mem::take(&mut has_changes) {
                 self.sync_all().await;
@@ -324,6 +336,7 @@ impl SegmentActor {
             Message::UnknownSpi(child) => self.unknown_spi(child),
             Message::Command(command, answer) => {
                 let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));
+                self.hurry();
                 // The requester may be gone.
                 let _ = answer.map(|answer| answer.send(accepted));
             }
@@ -359,7 +372,7 @@ impl SegmentActor {
     async fn execute(&mut self, action: Action) {
         match action {
             Action::Drop(reason) => self.context.observe.metrics().esp_dropped(reason.label(), 1),
-            Action::Wait => {}
+            Action::Wait => self.hurry(),
             Action::Send { datagrams, events } => {
                 self.send_to_worker(vec![WorkerCommand::Send(datagrams)]).await;
                 ike_events::report_all(&self.context.observe, events, 0);
@@ -389,7 +402,11 @@ impl SegmentActor {
     }
 
     /// Proposes the change. `on_completion` continues when the outcome is known.
-    fn commit(&mut self, Decision { change, replies, events }: Decision) {
+    fn commit(&mut self, decision: Decision) {
+        if window_commit::is_suitable(&decision) {
+            return self.commit_window(decision);
+        }
+        let Decision { change, replies, events } = decision;
         let (spi, addresses) = (change.spi, addresses_of(&change));
         let Some(reservation) = self.context.reservations.reserve(addresses.clone()) else {
             let reservations = self.context.reservations.clone();
@@ -408,48 +425,38 @@ impl SegmentActor {
         let events = PendingReport::new(&self.context.observe, receipt, events, ike_events::report_all);
         self.commits.spawn_boxed(async move {
             let started_at = Instant::now();
-            let outcome = match cluster.commit(change, replies).await {
-                Ok((index, datagrams)) => {
-                    if let Some((rpc, gateway)) = routing {
-                        peer_routes::wait(&cluster, &rpc, &gateway, spi, index).await;
-                    }
-                    CommitOutcome::Applied { index, datagrams }
-                }
-                Err(ProposeError::Unknown) => {
-                    resolve_unknown(&cluster).await;
-                    CommitOutcome::Resolved
-                }
-                Err(error) => CommitOutcome::Refused(error),
-            };
+            let outcome = commit(&cluster, change, replies).await;
+            if let (CommitOutcome::Applied { index, .. }, Some((rpc, gateway))) = (&outcome, routing) {
+                peer_routes::wait(&cluster, &rpc, &gateway, spi, *index).await;
+            }
             Completion::Change { spi, outcome, events, reservation, started_at }
         });
     }
 
     async fn on_completion(&mut self, completion: Completion) {
-        let (spi, outcome, events, reservation, started_at) = match completion {
+        match completion {
             Completion::Reserve => {
                 self.reserving = false;
-                return self.reserve();
+                self.reserve();
             }
-            Completion::AddressConflict(spi) => return self.retry_address(spi).await,
+            Completion::AddressConflict(spi) => self.retry_address(spi).await,
             Completion::Crls(wait) => {
                 let action = self.engine(|endpoint, ctx| endpoint.crls_settled(*wait, ctx));
-                return self.execute(action).await;
+                self.execute(action).await;
             }
             Completion::Radius { ticket, result } => {
                 let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
-                return self.execute(action).await;
+                self.execute(action).await;
+            }
+            Completion::Window { spi, outcome, events, started_at } => {
+                self.on_window_outcome(spi, outcome, events, started_at).await;
             }
             Completion::Change { spi, outcome, events, reservation, started_at } => {
-                (spi, outcome, events, reservation, started_at)
-            }
-        };
-        drop(reservation);
-        if !matches!(outcome, CommitOutcome::Refused(ProposeError::NotLeader(_))) {
-            self.uncommitted.remove(spi);
-        }
-        match outcome {
-            CommitOutcome::Applied { index, datagrams } => {
+                drop(reservation);
+                let CommitOutcome::Applied { index, datagrams } = outcome else {
+                    return self.on_unconfirmed(spi, outcome).await;
+                };
+                self.uncommitted.remove(spi);
                 self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
                 let mut commands = self.sync_record(&self.context.cluster.state(), spi);
                 commands.extend((!datagrams.is_empty()).then_some(WorkerCommand::Send(datagrams)));
@@ -457,22 +464,25 @@ impl SegmentActor {
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
                 ike_events::report_all(&self.context.observe, events.take(), index);
             }
-            CommitOutcome::Resolved => {
-                self.on_record_changed(spi).await;
-                self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
+        }
+    }
+
+    /// Handles any outcome other than `Applied`.
+    async fn on_unconfirmed(&mut self, spi: Spi, outcome: CommitOutcome) {
+        if !matches!(outcome, CommitOutcome::Refused(ProposeError::NotLeader(_))) {
+            self.uncommitted.remove(spi);
+        }
+        let CommitOutcome::Refused(error) = outcome else {
+            self.on_record_changed(spi).await;
+            return self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
+        };
+        tracing::debug!(%spi, %error, "IKE SA change was rejected");
+        match error {
+            ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
+                self.retry_address(spi).await
             }
-            CommitOutcome::Refused(error) => {
-                tracing::debug!(%spi, %error, "IKE SA change was rejected");
-                match error {
-                    ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
-                        self.retry_address(spi).await;
-                    }
-                    ProposeError::NotLeader(_) => {
-                        self.engine(|endpoint, ctx| endpoint.log_unavailable(spi, ctx))
-                    }
-                    _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
-                }
-            }
+            ProposeError::NotLeader(_) => self.engine(|endpoint, ctx| endpoint.log_unavailable(spi, ctx)),
+            _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
         }
     }
 
@@ -561,6 +571,18 @@ fn engine<T>(
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })
+}
+
+async fn commit(cluster: &raft::Cluster, change: Change, replies: Sealed<Vec<Datagram>>) -> CommitOutcome {
+    match cluster.commit(change, replies).await {
+        Ok((index, datagrams)) => CommitOutcome::Applied { index, datagrams },
+        Err(ProposeError::Unknown) => {
+            // Boxed, because the future is large and every commit task would otherwise have room for it.
+            Box::pin(resolve_unknown(cluster)).await;
+            CommitOutcome::Resolved
+        }
+        Err(error) => CommitOutcome::Refused(error),
+    }
 }
 
 /// Waits until the state reflects a proposal whose outcome was unknown.

@@ -264,3 +264,30 @@ async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
     }
     member.end().await;
 }
+
+/// The second actor is not notified of any record, so it depends on the outcomes of its own changes.
+#[tokio::test(flavor = "multi_thread")]
+async fn liveness_check_notifies_no_subscriber() {
+    let member = TestMember::serving().await;
+    let cluster = &member.cluster;
+    let record = IkeRecord { established_at: SystemClock.utc(), children: Vec::new(), ..established() };
+    let guard = establish(cluster, record).await;
+    let mut actor = second_actor(&member, guard).await;
+    let mut applied = cluster.applied();
+    let request = Outstanding { message_id: MessageId(0), octets: vec![1; 57], purpose: Purpose::Liveness };
+    for step in [
+        Step::Requested(Box::new(request)),
+        Step::Concluded { message_id: MessageId(0) },
+        Step::Responded { message_id: MessageId(2), octets: vec![2; 57] },
+    ] {
+        let revision = cluster.state().record(IKE).unwrap().revision;
+        let change = Change { guard, spi: IKE, revision, at: Millis(2), steps: vec![step] };
+        actor.commit(Decision { change, replies: Sealed::new(Vec::new()), events: Vec::new() });
+        actor.settle(Duration::from_secs(30)).await;
+        assert_eq!((actor.installed[&IKE].record().revision, actor.window_commits), (revision.next(), 0));
+    }
+    while let Ok(Applied::Command { touched, .. }) = applied.try_recv() {
+        assert!(!touched.iter().any(|it| matches!(it, Touched::Ike(_) | Touched::Request(_))), "{touched:?}");
+    }
+    member.end().await;
+}

@@ -72,8 +72,7 @@ impl Meters {
         events: &[ike::Event],
         receipt: &Receipt,
     ) {
-        self.fallbacks.remove(&change.spi).map(PendingReport::take);
-        self.removals.remove(&change.spi);
+        self.cancel_removal(change.spi);
         if change.steps.iter().any(|step| matches!(step, Step::Remove { .. })) {
             let why = events.iter().find_map(|event| match event {
                 ike::Event::Down { why, .. } => Some(*why),
@@ -95,6 +94,12 @@ impl Meters {
                     .insert(change.spi, PendingReport::new(&context.observe, receipt.clone(), down, emit));
             }
         }
+    }
+
+    /// Forgets an earlier proposal to remove the IKE SA, which a new change shows to have failed.
+    pub fn cancel_removal(&mut self, spi: Spi) {
+        self.fallbacks.remove(&spi).map(PendingReport::take);
+        self.removals.remove(&spi);
     }
 
     /// Adds the bytes of a Child SA that is about to be removed from the worker.
