@@ -29,7 +29,7 @@
 pub mod block;
 pub mod checksum;
 pub mod flow;
-mod hash;
+pub mod hash;
 pub mod lifetime;
 pub mod pmtu;
 pub mod replay;

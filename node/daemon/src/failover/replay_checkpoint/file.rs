@@ -5,7 +5,6 @@
 //! and zero removes its checkpoint. Once most lines are outdated, the file is rewritten and renamed into place.
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -13,6 +12,28 @@ use ipsec::types::{ChildSpi, EspSeq};
 
 /// The file is rewritten when it has this many lines more than twice the number of checkpoints.
 const SPARE_LINES: usize = 4_096;
+
+/// Checkpoints in the format of the file.
+pub(super) struct Lines {
+    pub text: Vec<u8>,
+    pub count: usize,
+}
+
+impl Lines {
+    /// Does without `fmt`, which would take longer than all other work on a checkpoint.
+    pub fn of(checkpoints: &[(ChildSpi, EspSeq)]) -> Lines {
+        let mut text = Vec::with_capacity(16 * checkpoints.len());
+        let mut put = |number: u64, digits: u32, end: u8| {
+            text.extend((0..digits).rev().map(|at| b"0123456789abcdef"[(number >> (4 * at)) as usize & 15]));
+            text.push(end);
+        };
+        for (child, edge) in checkpoints {
+            put(child.0.into(), 8, b' ');
+            put(edge.0, edge.0.checked_ilog2().unwrap_or(0) / 4 + 1, b'\n');
+        }
+        Lines { text, count: checkpoints.len() }
+    }
+}
 
 /// Writes one file.
 #[derive(Debug)]
@@ -33,25 +54,25 @@ impl Writer {
     }
 
     /// Appends `changed`, or replaces the file with `all`, of which there are `count`.
-    pub fn write(
+    pub fn write<'a>(
         &mut self,
-        changed: &[(ChildSpi, EspSeq)],
+        changed: &Lines,
         count: usize,
-        all: impl FnOnce() -> Vec<(ChildSpi, EspSeq)>,
+        all: impl FnOnce() -> &'a Lines,
     ) -> io::Result<()> {
-        let lines = self.lines.take().map(|lines| lines + changed.len());
+        let lines = self.lines.take().map(|lines| lines + changed.count);
         match lines.filter(|lines| *lines <= 2 * count + SPARE_LINES) {
             Some(lines) => {
                 let mut file = std::fs::OpenOptions::new().append(true).open(&self.path)?;
-                file.write_all(text(changed).as_bytes())?;
+                file.write_all(&changed.text)?;
                 self.lines = Some(lines);
             }
             None => {
                 // Not `raft::file::replace`: while a sync waits for the disk, the stored checkpoints would age (I7).
                 let (all, fresh) = (all(), self.path.with_extension("marks.new"));
-                std::fs::write(&fresh, text(&all))?;
+                std::fs::write(&fresh, &all.text)?;
                 std::fs::rename(&fresh, &self.path)?;
-                self.lines = Some(all.len());
+                self.lines = Some(all.count);
             }
         }
         Ok(())
@@ -62,14 +83,6 @@ impl Writer {
 pub(super) fn read(path: &Path) -> HashMap<ChildSpi, EspSeq> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.split_inclusive('\n').filter_map(|line| parse(line.strip_suffix('\n')?)).collect()
-}
-
-pub(super) fn text(checkpoints: &[(ChildSpi, EspSeq)]) -> String {
-    checkpoints.iter().fold(String::new(), |mut text, (child, edge)| {
-        // Writing into a String cannot fail.
-        let _ = writeln!(text, "{child} {:x}", edge.0);
-        text
-    })
 }
 
 pub(crate) fn parse(line: &str) -> Option<(ChildSpi, EspSeq)> {

@@ -15,6 +15,7 @@ pub mod mirrored;
 mod schedule;
 mod table;
 
+use std::cell::LazyCell;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,6 +25,7 @@ use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_datapath::DatapathHandle;
 use raft::state::{ClusterId, NodeId, State};
 
+use self::file::Lines;
 use self::table::{RECEIVED, Reader, Table};
 
 /// Interval between writes while there is traffic.
@@ -89,7 +91,7 @@ impl ReplayCheckpoints {
     /// checkpoints are then left to the next holder, which merges them before it reads.
     pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
         if let Ok(mut table) = self.known.try_lock() {
-            received.for_each(|(child, edge)| table.raise(child, edge, RECEIVED));
+            table.raise(received, RECEIVED);
         } else if let Err(TrySendError::Full(received)) = self.deferred.try_send(received.collect()) {
             self.merge(received.into_iter(), RECEIVED);
         }
@@ -150,8 +152,7 @@ impl ReplayCheckpoints {
     }
 
     fn merge(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
-        let mut table = self.lock();
-        edges.for_each(|(child, edge)| table.raise(child, edge, readers));
+        self.lock().raise(edges, readers);
     }
 
     fn writers(&self) -> Vec<file::Writer> {
@@ -161,11 +162,14 @@ impl ReplayCheckpoints {
     /// Brings the files up to date. A failure of one does not keep the other from being written.
     fn write(&self, files: &mut [file::Writer]) -> Result<(), (std::io::Error, PathBuf)> {
         let changed = self.lock().take_changed(Reader::File);
-        let all = || Segment::all().flat_map(|segment| self.lock().of_segment(segment)).collect();
+        let (count, changed) = (self.lock().len(), Lines::of(&changed));
+        let all = LazyCell::new(|| {
+            Lines::of(&Vec::from_iter(Segment::all().flat_map(|segment| self.lock().of_segment(segment))))
+        });
         let mut result = Ok(());
-        for file in files.iter_mut().filter(|file| !changed.is_empty() || !file.is_current()) {
-            let count = self.lock().len();
-            result = result.and(file.write(&changed, count, all).map_err(|error| (error, file.path.clone())));
+        for file in files.iter_mut().filter(|file| changed.count > 0 || !file.is_current()) {
+            result =
+                result.and(file.write(&changed, count, || &all).map_err(|error| (error, file.path.clone())));
         }
         result
     }
@@ -211,6 +215,21 @@ mod tests {
         next.write(&mut next.writers()).unwrap();
         let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
         assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
+    }
+
+    #[test]
+    fn removed_checkpoint_is_not_reported_and_its_slot_is_used_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        let take = |reader| checkpoints.lock().take_changed(reader);
+        for edge in (1..=3).map(EspSeq) {
+            checkpoints.merge([(A, EspSeq(9))].into_iter(), &[Reader::Metering]);
+            checkpoints.forget(A);
+            raise(&checkpoints, B, edge.0);
+            assert_eq!(take(Reader::Metering), []);
+            assert_eq!(take(Reader::File), [(A, EspSeq(0)), (B, edge)]);
+            assert_eq!((checkpoints.last(A), checkpoints.lock().len()), (None, 1));
+        }
     }
 
     #[test]
@@ -267,8 +286,8 @@ mod tests {
     fn golden_file() {
         let dir = tempfile::tempdir().unwrap();
         let edges = [(A, EspSeq(0x1_0000_0002)), (B, EspSeq(7))];
-        let now = file::text(&edges);
-        std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", now.as_bytes())).unwrap();
+        let now = Lines::of(&edges).text;
+        std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", &now)).unwrap();
         let old = ReplayCheckpoints::open(dir.path());
         assert!(edges.iter().all(|&(child, edge)| old.last(child) == Some(edge)));
     }

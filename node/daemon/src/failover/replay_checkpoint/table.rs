@@ -1,8 +1,9 @@
 //! The checkpoints that this node knows, with a list of the changed ones for each reader.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::Receiver;
 
+use ipsec::esp::hash::NumberHasher;
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_io::clock::{Clock, SystemClock};
 use raft::state::ChildSet;
@@ -34,11 +35,17 @@ impl Reader {
     }
 }
 
+/// An index into `Table::entries`. The readers' lists hold these, so that a reader needs no lookup.
+type Slot = u32;
+
 #[derive(Debug)]
 pub(super) struct Table {
-    segments: Vec<HashMap<ChildSpi, Entry>>,
-    /// For each reader, the Child SAs that it is due to get.
-    changed: [Vec<ChildSpi>; READERS],
+    segments: Vec<HashMap<ChildSpi, Slot, NumberHasher>>,
+    entries: Vec<Entry>,
+    /// The slots of removed entries, oldest first.
+    free: VecDeque<Slot>,
+    /// For each reader, the entries that it is due to get.
+    changed: [Vec<Slot>; READERS],
     /// Removed since the file reader's last call.
     removed: Vec<ChildSpi>,
     /// Added since the last cleanup, possibly for Child SAs that no longer exist.
@@ -49,19 +56,23 @@ pub(super) struct Table {
     deferred: Receiver<Vec<(ChildSpi, EspSeq)>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Entry {
+    child: ChildSpi,
+    /// Zero in a free slot.
     edge: EspSeq,
     /// When `edge` last advanced; see `wrapping_seconds`.
     raised_s: u16,
-    /// How many more times each reader gets the checkpoint.
+    /// How many more times each reader gets the checkpoint. Above zero exactly while the slot is on the reader's list.
     due: [u8; READERS],
 }
 
 impl Table {
     pub fn new(deferred: Receiver<Vec<(ChildSpi, EspSeq)>>) -> Table {
         Table {
-            segments: Segment::all().map(|_| HashMap::new()).collect(),
+            segments: Segment::all().map(|_| HashMap::default()).collect(),
+            entries: Vec::new(),
+            free: VecDeque::new(),
             changed: Default::default(),
             removed: Vec::new(),
             unverified: Vec::new(),
@@ -72,47 +83,62 @@ impl Table {
 
     pub fn merge_deferred(&mut self) {
         while let Ok(received) = self.deferred.try_recv() {
-            received.into_iter().for_each(|(child, edge)| self.raise(child, edge, RECEIVED));
+            self.raise(received.into_iter(), RECEIVED);
         }
     }
 
     pub fn get(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.segments[usize::from(child.segment().0)].get(&child).map(|entry| entry.edge)
+        self.entry(child).map(|entry| entry.edge)
     }
 
     pub fn is_active(&self, child: ChildSpi) -> bool {
-        let entry = self.segments[usize::from(child.segment().0)].get(&child);
-        entry.is_some_and(|entry| wrapping_seconds().wrapping_sub(entry.raised_s) < ACTIVE_S)
+        self.entry(child).is_some_and(|entry| wrapping_seconds().wrapping_sub(entry.raised_s) < ACTIVE_S)
+    }
+
+    fn entry(&self, child: ChildSpi) -> Option<&Entry> {
+        let slot = self.segments[usize::from(child.segment().0)].get(&child)?;
+        Some(&self.entries[*slot as usize])
     }
 
     pub fn len(&self) -> usize {
-        self.segments.iter().map(HashMap::len).sum()
+        self.entries.len() - self.free.len()
     }
 
     pub fn of_segment(&self, segment: Segment) -> Vec<(ChildSpi, EspSeq)> {
-        let entries = &self.segments[usize::from(segment.0)];
-        entries.iter().map(|(&child, entry)| (child, entry.edge)).collect()
+        let slots = &self.segments[usize::from(segment.0)];
+        slots.iter().map(|(&child, &slot)| (child, self.entries[slot as usize].edge)).collect()
     }
 
-    /// Raises a checkpoint, and lists it for `readers` if it has advanced.
-    pub fn raise(&mut self, child: ChildSpi, edge: EspSeq, readers: &[Reader]) {
-        if edge == EspSeq(0) {
-            return;
-        }
-        let entry = self.segments[usize::from(child.segment().0)].entry(child).or_insert_with(|| {
-            self.unverified.push(child);
-            Entry::default()
-        });
-        if edge <= entry.edge {
-            return;
-        }
-        entry.edge = edge;
-        entry.raised_s = wrapping_seconds();
-        for &reader in readers {
-            if std::mem::replace(&mut entry.due[reader as usize], reader.repeats()) == 0 {
-                self.changed[reader as usize].push(child);
+    /// Raises checkpoints, and lists those that have advanced for `readers`.
+    pub fn raise(&mut self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
+        let now_s = wrapping_seconds();
+        for (child, edge) in edges.filter(|(_, edge)| *edge > EspSeq(0)) {
+            let known = self.segments[usize::from(child.segment().0)].get(&child).copied();
+            let slot = known.unwrap_or_else(|| self.add(child));
+            let entry = &mut self.entries[slot as usize];
+            if edge <= entry.edge {
+                continue;
+            }
+            (entry.edge, entry.raised_s) = (edge, now_s);
+            for &reader in readers {
+                if std::mem::replace(&mut entry.due[reader as usize], reader.repeats()) == 0 {
+                    self.changed[reader as usize].push(slot);
+                }
             }
         }
+    }
+
+    fn add(&mut self, child: ChildSpi) -> Slot {
+        // A slot that is still on a list would pass the new checkpoint to readers for which it is not meant.
+        let is_unlisted = |slot: &mut Slot| self.entries[*slot as usize].due == [0; READERS];
+        let slot = self.free.pop_front_if(is_unlisted).unwrap_or_else(|| {
+            self.entries.push(Entry { child, edge: EspSeq(0), raised_s: 0, due: [0; READERS] });
+            (self.entries.len() - 1) as Slot
+        });
+        self.entries[slot as usize].child = child;
+        self.segments[usize::from(child.segment().0)].insert(child, slot);
+        self.unverified.push(child);
+        slot
     }
 
     pub fn has_unwritten(&self) -> bool {
@@ -121,22 +147,25 @@ impl Table {
 
     /// Returns the checkpoints that `reader` is due to get. The file also gets the removed ones, as zero.
     pub fn take_changed(&mut self, reader: Reader) -> Vec<(ChildSpi, EspSeq)> {
-        let mut changed = Vec::new();
+        let mut changed = Vec::with_capacity(self.changed[reader as usize].len());
         if reader == Reader::File {
             changed.extend(self.removed.drain(..).map(|child| (child, EspSeq(0))));
         }
-        self.changed[reader as usize].retain(|child| {
-            let entry = self.segments[usize::from(child.segment().0)].get_mut(child);
-            let Some(entry) = entry.filter(|entry| entry.due[reader as usize] > 0) else { return false };
-            changed.push((*child, entry.edge));
-            entry.due[reader as usize] -= 1;
-            entry.due[reader as usize] > 0
+        self.changed[reader as usize].retain(|&slot| {
+            let Entry { child, edge, due, .. } = &mut self.entries[slot as usize];
+            if *edge > EspSeq(0) {
+                changed.push((*child, *edge));
+            }
+            due[reader as usize] -= 1;
+            due[reader as usize] > 0
         });
         changed
     }
 
     pub fn remove(&mut self, child: ChildSpi) {
-        if self.segments[usize::from(child.segment().0)].remove(&child).is_some() {
+        if let Some(slot) = self.segments[usize::from(child.segment().0)].remove(&child) {
+            self.entries[slot as usize].edge = EspSeq(0);
+            self.free.push_back(slot);
             self.removed.push(child);
         }
     }
