@@ -323,7 +323,7 @@ impl SimClient {
     }
 }
 
-fn config(index: u64, address: SocketAddr, gateway: IpAddr, has_psk: bool) -> Config {
+pub fn config(index: u64, address: SocketAddr, gateway: IpAddr, has_psk: bool) -> Config {
     let id = format!("guest-{index}@example.org");
     let psk = if has_psk { SECRET } else { b"a guess that is not right" };
     let remote = Network { address: Ipv4Addr::new(10, 10, 0, 0).into(), prefix: 24 };

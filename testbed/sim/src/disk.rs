@@ -16,7 +16,9 @@ use ipsec::mutants::Mutant;
 use raft::metrics::Timings;
 use raft::store::identity::{DataDir, Identity, Phase};
 use raft::store::seal::Keyring;
-use raft::store::{Bounds, Completion, Entry, LogEngine, LogId, LogStore, StopReason, StoreError, Vote};
+use raft::store::{
+    Bounds, Completion, Entry, LogEngine, LogId, LogStore, Payload, StopReason, StoreError, Vote,
+};
 
 use super::checker;
 use super::rng::SimRng;
@@ -69,7 +71,9 @@ struct DiskState {
     /// An operation has failed, so the process must exit.
     failed: bool,
     rng: SimRng,
-    checker: checker::SharedChecker,
+    checker: Option<checker::SharedChecker>,
+    /// The number of flushed commands, and their bytes.
+    appended: (usize, usize),
 }
 
 /// A simulated disk, which outlives the processes of its machine.
@@ -88,12 +92,23 @@ impl Disk {
             full: false,
             failed: false,
             rng,
-            checker,
+            checker: Some(checker),
+            appended: (0, 0),
         })))
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stops reporting to the checker, whose work would be counted as the node's.
+    pub fn detach_checker(&self) {
+        self.lock().checker = None;
+    }
+
+    /// Returns the number of commands that were ever flushed, and their bytes.
+    pub fn appended(&self) -> (usize, usize) {
+        self.lock().appended
     }
 
     pub fn set_health(&self, health: Health) {
@@ -192,7 +207,12 @@ impl Disk {
 impl DiskState {
     fn sync(&mut self, op: Op) {
         if let Op::Append(entries) = &op {
-            self.checker.lock().on_flush(entries);
+            self.checker.iter().for_each(|checker| checker.lock().on_flush(entries));
+            for entry in entries {
+                if let Payload::Command(octets) = &entry.payload {
+                    self.appended = (self.appended.0 + 1, self.appended.1 + octets.len());
+                }
+            }
         }
         self.synced.run(op);
     }
@@ -262,7 +282,9 @@ impl LogStore for Disk {
     fn save_committed(&self, committed: Option<LogId>) {
         self.enqueue(Op::Committed(committed), None);
         let disk = self.lock();
-        disk.checker.lock().on_commit(committed, disk.seen.bounds.purged, &disk.seen.entries);
+        if let Some(checker) = &disk.checker {
+            checker.lock().on_commit(committed, disk.seen.bounds.purged, &disk.seen.entries);
+        }
     }
 
     fn truncate(&self, after: Option<LogId>, done: Completion) {

@@ -10,8 +10,11 @@
 //! Overrides four libc functions by symbol name, in the `sim` program only. Code that makes these system calls without
 //! libc, as `rustix` does, is not intercepted. Other threads of the program, and the process CPU clock, use the real
 //! functions. Computation takes no simulated time on any clock.
+//!
+//! The global allocator is the C library's, and counts each thread's allocations for `costs`.
 #![allow(unsafe_code)] // libc functions take and return raw pointers
 
+use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_uint, c_void};
 use std::path::PathBuf;
@@ -29,6 +32,43 @@ thread_local! {
     static RANDOM: Cell<u64> = const { Cell::new(0) };
     static LOOKS: Cell<u32> = const { Cell::new(0) };
     static FULL: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+}
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+struct Counting;
+
+// SAFETY: each method forwards its arguments to `System`. The counter needs no allocation and has no destructor.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.realloc(block, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.dealloc(block, layout) }
+    }
+}
+
+/// Returns the number of this thread's allocations and reallocations so far.
+pub fn allocations() -> u64 {
+    ALLOCATIONS.get()
 }
 
 /// Switches this thread to simulated time and to randomness derived from `seed`.

@@ -12,6 +12,7 @@
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //!   recover    the loss of the majority         own        nodes with their own addresses
 //!   witness_timing   takeover times with a distant witness
+//!   costs            instructions, allocations and log bytes of one operation
 //! ```
 //!
 //! This is a separate program, because `libc` replaces three functions of the C library. Each run is its own process,
@@ -19,6 +20,7 @@
 
 mod checker;
 mod client;
+mod costs;
 mod disk;
 mod faults;
 mod host;
@@ -39,6 +41,7 @@ mod series;
 mod witness_timing;
 mod world;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use checker::Invariant;
@@ -79,6 +82,13 @@ struct Arguments {
     /// Instead of a series, compare takeover times with and without a witness 25 ms away
     #[arg(long, conflicts_with_all = ["seed", "profile"])]
     witness: bool,
+    /// Instead of a series, count the costs of a set-up, a rekey and a liveness check with this many IKE SAs
+    #[arg(long, value_name = "SAS", num_args = 0..=1, default_missing_value = "10000")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1_500..=1_000_000), conflicts_with_all = ["seed", "profile", "witness"])]
+    costs: Option<u64>,
+    /// Also count instructions, with callgrind, and keep its profiles in this directory
+    #[arg(long, value_name = "DIR", requires = "costs")]
+    callgrind: Option<PathBuf>,
     /// Run one seed of a series and print its outcome as JSON
     #[arg(long, hide = true)]
     alone: bool,
@@ -117,6 +127,7 @@ fn main() -> ExitCode {
             println!("{run}");
             run.violations.is_empty()
         }
+        None if let Some(tunnels) = arguments.costs => costs::print(tunnels, arguments.callgrind),
         None if witness => witness_timing::check(from),
         None => {
             Plan { from, seeds, twice, storm }.execute()
