@@ -227,7 +227,7 @@ pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "soak",
         what: "many idle tunnels with DPD, and a cold start",
-        flags: &["--seconds", "--tunnels", "--workers"],
+        flags: &["--seconds", "--tunnels", "--workers", "--baseline"],
         cases: soak::cases,
         run: soak::run,
     },

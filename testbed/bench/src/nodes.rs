@@ -20,6 +20,16 @@ pub fn total(cluster: &Cluster, metric: &str) -> Result<f64> {
     cluster.edges().map(|edge| cluster.node(edge).metric(metric, "")).sum()
 }
 
+/// Returns the bytes that all nodes have caused to be written to their disks, in whole pages.
+pub fn written(cluster: &Cluster) -> Result<f64> {
+    let of_node = |pid: &u32| {
+        let io = std::fs::read_to_string(format!("/proc/{pid}/io")).context("I/O counters")?;
+        let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<f64>().ok());
+        bytes.context("no write_bytes among the I/O counters")
+    };
+    pids(cluster)?.iter().map(of_node).sum()
+}
+
 /// Returns the number of takeovers that the running processes have performed.
 pub fn takeovers(cluster: &Cluster) -> Result<f64> {
     Ok(cluster.counter("pontoon_handovers_total", "cause=\"failure\"")? as f64)

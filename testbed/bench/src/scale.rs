@@ -46,8 +46,8 @@ const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
 const ACCESS: &str = "access";
 
-const SETUPS: &str = "set-ups per second";
-const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
+pub const SETUPS: &str = "set-ups per second";
+pub const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
 const SETUP_BATCH: &str = "set-ups per log entry";
 const HISTORY_LAG: &str = "history without backlog after the set-ups, s";
 const HISTORY_DROPS: &str = "updates dropped by the history";
@@ -295,6 +295,7 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
     let mut columns = vec!["tunnels"];
     columns.extend(names.iter().map(String::as_str));
     columns.push("last / first");
+    columns.extend(options.baseline.is_some().then_some("last / its baseline"));
     let (mut table, figures) = match case {
         DPD => {
             let title = format!("three nodes, idle tunnels, dpd = {}", liveness::interval(options).0);
@@ -310,6 +311,9 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
         let medians = medians(samples, counts, case, figure);
         let growth = medians.last().zip(medians.first()).map(|(last, first)| last / first);
         row.push(growth.filter(|growth| growth.is_finite()).into());
+        if let (Some(_), Some(last)) = (&options.baseline, counts.last().map(usize::to_string)) {
+            row.push(samples.ratio(&[MEASURED, case, &last, figure], &[BASELINE, case, &last, figure]));
+        }
         table.row(row);
     }
     table

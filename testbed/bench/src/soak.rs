@@ -10,10 +10,10 @@ use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::Cluster;
 use testbed_support::outcome::Result;
 
-use super::nodes;
 use super::options::{Options, names_of};
 use super::scale::{self, PATIENCE};
 use super::table::{Cell, Table, quantile, short, sorted};
+use super::{baseline, nodes};
 
 /// The default of `dpd` in `gateway.toml`.
 const DPD: &str = "30s";
@@ -38,26 +38,33 @@ pub fn cases() -> Vec<&'static str> {
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let mut tables = Vec::new();
     for count in options.tunnels(&[200], &[100_000]) {
-        let mut cluster = scale::start_cluster(env, options, DPD, true)?;
-        let population = Population::start(&cluster.client)?;
-        scale::connect(env, &population, count)?;
-        let mut table =
-            Table::new(format!("three nodes, {count} tunnels, dpd = {DPD}"), &["figure", "value"]).note(
-                "recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second",
-            );
-        for (_, phase) in options.select(&PHASES) {
-            let figures = match phase {
-                Phase::Idle => idle(env, &cluster, &population, options.seconds(2, 600))?,
-                Phase::ColdStart => cold_start(env, &mut cluster, &population)?,
-            };
-            for (figure, cell) in figures {
-                env.note(format_args!("{figure}: {cell}"));
-                table.row(vec![figure.into(), cell]);
-            }
-        }
-        tables.push(table);
+        baseline::alternate(options, 1, |program| {
+            tables.push(measure(env, options, program, count)?);
+            Ok(())
+        })?;
     }
     Ok(tables)
+}
+
+fn measure(env: &TestEnv, options: &Options, program: &str, count: usize) -> Result<Table> {
+    let mut cluster = scale::start_cluster(env, options, DPD, true)?;
+    let population = Population::start(&cluster.client)?;
+    let started = Instant::now();
+    scale::connect(env, &population, count)?;
+    let mut table = Table::new(format!("three nodes, {count} tunnels, dpd = {DPD}"), &["figure", program])
+        .note("recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second");
+    table.row(vec![scale::SETUPS.into(), Cell::Number(count as f64 / started.elapsed().as_secs_f64())]);
+    for (_, phase) in options.select(&PHASES) {
+        let figures = match phase {
+            Phase::Idle => idle(env, &cluster, &population, options.seconds(2, 600))?,
+            Phase::ColdStart => cold_start(env, &mut cluster, &population)?,
+        };
+        for (figure, cell) in figures {
+            env.note(format_args!("{figure}: {cell}"));
+            table.row(vec![figure.into(), cell]);
+        }
+    }
+    Ok(table)
 }
 
 fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32) -> Result<Figures> {
