@@ -30,6 +30,7 @@ const EXCLUSIVE: &[&str] = &[
     "radius::beside_first_release",
     "replay::five_nodes",
     "restore::beside_first_release",
+    "snat_load::table",
     "storage::",
     "upgrade::",
     "witness::distant",
