@@ -53,6 +53,9 @@ const CHECK_WEIGHT_DIVISOR: usize = 4;
 /// The usual size of a change in a batch, without the messages in it.
 const CHANGE_OVERHEAD: usize = 38;
 
+/// The largest such change of a liveness check. An empty INFORMATIONAL message has at most 96 bytes.
+const CHECK_LEN_MAX: usize = CHANGE_OVERHEAD + 128;
+
 /// A notification of the changes at an index. Refused commands change nothing and are not reported. Neither is a
 /// `Touched::Request` whose proposer gets the outcome.
 #[derive(Clone, Debug, PartialEq)]
@@ -563,7 +566,8 @@ fn weight(changes: &[Change], len: usize) -> usize {
         [Step::Responded { octets, .. }] => CHANGE_OVERHEAD + octets.len(),
         _ => CHANGE_OVERHEAD,
     };
-    let checks = changes.iter().filter(|change| change.is_window_only()).map(len_of).sum::<usize>().min(len);
+    let lengths = changes.iter().filter(|change| change.is_window_only()).map(len_of);
+    let checks = lengths.filter(|len| *len <= CHECK_LEN_MAX).sum::<usize>().min(len);
     len - checks + checks / CHECK_WEIGHT_DIVISOR
 }
 
