@@ -111,7 +111,7 @@ fn from_second_release(env: &TestEnv) -> Result {
             expect_text(&cluster.node(third).cli_ok(&["audit"])?, &["create_api_token", "upgrade"])
         })?;
         let applied = run_on_file(cluster.node(third), &["config", "apply"], &new_key)?;
-        let notice = "rules of cluster version 3";
+        let notice = "rules of cluster version 4";
         ensure!(applied.code == Some(0) && applied.stdout.contains(notice), "{applied:?}");
         Ok(())
     })
