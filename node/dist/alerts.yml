@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. `pontoon status` on the affected node says what to do; docs/operate/monitoring.md lists the codes.
+# Alert rules for Prometheus. `pontoon status` on the affected node says what to do; docs/reference/health.md lists the codes.
 groups:
   - name: pontoon
     rules:

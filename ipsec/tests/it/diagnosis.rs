@@ -210,7 +210,7 @@ fn our_failed_attempts_have_a_cause_and_an_address() {
 
 #[test]
 fn every_cause_is_documented() {
-    let page = include_str!("../../../docs/operate/troubleshooting.md");
+    let page = include_str!("../../../docs/reference/causes.md");
     for cause in Cause::ALL {
         assert!(page.contains(&format!("| `{}` |", cause.code())), "{cause:?}");
     }

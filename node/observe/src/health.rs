@@ -2,7 +2,7 @@
 //!
 //! The task that detects a problem raises and clears its code. `status`, `/healthz`, `/readyz`, the event log and
 //! `pontoon_health{code}` all read the same set. A new code also needs an entry in `node/dist/alerts.yml` and in
-//! `docs/operate/monitoring.md`; `node/tests/it/alerts.rs` checks both.
+//! `docs/reference/health.md`; `node/tests/it/alerts.rs` checks both.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! The metrics in docs/operate/monitoring.md, as OpenMetrics: one prefix, base units, bounded labels, no peer names.
+//! The metrics in docs/reference/metrics.md, as OpenMetrics: one prefix, base units, bounded labels, no peer names.
 //!
 //! Label values are `&'static str`, so no packet can create a new series; `usage` adds configured names.
 //! Workers add per-packet counts in batches, `count` derives counts from events, and each gauge is set by the actor

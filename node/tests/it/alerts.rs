@@ -77,11 +77,12 @@ fn every_code_is_raised_outside_tests() {
 
 #[test]
 fn manual_lists_every_code_and_metric() {
-    let (manual, exported) = (read("docs/operate/monitoring.md"), Metrics::new().encode().unwrap());
+    let manual = ["docs/reference/health.md", "docs/reference/metrics.md"].map(read).concat();
+    let exported = Metrics::new().encode().unwrap();
     let codes =
         HealthCode::ALL.iter().map(|code| format!("| `{}` | {} |", code.name(), code.severity().name()));
     let metrics = exported.lines().filter_map(|line| line.strip_prefix("# TYPE pontoon_"));
     let metrics = metrics.map(|rest| format!("`{}", words(rest).next().unwrap()));
     let missing: Vec<String> = codes.chain(metrics).filter(|entry| !manual.contains(entry)).collect();
-    assert!(missing.is_empty(), "docs/operate/monitoring.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/health.md or metrics.md lacks {missing:?}");
 }

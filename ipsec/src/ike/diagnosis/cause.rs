@@ -16,7 +16,7 @@ macro_rules! causes {
         impl Cause {
             pub const ALL: &[Cause] = &[$(Cause::$name),*];
 
-            /// Returns the stable code, which docs/operate/troubleshooting.md explains.
+            /// Returns the stable code, which docs/reference/causes.md explains.
             pub fn code(self) -> &'static str {
                 match self {
                     $(Cause::$name => $code,)*
