@@ -17,17 +17,15 @@ pub(super) struct IdleTimer {
 }
 
 impl IdleTimer {
-    /// Reads the limit. Returns true if it has changed, which starts the idle time again.
-    pub fn configure(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    /// Reads the limit. A change starts the idle time again.
+    pub fn configure(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         let configured = ctx.gateway.connection(&record.connection).map(|connection| connection.idle_ms);
         let granted = record.session.as_ref().and_then(|session| session.idle_ms);
         let shortest = configured.into_iter().chain(granted).filter(|&ms| ms > 0).min();
         let limit_ms = shortest.filter(|_| record.phase == Phase::Established).unwrap_or(0);
-        let has_changed = limit_ms != self.limit_ms;
-        if has_changed {
+        if limit_ms != self.limit_ms {
             *self = IdleTimer { limit_ms, last_traffic: ctx.now };
         }
-        has_changed
     }
 
     /// Takes the latest traffic of the Child SAs into account.

@@ -537,10 +537,8 @@ impl Endpoint {
     /// Applies a new configuration: queues Deletes for SAs that it no longer admits, and starts its connections.
     pub fn reconfigured(&mut self, ctx: &mut Context<'_>) {
         for record in ctx.view.records() {
-            if let Some(sa) = self.sas.get_mut(&record.spi)
-                && sa.timers.idle.configure(&record, ctx)
-            {
-                sa.wake();
+            if let Some(sa) = self.sas.get_mut(&record.spi) {
+                sa.reconfigure(&record, ctx);
             }
             self.unadmitted.review(&record, ctx);
             self.relocation.track(&record, ctx);

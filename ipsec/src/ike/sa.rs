@@ -88,6 +88,14 @@ impl Sa {
         self.next = self.timers.next(ctx.gateway.connection(&record.connection), ctx.view.log_load());
     }
 
+    /// Advances the next timeout if the new configuration has a shorter `dpd` or `idle`.
+    pub fn reconfigure(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        let before = self.next;
+        self.timers.idle.configure(record, ctx);
+        self.schedule(record, ctx);
+        self.next = self.next.min(before);
+    }
+
     pub fn next_timeout(&self) -> Millis {
         if self.stale { Millis(u64::MAX) } else { self.next }
     }

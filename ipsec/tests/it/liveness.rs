@@ -52,6 +52,19 @@ fn checks_that_are_due_together_wait_only_once() {
 }
 
 #[test]
+fn new_interval_applies_to_established_sas() {
+    for old_ms in [0, 20 * DPD_MS] {
+        let mut lab = Lab::new();
+        lab.gateway.connections[0].dpd_ms = old_ms;
+        let mut clients = [lab.connect(client_config("alice"))];
+        assert_eq!(answer(&mut lab, &mut clients, DPD_MS / 2).1, 0);
+        lab.gateway.connections[0].dpd_ms = DPD_MS;
+        lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+        assert_eq!(answer(&mut lab, &mut clients, DPD_MS).1, 1, "from {old_ms} ms");
+    }
+}
+
+#[test]
 fn brief_congestion_delays_a_check_by_less_than_a_second() {
     let mut lab = Lab::new();
     lab.log_load = LogLoad::Congested;
