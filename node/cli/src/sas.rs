@@ -31,15 +31,19 @@ pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, UserError> {
     Ok(Exit::Done)
 }
 
-/// Renders the pages as they arrive, as whole lines. Together they equal the rendering of one document.
+/// Renders the pages as they arrive, as whole lines. Together they equal the rendering of one document, except that a
+/// table's columns are aligned within blocks of at least `ALIGNED_ROWS` rows.
 struct Listing {
     format: Format,
     long: bool,
     started: bool,
-    /// The SAs that cannot be rendered yet: all of them for the table, whose column widths depend on every row, and
+    /// The SAs that cannot be rendered yet: a block of the table, whose column widths depend on every row, and
     /// the last one for JSON, where a comma may follow.
     held: Vec<IkeSa>,
 }
+
+/// Bounds the memory of a table, which takes about 4 KB for each row.
+const ALIGNED_ROWS: usize = 10_000;
 
 /// The end of a JSON document that has SAs.
 const JSON_END: &str = "\n  ]\n}";
@@ -52,7 +56,7 @@ impl Listing {
     fn add(&mut self, page: Sas) -> Result<String, UserError> {
         self.held.extend(page.sas);
         let ready = match self.format {
-            Format::Table if !self.long => 0,
+            Format::Table if !self.long && self.held.len() < ALIGNED_ROWS => 0,
             Format::Json => self.held.len().saturating_sub(1),
             Format::Table | Format::Tsv => self.held.len(),
         };
@@ -75,7 +79,7 @@ impl Listing {
         let sas = Sas { sas: self.held.drain(..count).collect() };
         let started = std::mem::replace(&mut self.started, true);
         let (text, end_of_header) = match self.format {
-            Format::Table if !self.long => return Ok(short(&sas)),
+            Format::Table if !self.long => (short(&sas), "\n"),
             Format::Table => return Ok(format!("{}{}", if started { "\n" } else { "" }, long(&sas))),
             Format::Json => (json(&sas)?, "[\n"),
             Format::Tsv => (rows(&sas).tsv(), "\n"),
@@ -208,6 +212,14 @@ mod tests {
         let child = "net 1f8801d3 c0de77a1 aes256gcm16-esn established 1204332 11930007 1200000000 \
                      14800000000 11930008 12582912";
         assert!(tsv.ends_with(&format!("\n{ike} {child} peer\n{ike} {}peer\n", "- ".repeat(11))), "{tsv}");
+    }
+
+    #[test]
+    fn long_table_is_printed_in_blocks_under_one_header() {
+        let mut listing = Listing::new(Format::Table, false);
+        let mut add = |count| listing.add(Sas { sas: vec![sa(); count] }).unwrap().lines().count();
+        assert_eq!([ALIGNED_ROWS - 1, 1, 2].map(&mut add), [0, 1 + ALIGNED_ROWS, 0]);
+        assert_eq!(listing.finish().unwrap().lines().count(), 2);
     }
 
     #[test]
