@@ -196,26 +196,35 @@ impl Gap {
             handover.map_or((0.0, 0.0, 0.0), |part| (part.detect_ms, part.commit_ms, part.resume_ms));
         Gap { gap_ms, detect_ms, commit_ms, resume_ms, rest_ms: gap_ms - detect_ms - commit_ms - resume_ms }
     }
+
+    /// Returns detect, commit, resume and the rest in whole milliseconds that add up to the gap. Detection counts from
+    /// the last heartbeat, which may precede the last packet, so the part of a phase before the gap is left out.
+    fn whole_parts(&self) -> [u64; 4] {
+        let mut left = self.gap_ms.round() as u64;
+        let [resume, commit, detect] = [self.resume_ms, self.commit_ms, self.detect_ms].map(|phase_ms| {
+            let part = left.min(phase_ms.round() as u64);
+            left -= part;
+            part
+        });
+        [detect, commit, resume, left]
+    }
 }
 
 impl Summary {
     /// Formats the summary as text.
     pub fn text(&self) -> String {
         let mut text = String::new();
-        if let Some(Gap { gap_ms, detect_ms, commit_ms, resume_ms, rest_ms }) = self.gap {
-            let (name, parts) = match self.nodes {
+        if let Some(gap) = self.gap {
+            let [detect, commit, resume, rest] = gap.whole_parts();
+            let (name, first, last) = match (self.nodes, rest) {
                 // The remainder covers the kill, process start-up and reading the Raft log.
-                1 => ("restart ", format!("start {:.0}", detect_ms + rest_ms)),
-                _ => ("handover", format!("detect {detect_ms:.0}")),
+                (1, _) => ("restart ", format!("start {}", detect + rest), String::new()),
+                (_, 0) => ("handover", format!("detect {detect}"), String::new()),
+                _ => ("handover", format!("detect {detect}"), format!(" + transit {rest}")),
             };
-            let rest = match rest_ms.round() as i64 {
-                0 => String::new(),
-                _ if self.nodes == 1 => String::new(),
-                rest => format!(" {} rest {}", if rest < 0 { '-' } else { '+' }, rest.abs()),
-            };
+            let total = detect + commit + resume + rest;
             text += &format!(
-                "  {name}     {gap_ms:.0} ms without a packet   = {parts} + commit {commit_ms:.0} + resume \
-                 {resume_ms:.0}{rest}\n"
+                "  {name}     {total} ms without a packet   = {first} + commit {commit} + resume {resume}{last}\n"
             );
         } else {
             text += &format!("  the tunnel   at most {:.0} ms without a packet\n", self.longest_silence_ms);
@@ -327,12 +336,20 @@ mod tests {
         assert_eq!(summary.gap, Some(gap));
         assert_eq!(
             summary.text(),
-            "  handover     212 ms without a packet   = detect 151 + commit 4 + resume 13 + rest 44\n  \
+            "  handover     212 ms without a packet   = detect 151 + commit 4 + resume 13 + transit 44\n  \
                meanwhile    40 probes lost (one sent every 5 ms); the download stalled for 240 ms\n  \
                the client   noticed nothing: same SA, same SPIs, no new IKE message\n  \
                checked      file intact; no repeated sequence number or IV in 1,234 gateway packets; the \
              nodes' states are equal\n"
         );
+    }
+
+    #[test]
+    fn printed_phases_add_up_and_are_never_negative() {
+        let handover = Handover { segments: 86, detect_ms: 15.0, commit_ms: 10.6, resume_ms: 1.6 };
+        for (gap_ms, parts) in [(30.4, [15, 11, 2, 2]), (23.0, [10, 11, 2, 0]), (9.0, [0, 7, 2, 0])] {
+            assert_eq!(Gap::of(gap_ms, Some(handover)).whole_parts(), parts);
+        }
     }
 
     #[test]
