@@ -62,7 +62,7 @@ pub struct ConfigDiff {
     /// The reasons for which `apply` would refuse the file.
     #[serde(default)]
     pub conflicts: Vec<String>,
-    /// Whose connections end, and what would change in the validation of certificates.
+    /// The peers that lose their connections, and the changes in the validation of certificates.
     #[serde(default)]
     pub notices: Vec<String>,
 }
@@ -93,7 +93,7 @@ pub struct ConfigPreview {
     pub impact: ConfigImpact,
     /// Settings that live nodes cannot enforce, one per line.
     pub conflicts: Vec<String>,
-    /// Whose connections end, and what would change in the validation of certificates.
+    /// The peers that lose their connections, and the changes in the validation of certificates.
     pub notices: Vec<String>,
 }
 
