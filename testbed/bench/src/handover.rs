@@ -39,12 +39,14 @@ enum Owner {
     Leader,
 }
 
-const KINDS: [(&str, (&str, Owner, Fault)); 6] = [
+const KINDS: [(&str, (&str, Owner, Fault)); 8] = [
     ("killed", ("owner (follower) killed", Owner::Follower, Fault::Killed)),
     ("leader-killed", ("owner (leader) killed", Owner::Leader, Fault::Killed)),
     ("all-links", ("all of the owner's links down", Owner::Follower, Fault::CutOff)),
+    ("leader-all-links", ("all of the leader's links down", Owner::Leader, Fault::CutOff)),
     ("outer-link", ("owner's outer link down", Owner::Follower, Fault::OuterLinkDown)),
     ("stopped", ("owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(SUSPEND_TIME))),
+    ("leader-stopped", ("leader's process stopped for 5 s", Owner::Leader, Fault::Stopped(SUSPEND_TIME))),
     ("drained", ("owner drained", Owner::Follower, Fault::Drained)),
 ];
 

@@ -20,6 +20,7 @@
 //!   balance     three nodes: the load of each after it has become uneven
 //!   scale       three nodes: cost and outages by the number of tunnels
 //!   soak        three nodes: 100,000 tunnels with DPD, and a cold start
+//!   churn       three nodes: what each holds during an hour of short sessions, drains and key rotations
 //!   paper       the paper's three tests, with strongSwan as the client
 //!
 //!   options     the command line
@@ -43,6 +44,7 @@ mod authentication;
 mod balance;
 mod baseline;
 mod bgp;
+mod churn;
 mod commit;
 mod download;
 mod gap;
@@ -230,6 +232,13 @@ pub const ALL: &[Benchmark] = &[
         flags: &["--seconds", "--tunnels", "--workers", "--baseline"],
         cases: soak::cases,
         run: soak::run,
+    },
+    Benchmark {
+        name: "churn",
+        what: "memory, disk use and kernel objects over many sessions",
+        flags: &["--seconds", "--tunnels", "--workers"],
+        cases: Vec::new,
+        run: churn::run,
     },
     Benchmark {
         name: "paper",

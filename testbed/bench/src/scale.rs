@@ -7,6 +7,8 @@
 //! That is the case `history`, which alone runs by default. `no-history` is the same without the session history, and
 //! `dpd` measures liveness checks instead (`liveness`). `access` measures the cost of access rules.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::time::{Duration, Instant};
 
 use testbed_net::fixtures::peered::{build_with_workers, set_in_node_toml};
@@ -14,8 +16,8 @@ use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::population::{CONCURRENCY, Clients, Population, WATCH_INTERVAL, WATCHED};
 use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::{TestEnv, eventually};
-use testbed_support::ensure;
 use testbed_support::outcome::{Context, Result};
+use testbed_support::{ensure, exec};
 
 use super::baseline::{self, BASELINE, MEASURED};
 use super::measure::measure_all;
@@ -59,6 +61,13 @@ const PACKET: &str = "CPU per packet, all nodes, µs";
 const MACHINE_PACKET: &str = "CPU per packet, machine, µs";
 const LOAD_LOSS: &str = "echoes lost under that load, %";
 const SAS: &str = "pontoon sas, s";
+/// Each output format, and the figure for its memory.
+const SAS_MEMORY: [(&str, &str); 3] = [
+    ("tsv", "memory of pontoon sas -o tsv, MiB"),
+    ("json", "memory of pontoon sas -o json, MiB"),
+    ("table", "memory of pontoon sas, MiB"),
+];
+const SAS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub const FALSE_TAKEOVERS: &str = "takeovers before any fault";
 const SILENCES: [&str; 4] = [
     "silence at a kill, ms",
@@ -207,10 +216,17 @@ fn measure(
     // Of the first node, which is never restarted.
     let alarms = cluster.any()?.log().matches("raised code=no-quorum").count();
     record(FALSE_ALARMS, alarms as f64);
-    // Last, because the listing of a million tunnels may exhaust the machine's memory.
-    match time_sas(&cluster, count) {
-        Ok(time) => record(SAS, time.as_secs_f64()),
-        Err(stop) => env.note(format_args!("{count} tunnels, no time for `pontoon sas`: {stop}")),
+    // Last, because the baseline's listing of a million tunnels may exhaust the machine's memory.
+    for (format, figure) in SAS_MEMORY {
+        match list_sas(&cluster, format, count) {
+            Ok((time, peak_kib)) => {
+                record(figure, peak_kib as f64 / 1_024.0);
+                if format == "table" {
+                    record(SAS, time.as_secs_f64());
+                }
+            }
+            Err(stop) => env.note(format_args!("{count} tunnels, `pontoon sas -o {format}` failed: {stop}")),
+        }
     }
     Ok(())
 }
@@ -225,13 +241,21 @@ pub fn wait_for_history(cluster: &Cluster) -> Result {
     Ok(())
 }
 
-fn time_sas(cluster: &Cluster, count: usize) -> Result<Duration> {
-    let started = Instant::now();
-    let listing = cluster.any()?.cli_ok(&["sas"])?;
+/// Returns the time and the peak memory in KiB of `pontoon sas`.
+fn list_sas(cluster: &Cluster, format: &str, count: usize) -> Result<(Duration, u64)> {
+    let (started, output, mut peak_kib) = (Instant::now(), cluster.path(&format!("sas.{format}")), 0);
+    let mut command = cluster.any()?.spawn_cli_to(&["-o", format, "sas"], &output)?;
+    while !command.has_exited() && started.elapsed() < REBALANCE_TIMEOUT {
+        // The process may have exited meanwhile.
+        peak_kib = exec::status_kib(command.pid(), "VmHWM").unwrap_or(peak_kib);
+        std::thread::sleep(SAS_POLL_INTERVAL);
+    }
     let time = started.elapsed();
-    let lines = listing.lines().count();
-    ensure!(lines >= count, "it printed only {lines} lines");
-    Ok(time)
+    let status = command.wait_exit(PAUSE)?;
+    let lines = BufReader::new(File::open(&output)?).lines().count();
+    std::fs::remove_file(output)?;
+    ensure!(status.success() && lines >= count, "it printed {lines} lines and ended with {status}");
+    Ok((time, peak_kib))
 }
 
 fn watch(population: &Population) -> Result {
@@ -334,8 +358,14 @@ fn layout(case: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
     let costs = [IDLE, MEMORY, TUNNEL_MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
     (
         table,
-        [&setups[..], &costs, &SILENCES, &[FALSE_TAKEOVERS, FALSE_ALARMS, LOST_BEFORE, RETRIED, LOST]]
-            .concat(),
+        [
+            &setups[..],
+            &costs,
+            &SAS_MEMORY.map(|(_, figure)| figure),
+            &SILENCES,
+            &[FALSE_TAKEOVERS, FALSE_ALARMS, LOST_BEFORE, RETRIED, LOST],
+        ]
+        .concat(),
     )
 }
 

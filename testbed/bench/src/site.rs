@@ -118,6 +118,6 @@ impl Setups {
         // Thread times have nanosecond resolution; the process time only has 10 ms.
         self.rounds.push([count / stats.elapsed.as_secs_f64(), p50, p99, usage.threads_cpu_s * 1e3 / count]);
         self.retransmissions += stats.retransmissions;
-        pool.disconnect()
+        pool.disconnect(0)
     }
 }

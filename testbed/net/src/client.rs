@@ -49,6 +49,8 @@ pub struct ClientCredentials {
 /// Clients that share a socket.
 pub struct ClientPool {
     credentials: ClientCredentials,
+    /// The number in the identity of the first client.
+    pub(crate) first_number: usize,
     pub(crate) driver: Driver,
     /// The segment and the index of each client that has connected.
     pub(crate) segments: Vec<(Segment, usize)>,
@@ -73,7 +75,7 @@ impl ClientPool {
     pub fn with_credentials(namespace: &Netns, credentials: ClientCredentials) -> Result<ClientPool> {
         let socket = namespace.within(|| UdpSocket::open((CLIENT, PORT_NAT_T).into()))?;
         let driver = Driver::new(vec![socket.context("the clients' socket")?])?;
-        Ok(ClientPool { credentials, driver, segments: Vec::new() })
+        Ok(ClientPool { credentials, first_number: 0, driver, segments: Vec::new() })
     }
 
     /// Connects `count` more clients, `concurrency` at a time. Returns when all are established.
@@ -118,11 +120,11 @@ impl ClientPool {
         })
     }
 
-    /// Deletes all SAs. Returns when the gateway has responded.
-    pub fn disconnect(mut self) -> Result {
+    /// Deletes the SAs of all clients but the first `kept`. Returns when the gateway has responded.
+    pub fn disconnect(&mut self, kept: usize) -> Result {
         const CONCURRENCY: usize = 64;
         let started = Instant::now();
-        let (mut waiting, mut deleting) = (0..self.driver.clients().len(), Vec::new());
+        let (mut waiting, mut deleting) = (kept..self.driver.clients().len(), Vec::new());
         loop {
             deleting.retain(|&client: &usize| self.driver.clients()[client].ended().is_none());
             while deleting.len() < CONCURRENCY
@@ -140,7 +142,8 @@ impl ClientPool {
 
     fn start_client(&mut self) -> Result {
         let ClientCredentials { name, certificates, user } = self.credentials.clone();
-        let config = config(&name.unwrap_or_else(|| format!("client{}", self.driver.clients().len())))?;
+        let number = self.first_number + self.driver.clients().len();
+        let config = config(&name.unwrap_or_else(|| format!("client{number}")))?;
         let (mut client, output) =
             Client::with_certificates(config, certificates, SystemClock.now(), &mut OsRng);
         user.into_iter().for_each(|user| client.log_in_as(user));

@@ -47,18 +47,22 @@ enum Case {
     Single(PeeredSpec),
     /// No link has segmentation offloads.
     Wire(PeeredSpec),
+    /// Like `Wire`, but all processes share all CPUs, and the kernel delivers a frame on the CPU that sends it.
+    Unsteered(PeeredSpec),
     Wireguard,
     Latency,
 }
 
 const UDP: PeeredSpec = PeeredSpec::LONE;
-const CASES: [(&str, Case); 8] = [
+const CASES: [(&str, Case); 10] = [
     ("protocol-50", Case::Plain(PeeredSpec { encapsulated: false, ..UDP })),
+    ("protocol-50-unsteered", Case::Unsteered(PeeredSpec { encapsulated: false, ..UDP })),
     ("single-udp", Case::Single(UDP)),
     ("clients", Case::Single(PeeredSpec { tunnels: 1_000, ..UDP })),
     ("wire", Case::Wire(UDP)),
     ("shared-mac", Case::Wire(PeeredSpec { nodes: 3, steering: "shared-mac", ..UDP })),
     ("aggregated", Case::Plain(UDP)),
+    ("same-route", Case::Plain(PeeredSpec { tunnels: 1_000, share_route: true, ..UDP })),
     (wireguard::PROGRAM, Case::Wireguard),
     ("latency", Case::Latency),
 ];
@@ -104,12 +108,14 @@ struct Subject<'a> {
     /// The host behind the peer, and its address in each tunnel.
     host: &'a Netns,
     sources: Vec<Ipv4Addr>,
+    /// Whether the gateway has CPUs of its own.
+    is_steered: bool,
 }
 
 impl Bench<'_> {
     fn run(&mut self, program: &str, name: &str, case: Case) -> Result {
         let spec = match case {
-            Case::Plain(spec) | Case::Single(spec) | Case::Wire(spec) => spec,
+            Case::Plain(spec) | Case::Single(spec) | Case::Wire(spec) | Case::Unsteered(spec) => spec,
             Case::Latency => return latency::run(self, program),
             Case::Wireguard if program == BASELINE => return Ok(()),
             Case::Wireguard if exec::installed(name) => return wireguard::run(self),
@@ -124,7 +130,7 @@ impl Bench<'_> {
         peered.peer.fabric.skip_ip_hooks()?;
         match case {
             Case::Single(_) => peered.send_like_linux_clients()?,
-            Case::Wire(_) => peered.turn_offloads_off()?,
+            Case::Wire(_) | Case::Unsteered(_) => peered.turn_offloads_off()?,
             _ => {}
         }
         let subject = Subject {
@@ -132,7 +138,9 @@ impl Bench<'_> {
             pids: nodes::pids(&peered.gateway)?,
             peer_pids: nodes::pids(&peered.peer)?,
             host: peered.host(),
-            sources: (1..=tunnels).map(Peered::source).collect(),
+            // With one busy tunnel, `same-route` compares with `aggregated`.
+            sources: (1..=if spec.share_route { 1 } else { tunnels }).map(Peered::source).collect(),
+            is_steered: !matches!(case, Case::Unsteered(_)),
         };
         self.measure(program, name, &subject)
     }
@@ -141,8 +149,8 @@ impl Bench<'_> {
         let Subject { gateway, pids, peer_pids, .. } = subject;
         gateway.server.ip(&format!("link set eth0 mtu {LARGE_LEN}"))?;
         gateway.fabric.skip_ip_hooks()?;
-        let split = Split::new(pids, peer_pids)?;
-        gateway.fabric.receive_from_nodes_on(&split.others_mask())?;
+        let split = subject.is_steered.then(|| Split::new(pids, peer_pids)).transpose()?;
+        split.iter().try_for_each(|split| gateway.fabric.receive_from_nodes_on(&split.others_mask()))?;
         for (size, is_small) in self.options.select(&SIZES) {
             for (direction, download) in self.options.select(&DIRECTIONS) {
                 let usage = subject.carry(is_small, download, self.time)?;

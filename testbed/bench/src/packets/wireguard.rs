@@ -46,6 +46,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result {
         peer_pids: vec![peer.pid()],
         host: &cluster.client,
         sources: vec![source],
+        is_steered: true,
     };
     bench.measure(MEASURED, PROGRAM, &subject)
 }

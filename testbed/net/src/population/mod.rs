@@ -70,6 +70,16 @@ impl Clients {
         (std::mem::take(&mut self.pool.driver.ike_messages) / 2, self.pool.driver.take_ike_silences())
     }
 
+    /// Numbers the identities of the clients from `first`.
+    pub fn number_from(&mut self, first: usize) {
+        self.pool.first_number = first;
+    }
+
+    /// Deletes the SAs of all clients but the first `kept`.
+    pub fn disconnect(&mut self, kept: usize) -> Result {
+        self.pool.disconnect(kept)
+    }
+
     /// Connects clients until there are `total`. Fails if the gateway refuses one or does not answer it.
     pub fn connect(&mut self, total: usize) -> Result {
         let count = total.saturating_sub(self.last_reply.len());
