@@ -21,11 +21,14 @@
 //! | worker (thread) | 1,024 batches of commands | senders wait | the process exits |
 //!
 //! This crate does not depend on IKE's wire format.
+mod api_certificate;
+mod audit;
 #[cfg(test)]
 #[allow(dead_code, reason = "these tests use a part of the test CA")]
 #[path = "../../../testbed/net/src/ca.rs"]
 mod ca;
 pub mod cluster;
+pub mod commands;
 pub mod daemon;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/entry.rs"]
@@ -35,12 +38,14 @@ mod failover;
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
 mod history;
+mod overview;
 mod proto;
 mod radius;
 mod revocation;
 mod runtime;
 pub mod segment;
 mod snat;
+mod tasks;
 #[cfg(test)]
 mod test_support;
 

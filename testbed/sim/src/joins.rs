@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use node_daemon::daemon::commands::membership::{JOIN_REQUEST_TIMEOUT, JOIN_RETRY_INTERVAL, TOKEN_TTL_MAX};
+use node_daemon::commands::membership::{JOIN_REQUEST_TIMEOUT, JOIN_RETRY_INTERVAL, TOKEN_TTL_MAX};
 use node_io::clock::{Clock, SystemClock};
 use raft::join::{Applicant, JoinToken, request_admission_over};
 use raft::state::{Command, CreateToken, NewMember, Suffrage};

@@ -8,8 +8,8 @@
 use std::sync::{Arc, OnceLock};
 
 use node_api::error::UserError;
-use node_daemon::daemon::commands::membership::LOSE_QUORUM;
-use node_daemon::daemon::commands::recover::recover;
+use node_daemon::commands::membership::LOSE_QUORUM;
+use node_daemon::commands::recover::recover;
 use node_io::clock::{Clock, SystemClock};
 use raft::store::LogStore;
 

@@ -4,6 +4,7 @@ pub mod drain;
 pub mod member_watch;
 pub mod mesh;
 pub mod propose;
+pub mod removal;
 pub mod replication;
 pub mod rpc;
 pub mod settings;

@@ -41,11 +41,11 @@ pub enum Method {
     Command = 5,
     /// Passes a notice about an IKE SA to the owner of a segment (`segment::notices`).
     Notice = 25,
-    /// Waits until a node has applied a log index (`daemon::commands::applied`).
+    /// Waits until a node has applied a log index (`commands::applied`).
     Applied = 15,
     /// Sends RADIUS accounting sessions to the standby.
     Accounting = 6,
-    /// Requests a node's time (`daemon::tasks::time_sync`).
+    /// Requests a node's time (`tasks::time_sync`).
     Clock = 7,
     /// Exchanges the keys of `node.toml` on which the nodes must agree (`cluster::settings`).
     Settings = 27,
@@ -55,21 +55,21 @@ pub enum Method {
     RefreshRevocations = 28,
     /// Requests the OCSP status that a node has verified (`revocation::ocsp`).
     Ocsp = 24,
-    /// Requests a node's recent events (`daemon::commands::events`).
+    /// Requests a node's recent events (`commands::events`).
     Events = 20,
-    /// Shows or changes a node's log level (`daemon::commands::log`).
+    /// Shows or changes a node's log level (`commands::log`).
     Log = 21,
-    /// Starts, continues or stops a packet capture (`daemon::commands::capture`).
+    /// Starts, continues or stops a packet capture (`commands::capture`).
     Capture = 22,
     /// Sends a changed RADIUS session timeout to the SA's owner.
     SessionTimeout = 9,
     /// Requests a node's traffic per segment (`failover::load`).
     Load = 10,
-    /// Requests a node's counters for each connection (`daemon::commands::usage`).
+    /// Requests a node's counters for each connection (`commands::usage`).
     Usage = 16,
-    /// Requests the state and the last error of each connection (`daemon::commands::connections`).
+    /// Requests the state and the last error of each connection (`commands::connections`).
     Connections = 45,
-    /// Exchanges the MAC addresses for forwarding in the kernel (`daemon::tasks::forwarding`).
+    /// Exchanges the MAC addresses for forwarding in the kernel (`tasks::forwarding`).
     MacAddresses = 11,
     /// Requests the results of a node's network checks (`failover::checks`).
     Checks = 26,
@@ -77,9 +77,9 @@ pub enum Method {
     Silence = 12,
     /// Waits for a node's routes to connected peers (`segment::peer_routes`).
     Routed = 13,
-    /// Requests a node's health and some counters for the web console (`daemon::commands::console`).
+    /// Requests a node's health and some counters for the web console (`commands::console`).
     Console = 23,
-    /// Searches a node's session history (`daemon::commands::sessions`).
+    /// Searches a node's session history (`commands::sessions`).
     Sessions = 18,
     /// Pushes or copies records of the session history (`history::exchange`).
     History = 19,

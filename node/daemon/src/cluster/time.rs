@@ -8,7 +8,7 @@
 //! A new owner computes an SA's age from a timestamp that another node wrote. With local clocks, a node that is hours
 //! off would expire the tunnels that it takes over, and make others expire those that it stamped. Cluster time
 //! therefore depends on no single clock: it advances with the monotonic clock and slews towards the median of all
-//! clocks (`daemon::tasks::time_sync`), by at most 10% of real time. Changes to a minority of the clocks do not affect
+//! clocks (`tasks::time_sync`), by at most 10% of real time. Changes to a minority of the clocks do not affect
 //! it. If a majority is stepped, nothing expires before 90% of its lifetime. Only an error of a day or more is
 //! corrected in one step.
 

@@ -15,8 +15,8 @@ use node_config::NodeConfig;
 use node_io::sandbox;
 use rustix::thread::CapabilitySet;
 
-use super::hook_runner::{self, Hook};
 use super::{prepare, restore};
+use crate::tasks::hook_runner::{self, Hook};
 
 /// Tells a process that has executed itself again that it is confined. The value is its ID and a hash of the rules.
 const INHERITED: &str = "PONTOON_CONFINED";

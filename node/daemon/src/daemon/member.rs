@@ -23,8 +23,6 @@ use tokio::sync::broadcast;
 use crate::cluster::mesh::MeshPort;
 use crate::cluster::time::ClusterClock;
 use crate::daemon::node::Node;
-use crate::daemon::tasks::owner_sync;
-use crate::daemon::tasks::{balance, carrier, time_sync};
 use crate::daemon::{failover, witness};
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
@@ -35,6 +33,8 @@ use crate::segment::supervisor::Supervisor;
 use crate::segment::{
     NodeContext, accounting, half_open_sync, notices, own_addresses, supervisor, throttle_sync,
 };
+use crate::tasks::owner_sync;
+use crate::tasks::{balance, carrier, time_sync};
 
 /// Delay before a proposal is retried when there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,19 +9,15 @@
 //! Steps that can fail for external reasons (no TUN, port in use, disk) come first, so that such errors are reported
 //! immediately and before any state changes.
 
-mod api_certificate;
-pub mod commands;
 pub mod confinement;
 pub mod failover;
 pub mod fault_injection;
-mod hook_runner;
 mod member;
 pub mod node;
 pub mod prepare;
 pub mod restore;
 mod startup;
-mod tasks;
-mod witness;
+pub(crate) mod witness;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,7 +36,6 @@ use node_datapath::{DatapathHandle, Reports};
 use node_io::LinkWatch;
 use node_observe::{Event, Observe, systemd};
 use node_steering::filter_handle::{FilterHandle, FilterRequest};
-use node_steering::forward::Forwarder;
 use node_steering::{RouteManager, SavedGuard, Steering};
 use raft::state::Draining;
 use raft::transport::TlsLinks;
@@ -52,15 +47,17 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use self::confinement::Confinement;
 use self::node::{ExitReason, Node, raft_options};
-use self::tasks::{filter_sync, forwarding, health, host, pmtu, watchdog};
+use crate::api_certificate::{self, ApiCertificates};
+use crate::audit::Auditor;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::{drain, mesh};
-use crate::daemon::tasks::health::HealthContext;
-use crate::daemon::tasks::steering::SteeringContext;
 use crate::radius::dynamic;
 use crate::revocation;
 use crate::runtime::{self, RaftRuntime};
 use crate::snat::SnatContext;
+use crate::tasks::health::HealthContext;
+use crate::tasks::steering::SteeringContext;
+use crate::tasks::{self, filter_sync, forwarding, health, hook_runner, host, pmtu, watchdog};
 
 /// Time that a shutdown waits for other nodes to take over the segments.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -73,8 +70,8 @@ pub struct Daemon {
     node: Arc<Node>,
     pub links: TlsLinks,
     pub fingerprint_key: Secret,
-    api_certificates: api_certificate::ApiCertificates,
-    audit: commands::audit::Auditor,
+    pub(crate) api_certificates: ApiCertificates,
+    pub(crate) audit: Auditor,
     steering_up: Arc<AtomicBool>,
     /// Has a receiver while the steering task runs.
     steering_task: watch::Sender<()>,
@@ -153,7 +150,7 @@ async fn run_daemon(
     let (filter_handle, filter_requests) = FilterHandle::new();
     let gateway = CurrentGateway::new(config.clone(), CrlCache::open(&config.data_dir));
     let daemon = Arc::new(Daemon {
-        audit: commands::audit::Auditor::new(&config.data_dir),
+        audit: Auditor::new(&config.data_dir),
         api_certificates: Default::default(),
         node: Node::new(
             config,
@@ -396,7 +393,7 @@ impl Daemon {
             self.spawn("watchdog", watchdog);
         }
 
-        if let Some(files) = self.api_files() {
+        if let Some(files) = api_certificate::files(&self.config) {
             self.api_certificates.load(files).await?;
         }
         let control =

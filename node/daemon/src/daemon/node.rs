@@ -23,9 +23,8 @@ use raft::transport::Links;
 use raft::{Cluster, Fatal, Options};
 use tokio::sync::watch;
 
-use super::commands::leave::LeaveContext;
 use super::failover::{self, PeerLinks};
-use super::{member, restore, tasks};
+use super::{member, restore};
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::mesh::MeshPort;
 use crate::cluster::replication::ReplicationMonitor;
@@ -41,6 +40,7 @@ use crate::radius::RadiusClient;
 use crate::runtime::actor;
 use crate::segment::supervisor::Mailboxes;
 use crate::segment::{NodeContext, dispatch};
+use crate::tasks;
 
 /// Time allowed for Raft to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,13 +58,13 @@ pub struct Node {
     pub gateway: CurrentGateway,
     /// Once set, the exit of an actor is no longer a failure.
     pub stop: watch::Sender<bool>,
-    pub(super) peer_links: Arc<dyn PeerLinks>,
-    pub(super) history: History,
+    pub(crate) peer_links: Arc<dyn PeerLinks>,
+    pub(crate) history: History,
     pub(super) snat: crate::snat::SourceNat,
     pub(super) radius: RadiusClient,
     pub(super) hangs: HangState,
     pub(super) filter: FilterHandle,
-    pub(super) member: MemberWatch,
+    pub(crate) member: MemberWatch,
     /// The network of a gateway's checks, until the member takes it.
     pub(super) network: Mutex<Option<Box<dyn checks::Network>>>,
     /// Set while the checks keep this node out of service.
@@ -183,18 +183,6 @@ impl Node {
     pub fn join_server(self: &Arc<Self>) -> JoinServer {
         let (node, clock) = (Arc::downgrade(self), self.clock.clone());
         JoinServer::new(self.peer_links.peers(), move || node.upgrade()?.cluster(), move || clock.utc())
-    }
-
-    pub fn leave_context(&self, cluster: &Cluster) -> LeaveContext {
-        LeaveContext {
-            name: self.config.name.clone(),
-            cluster: cluster.clone(),
-            worker: self.worker.clone(),
-            observe: self.observe.clone(),
-            rpc: self.rpc.clone(),
-            peers: self.peer_links.peers(),
-            replication: self.replication.clone(),
-        }
     }
 
     /// Returns this node's membership details.

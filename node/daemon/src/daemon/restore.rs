@@ -1,14 +1,9 @@
-//! The daemon's support for restored disks (`docs/internals/discontinuities.md`): the location of the high-water mark, and the health
-//! codes.
+//! Chooses the location of the high-water mark, which detects a restored disk (`docs/internals/discontinuities.md`).
 
 use std::path::{Path, PathBuf};
 
-use node_api::output::agreeing;
 use node_config::NodeConfig;
 use node_config::node_toml::CONTROL_SOCKET;
-use node_observe::{HealthCode, Observe};
-use raft::Cluster;
-use raft::continuity::Integrity;
 
 /// Returns the control socket's directory, or the default socket's if a copy of `data_dir` would include it.
 pub fn mark_dir(config: &NodeConfig) -> PathBuf {
@@ -21,27 +16,6 @@ fn dir_outside(data_dir: &Path, socket: &Path) -> PathBuf {
     let dir_of = |socket: &Path| resolved(&socket.with_file_name("."));
     let dir = dir_of(socket);
     if dir.starts_with(resolved(data_dir)) { dir_of(Path::new(CONTROL_SOCKET)) } else { dir }
-}
-
-pub fn check_health(observe: &Observe, cluster: &Cluster) {
-    match cluster.integrity() {
-        Integrity::Intact { .. } => observe.clear(HealthCode::LogUnverified),
-        Integrity::Behind { mark, .. } => observe.raise(
-            HealthCode::LogUnverified,
-            format!("the log ends before entry {}, which this node may have acknowledged", mark.index),
-        ),
-        Integrity::Unverified => observe.raise(
-            HealthCode::LogUnverified,
-            "no leader has verified the log since the reboot, so this node does not vote",
-        ),
-    }
-    let stale = cluster.state().stale().len();
-    observe.check(HealthCode::StaleSas, stale > 0, || {
-        format!(
-            "{} a restore or a cold start, and cannot carry traffic until rekeyed",
-            agreeing(stale, "SA predates", "SAs predate")
-        )
-    });
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use node_config::NodeConfig;
 use raft::Cluster;
 
 /// Refuses to create a cluster on a witness, because a cluster always has a gateway.
-pub(super) fn check_may_found(config: &NodeConfig) -> Result<(), UserError> {
+pub fn check_may_found(config: &NodeConfig) -> Result<(), UserError> {
     if !config.is_witness() {
         return Ok(());
     }

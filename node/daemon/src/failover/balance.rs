@@ -1,4 +1,4 @@
-//! Decides which segments to move when the nodes' loads are uneven. Has no I/O and no clock; `daemon::tasks::balance`
+//! Decides which segments to move when the nodes' loads are uneven. Has no I/O and no clock; `tasks::balance`
 //! calls it on the leader once a second.
 //!
 //! ```text

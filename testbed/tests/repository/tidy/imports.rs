@@ -7,7 +7,10 @@ use super::{Source, enforce, is_in_name};
 
 /// The top-level modules of the crates that have several layers. A module may import only those before it.
 const ORDERS: [(&str, &str); 2] = [
-    ("node/daemon/src/", "proto runtime cluster failover radius history snat segment revocation daemon"),
+    (
+        "node/daemon/src/",
+        "proto runtime cluster failover radius history snat segment revocation api_certificate audit overview tasks daemon commands",
+    ),
     (
         "raft/src/",
         "blocking task timing state proto metrics progress pki store types transport continuity adapter cluster join",

@@ -1,0 +1,141 @@
+//! The certificate of the HTTPS API: from `api_cert` and `api_key`, or else issued by the cluster's current CA.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crypto::Secret;
+use crypto::container::{Contents, put_leaf_first};
+use ipsec::types::Millis;
+use node_api::error::{UserError, describe_io_error};
+use node_config::NodeConfig;
+use node_control::ControlResult;
+use raft::state::State;
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::Mutex;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::version::TLS13;
+
+/// The files are read again for a connection that arrives this long after the last reading.
+const RELOAD_AFTER: Duration = Duration::from_secs(5);
+const FILE_LEN_MAX: u64 = 1 << 20;
+/// A new certificate is issued in each period, and is valid from the previous period to the next.
+const PERIOD_S: u64 = 90 * 86_400;
+/// Number of local addresses whose certificates are kept. A browser's exception holds for one certificate.
+const ADDRESSES_MAX: usize = 64;
+
+#[derive(Default)]
+pub struct ApiCertificates {
+    loaded: Mutex<Option<Loaded>>,
+    issued: Mutex<Issued>,
+}
+
+struct Loaded {
+    config: Arc<ServerConfig>,
+    read_at: Instant,
+    has_failed: bool,
+}
+
+#[derive(Default)]
+struct Issued {
+    ca: Vec<u8>,
+    period: u64,
+    by_address: HashMap<IpAddr, Arc<ServerConfig>>,
+}
+
+impl ApiCertificates {
+    /// Returns the TLS configuration with `api_cert` and `api_key`. Fails only if they have never been usable.
+    pub async fn load(&self, files: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
+        let mut loaded = self.loaded.lock().await;
+        let (config, has_failed) = match &*loaded {
+            None => (read_config(files).await?, false),
+            Some(last) if last.read_at.elapsed() < RELOAD_AFTER => return Ok(last.config.clone()),
+            Some(last) => match read_config(files).await {
+                Ok(config) => (config, false),
+                Err(error) => {
+                    if !last.has_failed {
+                        tracing::warn!(why = error.why, "{}; keeping the previous certificate", error.what);
+                    }
+                    (last.config.clone(), true)
+                }
+            },
+        };
+        Ok(loaded.insert(Loaded { config, read_at: Instant::now(), has_failed }).config.clone())
+    }
+
+    /// Returns the TLS configuration with a certificate of the cluster's CA for the address `local`.
+    pub async fn issue(
+        &self,
+        node: &NodeConfig,
+        state: &State,
+        utc: Millis,
+        local: IpAddr,
+    ) -> ControlResult<Arc<ServerConfig>> {
+        let mut issued = self.issued.lock().await;
+        let (cluster, period) = (state.cluster().ok_or_else(no_state)?, utc.0 / 1_000 / PERIOD_S);
+        if issued.ca != cluster.ca.certificate
+            || issued.period != period
+            || issued.by_address.len() > ADDRESSES_MAX
+        {
+            *issued = Issued { ca: cluster.ca.certificate.clone(), period, by_address: HashMap::new() };
+        }
+        if let Some(config) = issued.by_address.get(&local) {
+            return Ok(config.clone());
+        }
+        let mut names = vec![node.name.clone(), local.to_string()];
+        names.extend(node.api.iter().flat_map(|api| api.names.clone()));
+        let valid_s = period.saturating_sub(1) * PERIOD_S..(period + 2) * PERIOD_S;
+        let (certificate, key) = raft::pki::issue_for_https(cluster.id, &cluster.ca, names, valid_s)
+            .map_err(|error| UserError::failed("cannot issue the API's certificate").why(error))?;
+        let config = server_config(vec![certificate], key)?;
+        issued.by_address.insert(local, config.clone());
+        Ok(config)
+    }
+}
+
+/// Returns `api_cert` and `api_key`, if they are configured.
+pub fn files(node: &NodeConfig) -> Option<&[PathBuf; 2]> {
+    node.api.as_ref()?.files.as_ref()
+}
+
+pub fn no_state() -> UserError {
+    UserError::failed("this node has not received the cluster state yet")
+}
+
+async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
+    let chain = read(chain).await?.certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
+    let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
+    server_config(chain, der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?)
+}
+
+pub async fn read(path: &std::path::Path) -> ControlResult<Contents> {
+    let unusable =
+        |why: String| UserError::usage(format!("cannot use {} for the API", path.display())).why(why);
+    let mut bytes = Vec::new();
+    let read =
+        async { tokio::fs::File::open(path).await?.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).await };
+    if read.await.map_err(|error| unusable(describe_io_error(&error)))? as u64 > FILE_LEN_MAX {
+        return Err(unusable(format!("it exceeds {FILE_LEN_MAX} bytes")));
+    }
+    let mut contents =
+        Contents::open(Secret::from(bytes).as_bytes(), None).map_err(|it| unusable(it.to_string()))?;
+    put_leaf_first(&mut contents.certificates);
+    Ok(contents)
+}
+
+fn server_config(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> ControlResult<Arc<ServerConfig>> {
+    ServerConfig::builder_with_provider(raft::pki::provider())
+        .with_protocol_versions(&[&TLS13])
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map(Arc::new)
+        .map_err(|error| {
+            UserError::usage("api_cert and api_key are not a certificate and its key").why(error)
+        })
+}

@@ -1,0 +1,66 @@
+//! `pontoon audit` in the daemon: lists the committed records together with this node's backlog.
+
+use std::collections::BTreeMap;
+
+pub(super) use node_api::admin::AuditRecord as Document;
+use node_api::admin::AuditRecords;
+use node_control::config::{blocking, is_confirmed};
+use node_control::{ControlResult, Handle, call};
+use raft::state::limits::AUDIT_RECORDS_MAX;
+use raft::state::{AuditRecord, State};
+
+use crate::commands::timestamp;
+use crate::daemon::Daemon;
+
+impl Handle<call::Audit> for Daemon {
+    async fn handle(&self, call::Audit { since_ms }: call::Audit) -> ControlResult<AuditRecords> {
+        let confirmed = is_confirmed(self).await;
+        // In this order, so that a record which is committed meanwhile is in at least one of the two.
+        let (backlog, state) = (self.audit.backlog.records().await, self.member()?.state());
+        blocking(move || {
+            let since = since_ms.unwrap_or(0);
+            let mut all: BTreeMap<_, _> = state.audit().iter().map(|it| (it.key(), (it, true))).collect();
+            all.extend(backlog.iter().map(|it| (it.key(), (it, false))));
+            let records =
+                all.range((since, 0)..).map(|(_, &(record, replicated))| match has_left(&state, record) {
+                    true => Document { outcome: "done".into(), ..describe(record, replicated) },
+                    false => describe(record, replicated),
+                });
+            let complete_since = complete_since(&state).filter(|start| *start > since).map(timestamp);
+            AuditRecords { records: records.collect(), confirmed, complete_since }
+        })
+        .await
+    }
+}
+
+/// Returns true for the record of a successful `leave`, whose node could no longer commit the outcome.
+fn has_left(state: &State, record: &AuditRecord) -> bool {
+    record.call == "leave"
+        && record.outcome.is_none()
+        && state.members().by_name(&record.node).is_none_or(|member| member.joined_at.0 > record.at)
+}
+
+/// Returns the time of the oldest record in a full table, or the later time if both are full.
+fn complete_since(state: &State) -> Option<u64> {
+    let start = |by_operator: bool| {
+        let table = || state.audit().iter().filter(|record| record.by_operator == by_operator);
+        table().next().filter(|_| table().count() >= AUDIT_RECORDS_MAX).map(|oldest| oldest.at)
+    };
+    start(false).max(start(true))
+}
+
+pub(super) fn describe(record: &AuditRecord, replicated: bool) -> Document {
+    let AuditRecord { at, id, node, caller, address, call, arguments, outcome, error, .. } = record.clone();
+    Document {
+        at: timestamp(at),
+        id: format!("{id:016x}"),
+        node,
+        caller,
+        address,
+        call,
+        arguments: arguments.into_iter().map(|it| (it.name, it.value)).collect(),
+        outcome: outcome.unwrap_or_else(|| "unknown".into()),
+        error,
+        replicated,
+    }
+}

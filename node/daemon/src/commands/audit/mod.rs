@@ -1,0 +1,166 @@
+//! Records administrative calls in the audit trail and in the log (docs/operate/api.md).
+//!
+//! ```text
+//!   commit the record ──> check the token again ──> run the call ──> commit the outcome ──> reply
+//!          └── not possible, and not required ──> `backlog` on disk <── not possible ──┘
+//! ```
+//!
+//! The record precedes the call's entries in the Raft log, so a node that has the change has the record, whichever node
+//! proposes the change and whatever fails. A forwarded call is recorded by the node that received it from the caller.
+
+mod list;
+
+use std::any::Any;
+use std::time::Duration;
+
+use crypto::rng::{OsRng, Rng as _};
+use node_api::error::{Exit, UserError};
+use node_api::output::cell;
+use node_api::{ConfigApplied, variant_name};
+use node_control::config::ConfigStore as _;
+use node_control::https::invalid_token;
+use node_control::{Audit, AuditArguments, BoxFuture, Caller, ControlResult, Privilege, Response, Row};
+use raft::state::{AuditArgument, AuditRecord, Command};
+use tokio::time::timeout;
+
+use crate::audit::has_trail;
+use crate::cluster::propose::propose_idempotent;
+use crate::daemon::Daemon;
+
+/// Time after which a record that may be committed later goes to the backlog.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bytes of an argument or an error that a record keeps.
+const TEXT_LEN_MAX: usize = 256;
+
+impl Daemon {
+    /// Implements `Backend::audited`.
+    pub(super) async fn run_audited(
+        &self,
+        caller: &Caller,
+        row: &Row,
+        arguments: Option<AuditArguments>,
+        work: BoxFuture<'_, ControlResult<Response>>,
+    ) -> ControlResult<Response> {
+        let capture = (row.path() == "capture").then(|| format!("{caller} {arguments:?}"));
+        let is_recorded = capture.as_ref().is_some_and(|capture| self.audit.is_recorded(capture));
+        let has_token = caller.privilege() != Privilege::Local;
+        let work = Box::pin(async {
+            // Except for a viewer's calls, this follows a commit, so the state has every earlier revocation.
+            if let Caller::Token { hash, .. } = caller {
+                self.find_api_token(hash)?.ok_or_else(invalid_token)?;
+            }
+            work.await
+        });
+        let response = match arguments.filter(|_| !is_recorded) {
+            Some(arguments) => {
+                let must_commit = has_token || row.audit == Audit::Committed;
+                self.run_recorded(self.new_record(caller, row, arguments), must_commit, work).await?
+            }
+            None if has_token && row.privilege > Privilege::Viewer => {
+                self.catch_up().await?;
+                work.await?
+            }
+            None => work.await?,
+        };
+        if let Some(capture) = capture {
+            self.audit.on_poll(capture);
+        }
+        Ok(response)
+    }
+
+    async fn run_recorded(
+        &self,
+        mut record: AuditRecord,
+        must_commit: bool,
+        work: BoxFuture<'_, ControlResult<Response>>,
+    ) -> ControlResult<Response> {
+        log(&record);
+        let committed = match self.cluster().filter(|cluster| must_commit && has_trail(cluster)) {
+            Some(cluster) => propose_idempotent(&cluster, Command::Audit(record.clone())).await.map(|_| true),
+            None => Ok(self.commit_or_defer(&record).await),
+        };
+        let result = match &committed {
+            Ok(_) => work.await,
+            Err(error) if error.exit == Exit::TimedOut => {
+                Err(UserError::no_quorum("no response from a majority; nothing was changed")
+                    .hint("pontoon status"))
+            }
+            Err(error) => Err(error.clone()),
+        };
+        complete(&mut record, &result);
+        log(&record);
+        if committed == Ok(true) {
+            self.commit_or_defer(&record).await;
+        } else {
+            self.audit.backlog.add(record).await;
+        }
+        result
+    }
+
+    /// Returns true if the record is committed, and false if it is in the backlog.
+    async fn commit_or_defer(&self, record: &AuditRecord) -> bool {
+        if let Some(cluster) = self.cluster()
+            && let Ok(Ok(_)) = timeout(COMMIT_TIMEOUT, cluster.propose(Command::Audit(record.clone()))).await
+        {
+            return true;
+        }
+        self.audit.backlog.add(record.clone()).await;
+        false
+    }
+
+    fn new_record(&self, caller: &Caller, row: &Row, arguments: AuditArguments) -> AuditRecord {
+        let given =
+            arguments.iter().filter(|(_, it)| !it.is_null() && !it.as_array().is_some_and(Vec::is_empty));
+        AuditRecord {
+            at: self.clock.utc().0,
+            id: OsRng.u64(),
+            node: self.config.name.clone(),
+            caller: caller.to_string(),
+            by_operator: caller.privilege() < Privilege::Admin,
+            address: if let Caller::Token { address, .. } = caller {
+                Some(address.to_string())
+            } else {
+                None
+            },
+            call: row.path(),
+            arguments: given.map(|(name, value)| argument(name, &cell(value))).collect(),
+            outcome: None,
+            error: None,
+        }
+    }
+}
+
+fn complete(record: &mut AuditRecord, result: &ControlResult<Response>) {
+    let error = result.as_ref().err();
+    record.outcome = Some(variant_name(&error.map_or(Exit::Done, |error| error.exit)));
+    record.error = error.map(|error| printable(&error.what));
+    if let Ok(response) = result
+        && let Some(applied) = (&**response as &dyn Any).downcast_ref::<ConfigApplied>()
+    {
+        record.arguments.push(argument("new_revision", &applied.revision.revision.to_string()));
+    }
+}
+
+fn argument(name: &str, value: &str) -> AuditArgument {
+    AuditArgument { name: name.to_owned(), value: printable(value) }
+}
+
+/// Escapes what a terminal would interpret. A long text is cut, and ends with its full length.
+fn printable(text: &str) -> String {
+    let mut shown = String::new();
+    for character in text.chars() {
+        match character {
+            _ if shown.len() >= TEXT_LEN_MAX => return format!("{shown}… ({} bytes)", text.len()),
+            '"' | '\'' | '\\' => shown.push(character),
+            _ => shown.extend(character.escape_debug()),
+        }
+    }
+    shown
+}
+
+fn log(record: &AuditRecord) {
+    let list::Document { id, node, caller, address, call, arguments, error, .. } =
+        list::describe(record, false);
+    let (arguments, outcome) = (cell(&arguments), record.outcome.as_deref().unwrap_or("started"));
+    tracing::info!(target: "audit", id, node, caller, address, call, outcome, error, %arguments, "audit");
+}

@@ -1,0 +1,52 @@
+//! `pontoon connections`: the states follow from this node's SAs, and the errors come from all gateways. It needs no
+//! quorum.
+
+use std::sync::Arc;
+
+use ipsec::policy::Gateway;
+use node_api::Unanswered;
+use node_api::connections::{ConnectionStatus, Connections};
+use node_control::{ControlResult, Handle, call};
+use node_observe::Observe;
+use raft::Cluster;
+
+use crate::cluster::rpc::Method;
+use crate::daemon::Daemon;
+use crate::tasks::health::connections::check;
+
+impl Handle<call::Connections> for Daemon {
+    async fn handle(&self, _: call::Connections) -> ControlResult<Connections> {
+        let cluster = self.member()?;
+        let others = self.all_gateways().into_iter().filter(|member| member.id != cluster.node());
+        let (older, others): (Vec<_>, Vec<_>) = others.partition(|member| member.max_version < 3);
+        let (reports, mut unanswered) =
+            self.fan_out_documents::<(), Vec<ConnectionStatus>>(others, Method::Connections, |_| ()).await;
+        let why = "it runs an older release";
+        unanswered.extend(older.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
+        let connections = list(&self.observe, &self.gateway.load(), &cluster);
+        let mut document = Connections { connections, unanswered };
+        reports.iter().for_each(|(_, report)| document.merge(report));
+        Ok(document)
+    }
+}
+
+impl Daemon {
+    /// Registers the handler that reports the connections as this node knows them.
+    pub(crate) fn serve_connections(&self) {
+        let (observe, gateway, member) = (self.observe.clone(), self.gateway.clone(), self.member.clone());
+        self.serve_documents(Method::Connections, move |(): (), _| {
+            let connections = member.get().map(|cluster| list(&observe, &gateway.load(), &cluster));
+            std::future::ready(Ok(connections.unwrap_or_default()))
+        });
+    }
+}
+
+fn list(observe: &Observe, gateway: &Arc<Gateway>, cluster: &Cluster) -> Vec<ConnectionStatus> {
+    check(observe, gateway, cluster);
+    let counted = gateway.connections.iter().zip(observe.metrics().usage().cluster_sas(gateway));
+    let listed = counted.filter_map(|(connection, sas)| {
+        let status = observe.connections().status(&connection.name)?;
+        Some(ConnectionStatus { ike_sas: sas.ike, child_sas: sas.children, ..status })
+    });
+    listed.collect()
+}

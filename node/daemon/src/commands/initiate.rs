@@ -1,0 +1,146 @@
+//! `pontoon initiate`: the owner of the connection's segment initiates it, whichever node receives the command.
+//!
+//! It succeeds once every child has all its pairs of networks, and fails at the first refusal.
+
+use std::time::Duration;
+
+use ipsec::ike::{Notice, NoticeKind, StartTrigger};
+use ipsec::limits::CHILDREN_PER_IKE_SA;
+use ipsec::policy::Identity;
+use ipsec::record::{IkeRecord, Phase};
+use ipsec::types::Segment;
+use node_api as api;
+use node_api::error::UserError;
+use node_control::{ControlResult, Handle, call};
+use raft::state::State;
+use tokio::sync::oneshot;
+
+use super::remote_owner;
+use crate::commands::name_of;
+use crate::daemon::Daemon;
+use crate::runtime::actor::Mailbox;
+use crate::segment::view::sas_of;
+use crate::segment::{Message, notices};
+
+/// An IKE SA that the peer opens on another node causes no event here.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of requests for the missing children. Each waits a few seconds for the result.
+const ROUNDS_MAX: usize = 40;
+
+impl Handle<call::Initiate> for Daemon {
+    async fn handle(&self, call::Initiate { connection }: call::Initiate) -> ControlResult<api::Initiated> {
+        let cluster = self.member()?;
+        let peer = self.remote_identity(&connection)?;
+        let (segment, state) = (Segment::of_connection(&connection), cluster.state());
+        let Some(mailbox) = self.mailboxes.get(segment) else {
+            let owner = remote_owner(&state, segment, cluster.node())?;
+            return self.forward(owner, call::Initiate { connection }).await;
+        };
+        drop(state);
+        let failed = |why: String| {
+            UserError::failed(format!("cannot establish {connection}")).why(why).hint("pontoon events")
+        };
+        let mut events = self.observe.events().follow();
+        let mut initiated = false;
+        for _ in 0..ROUNDS_MAX {
+            let mut started = false;
+            let (state, record) = loop {
+                let state = cluster.state();
+                if let Some(record) = established_sa(&state, &connection, peer.as_ref()).cloned() {
+                    break (state, record);
+                }
+                if !std::mem::replace(&mut started, true) {
+                    start(&mailbox, &connection).await?;
+                }
+                match tokio::time::timeout(POLL_INTERVAL, events.next()).await {
+                    Ok(Some(Ok(stamped))) => {
+                        if let Some(why) = notices::start_failure(&stamped.event, &connection) {
+                            return Err(failed(why));
+                        }
+                    }
+                    Ok(None) => return Err(UserError::failed("this node is stopping")),
+                    // Events were lost, or there were none; check the state again.
+                    Ok(Some(Err(_))) | Err(_) => {}
+                }
+            };
+            let names = notices::incomplete_children(&state, &self.gateway.load(), record.spi);
+            let names = names.ok_or_else(|| failed("the connection was removed".to_owned()))?;
+            let owner = state.segment(record.segment()).owner;
+            initiated |= started || !names.is_empty();
+            if !names.is_empty() {
+                if record.children.len() + 1 >= CHILDREN_PER_IKE_SA {
+                    return Err(failed(format!(
+                        "its IKE SA has no room for the rest of {}",
+                        names.join(", ")
+                    )));
+                }
+                let kind = NoticeKind::RequestChildren { names, by_administrator: true };
+                let notice = Notice { connection: connection.clone(), spi: record.spi, kind };
+                let result = notices::send(&self.rpc, &state, notice).await.map_err(|error| {
+                    match owner.and_then(|owner| state.members().get(owner.node)) {
+                        Some(member) if member.max_version < 3 => {
+                            let why = "runs an older release, which cannot request the missing children";
+                            failed(format!("its IKE SA's owner {} {why}", member.name)).hint(format!(
+                                "pontoon segments move {} NODE   (an upgraded node)",
+                                record.segment().0
+                            ))
+                        }
+                        _ => failed(format!(
+                            "the owner of its IKE SA did not request the missing children: {error}"
+                        )),
+                    }
+                })?;
+                if let Some(why) = result.refusal {
+                    return Err(failed(why));
+                }
+                if !result.complete {
+                    continue;
+                }
+            }
+            return Ok(api::Initiated {
+                peer_id: record.peer_id.to_string(),
+                spi: record.spi,
+                owner: owner.and_then(|owner| name_of(&state, owner.node)),
+                initiated,
+                connection: connection.clone(),
+            });
+        }
+        Err(failed("its child SAs did not come up".to_owned()))
+    }
+}
+
+/// Makes the engine initiate the connection's IKE SA, regardless of its backoff.
+async fn start(mailbox: &Mailbox<Message>, connection: &str) -> ControlResult<()> {
+    let (answer, accepted) = oneshot::channel();
+    let caller = StartTrigger::Administrator;
+    mailbox.send(Message::Start { connection: connection.to_owned(), caller, answer: Some(answer) }).await;
+    match accepted.await {
+        Ok(true) => Ok(()),
+        _ => Err(UserError::failed(format!("the owner of {connection} has just changed")).hint("try again")),
+    }
+}
+
+impl Daemon {
+    fn remote_identity(&self, connection: &str) -> ControlResult<Option<Identity>> {
+        let gateway = self.gateway.load();
+        let known = gateway.connection(connection).ok_or_else(|| {
+            UserError::not_found(format!("there is no connection {connection}")).hint("pontoon config show")
+        })?;
+        let callee = known.initiation_target().map_err(|why| {
+            UserError::failed(format!("{connection} cannot be initiated by this gateway"))
+                .why(why)
+                .hint("remote = { address = \"198.51.100.40\", id = \"branch1\", … }   (in gateway.toml)")
+        });
+        callee.map(|(_, peer)| peer)
+    }
+}
+
+/// Returns a connection's established IKE SA, whichever side initiated it.
+fn established_sa<'a>(
+    state: &'a State,
+    connection: &'a str,
+    peer: Option<&Identity>,
+) -> Option<&'a IkeRecord> {
+    let mut sas = sas_of(state, connection, peer).map(|record| &**record);
+    sas.find(|record| record.phase == Phase::Established && !state.stale().has_ike(record.spi))
+}

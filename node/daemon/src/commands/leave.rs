@@ -1,0 +1,219 @@
+//! `pontoon leave`: removes this node from its cluster and returns it to the uninitialized state.
+//!
+//! ```text
+//!   drained, quiet ─> not leader ─> not voter ─> removed ─> reply sent ─> log closed, directory cleared ─> restart
+//! ```
+//!
+//! Each step is committed before the next starts and is skipped when `leave` is repeated, so the command can be
+//! interrupted anywhere. The node gives up its vote before its membership, because a learner still receives the commit
+//! of that change. The remaining quorum is checked before the drain, and again before the vote is given up.
+
+use std::time::Duration;
+
+use node_api as api;
+use node_api::error::{Exit, UserError};
+use node_control::{ControlResult, Handle, call};
+use node_datapath::DatapathHandle;
+use node_observe::Observe;
+use raft::state::{Command, Draining, NodeId, Refusal, Suffrage};
+use raft::transport::{LinkState, Peers};
+use raft::{Cluster, ProposeError};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::drain;
+use crate::cluster::propose::{proposal_error, propose_idempotent};
+use crate::cluster::removal::{is_removed, vote_may_count};
+use crate::cluster::replication::ReplicationMonitor;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::stats::StatsRequest;
+use crate::commands::membership::{LOSE_QUORUM, check_not_last_gateway};
+use crate::commands::recover::with_majority_hints;
+use crate::daemon::Daemon;
+use crate::daemon::node::Node;
+use crate::overview::Overview;
+
+/// Interval for polling or retrying a step.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Time allowed for links to come up or be refused.
+const LINK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The handles that a node needs to leave its cluster, independent of `Daemon`.
+#[derive(Clone, Debug)]
+pub struct LeaveContext {
+    pub name: String,
+    pub cluster: Cluster,
+    pub worker: DatapathHandle,
+    pub observe: Observe,
+    pub rpc: Rpc,
+    pub peers: watch::Receiver<Peers>,
+    pub replication: ReplicationMonitor,
+}
+
+impl Handle<call::Leave> for Daemon {
+    async fn handle(&self, call: call::Leave) -> ControlResult<api::Left> {
+        let call::Leave { deadline_ms, accept_risk } = call;
+        let timeout = Duration::from_millis(deadline_ms);
+        match self.cluster() {
+            Some(cluster) => self.leave_context(&cluster).leave(timeout, &accept_risk).await,
+            None => Ok(api::Left { node: self.config.name.clone(), cluster: None, voters: 0, spare: 0 }),
+        }
+    }
+}
+
+impl Node {
+    pub fn leave_context(&self, cluster: &Cluster) -> LeaveContext {
+        LeaveContext {
+            name: self.config.name.clone(),
+            cluster: cluster.clone(),
+            worker: self.worker.clone(),
+            observe: self.observe.clone(),
+            rpc: self.rpc.clone(),
+            peers: self.peer_links.peers(),
+            replication: self.replication.clone(),
+        }
+    }
+}
+
+impl LeaveContext {
+    /// Returns once this node is removed. The caller must still close the log and clear the data directory.
+    pub async fn leave(&self, timeout: Duration, accept_risk: &[String]) -> ControlResult<api::Left> {
+        let deadline = Instant::now() + timeout;
+        let (node, cluster) = (self.name.clone(), &self.cluster);
+        let cluster_name = Some(cluster.identity().cluster_name.clone());
+        self.wait_for_links().await;
+        // An earlier `leave` was interrupted after its last step, or `members remove` ran first.
+        if is_removed(&self.cluster, &self.peers.borrow()) {
+            return Ok(api::Left { node, cluster: cluster_name, voters: 0, spare: 0 });
+        }
+        let (overview, quorum) = self.quorum_without(cluster.node()).await;
+        check_safe_to_leave(&node, &overview, &quorum, accept_risk)?;
+        // With own addresses, a peer that cannot move uses all of the time for the drain.
+        let limit =
+            if cluster.state().members().has_own_addresses(cluster.node()) { timeout / 2 } else { timeout };
+        drain::drain(cluster, &self.rpc, cluster.node(), Draining::UntilUndrain, limit).await?;
+        // A removed node cannot relay. Limit the wait, so that a router that keeps sending here cannot use up the
+        // timeout.
+        let _ =
+            tokio::time::timeout(timeout / 4, drain::until_quiet(&self.worker, self.observe.metrics())).await;
+        timeout_at(deadline, self.resign(accept_risk)).await.map_err(|_| {
+            UserError::timed_out(format!("{node} is drained, but has not left the cluster yet"))
+                .why("a membership change is not committed yet")
+                .hint("pontoon status")
+                .hint("pontoon leave   (again: it resumes where it stopped)")
+        })??;
+        tracing::info!("left the cluster");
+        Ok(api::Left { node, cluster: cluster_name, voters: quorum.voters, spare: quorum.spare })
+    }
+
+    /// Waits up to `LINK_TIMEOUT`, as needed after a start, until a member accepts or refuses this node's link.
+    async fn wait_for_links(&self) {
+        let deadline = Instant::now() + LINK_TIMEOUT;
+        let waits = || {
+            let peers = self.peers.borrow();
+            !peers.values().any(|peer| peer.state == LinkState::Up || peer.reports_removal())
+        };
+        while waits() && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the quorum that would remain without `node`. Links come up one by one after a start, so a missing quorum
+    /// is reported only if it persists for `LINK_TIMEOUT`.
+    pub async fn quorum_without(&self, node: NodeId) -> (Overview, api::Quorum) {
+        let deadline = Instant::now() + LINK_TIMEOUT;
+        loop {
+            let overview =
+                Overview::gather(&self.cluster, &self.rpc, &self.replication, &StatsRequest::default()).await;
+            let quorum = remaining_quorum(&overview, node);
+            if quorum.has_quorum || quorum.voters == 0 || Instant::now() >= deadline {
+                return (overview, quorum);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until this node knows that it has been removed.
+    async fn wait_until_removed(&self) {
+        while !is_removed(&self.cluster, &self.peers.borrow()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Gives up the leadership, the vote and the membership of a drained node.
+    async fn resign(&self, accept_risk: &[String]) -> Result<(), UserError> {
+        let (cluster, node) = (&self.cluster, self.cluster.node());
+        let (overview, quorum) = self.quorum_without(node).await;
+        check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)?;
+        drain::transfer_leadership(cluster, &self.rpc).await;
+        if cluster.state().members().get(node).is_some_and(|it| it.suffrage == Suffrage::Voter) {
+            propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Learner }).await?;
+        }
+        while vote_may_count(cluster) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        // The leader may close the link before it delivers the result.
+        while !is_removed(&self.cluster, &self.peers.borrow()) {
+            let result = tokio::select! {
+                result = cluster.propose(Command::RemoveMember { node }) => result,
+                () = self.wait_until_removed() => return Ok(()),
+            };
+            match result {
+                Ok(_) | Err(ProposeError::Refused(Refusal::UnknownNode)) => return Ok(()),
+                // The log or the next attempt shows whether the proposal was committed.
+                Err(ProposeError::Unknown | ProposeError::NotLeader(_)) => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                Err(error) => return Err(proposal_error(error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Computes the quorum without `node` and other departing voters. Only replicating voters count as up.
+fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
+    let stays = |voter: &NodeId| {
+        let member = overview.state.members().get(*voter);
+        *voter != node && member.is_some_and(|member| member.suffrage == Suffrage::Voter)
+    };
+    let others = || overview.raft.voters.iter().filter(|voter| stays(voter));
+    let up = others().filter(|voter| overview.replicates(**voter)).count();
+    api::Quorum::of(others().count() as u32, up as u32).with_gateways(overview.gateways(others()))
+}
+
+fn check_safe_to_leave(
+    node: &str,
+    overview: &Overview,
+    quorum: &api::Quorum,
+    accept_risk: &[String],
+) -> Result<(), UserError> {
+    if overview.nodes().len() == 1 {
+        return Err(UserError::new(Exit::Dangerous, format!("refused: {node} is the only member"))
+            .why("removing the last member would destroy the cluster and all its tunnels")
+            .hint("add another node:  pontoon token create, then pontoon join on it")
+            .hint("to destroy the cluster: stop the daemon and delete its data directory"));
+    }
+    check_not_last_gateway(&overview.state, overview.raft.node)?;
+    if quorum.has_quorum || accept_risk.iter().any(|risk| risk == LOSE_QUORUM) {
+        return Ok(());
+    }
+    let down = overview.nodes().into_iter().find(|other| other.state == api::NodeState::Down);
+    let fault = UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains"))
+        .why(format!("other voters that are up and replicating: {} of {}", quorum.up, quorum.voters));
+    if !overview.quorum().has_quorum {
+        return Err(with_majority_hints(fault));
+    }
+    let fault = match down {
+        None if !overview.lagging.is_empty() => {
+            fault.hint("wait until the others have caught up:  pontoon members")
+        }
+        Some(down) => {
+            let name = down.name;
+            fault.hint(format!("bring {name} back, or remove it first:  pontoon members remove {name}"))
+        }
+        None => fault.hint("add another node first:  pontoon token create, then pontoon join on it"),
+    };
+    Err(fault.hint(format!("pontoon leave --accept-risk {LOSE_QUORUM}")))
+}

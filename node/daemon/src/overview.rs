@@ -1,0 +1,265 @@
+//! Combines the replicated state with each node's statistics, for `status`, `members`, `segments` and the health checks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ipsec::types::Segment;
+use node_api as api;
+use node_control::radius_restrictions::Support;
+use raft::state::{Draining, Grant, Member, NodeId, State, addresses};
+use raft::store::Peer;
+use raft::{Cluster, RaftStatus};
+use tokio::time::Instant;
+
+use crate::cluster::replication::{Lag, ReplicationMonitor};
+use crate::cluster::rpc::Rpc;
+use crate::cluster::stats;
+use crate::cluster::stats::{NodeStats, StatsRequest};
+use crate::failover::load::ClusterLoad;
+
+/// A snapshot of all inputs to one status document.
+#[derive(Debug)]
+pub struct Overview {
+    pub state: Arc<State>,
+    pub raft: RaftStatus,
+    /// Statistics of the nodes that responded, including this one.
+    pub stats: BTreeMap<NodeId, NodeStats>,
+    /// The nodes that responded but do not count as replicas.
+    pub lagging: BTreeMap<NodeId, Lag>,
+    /// Whether this node's actors are running.
+    pub started: bool,
+    /// This node's name and address, which the state lacks while the node joins.
+    me: Peer,
+}
+
+impl Overview {
+    /// Queries all members for their statistics.
+    pub async fn gather(
+        cluster: &Cluster,
+        rpc: &Rpc,
+        replication: &ReplicationMonitor,
+        wanted: &StatsRequest,
+    ) -> Overview {
+        let mut nodes: Vec<NodeId> = cluster.state().members().iter().map(|member| member.id).collect();
+        if !nodes.contains(&cluster.node()) {
+            nodes.push(cluster.node());
+        }
+        let stats = stats::gather_from(nodes.iter().copied(), rpc, wanted, stats::RPC_TIMEOUT).await;
+        let raft = cluster.status();
+        replication.follow_voters(&raft.voters);
+        Overview {
+            state: cluster.state(),
+            raft,
+            lagging: replication.observe(&nodes, &stats, Instant::now(), cluster.timing().lag_max()),
+            stats,
+            started: cluster.is_started(),
+            me: cluster.identity().me.clone(),
+        }
+    }
+
+    pub fn is_up(&self, node: NodeId) -> bool {
+        node == self.raft.node || self.stats.contains_key(&node)
+    }
+
+    /// Returns whether `node` responds, runs its actors and keeps up with the log.
+    pub fn replicates(&self, node: NodeId) -> bool {
+        self.is_up(node) && !self.lagging.contains_key(&node)
+    }
+
+    /// A voter counts as up if it responds, and as spare only if it also replicates.
+    pub fn quorum(&self) -> api::Quorum {
+        let up = || self.raft.voters.iter().filter(|voter| self.is_up(**voter));
+        let lagging = up().filter(|voter| !self.replicates(**voter)).count();
+        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32)
+            .with_lagging(lagging as u32)
+            .with_gateways(self.gateways(up()))
+    }
+
+    /// Returns the quorum of the replicating voters if `node` stops but remains a member.
+    pub fn quorum_while_stopped(&self, node: NodeId) -> api::Quorum {
+        let up = || self.raft.voters.iter().filter(|voter| **voter != node && self.replicates(**voter));
+        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32).with_gateways(self.gateways(up()))
+    }
+
+    /// Returns the number of replicating gateways among `voters` that can carry traffic.
+    pub fn gateways<'a>(&self, voters: impl Iterator<Item = &'a NodeId>) -> u32 {
+        let can_serve = |node: NodeId| {
+            !self.state.members().get(node).is_some_and(|member| member.witness || member.cut_off)
+                && !self.stats.get(&node).is_some_and(|stats| stats.unfit)
+        };
+        voters.filter(|voter| self.replicates(**voter) && can_serve(**voter)).count() as u32
+    }
+
+    pub fn leader(&self) -> Option<String> {
+        self.raft.leader.filter(|_| self.quorum().has_quorum).and_then(|leader| self.name(leader))
+    }
+
+    pub fn nodes(&self) -> Vec<api::NodeStatus> {
+        self.state.members().iter().map(|member| self.node(member)).collect()
+    }
+
+    fn node(&self, member: &Member) -> api::NodeStatus {
+        let owned: Vec<Segment> =
+            self.state.segments().owned_by(member.id).map(|(segment, _)| segment).collect();
+        let sas = self.state.sas().count(owned.iter().copied());
+        let stats = self.stats.get(&member.id);
+        api::NodeStatus {
+            name: member.name.clone(),
+            id: member.id.0,
+            role: self.role(member.id),
+            state: self.node_state(member, owned.len()),
+            segments: owned.len() as u32,
+            ike_sas: sas.ike,
+            child_sas: sas.children,
+            applied: stats.map(|stats| stats.applied),
+            digest: stats.and_then(NodeStats::known_digest).map(hex::encode),
+            witness: member.witness,
+        }
+    }
+
+    pub fn members(&self) -> Vec<api::Member> {
+        let member = |member: &Member| {
+            let stats = self.stats.get(&member.id);
+            let owned = self.state.segments().owned_by(member.id).count();
+            let votes = self.raft.voters.contains(&member.id);
+            api::Member {
+                name: member.name.clone(),
+                id: member.id.0,
+                address: addresses::first(&member.address).to_owned(),
+                paths: self.paths(member.id, &member.address),
+                state: self.node_state(member, owned),
+                vote: if votes { api::Vote::Voter } else { api::Vote::Learner },
+                role: self.role(member.id),
+                term: stats.map(|stats| stats.term),
+                committed: stats.and_then(|stats| stats.committed),
+                applied: stats.map(|stats| stats.applied),
+                digest: stats.and_then(NodeStats::known_digest).map(hex::encode),
+                version: (!member.software.is_empty()).then(|| member.software.clone()),
+                speaks: member.max_version,
+                replicating: stats.map(|_| self.replicates(member.id)),
+                snapshot: self.snapshot(member.id),
+                witness: member.witness,
+            }
+        };
+        self.state.members().iter().map(member).chain(self.joining()).collect()
+    }
+
+    /// Returns this node's row until it has applied its own admission, whose log index is its id.
+    fn joining(&self) -> Option<api::Member> {
+        let node = self.raft.node;
+        (self.state.applied() < node.0).then(|| api::Member {
+            name: self.me.name.clone(),
+            id: node.0,
+            address: addresses::first(&self.me.address).to_owned(),
+            paths: self.paths(node, &self.me.address),
+            state: api::NodeState::Joining,
+            vote: api::Vote::Learner,
+            role: self.role(node),
+            term: Some(self.raft.term),
+            committed: self.raft.committed,
+            applied: Some(self.state.applied()),
+            digest: None,
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            speaks: raft::state::supported_version(),
+            replicating: Some(false),
+            snapshot: self.snapshot(node),
+            witness: false,
+        })
+    }
+
+    /// Returns each address in `list`, with the members that miss responses from `node` there.
+    pub fn paths(&self, node: NodeId, list: &str) -> Vec<api::MemberPath> {
+        let path = |address: String| {
+            // A path keeps its last state while the whole node is silent.
+            let reports = self
+                .stats
+                .iter()
+                .filter(|(_, stats)| self.is_up(node) && stats.failed_paths.contains(&address));
+            let down_for = reports.filter_map(|(reporter, _)| self.name(*reporter)).collect();
+            api::MemberPath { address, down_for }
+        };
+        addresses::parse(list).iter().map(ToString::to_string).map(path).collect()
+    }
+
+    fn snapshot(&self, node: NodeId) -> Option<api::SnapshotProgress> {
+        match self.lagging.get(&node)? {
+            Lag::Snapshot(snapshot) => Some(*snapshot),
+            Lag::Behind(_) | Lag::Unverified | Lag::Starting | Lag::Unreachable => None,
+        }
+    }
+
+    fn node_state(&self, member: &Member, owned: usize) -> api::NodeState {
+        if !self.is_up(member.id) {
+            return api::NodeState::Down;
+        }
+        match member.draining {
+            Draining::No if member.incarnation.0 == 0 => api::NodeState::Joining,
+            Draining::No => api::NodeState::Up,
+            _ if owned > 0 => api::NodeState::Draining,
+            _ => api::NodeState::Drained,
+        }
+    }
+
+    fn role(&self, node: NodeId) -> api::Role {
+        match self.stats.get(&node).and_then(NodeStats::role) {
+            Some(raft::Role::Leader) => api::Role::Leader,
+            Some(raft::Role::Follower) => api::Role::Follower,
+            Some(raft::Role::Candidate) => api::Role::Candidate,
+            Some(raft::Role::Learner) => api::Role::Learner,
+            Some(raft::Role::Shutdown) | None => api::Role::Unknown,
+        }
+    }
+
+    pub fn segments(&self, load: &ClusterLoad) -> Vec<api::SegmentRow> {
+        let row = |segment: Segment| {
+            let grant = self.state.segment(segment);
+            let rate = grant.owner.and_then(|owner| load.report(owner.node)).map(|_| load.rate(segment));
+            api::SegmentRow {
+                segment: segment.0,
+                owner: self.owner(&grant),
+                standby: grant.standby.and_then(|standby| self.name(standby)),
+                epoch: grant.epoch.0,
+                state: self.segment_state(&grant, segment),
+                ike_sas: self.state.sas().count([segment]).ike,
+                bytes_per_s: rate.map(|rate| rate.octets),
+                packets_per_s: rate.map(|rate| rate.packets),
+            }
+        };
+        Segment::all().map(row).collect()
+    }
+
+    fn segment_state(&self, grant: &Grant, segment: Segment) -> api::SegmentState {
+        let owner = grant.owner.filter(|_| grant.state.is_served()).map(|owner| owner.node);
+        let Some(owner) = owner else { return api::SegmentState::Unowned };
+        match self.stats.get(&owner) {
+            // An unresponsive node may still be serving: the log lists it as the owner.
+            None => api::SegmentState::Owned,
+            Some(stats) if stats.is_leaving(segment) => api::SegmentState::Moving,
+            Some(stats) if !stats.serves(segment) => api::SegmentState::Starting,
+            Some(_) => api::SegmentState::Owned,
+        }
+    }
+
+    pub fn name(&self, node: NodeId) -> Option<String> {
+        self.state.members().get(node).map(|member| member.name.clone())
+    }
+
+    fn owner(&self, grant: &Grant) -> Option<String> {
+        grant.owner.and_then(|owner| self.name(owner.node))
+    }
+}
+
+impl Overview {
+    /// Returns the other gateways that may not enforce RADIUS restrictions.
+    pub fn restriction_support(&self) -> Support {
+        let mut support = Support::default();
+        for member in self.state.members().gateways().filter(|member| member.id != self.raft.node) {
+            match self.stats.get(&member.id) {
+                Some(stats) if stats.checks_restrictions => {}
+                Some(_) => support.outdated.push(member.name.clone()),
+                None => support.silent.push(member.name.clone()),
+            }
+        }
+        support
+    }
+}

@@ -1,0 +1,69 @@
+//! Raises the health codes for quorum, spare voters and catch-up.
+
+use node_api::Quorum;
+use node_api::output::agreeing;
+use node_observe::{HealthCode, Observe};
+
+use crate::cluster::replication::Lag;
+use crate::overview::Overview;
+
+/// Entries that this node may lag behind another before it reports `catching-up`, even within `Timing::lag_max`.
+const LAG_ENTRIES_MAX: u64 = 1_000;
+
+/// Updates the health codes from one overview.
+pub fn check_health(observe: &Observe, overview: &Overview, joining: bool) {
+    check_quorum(observe, overview, joining);
+    check_this_node(observe, overview);
+}
+
+fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
+    let Quorum { voters, up, spare, has_quorum, lagging } = overview.quorum();
+    let lags = || overview.lagging.iter().filter(|(node, _)| overview.raft.voters.contains(node));
+    let all = agreeing(voters, "voter", "voters");
+    let responding = agreeing(up, &format!("of {all} responds"), &format!("of {all} respond"));
+    let count = || match lagging {
+        0 => responding.clone(),
+        _ => {
+            format!("{responding} and {}", agreeing(up - lagging, "of them replicates", "of them replicate"))
+        }
+    };
+    // A voter that is only starting or unverified has not failed to store an entry yet.
+    let stalled = lags().filter(|(_, lag)| matches!(lag, Lag::Snapshot(_) | Lag::Behind(_))).count() as u32;
+    let can_commit = has_quorum && Quorum::of(voters, up - stalled).has_quorum;
+    observe.check(HealthCode::NoQuorum, !joining && voters > 0 && !can_commit, count);
+    // A cluster of one node is a deliberate choice.
+    let lone = overview.state.members().len() == 1;
+    observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");
+    observe.check(HealthCode::NoSpare, can_commit && spare == 0 && !lone, || {
+        match overview.gateways(overview.raft.voters.iter()) {
+            0 | 1 if up - lagging > voters / 2 + 1 => {
+                "no gateway is spare: the other voters are witnesses or cannot carry traffic".to_owned()
+            }
+            _ if voters == 2 => format!("{}: the cluster tolerates no failure", count()),
+            _ => format!("{}: the cluster tolerates no further failure", count()),
+        }
+    });
+    observe.check(HealthCode::VoterLagging, lagging > 0, || {
+        let name = |node| overview.name(node).unwrap_or_else(|| format!("node {node}"));
+        lags().map(|(node, lag)| format!("{} {lag}", name(*node))).collect::<Vec<_>>().join("; ")
+    });
+}
+
+fn check_this_node(observe: &Observe, overview: &Overview) {
+    let newest = overview.stats.values().map(|stats| stats.applied).max().unwrap_or(0);
+    let behind = newest.saturating_sub(overview.state.applied());
+    let lag = match overview.lagging.get(&overview.raft.node) {
+        Some(Lag::Unverified | Lag::Starting | Lag::Unreachable) | None => {
+            (behind > LAG_ENTRIES_MAX).then_some(Lag::Behind(behind))
+        }
+        Some(lag) => Some(*lag),
+    };
+    match lag {
+        Some(lag) => observe.raise(HealthCode::CatchingUp, format!("this node {lag}")),
+        None => observe.clear(HealthCode::CatchingUp),
+    }
+    observe.check(HealthCode::Starting, !overview.started, || match overview.raft.leader {
+        None => "this node is waiting for a majority of the voters and serves nothing until then",
+        Some(_) => "this node is waiting for the leader's log and serves nothing until then",
+    });
+}
