@@ -216,7 +216,7 @@ fn name(cluster: &Cluster, node: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::rpc::Method;
+    use crate::cluster::method;
     use crate::segment::migration::tests::join;
     use crate::test_support::{TestMember, until};
 
@@ -246,7 +246,7 @@ mod tests {
         member
             .network
             .connect(other)
-            .register(Method::Stats, |_, _: StatsRequest| std::future::pending::<NodeStats>());
+            .register(method::STATS, |_, _: StatsRequest| std::future::pending::<NodeStats>());
         let started = Instant::now();
         until_drained(&member.cluster, &member.rpc, other).await;
         assert!(started.elapsed() < APPLY_TIMEOUT, "{:?}", started.elapsed());

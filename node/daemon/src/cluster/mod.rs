@@ -3,6 +3,7 @@
 pub mod drain;
 pub mod member_watch;
 pub mod mesh;
+pub mod method;
 pub mod propose;
 pub mod removal;
 pub mod replication;

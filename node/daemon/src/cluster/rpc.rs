@@ -1,5 +1,4 @@
-//! Node-to-node RPC outside Raft. A request is a method number followed by that method's message, which
-//! a file in `proto/` defines.
+//! Node-to-node RPC outside Raft. A request is a method number followed by that method's message; `method` lists both.
 //!
 //! ```text
 //!   call(node, method, request) ── link ──> the method's handler ──> response
@@ -17,76 +16,10 @@ use prost::Message;
 use raft::state::NodeId;
 use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, TlsLinks};
 
-/// An RPC method. The discriminants are sent on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Method {
-    /// Requests a fence grant: a commitment to stop acknowledging a silent owner (`failover::takeover`).
-    Fence = 1,
-    /// Opens, transfers or gives away segments (`segment::migration`).
-    Migrate = 2,
-    /// Sends half-open IKE SAs to the standby.
-    HalfOpenSync = 3,
-    /// Sends password attempts to the other gateways (`segment::throttle_sync`).
-    Throttle = 41,
-    /// Copies translated connections to the standby or the target of a move (`snat`).
-    Snat = 35,
-    /// Deletes the IKE SAs that still use the address of a drained node (`cluster::stranded`).
-    CloseStranded = 33,
-    /// Requests a node's applied index, state digest and counters.
-    Stats = 4,
-    /// Requests a node's recent connection attempts (`pontoon diagnose`).
-    Attempts = 17,
-    /// Forwards an administrator's command to the owner of an SA.
-    Command = 5,
-    /// Passes a notice about an IKE SA to the owner of a segment (`segment::notices`).
-    Notice = 25,
-    /// Waits until a node has applied a log index (`commands::applied`).
-    Applied = 15,
-    /// Sends RADIUS accounting sessions to the standby.
-    Accounting = 6,
-    /// Requests a node's time (`tasks::time_sync`).
-    Clock = 7,
-    /// Exchanges the keys of `node.toml` on which the nodes must agree (`cluster::settings`).
-    Settings = 27,
-    /// Distributes downloaded CRLs (`revocation`).
-    Crl = 8,
-    /// Makes all CRLs and OCSP responses due, after a `config apply` that stored no revision (`revocation`).
-    RefreshRevocations = 28,
-    /// Requests the OCSP status that a node has verified (`revocation::ocsp`).
-    Ocsp = 24,
-    /// Requests a node's recent events (`commands::events`).
-    Events = 20,
-    /// Shows or changes a node's log level (`commands::log`).
-    Log = 21,
-    /// Starts, continues or stops a packet capture (`commands::capture`).
-    Capture = 22,
-    /// Sends a changed RADIUS session timeout to the SA's owner.
-    SessionTimeout = 9,
-    /// Requests a node's traffic per segment (`failover::load`).
-    Load = 10,
-    /// Requests a node's counters for each connection (`commands::usage`).
-    Usage = 16,
-    /// Requests the state and the last error of each connection (`commands::connections`).
-    Connections = 45,
-    /// Exchanges the MAC addresses for forwarding in the kernel (`tasks::forwarding`).
-    MacAddresses = 11,
-    /// Requests the results of a node's network checks (`failover::checks`).
-    Checks = 26,
-    /// Asks a witness whether a node is silent there too (`failover::witness`).
-    Silence = 12,
-    /// Waits for a node's routes to connected peers (`segment::peer_routes`).
-    Routed = 13,
-    /// Requests a node's health and some counters for the web console (`commands::console`).
-    Console = 23,
-    /// Searches a node's session history (`commands::sessions`).
-    Sessions = 18,
-    /// Pushes or copies records of the session history (`history::exchange`).
-    History = 19,
-}
+use crate::cluster::method::{self, Method};
 
-/// One more than the highest method number that can be registered.
-const METHOD_SLOTS: usize = 48;
+/// One more than the highest method number.
+const METHOD_SLOTS: usize = method::ALL[method::ALL.len() - 1].1 as usize + 1;
 
 /// The encoded response to a request, once it arrives.
 pub type PendingResponse<'a> = BoxFuture<'a, Result<Vec<u8>, LinkError>>;
@@ -135,8 +68,11 @@ impl Rpc {
     }
 
     /// Registers the handler of a method, replacing any previous one.
-    pub fn register<Q, A, F>(&self, method: Method, answer: impl Fn(NodeId, Q) -> F + Send + Sync + 'static)
-    where
+    pub fn register<Q, A, F>(
+        &self,
+        method: Method<Q, A>,
+        answer: impl Fn(NodeId, Q) -> F + Send + Sync + 'static,
+    ) where
         Q: Message + Default,
         A: Message,
         F: Future<Output = A> + Send + 'static,
@@ -148,7 +84,7 @@ impl Rpc {
             }
             Err(_) => Box::pin(async { None }),
         });
-        self.handlers[method as usize].store(Some(Arc::new(handler)));
+        self.handlers[usize::from(method.number)].store(Some(Arc::new(handler)));
     }
 
     /// Returns the callback for incoming requests. It prefixes each response with one octet, to distinguish an empty
@@ -170,14 +106,14 @@ impl Rpc {
     }
 
     /// Calls `method` on node `to`, which may be this node.
-    pub async fn call<A: Message + Default>(
+    pub async fn call<Q: Message, A: Message + Default>(
         &self,
         to: NodeId,
-        method: Method,
-        request: &impl Message,
+        method: Method<Q, A>,
+        request: &Q,
         timeout: Duration,
     ) -> Result<A, LinkError> {
-        let mut encoded = vec![method as u8];
+        let mut encoded = vec![method.number];
         request.encode(&mut encoded).map_err(|error| LinkError::Failed(error.to_string()))?;
         let answer = if self.me.load().as_deref() == Some(&to) {
             let answer = tokio::time::timeout(timeout, self.dispatch(to, encoded)).await;
@@ -250,31 +186,29 @@ pub mod tests {
         let network = TestNetwork::default();
         let (a, b) = (network.connect(NodeId(1)), network.connect(NodeId(2)));
         for rpc in [&a, &b] {
-            rpc.register(Method::Stats, |from: NodeId, request: u64| async move { 10 * request + from.0 });
+            rpc.register(method::APPLIED, |from: NodeId, request: u64| async move { 10 * request + from.0 });
         }
-        let ask = async |to: u64, method| {
-            let timeout = Duration::from_secs(1);
-            a.call::<u64>(NodeId(to), method, &4_u64, timeout).await
-        };
-        assert_eq!(ask(1, Method::Stats).await, Ok(41));
-        assert_eq!(ask(2, Method::Stats).await, Ok(41), "the handler receives the caller's ID");
+        let timeout = Duration::from_secs(1);
+        let ask = async |to: u64| a.call(NodeId(to), method::APPLIED, &4, timeout).await;
+        assert_eq!(ask(1).await, Ok(41));
+        assert_eq!(ask(2).await, Ok(41), "the handler receives the caller's ID");
         assert!(
-            matches!(ask(2, Method::Command).await, Err(LinkError::Failed(_))),
+            matches!(a.call(NodeId(2), method::CHECKS, &(), timeout).await, Err(LinkError::Failed(_))),
             "no handler is registered"
         );
-        assert!(matches!(ask(3, Method::Stats).await, Err(LinkError::Unreachable(_))));
+        assert!(matches!(ask(3).await, Err(LinkError::Unreachable(_))));
         network.disconnect(NodeId(2));
-        assert!(matches!(ask(2, Method::Stats).await, Err(LinkError::Unreachable(_))));
+        assert!(matches!(ask(2).await, Err(LinkError::Unreachable(_))));
     }
 
     #[tokio::test]
     async fn empty_response_is_valid_and_invalid_request_gets_none() {
         let network = TestNetwork::default();
         let a = network.connect(NodeId(1));
-        a.register(Method::HalfOpenSync, |_, _: u64| async { 0_u64 });
+        a.register(method::APPLIED, |_, _: u64| async { 0_u64 });
         let handler = a.handler();
-        assert_eq!(handler(NodeId(2), vec![Method::HalfOpenSync as u8]).await, [1]);
-        for invalid in [vec![], vec![0], vec![99, 1], vec![Method::HalfOpenSync as u8, 0xff]] {
+        assert_eq!(handler(NodeId(2), vec![method::APPLIED.number]).await, [1]);
+        for invalid in [vec![], vec![0], vec![99, 1], vec![method::APPLIED.number, 0xff]] {
             assert!(handler(NodeId(2), invalid).await.is_empty());
         }
     }

@@ -18,7 +18,8 @@ use raft::transport::LinkError;
 use raft::{Cluster, Role};
 use tokio::task::JoinSet;
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method::{self, Method};
+use crate::cluster::rpc::Rpc;
 pub use crate::proto::{ChildCounters, NodeStats, StatsRequest};
 
 /// Time that `status` waits for other nodes: enough for a healthy node, and short enough for interactive use.
@@ -105,10 +106,10 @@ pub async fn gather_from(
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
     if !wanted.digest {
-        return call_all(nodes, rpc, Method::Stats, *wanted, timeout).await;
+        return call_all(nodes, rpc, method::STATS, *wanted, timeout).await;
     }
     let (nodes, plain) = (Vec::from_iter(nodes), StatsRequest { digest: false, ..*wanted });
-    let ask = |request| call_all(nodes.clone(), rpc, Method::Stats, request, timeout);
+    let ask = |request| call_all(nodes.clone(), rpc, method::STATS, request, timeout);
     let (mut all, with_digests) = tokio::join!(ask(plain), ask(*wanted));
     all.extend(with_digests);
     all
@@ -117,11 +118,11 @@ pub async fn gather_from(
 /// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
 ///
 /// A call whose connection fails is repeated once, so that a switch to another path does not make a node look down.
-pub async fn call_all<A: Message + Default + 'static>(
+pub async fn call_all<Q: Message + Copy + 'static, A: Message + Default + 'static>(
     nodes: impl IntoIterator<Item = NodeId>,
     rpc: &Rpc,
-    method: Method,
-    request: impl Message + Copy + 'static,
+    method: Method<Q, A>,
+    request: Q,
     timeout: Duration,
 ) -> BTreeMap<NodeId, A> {
     let mut requests = JoinSet::new();
@@ -129,7 +130,7 @@ pub async fn call_all<A: Message + Default + 'static>(
         let rpc = rpc.clone();
         requests.spawn_boxed(async move {
             let started = tokio::time::Instant::now();
-            let mut figures = rpc.call::<A>(node, method, &request, timeout).await;
+            let mut figures = rpc.call(node, method, &request, timeout).await;
             if matches!(figures, Err(LinkError::Failed(_))) {
                 figures = rpc.call(node, method, &request, timeout.saturating_sub(started.elapsed())).await;
             }
@@ -160,7 +161,7 @@ mod tests {
         let network = TestNetwork::default();
         let [local, _] = [(1, false), (2, true)].map(|(node, is_slow)| {
             let rpc = network.connect(NodeId(node));
-            rpc.register(Method::Stats, move |_, wanted: StatsRequest| async move {
+            rpc.register(method::STATS, move |_, wanted: StatsRequest| async move {
                 if !wanted.digest {
                     return NodeStats::default();
                 }

@@ -12,8 +12,9 @@ use raft::Cluster;
 use raft::state::{Draining, NodeId, State};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::rpc::{Method, Rpc};
-use crate::proto::{CloseStrandedRequest, CloseStrandedResponse};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
+use crate::proto::CloseStrandedRequest;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -28,8 +29,7 @@ pub async fn clear(cluster: &Cluster, rpc: &Rpc, node: NodeId, deadline: Instant
     let (stranded, deadline) = (list(cluster, node), Instant::now() + DELETE_TIMEOUT);
     tracing::warn!(%node, ike_sas = stranded.len(), "deleting the IKE SAs that have not left the drained node");
     let (state, request) = (cluster.state(), CloseStrandedRequest { node: node.0 });
-    let call =
-        |owner| rpc.call::<CloseStrandedResponse>(owner, Method::CloseStranded, &request, DELETE_TIMEOUT);
+    let call = |owner| rpc.call(owner, method::CLOSE_STRANDED, &request, DELETE_TIMEOUT);
     let calls: Vec<_> = state.members().gateways().map(|member| member.id).map(call).collect();
     // A failed call matters only if SAs remain.
     let (_, closed) = tokio::join!(join_all(calls), timeout_at(deadline, until_none(cluster, node)));

@@ -11,7 +11,7 @@ use node_control::config::ConfigStore as _;
 use raft::Cluster;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 
 /// Time that a node waits for an entry before it reports its applied index. Less than the timeout of `fan_out`.
@@ -22,7 +22,7 @@ impl Daemon {
     /// Registers the handler that waits for a log index, and responds with the applied index.
     pub fn serve_applied(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(Method::Applied, move |_, index: u64| {
+        self.rpc.register(method::APPLIED, move |_, index: u64| {
             let cluster = daemon.upgrade().and_then(|daemon| daemon.cluster());
             async move {
                 let applied = || cluster.as_ref().map_or(0, |cluster| cluster.state().applied());
@@ -49,8 +49,7 @@ impl Daemon {
 
     /// Waits until the live nodes have applied the entry `index`. Returns the nodes that did not respond.
     pub(super) async fn confirm_applied(&self, index: u64) -> ControlResult<Vec<Unanswered>> {
-        let (responses, unanswered) =
-            self.fan_out::<u64, u64>(self.all_members(), Method::Applied, |_| index).await;
+        let (responses, unanswered) = self.fan_out(self.all_members(), method::APPLIED, |_| index).await;
         let late = responses.into_iter().filter(|(_, applied)| *applied < index);
         let late: Vec<String> = late.map(|(member, _)| member.name).collect();
         if late.is_empty() {

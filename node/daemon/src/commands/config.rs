@@ -32,8 +32,8 @@ use raft::{Cluster, ProposeError};
 
 use super::path_rules::PathReports;
 use super::timestamp;
+use crate::cluster::method;
 use crate::cluster::propose::{proposal_error, propose};
-use crate::cluster::rpc::Method;
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::commands::name_of;
@@ -167,7 +167,7 @@ impl ConfigStore for Daemon {
         self.confirm(&cluster, revision, index, enforce_timeout(&self.config.timing, stored.source.size()))
             .await?;
         // A node that does not respond copies the new CRLs from the others.
-        self.fan_out::<(), ()>(self.all_gateways(), Method::RefreshRevocations, |_| ()).await;
+        self.fan_out(self.all_gateways(), method::REFRESH_REVOCATIONS, |_| ()).await;
         Ok(stored.about)
     }
 

@@ -10,7 +10,8 @@ use node_control::{ControlResult, Handle, call};
 use node_observe::Observe;
 use raft::Cluster;
 
-use crate::cluster::rpc::Method;
+use super::fan_out::OLDER_RELEASE;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::tasks::health::connections::check;
 
@@ -18,10 +19,10 @@ impl Handle<call::Connections> for Daemon {
     async fn handle(&self, _: call::Connections) -> ControlResult<Connections> {
         let cluster = self.member()?;
         let others = self.all_gateways().into_iter().filter(|member| member.id != cluster.node());
-        let (older, others): (Vec<_>, Vec<_>) = others.partition(|member| member.max_version < 3);
-        let (reports, mut unanswered) =
-            self.fan_out_documents::<(), Vec<ConnectionStatus>>(others, Method::Connections, |_| ()).await;
-        let why = "it runs an older release";
+        let (older, others): (Vec<_>, Vec<_>) =
+            others.partition(|member| !method::CONNECTIONS.is_known_to(member));
+        let (reports, mut unanswered) = self.fan_out_documents(others, method::CONNECTIONS, |_| ()).await;
+        let why = OLDER_RELEASE;
         unanswered.extend(older.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
         let connections = list(&self.observe, &self.gateway.load(), &cluster);
         let mut document = Connections { connections, unanswered };
@@ -34,7 +35,7 @@ impl Daemon {
     /// Registers the handler that reports the connections as this node knows them.
     pub(crate) fn serve_connections(&self) {
         let (observe, gateway, member) = (self.observe.clone(), self.gateway.clone(), self.member.clone());
-        self.serve_documents(Method::Connections, move |(): (), _| {
+        self.serve_documents(method::CONNECTIONS, move |(): (), _| {
             let connections = member.get().map(|cluster| list(&observe, &gateway.load(), &cluster));
             std::future::ready(Ok(connections.unwrap_or_default()))
         });

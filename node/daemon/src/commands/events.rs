@@ -9,7 +9,7 @@ use node_observe::Events;
 use raft::state::NodeId;
 use serde_json::{Map, Value};
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::proto::{EventsRequest, EventsResponse};
 
@@ -31,7 +31,7 @@ impl Handle<call::ClusterEvents> for Daemon {
         let me = self.cluster().map(|cluster| cluster.node());
         let request = |id: NodeId| if Some(id) == me { own_request } else { request_for(&cursor, id.0) };
         let (responses, unanswered) =
-            self.fan_out::<_, EventsResponse>(members, Method::Events, |member| request(member.id)).await;
+            self.fan_out(members, method::EVENTS, |member| request(member.id)).await;
         let responses = responses.into_iter().map(|(member, response)| (member.id.0, member.name, response));
         Ok(ClusterEvents { unanswered, ..merge(cursor, responses.collect()) })
     }
@@ -41,7 +41,7 @@ impl Daemon {
     /// Registers the handler that returns this node's events.
     pub(crate) fn serve_events(&self) {
         let observe = self.observe.clone();
-        self.rpc.register(Method::Events, move |_, request: EventsRequest| {
+        self.rpc.register(method::EVENTS, move |_, request: EventsRequest| {
             std::future::ready(respond(observe.events(), request))
         });
     }

@@ -7,15 +7,18 @@ use node_api::Unanswered;
 use node_api::error::UserError;
 use node_control::ControlResult;
 use prost::Message;
-use raft::state::Member;
+use raft::state::{Member, NodeId};
 use raft::transport::LinkError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method::{Json, Method};
 use crate::daemon::Daemon;
 use crate::failover::liveness::PeerState;
 use crate::proto::{DocumentRequest, DocumentResponse};
+
+/// The explanation for a node that does not know a method.
+pub const OLDER_RELEASE: &str = "it runs an older release";
 
 /// Time allowed to a node whose heartbeats arrive.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,22 +48,39 @@ impl Daemon {
     pub(super) async fn fan_out<Q: Message, A: Message + Default>(
         &self,
         members: Vec<Member>,
-        method: Method,
+        method: Method<Q, A>,
         request: impl Fn(&Member) -> Q,
     ) -> (Vec<(Member, A)>, Vec<Unanswered>) {
-        let mut calls = Vec::new();
-        for member in members {
-            let request = request(&member);
-            calls.push(self.call_member::<Q, A>(member, method, request));
-        }
         let (mut responses, mut unanswered) = (Vec::new(), Vec::new());
-        for outcome in join_all(calls).await {
-            match outcome {
-                Ok(response) => responses.push(response),
-                Err(missing) => unanswered.push(missing),
-            }
+        for (member, result) in self.fan_out_results(members, method, request).await {
+            let why = match result {
+                Ok(response) => {
+                    responses.push((member, response));
+                    continue;
+                }
+                Err(LinkError::Failed(_)) if !method.is_known_to(&member) => OLDER_RELEASE,
+                Err(LinkError::Failed(_)) => "the request failed",
+                Err(LinkError::Unreachable(_)) => "it is unreachable",
+                Err(LinkError::TimedOut) => "it did not respond in time",
+            };
+            unanswered.push(Unanswered { node: member.name, why: why.to_owned() });
         }
         (responses, unanswered)
+    }
+
+    /// Like `fan_out`, for a caller that explains the errors itself.
+    pub(super) async fn fan_out_results<Q: Message, A: Message + Default>(
+        &self,
+        members: Vec<Member>,
+        method: Method<Q, A>,
+        request: impl Fn(&Member) -> Q,
+    ) -> Vec<(Member, Result<A, LinkError>)> {
+        let mut calls = Vec::new();
+        for member in &members {
+            calls.push(self.call_member(member.id, method, request(member)));
+        }
+        let results = join_all(calls).await;
+        members.into_iter().zip(results).collect()
     }
 
     /// Like `fan_out`, for a method that `serve_documents` handles. Returns the documents with their nodes' names. A
@@ -68,7 +88,7 @@ impl Daemon {
     pub(super) async fn fan_out_documents<Q: Serialize, A: DeserializeOwned>(
         &self,
         members: Vec<Member>,
-        method: Method,
+        method: Method<Json<Q>, Json<A>>,
         document: impl Fn(&Member) -> Q,
     ) -> (Vec<(String, A)>, Vec<Unanswered>) {
         // Serialization cannot fail: documents have only string keys and plain values.
@@ -76,7 +96,7 @@ impl Daemon {
             document: serde_json::to_vec(&document(member)).unwrap_or_default(),
             via: self.config.name.clone(),
         };
-        let (responses, mut unanswered) = self.fan_out::<_, DocumentResponse>(members, method, request).await;
+        let (responses, mut unanswered) = self.fan_out(members, method.envelope(), request).await;
         let mut documents = Vec::new();
         for (Member { name: node, .. }, response) in responses {
             match serde_json::from_slice::<ControlResult<A>>(&response.result) {
@@ -92,14 +112,14 @@ impl Daemon {
     /// of the node on which the command was given.
     pub(super) fn serve_documents<Q, A, F>(
         &self,
-        method: Method,
+        method: Method<Json<Q>, Json<A>>,
         answer: impl Fn(Q, String) -> F + Send + Sync + 'static,
     ) where
         Q: DeserializeOwned + 'static,
         A: Serialize + 'static,
         F: Future<Output = ControlResult<A>> + Send + 'static,
     {
-        self.rpc.register(method, move |_, DocumentRequest { document, via }: DocumentRequest| {
+        self.rpc.register(method.envelope(), move |_, DocumentRequest { document, via }: DocumentRequest| {
             let answer = serde_json::from_slice::<Q>(&document).ok().map(|document| answer(document, via));
             async move {
                 let result = match answer {
@@ -113,28 +133,19 @@ impl Daemon {
 
     async fn call_member<Q: Message, A: Message + Default>(
         &self,
-        member: Member,
-        method: Method,
+        node: NodeId,
+        method: Method<Q, A>,
         request: Q,
-    ) -> Result<(Member, A), Unanswered> {
+    ) -> Result<A, LinkError> {
         let silent = async {
-            while self.peer_monitor.state(member.id).is_none_or(|state| state == PeerState::Alive) {
+            while self.peer_monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;
             }
             tokio::time::sleep(SILENT_TIMEOUT).await;
         };
-        let response = tokio::select! {
-            response = self.rpc.call::<A>(member.id, method, &request, ALIVE_TIMEOUT) => response,
+        tokio::select! {
+            response = self.rpc.call(node, method, &request, ALIVE_TIMEOUT) => response,
             () = silent => Err(LinkError::TimedOut),
-        };
-        let why = match response {
-            Ok(response) => return Ok((member, response)),
-            // The releases that support only cluster version 1 know none of the methods that are used here.
-            Err(LinkError::Failed(_)) if member.max_version < 2 => "it runs an older release",
-            Err(LinkError::Failed(_)) => "the request failed",
-            Err(LinkError::Unreachable(_)) => "it is unreachable",
-            Err(LinkError::TimedOut) => "it did not respond in time",
-        };
-        Err(Unanswered { node: member.name, why: why.to_owned() })
+        }
     }
 }

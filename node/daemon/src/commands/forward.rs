@@ -12,7 +12,7 @@ use node_control::{Backend as _, Call, ControlResult, Request};
 use raft::state::NodeId;
 use serde_json::Value;
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::proto::{ForwardRequest, ForwardResponse};
 
@@ -26,8 +26,7 @@ impl Daemon {
             UserError::failed("the owning node did not execute the command").why(why).hint("pontoon sas")
         };
         let call = serde_json::to_vec::<Call>(&request.into()).map_err(|error| failed(error.to_string()))?;
-        let response: Result<ForwardResponse, _> =
-            self.rpc.call(owner, Method::Command, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
+        let response = self.rpc.call(owner, method::COMMAND, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
         let answer = response.map_err(|error| failed(error.to_string()))?.result;
         serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?
     }
@@ -35,7 +34,7 @@ impl Daemon {
     /// Registers the handler for commands forwarded by other nodes.
     pub fn serve_forwarded(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(Method::Command, move |_, request: ForwardRequest| {
+        self.rpc.register(method::COMMAND, move |_, request: ForwardRequest| {
             let daemon = daemon.clone();
             async move {
                 let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {

@@ -16,6 +16,7 @@ use raft::state::State;
 use tokio::sync::oneshot;
 
 use super::remote_owner;
+use crate::cluster::method;
 use crate::commands::name_of;
 use crate::daemon::Daemon;
 use crate::runtime::actor::Mailbox;
@@ -78,7 +79,7 @@ impl Handle<call::Initiate> for Daemon {
                 let notice = Notice { connection: connection.clone(), spi: record.spi, kind };
                 let result = notices::send(&self.rpc, &state, notice).await.map_err(|error| {
                     match owner.and_then(|owner| state.members().get(owner.node)) {
-                        Some(member) if member.max_version < 3 => {
+                        Some(member) if !method::NOTICE.is_known_to(member) => {
                             let why = "runs an older release, which cannot request the missing children";
                             failed(format!("its IKE SA's owner {} {why}", member.name)).hint(format!(
                                 "pontoon segments move {} NODE   (an upgraded node)",

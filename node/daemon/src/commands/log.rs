@@ -5,7 +5,7 @@ use node_control::{ControlResult, Handle, call};
 use node_observe::logging::{self, Log};
 use node_observe::{AdminEvent, Event, Observe};
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 
 impl Handle<call::Log> for Daemon {
@@ -15,8 +15,7 @@ impl Handle<call::Log> for Daemon {
             let nodes = vec![apply(&self.observe, name, change, name.clone())?];
             return Ok(LogLevels { nodes, unanswered: Vec::new() });
         }
-        let (levels, unanswered) =
-            self.fan_out_documents::<LevelChange, LogLevel>(members, Method::Log, |_| change.clone()).await;
+        let (levels, unanswered) = self.fan_out_documents(members, method::LOG, |_| change.clone()).await;
         Ok(LogLevels { nodes: levels.into_iter().map(|(_, level)| level).collect(), unanswered })
     }
 }
@@ -25,7 +24,7 @@ impl Daemon {
     /// Registers the handler with which other nodes change this node's level.
     pub(crate) fn serve_log_level(&self) {
         let (observe, name) = (self.observe.clone(), self.config.name.clone());
-        self.serve_documents(Method::Log, move |change: LevelChange, via: String| {
+        self.serve_documents(method::LOG, move |change: LevelChange, via: String| {
             std::future::ready(apply(&observe, &name, change, via))
         });
     }

@@ -19,7 +19,7 @@ use raft::state::State;
 use tokio::time::timeout;
 
 use super::POLL_INTERVAL;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::commands::sa::Dispatched;
 use crate::daemon::Daemon;
 use crate::proto::{SessionTimeoutRequest, SessionTimeoutResponse};
@@ -63,7 +63,7 @@ impl Sessions for Daemon {
     async fn set_session_end(&self, spi: Spi, until: Millis) -> ControlResult<()> {
         let Some(owner) = self.set_session_end_locally(spi, until).await? else { return Ok(()) };
         let request = SessionTimeoutRequest { ike: spi.0, until: until.0 };
-        let response = self.rpc.call(owner, Method::SessionTimeout, &request, COMMIT_TIMEOUT).await;
+        let response = self.rpc.call(owner, method::SESSION_TIMEOUT, &request, COMMIT_TIMEOUT).await;
         match response {
             Ok(SessionTimeoutResponse { done: true }) => Ok(()),
             Ok(_) => Err(UserError::failed("the owning node did not set the session timeout")),
@@ -76,7 +76,7 @@ impl Daemon {
     /// Registers the handler for session timeouts forwarded by other nodes.
     pub fn serve_session_timeouts(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(Method::SessionTimeout, move |_, SessionTimeoutRequest { ike, until }| {
+        self.rpc.register(method::SESSION_TIMEOUT, move |_, SessionTimeoutRequest { ike, until }| {
             let daemon = daemon.clone();
             async move {
                 let Some(daemon) = daemon.upgrade() else { return SessionTimeoutResponse { done: false } };

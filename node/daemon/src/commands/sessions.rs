@@ -15,7 +15,7 @@ use raft::state::Member;
 use tokio::sync::oneshot;
 
 use super::timestamp;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::history::session::merge_all;
 use crate::history::{History, PAGE_MAX, gaps, port_blocks};
@@ -103,7 +103,7 @@ impl Daemon {
             actor::spawn_critical("metering", self.stop.subscribe(), metering);
         }
         let (history, mailboxes) = (self.history.clone(), self.mailboxes.clone());
-        self.rpc.register(Method::Sessions, move |_, request| {
+        self.rpc.register(method::SESSIONS, move |_, request| {
             respond(history.clone(), mailboxes.clone(), request)
         });
     }
@@ -142,7 +142,7 @@ impl Daemon {
         request: &SessionsRequest,
     ) -> (Vec<(Member, SessionsResponse)>, Vec<Unanswered>) {
         let (mut answers, mut unanswered) =
-            self.fan_out::<_, SessionsResponse>(members, Method::Sessions, |_| request.clone()).await;
+            self.fan_out(members, method::SESSIONS, |_| request.clone()).await;
         for (member, answer) in answers.extract_if(.., |(_, answer)| answer.off || answer.unavailable) {
             let why =
                 if answer.off { "its history is turned off" } else { "its history store cannot be used" };

@@ -4,7 +4,7 @@ use node_api::usage::{ConnectionUsage, PoolUsage, Usage};
 use node_control::ControlResult;
 
 use super::name_of;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::cluster::stats::{RPC_TIMEOUT, call_all};
 use crate::daemon::Daemon;
 use crate::proto::{ConnectionTotals, UsageReport, UsageRequest};
@@ -13,9 +13,7 @@ impl Daemon {
     pub(super) async fn gather_usage(&self) -> ControlResult<Usage> {
         let cluster = self.member()?;
         let nodes: Vec<_> = cluster.state().members().gateways().map(|member| member.id).collect();
-        let reports =
-            call_all::<UsageReport>(nodes.clone(), &self.rpc, Method::Usage, UsageRequest {}, RPC_TIMEOUT)
-                .await;
+        let reports = call_all(nodes.clone(), &self.rpc, method::USAGE, UsageRequest {}, RPC_TIMEOUT).await;
         let (state, gateway, meter) =
             (cluster.state(), self.gateway.load().clone(), self.observe.metrics().usage());
         meter.follow(&gateway, &state, cluster.node());
@@ -51,7 +49,7 @@ impl Daemon {
     /// Registers the RPC handler that reports this node's counters.
     pub(crate) fn answer_usage_requests(&self) {
         let meter = self.observe.metrics().usage().clone();
-        self.rpc.register(Method::Usage, move |_, _: UsageRequest| {
+        self.rpc.register(method::USAGE, move |_, _: UsageRequest| {
             std::future::ready(UsageReport { connections: meter.totals() })
         });
     }

@@ -14,7 +14,8 @@ use node_datapath::traffic::Traffic;
 use raft::Cluster;
 use raft::state::NodeId;
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::proto::LoadRequest;
 pub use crate::proto::{LoadReport, SegmentRate};
@@ -68,7 +69,7 @@ impl ClusterLoad {
         let state = cluster.state();
         let members = state.members().gateways().map(|member| member.id);
         ClusterLoad::new(
-            stats::call_all(members, rpc, Method::Load, LoadRequest {}, stats::RPC_TIMEOUT).await,
+            stats::call_all(members, rpc, method::LOAD, LoadRequest {}, stats::RPC_TIMEOUT).await,
         )
     }
 

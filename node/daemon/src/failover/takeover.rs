@@ -28,7 +28,8 @@ use raft::{Cluster, ProposeError, Role};
 use tokio::task::JoinSet;
 
 use crate::cluster::drain;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::time::ClusterClock;
 use crate::failover::fencing::{FenceTable, FenceTarget, VoterView};
@@ -71,7 +72,7 @@ pub struct Takeovers {
 
 /// Registers the handler that grants fence requests from this voter's table.
 pub fn register_handler(rpc: &Rpc, cluster: Cluster, fences: Arc<FenceTable>) {
-    rpc.register(Method::Fence, move |_, request: FenceRequest| {
+    rpc.register(method::FENCE, move |_, request: FenceRequest| {
         let (state, voters) = (cluster.state(), voters(&cluster));
         let view = VoterView { members: state.members(), voters_at: voters.at };
         let granted = fences.fence(request.into(), view, SystemClock.now());
@@ -291,8 +292,7 @@ impl Takeovers {
         let request = FenceRequest::from(target);
         let mut responses: FuturesUnordered<_> = pending
             .map(|voter| async move {
-                let response =
-                    self.rpc.call::<FenceResponse>(voter, Method::Fence, &request, FENCE_TIMEOUT).await;
+                let response = self.rpc.call(voter, method::FENCE, &request, FENCE_TIMEOUT).await;
                 (voter, response.ok().and_then(|response| response.grant))
             })
             .collect();

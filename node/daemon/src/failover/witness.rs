@@ -15,7 +15,8 @@ use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
 use raft::{Cluster, Role};
 use tokio::sync::watch;
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::{self, NodeStats, StatsRequest};
 use crate::failover::liveness::{Liveness, PeerState};
 use crate::failover::monitor::PeerMonitor;
@@ -59,7 +60,7 @@ pub fn lease_start(members: &Members, ends: [NodeId; 2], round_trip: Range<Milli
 /// Starts the tasks of a witness.
 pub fn start(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor, stop: &watch::Receiver<bool>) {
     let detector = monitor.clone();
-    rpc.register(Method::Silence, move |_, request: SilenceRequest| {
+    rpc.register(method::SILENCE, move |_, request: SilenceRequest| {
         let silence = until_silent(detector.clone(), NodeId(request.node));
         async move { SilenceResponse { silent: tokio::time::timeout(SILENCE_WAIT, silence).await.is_ok() } }
     });
@@ -85,8 +86,7 @@ pub async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, liveness: &Liveness, 
         return false;
     }
     let request = SilenceRequest { node: leader.0 };
-    let responses =
-        stats::call_all::<SilenceResponse>(witnesses, rpc, Method::Silence, request, SILENCE_TIMEOUT).await;
+    let responses = stats::call_all(witnesses, rpc, method::SILENCE, request, SILENCE_TIMEOUT).await;
     responses.values().filter(|response| response.silent).count() >= needed
 }
 

@@ -17,7 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{History, gaps};
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::proto::history_request::Kind;
 use crate::proto::{HistoryCopy, HistoryPush, HistoryRequest, SessionRecord, SessionsResponse};
@@ -39,7 +40,7 @@ pub(super) struct Exchange {
     pub clock: ClusterClock,
 }
 
-/// Answers the method `History`.
+/// Answers the method `HISTORY`.
 pub(super) async fn respond(history: History, observe: Observe, request: HistoryRequest) -> SessionsResponse {
     let response = match request.kind {
         Some(Kind::Copy(copy)) => history.read(move |store| store.export(&copy)).await,
@@ -173,7 +174,7 @@ impl Exchange {
     /// Returns `None` if the node does not respond, or cannot use its store.
     async fn call(&self, node: NodeId, kind: Kind) -> Option<SessionsResponse> {
         let request = HistoryRequest { kind: Some(kind) };
-        let response = self.rpc.call::<SessionsResponse>(node, Method::History, &request, TIMEOUT).await;
+        let response = self.rpc.call(node, method::HISTORY, &request, TIMEOUT).await;
         response.ok().filter(|response| !response.unavailable)
     }
 

@@ -38,7 +38,8 @@ use tokio::sync::{mpsc, oneshot};
 use self::exchange::Exchange;
 use self::recorder::{Job, Queues, Recorder, Setup, Signals};
 use self::store::{Store, StoreResult};
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::proto::{SessionBytes, SessionRecord, SessionsRequest, SessionsResponse};
 
@@ -102,7 +103,7 @@ impl History {
             raft::task::spawn(async move { exchange.copy(&signals.copy_due).await });
         }
         let (history, observe) = (self.clone(), observe.clone());
-        rpc.register(Method::History, move |_, request| {
+        rpc.register(method::HISTORY, move |_, request| {
             exchange::respond(history.clone(), observe.clone(), request)
         });
     }

@@ -44,7 +44,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::segment::Message;
 use crate::segment::supervisor::Mailboxes;
@@ -239,7 +240,7 @@ impl CrlUpdater {
     ) -> CrlUpdater {
         share::register_handler(&rpc, gateway.crl_cache().clone());
         let (reapply, reapplied) = watch::channel(());
-        rpc.register(Method::RefreshRevocations, move |_, (): ()| {
+        rpc.register(method::REFRESH_REVOCATIONS, move |_, (): ()| {
             reapply.send_replace(());
             async {}
         });

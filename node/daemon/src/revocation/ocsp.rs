@@ -28,7 +28,8 @@ use tokio::time::Instant;
 
 use super::ocsp_query::query;
 use super::{FetchOrder, TICK};
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::proto::{StatusRequest, StatusResponse};
 
@@ -85,7 +86,7 @@ impl OcspClient {
     /// Runs until the process exits.
     pub(super) async fn run(self) {
         let cache = self.cache().clone();
-        self.rpc.register(Method::Ocsp, move |_, request: StatusRequest| {
+        self.rpc.register(method::OCSP, move |_, request: StatusRequest| {
             let response = respond(&cache, request);
             async move { response }
         });
@@ -266,7 +267,7 @@ impl OcspClient {
         let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
         let mut calls = Vec::new();
         for (node, _) in (self.fetch_order)().others {
-            calls.push(self.rpc.call::<StatusResponse>(node, Method::Ocsp, &request, RPC_TIMEOUT));
+            calls.push(self.rpc.call(node, method::OCSP, &request, RPC_TIMEOUT));
         }
         let (responses, now_s) = (join_all(calls).await, self.cluster_clock.utc_s());
         let usable = responses

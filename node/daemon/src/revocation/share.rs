@@ -16,7 +16,8 @@ use raft::transport::LinkError;
 use tokio::time::Instant;
 
 use super::fetch::LIMITS;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::proto::{CrlInfo, CrlRequest, CrlResponse};
 
 /// Bytes per response. Limited because urgent RPCs share the connection.
@@ -27,7 +28,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers the handler that serves this node's CRLs.
 pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
-    rpc.register(Method::Crl, move |_, request: CrlRequest| {
+    rpc.register(method::CRL, move |_, request: CrlRequest| {
         let response = respond(&cache, &request);
         async move { response }
     });
@@ -95,7 +96,7 @@ pub async fn sync_from(
     gateway: &Gateway,
 ) -> Result<Vec<String>, LinkError> {
     let requested_at = Instant::now();
-    let response: CrlResponse = rpc.call(node, Method::Crl, &CrlRequest::default(), RPC_TIMEOUT).await?;
+    let response = rpc.call(node, method::CRL, &CrlRequest::default(), RPC_TIMEOUT).await?;
     response.points.iter().for_each(|point| cache.learned().import(point, gateway));
     response.responders.iter().for_each(|point| cache.responders().import(point, gateway));
     let (sources, mut changed) = (cache.sources(gateway), Vec::new());
@@ -141,7 +142,7 @@ async fn pull(rpc: &Rpc, node: NodeId, info: &CrlInfo) -> Result<Vec<u8>, LinkEr
     let mut octets = Vec::new();
     while octets.len() < len {
         let request = CrlRequest { hash: info.hash.clone(), offset: octets.len() as u64 };
-        let response: CrlResponse = rpc.call(node, Method::Crl, &request, RPC_TIMEOUT).await?;
+        let response = rpc.call(node, method::CRL, &request, RPC_TIMEOUT).await?;
         if response.piece.is_empty() {
             return failed("was replaced during the transfer");
         }

@@ -6,7 +6,8 @@ use crypto::Secret;
 use ipsec::types::Segment;
 use node_io::clock::{Clock, SystemClock};
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 pub use crate::proto::{HalfOpen, HalfOpenAck};
 use crate::segment::migration::MigrationStore;
 
@@ -21,7 +22,7 @@ impl HalfOpen {
 
 /// Registers the handler that stores half-open IKE SAs mirrored by other nodes, for use after a takeover.
 pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
-    rpc.register(Method::HalfOpenSync, move |_, it: HalfOpen| {
+    rpc.register(method::HALF_OPEN_SYNC, move |_, it: HalfOpen| {
         if let Ok(segment) = u8::try_from(it.segment) {
             migration_store.mirror(Segment(segment), Secret::from(it.octets), SystemClock.now());
         }

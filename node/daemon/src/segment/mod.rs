@@ -44,7 +44,7 @@ use self::migration::wire::Part;
 use self::pending_report::PendingReport;
 use self::stalled::Uncommitted;
 use self::view::{AddressReservation, SegmentView};
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 
 pub(crate) mod accounting;
 mod context;
@@ -262,8 +262,8 @@ impl SegmentActor {
         let rpc = self.context.rpc.clone();
         let half_open = half_open_sync::HalfOpen::new(self.guard.segment, &fresh);
         raft::task::spawn(async move {
-            let result: Result<half_open_sync::HalfOpenAck, _> =
-                rpc.call(standby, Method::HalfOpenSync, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
+            let result =
+                rpc.call(standby, method::HALF_OPEN_SYNC, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
             if let Err(error) = result {
                 tracing::debug!(%standby, %error, "cannot mirror half-open IKE SAs");
             }

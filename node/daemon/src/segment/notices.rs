@@ -15,7 +15,8 @@ use raft::transport::LinkError;
 use super::supervisor::Mailboxes;
 use super::view::sas_of;
 use super::{Message, NodeContext};
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::proto::{NoticeRequest, NoticeResponse};
 
 /// The time for which the handler waits for the result of an administrator's request.
@@ -27,7 +28,7 @@ pub async fn send(rpc: &Rpc, state: &State, notice: Notice) -> Result<NoticeResp
     let segment = notice.segment();
     let owner = state.segment(segment).owner;
     let owner = owner.ok_or_else(|| LinkError::Failed(format!("segment {segment} has no owner")))?;
-    rpc.call(owner.node, Method::Notice, &encode(notice), RPC_TIMEOUT).await
+    rpc.call(owner.node, method::NOTICE, &encode(notice), RPC_TIMEOUT).await
 }
 
 /// Like `send`, in the background.
@@ -43,7 +44,7 @@ pub(super) fn post(context: &NodeContext, notice: Notice) {
 pub fn register_handler(context: &NodeContext, mailboxes: Mailboxes) {
     let (cluster, gateway, observe) =
         (context.cluster.clone(), context.gateway.clone(), context.observe.clone());
-    context.rpc.register(Method::Notice, move |_, request: NoticeRequest| {
+    context.rpc.register(method::NOTICE, move |_, request: NoticeRequest| {
         let (connection, spi) = (request.connection.clone(), Spi(request.spi));
         let events = (request.kind == BY_ADMINISTRATOR).then(|| observe.events().follow());
         if let Some(notice) = decode(request)

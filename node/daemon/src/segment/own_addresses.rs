@@ -8,7 +8,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::supervisor::Mailboxes;
 use super::{Message, NodeContext};
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::cluster::stranded::is_stranded;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
@@ -59,7 +59,7 @@ pub async fn follow(context: NodeContext, mailboxes: Mailboxes) {
 /// Registers the handler that deletes the stranded IKE SAs at the deadline of a drain.
 pub fn register_handler(context: &NodeContext, mailboxes: Mailboxes) {
     let cluster = context.cluster.clone();
-    context.rpc.register(Method::CloseStranded, move |_, request: CloseStrandedRequest| {
+    context.rpc.register(method::CLOSE_STRANDED, move |_, request: CloseStrandedRequest| {
         let (state, mailboxes) = (cluster.state(), mailboxes.clone());
         let stranded = state.records().filter(|record| is_stranded(&state, NodeId(request.node), record));
         let spis: Vec<Spi> = stranded.map(|record| record.spi).collect();

@@ -11,7 +11,8 @@ use ipsec::record::IkeRecord;
 use ipsec::types::Spi;
 use raft::Cluster;
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::proto::RoutedIndex;
 
 /// The longest wait for a node. One that is slower has stopped forwarding, or is about to lose its segments.
@@ -41,8 +42,7 @@ pub(super) async fn wait(cluster: &Cluster, rpc: &Rpc, gateway: &Gateway, spi: S
         return;
     }
     let ask = |node| async move {
-        let reached =
-            rpc.call::<RoutedIndex>(node, Method::Routed, &RoutedIndex { index }, ROUTE_TIMEOUT).await;
+        let reached = rpc.call(node, method::ROUTED, &RoutedIndex { index }, ROUTE_TIMEOUT).await;
         if !reached.is_ok_and(|reached| reached.index >= index) {
             tracing::debug!(%node, ike = %spi, "node has not confirmed the route to the peer");
         }

@@ -10,7 +10,7 @@ use ipsec::throttle::Updates;
 use node_io::clock::{Clock, SystemClock};
 
 use super::NodeContext;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::proto::ThrottleRequest;
 use crate::runtime::aligned_ticker;
 
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(NodeContext { cluster, rpc, throttle, .. }: NodeContext) {
     let own = throttle.clone();
-    rpc.register(Method::Throttle, move |_, ThrottleRequest { levels, known }| {
+    rpc.register(method::THROTTLE, move |_, ThrottleRequest { levels, known }| {
         own.merge(Updates { levels, known }, SystemClock.now());
         async {}
     });
@@ -30,7 +30,7 @@ pub async fn run(NodeContext { cluster, rpc, throttle, .. }: NodeContext) {
         let request = ThrottleRequest { levels, known };
         let mut calls = Vec::new();
         for member in cluster.state().members().gateways().filter(|it| it.id != cluster.node()) {
-            calls.push(rpc.call::<()>(member.id, Method::Throttle, &request, TIMEOUT));
+            calls.push(rpc.call(member.id, method::THROTTLE, &request, TIMEOUT));
         }
         for error in join_all(calls).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "cannot send password attempts to a node");

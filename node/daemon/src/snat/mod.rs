@@ -35,7 +35,8 @@ use tokio::time::{sleep, timeout};
 use tracker::Tracker;
 
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::proto::SnatCopies;
@@ -86,7 +87,7 @@ impl SourceNat {
             let (cluster, handler) = (task.context.member.wait().await, task.clone());
             task.context
                 .rpc
-                .register(Method::Snat, move |from, request| handler.clone().accept(from, request));
+                .register(method::SNAT, move |from, request| handler.clone().accept(from, request));
             tokio::select! {
                 () = task.follow(&cluster) => {}
                 never = task.send_queued() => match never {},
@@ -271,7 +272,7 @@ impl Task {
         };
         let request = SnatCopies { applied, copies: entries.iter().filter_map(outbox::encode).collect() };
         if entries.is_empty()
-            || self.context.rpc.call(to, Method::Snat, &request, REQUEST_TIMEOUT).await.unwrap_or(false)
+            || self.context.rpc.call(to, method::SNAT, &request, REQUEST_TIMEOUT).await.unwrap_or(false)
         {
             return Some(entries.len());
         }

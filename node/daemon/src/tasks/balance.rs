@@ -13,7 +13,7 @@ use raft::Role;
 use raft::state::{Cause, NodeId};
 use tokio::sync::watch;
 
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::cluster::stats::bitmap;
 use crate::failover::balance::{self, Balancer, Candidate, Exchange};
 use crate::failover::load::{ClusterLoad, LoadReport, Meter, SegmentRate};
@@ -37,7 +37,7 @@ pub fn start(
     stop: &watch::Receiver<bool>,
 ) {
     let (publish, rates) = watch::channel(Vec::new());
-    ctx.rpc.register(Method::Load, move |_, _: LoadRequest| {
+    ctx.rpc.register(method::LOAD, move |_, _: LoadRequest| {
         let served = bitmap(|segment| mailboxes.get(segment).is_some());
         std::future::ready(LoadReport { rates: rates.borrow().clone(), served, balances })
     });

@@ -33,7 +33,8 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::failover::placement::running_owner;
 use crate::proto::MacAddresses;
 use crate::runtime::notifications::next_applied;
@@ -88,7 +89,7 @@ fn spawn(
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<oneshot::Receiver<()>> {
     let (sender, requests) = mpsc::channel::<Request>(REQUEST_QUEUE_LEN);
-    context.rpc.register(Method::MacAddresses, move |from, theirs: MacAddresses| {
+    context.rpc.register(method::MAC_ADDRESSES, move |from, theirs: MacAddresses| {
         let (reply, ours) = oneshot::channel();
         // Without a reply, the response offers no address and the caller tries again.
         let _ = sender.try_send((from, theirs, reply));
@@ -321,7 +322,7 @@ impl Forwarding {
         for node in self.peers.take_exchanges(self.forwarder.ports()) {
             let (rpc, ours) = (self.context.rpc.clone(), self.own_addresses());
             let call = async move {
-                (node, rpc.call(node, Method::MacAddresses, &ours, EXCHANGE_TIMEOUT).await.ok())
+                (node, rpc.call(node, method::MAC_ADDRESSES, &ours, EXCHANGE_TIMEOUT).await.ok())
             };
             self.exchanges.spawn_on(call, &self.control);
         }

@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, watch};
 
 use super::steering::SteeringContext;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::proto::RoutedIndex;
 use crate::segment::peer_routes::{ROUTE_TIMEOUT, destinations};
 
@@ -24,7 +24,7 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Inf
     let cluster = context.member.wait().await;
     let (mut applied, mut enforced) = (cluster.applied(), context.gateway.enforced());
     let (progress, routed) = watch::channel(0);
-    context.rpc.register(Method::Routed, move |_, wanted: RoutedIndex| {
+    context.rpc.register(method::ROUTED, move |_, wanted: RoutedIndex| {
         let mut routed = routed.clone();
         async move {
             // After a timeout the response has the index that was reached.

@@ -10,8 +10,8 @@ use raft::blocking::{run_blocking, run_in_background};
 use raft::state::{RunningDigest, State};
 use tokio::sync::Mutex;
 
+use crate::cluster::method;
 use crate::cluster::replication::ReplicaStats;
-use crate::cluster::rpc::Method;
 use crate::cluster::stats::{ChildCounters, NodeStats, StatsRequest, bitmap, role_number};
 use crate::segment::NodeContext;
 use crate::segment::supervisor::Mailboxes;
@@ -26,7 +26,7 @@ const BACKGROUND_DIGEST_FROM: usize = 2_000;
 pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
     let NodeContext { rpc, cluster, worker, gateway, monitor: peer_monitor, .. } = ctx.clone();
     let last_digest = LastDigest::default();
-    rpc.register(Method::Stats, move |_, wanted: StatsRequest| {
+    rpc.register(method::STATS, move |_, wanted: StatsRequest| {
         let (cluster, worker, gateway) = (cluster.clone(), worker.clone(), gateway.clone());
         let (peer_monitor, mailboxes, last_digest) =
             (peer_monitor.clone(), mailboxes.clone(), last_digest.clone());

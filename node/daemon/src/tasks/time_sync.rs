@@ -18,7 +18,8 @@ use node_observe::{HealthCode, Observe};
 use raft::Cluster;
 use raft::state::{NodeId, State};
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::{ClusterClock, Offset, local_offset, median, slew};
 use crate::proto::{ClockRequest, ClockResponse};
 
@@ -45,7 +46,7 @@ struct ClockSample {
 
 /// Registers the RPC handler that reports this node's time.
 pub fn register_handler(rpc: &Rpc, cluster_time: ClusterClock) {
-    rpc.register(Method::Clock, move |_, _: ClockRequest| {
+    rpc.register(method::CLOCK, move |_, _: ClockRequest| {
         let known = cluster_time.offset().map(|_| cluster_time.utc().0);
         std::future::ready(ClockResponse { clock: SystemClock.utc().0, cluster_time: known })
     });
@@ -142,7 +143,7 @@ impl MemberClocks {
 /// Samples a node's clocks as offsets from the local monotonic clock, at the midpoint of the round trip.
 async fn sample_node(rpc: &Rpc, node: NodeId) -> (NodeId, Option<ClockSample>) {
     let sent_at = SystemClock.now().0;
-    let answer: Result<ClockResponse, _> = rpc.call(node, Method::Clock, &ClockRequest {}, RPC_TIMEOUT).await;
+    let answer = rpc.call(node, method::CLOCK, &ClockRequest {}, RPC_TIMEOUT).await;
     let read = sent_at.midpoint(SystemClock.now().0) as Offset;
     // Ignore a time that is out of range.
     let offset = |utc: u64| Offset::try_from(utc).ok().map(|utc| utc - read);

@@ -16,7 +16,8 @@ use node_config::{Link, NodeConfig, Steering};
 use raft::state::{Member, NodeId, State, Suffrage};
 use raft::transport::LinkError;
 
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::proto::NodeSettings;
 
 /// Short, because a member that is down delays the start of a node by this time.
@@ -110,7 +111,7 @@ impl ClusterSettings {
     /// Registers the handler that records a caller's settings and responds with this node's.
     pub fn register_handler(&self, rpc: &Rpc) {
         let this = self.clone();
-        rpc.register(Method::Settings, move |from: NodeId, theirs: NodeSettings| {
+        rpc.register(method::SETTINGS, move |from: NodeId, theirs: NodeSettings| {
             this.known().settings.insert(from, theirs);
             std::future::ready(this.message())
         });
@@ -146,8 +147,7 @@ impl ClusterSettings {
     }
 
     async fn exchange_with(&self, rpc: &Rpc, node: NodeId, incarnation: Incarnation) {
-        let response =
-            rpc.call::<NodeSettings>(node, Method::Settings, &self.message(), EXCHANGE_TIMEOUT).await;
+        let response = rpc.call(node, method::SETTINGS, &self.message(), EXCHANGE_TIMEOUT).await;
         let mut known = self.known();
         match response {
             Ok(theirs) => {

@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::session::{Poll, Session};
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::segment::supervisor::Mailboxes;
 
@@ -60,7 +60,7 @@ impl Handle<call::Capture> for Daemon {
         self.member()?;
         let gateways = self.all_gateways();
         let (batches, unanswered) = self
-            .fan_out_documents::<NodePoll, Batch>(gateways, Method::Capture, |member| NodePoll {
+            .fan_out_documents(gateways, method::CAPTURE, |member| NodePoll {
                 capture: poll.capture.clone(),
                 stop: poll.stop,
                 received: poll.received.get(&member.name).copied(),
@@ -80,7 +80,7 @@ impl Daemon {
             observe: self.observe.clone(),
             running: Mutex::default(),
         });
-        self.serve_documents(Method::Capture, move |poll: NodePoll, via: String| {
+        self.serve_documents(method::CAPTURE, move |poll: NodePoll, via: String| {
             let sessions = sessions.clone();
             async move { sessions.poll(poll, via).await }
         });

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 
 use super::name_of;
 use super::sas::Page;
-use crate::cluster::rpc::Method;
+use crate::cluster::method;
 use crate::cluster::stats::{ChildCounters, RPC_TIMEOUT, StatsRequest};
 use crate::daemon::Daemon;
 use crate::failover::load::ClusterLoad;
@@ -145,7 +145,7 @@ impl Daemon {
     /// Registers the handler that reports this node's health and counters to the consoles of all nodes.
     pub(crate) fn serve_console(&self) {
         let (worker, observe) = (self.worker.clone(), self.observe.clone());
-        self.rpc.register(Method::Console, move |_, request: ConsoleRequest| {
+        self.rpc.register(method::CONSOLE, move |_, request: ConsoleRequest| {
             let counters = |spi: &u32| {
                 let stats = worker.known_stats(ChildSpi(*spi))?;
                 Some(ChildCounters::of(ChildSpi(*spi), &stats))
@@ -165,8 +165,7 @@ impl Daemon {
         let mut calls = Vec::new();
         for (node, request) in requests {
             calls.push(async move {
-                let report =
-                    self.rpc.call::<ConsoleReport>(node, Method::Console, &request, RPC_TIMEOUT).await;
+                let report = self.rpc.call(node, method::CONSOLE, &request, RPC_TIMEOUT).await;
                 Some((node, report.ok()?))
             });
         }

@@ -18,7 +18,8 @@ use super::compare::Results;
 use super::hold_down::HoldDown;
 use super::memory::Memory;
 use super::side::Side;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{self, LeaderView};
@@ -60,7 +61,7 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
     ctx.evacuated.send_replace(memory.evacuated);
     let interval = ROUND_MIN.max(Duration::from_millis(ctx.lease_ms));
     let (report, latest) = watch::channel((Instant::now(), CheckReport::default()));
-    ctx.rpc.register(Method::Checks, move |_, (): ()| {
+    ctx.rpc.register(method::CHECKS, move |_, (): ()| {
         let (at, report) = latest.borrow().clone();
         std::future::ready(if at.elapsed() < STALE_ROUNDS * interval {
             report
@@ -169,7 +170,7 @@ impl Checks {
     async fn gather(&mut self, members: &[&Member]) -> Results {
         let mut calls = Vec::new();
         for member in members {
-            calls.push(self.ctx.rpc.call::<CheckReport>(member.id, Method::Checks, &(), self.interval));
+            calls.push(self.ctx.rpc.call(member.id, method::CHECKS, &(), self.interval));
         }
         let (reports, mut results) = (join_all(calls).await, Results::default());
         for (member, report) in members.iter().zip(reports) {

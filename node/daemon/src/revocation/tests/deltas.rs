@@ -4,8 +4,8 @@ use crypto::certificate::RevocationSources;
 use node_config::crl_cache::CrlRejection;
 
 use super::*;
-use crate::cluster::rpc::Method;
-use crate::proto::{CrlRequest, CrlResponse};
+use crate::cluster::method;
+use crate::proto::CrlRequest;
 
 const BASE_URL: &str = "http://pki.example.org/corp.crl";
 const DELTA_URL: &str = "http://pki.example.org/corp+.crl";
@@ -39,8 +39,7 @@ async fn one_wait_covers_base_and_delta_and_both_are_shared() {
     assert_eq!(in_force(&other, &root), 2);
 
     // An earlier release would fetch and copy each listed point, and reject a delta CRL every time.
-    let listed: CrlResponse =
-        rpc.call(NodeId(1), Method::Crl, &CrlRequest::default(), RANK_DELAY).await.unwrap();
+    let listed = rpc.call(NodeId(1), method::CRL, &CrlRequest::default(), RANK_DELAY).await.unwrap();
     assert_eq!(listed.points.into_iter().map(|point| point.url).collect::<Vec<String>>(), [base]);
 }
 

@@ -28,7 +28,8 @@ use raft::state::{NodeId, State};
 use tokio::task::JoinHandle;
 
 use super::{difference, total};
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::proto::AccountingAck;
 pub use crate::proto::AccountingUpdate;
 use crate::radius::account::Account;
@@ -57,7 +58,7 @@ const SETTLE_DELAY: Duration = Duration::from_millis(20);
 
 /// Registers the handler that stores the updates that this node receives as a standby.
 pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
-    rpc.register(Method::Accounting, move |_, update: AccountingUpdate| {
+    rpc.register(method::ACCOUNTING, move |_, update: AccountingUpdate| {
         if let Ok(segment) = u8::try_from(update.segment) {
             migration_store.update_accounts(Segment(segment), update, SystemClock.now());
         }
@@ -276,7 +277,7 @@ impl Accounts {
         let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
         let rpc = context.rpc.clone();
         let task = raft::task::spawn(async move {
-            rpc.call::<AccountingAck>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
+            rpc.call(standby, method::ACCOUNTING, &update, SYNC_TIMEOUT).await.is_ok()
         });
         self.sync_task = Some((standby, task));
     }

@@ -49,7 +49,8 @@ use tokio::sync::Mutex;
 use wire::{MigrateRequest, MigrateResponse};
 
 use super::NodeContext;
-use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::method;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::runtime::actor::Mailbox;
 use crate::segment::supervisor::SupervisorRequest;
@@ -83,7 +84,7 @@ async fn call(
     request: &MigrateRequest,
     timeout: Duration,
 ) -> Result<Option<Incarnation>, String> {
-    let answer: Result<MigrateResponse, _> = rpc.call(node, Method::Migrate, request, timeout).await;
+    let answer = rpc.call(node, method::MIGRATE, request, timeout).await;
     answer.map_err(|error| error.to_string())?.result()
 }
 
@@ -119,7 +120,7 @@ impl Migrator {
             transfer_lock: Arc::default(),
         };
         let handler = migrator.clone();
-        migrator.rpc.register(Method::Migrate, move |from, request: MigrateRequest| {
+        migrator.rpc.register(method::MIGRATE, move |from, request: MigrateRequest| {
             let migrator = handler.clone();
             async move {
                 MigrateResponse { by, ..MigrateResponse::of(migrator.handle_request(from, request).await) }
