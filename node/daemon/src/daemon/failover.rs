@@ -25,7 +25,7 @@ use crate::cluster::mesh::{Detour, KeySource, Mesh, MeshPort, Session};
 use crate::daemon::node::Node;
 use crate::failover::checks::{self, CheckContext};
 use crate::failover::fencing::FenceTable;
-use crate::failover::hang::{self, HangDetector, HangState};
+use crate::failover::hang::HangDetector;
 use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
@@ -35,7 +35,7 @@ use crate::failover::{election, takeover, witness};
 use crate::segment::NodeContext;
 
 /// Interval between metric updates.
-const METRICS_INTERVAL: Duration = Duration::from_millis(hang::STEP_INTERVAL_MS);
+const METRICS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between updates of the detour through the leader, while it is in use and otherwise.
 const DETOUR_INTERVAL: Duration = Duration::from_millis(20);
@@ -95,7 +95,7 @@ pub async fn start(
         lease,
         fences: fences.clone(),
         monitor: peer_monitor.clone(),
-        hangs: HangDetector::new(timing, worker.clone(), ctx.hangs.clone(), ctx.observe.clone()),
+        hangs: HangDetector::start(timing, worker.clone(), ctx.hangs.clone(), ctx.observe.clone()),
         on_lease_regained: Box::new(move || to_wake.wake_all()),
         on_leased_round: Box::new(move || forwarding.refresh()),
     };
@@ -107,10 +107,7 @@ pub async fn start(
     });
     let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
     let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
-    node.spawn(
-        "failover-metrics",
-        export_metrics(ctx.observe.clone(), mesh.clone(), peer_monitor.clone(), ctx.hangs.clone()),
-    );
+    node.spawn("failover-metrics", export_metrics(ctx.observe.clone(), mesh.clone(), peer_monitor.clone()));
     if is_witness {
         witness::start(cluster.clone(), rpc.clone(), peer_monitor.clone(), &node.stop.subscribe());
     } else {
@@ -188,13 +185,12 @@ async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor
     }
 }
 
-/// Exports the mesh's drop counters and the false suspicions as metrics. Its timer also proves that the runtime works.
-async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor, hangs: HangState) {
+/// Exports the mesh's drop counters and the false suspicions as metrics.
+async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor) {
     let mut ticker = crate::runtime::aligned_ticker(METRICS_INTERVAL);
     let (mut dropped, mut suspected) = (BTreeMap::new(), 0);
     loop {
         ticker.tick().await;
-        hangs.step();
         let metrics = observe.metrics();
         for (reason, now) in mesh.drops() {
             let before = dropped.insert(reason, now).unwrap_or(0);

@@ -3,7 +3,7 @@
 //! | part | pending work | progress |
 //! |---|---|---|
 //! | worker | a readable socket or TUN queue, a command, or an unfinished loop iteration | an iteration, command or batch |
-//! | control runtime | a periodic timer | that timer fires, the IKE engine is called, or a new task runs |
+//! | control runtime | the detector's periodic timer | that timer fires, the IKE engine is called, or a new task runs |
 //! | segment actor | it occupies a thread; otherwise it waits for input or for a worker | it yields, or calls the IKE engine |
 //!
 //! The detector runs on the mesh thread. It counts heartbeat rounds and reads no clock, so a pause of the whole process
@@ -27,8 +27,8 @@ use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::runtime;
 
-/// The interval at which a timer of the control runtime must call `HangState::step`.
-pub const STEP_INTERVAL_MS: u64 = 250;
+/// The interval of the detector's timer on the control runtime.
+const STEP_INTERVAL_MS: u64 = 250;
 
 /// The shortest interval between samples.
 const SAMPLE_INTERVAL_MS: u64 = 100;
@@ -90,7 +90,7 @@ thread_local! {
 
 impl HangState {
     /// Records progress of the control runtime.
-    pub fn step(&self) {
+    fn step(&self) {
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -148,20 +148,35 @@ pub struct HangDetector {
 }
 
 impl HangDetector {
-    /// Must be called on the control runtime.
-    pub fn new(
+    /// Creates the detector and starts its timer. Must be called on the control runtime.
+    pub fn start(
         timing: Timing,
         datapath: DatapathHandle,
         shared: HangState,
         observe: Observe,
     ) -> HangDetector {
+        let progress = shared.clone();
+        raft::task::spawn(async move {
+            let mut ticker = runtime::aligned_ticker(Duration::from_millis(STEP_INTERVAL_MS));
+            loop {
+                ticker.tick().await;
+                progress.step();
+            }
+        });
+        HangDetector {
+            runtime: Some(Handle::current()),
+            ..HangDetector::new(timing, datapath, shared, observe)
+        }
+    }
+
+    fn new(timing: Timing, datapath: DatapathHandle, shared: HangState, observe: Observe) -> HangDetector {
         HangDetector {
             workers: vec![Wait::default(); datapath.worker_count()],
             timing,
             datapath,
             shared,
             observe,
-            runtime: Handle::try_current().ok(),
+            runtime: None,
             read_threads: Box::new(|| runtime::runnable_threads(runtime::CONTROL)),
             threads: BTreeMap::new(),
             actors: BTreeMap::new(),
@@ -289,7 +304,7 @@ pub(super) mod tests {
         let worker = Worker { ports: Vec::new(), inside: Box::new(inside), shared_mac: Default::default() };
         let (datapath, _, mut workers) = node_datapath::prepare(vec![worker]).unwrap();
         let detector = HangDetector::new(Timing::LAN, datapath, HangState::default(), Observe::new());
-        (HangDetector { runtime: None, read_threads: Box::new(BTreeMap::new), ..detector }, workers.remove(0))
+        (HangDetector { read_threads: Box::new(BTreeMap::new), ..detector }, workers.remove(0))
     }
 
     /// Runs the rounds of `ms` with a working control runtime.
@@ -314,6 +329,15 @@ pub(super) mod tests {
         assert_eq!(detector.observe.unready().unwrap(), "hung: packet worker 0 made no progress for 1000 ms");
         worker.run_once().unwrap();
         assert_eq!((pass(&mut detector, 210), detector.observe.unready()), (Condition::Working, None));
+    }
+
+    #[tokio::test]
+    async fn idle_runtime_shows_progress_without_help_from_other_tasks() {
+        let (HangDetector { timing, datapath, shared, observe, .. }, _worker) = detector();
+        let mut detector = HangDetector::start(timing, datapath, shared.clone(), observe);
+        crate::test_support::until(|| shared.steps.load(Ordering::Relaxed) >= 3).await;
+        // This loop occupies the runtime's only thread, so the timer stops.
+        assert!((0..1_000).any(|_| detector.on_round() == Condition::Hung));
     }
 
     #[test]
