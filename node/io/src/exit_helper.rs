@@ -3,6 +3,8 @@
 //! The other nodes detect a crash by the closed sockets. Linux first frees the memory of an exiting process, in a time
 //! that grows with the number of tunnels, unless another process shares that memory. The helper shares the memory and
 //! no socket, and sleeps until a pipe from this process closes. If both are killed, the detection is only slower.
+//!
+//! `node_daemon::daemon::crash_detection` describes the whole mechanism.
 
 use std::ffi::{c_int, c_void};
 use std::io::{self, PipeWriter};

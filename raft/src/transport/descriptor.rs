@@ -1,8 +1,7 @@
 //! Moves the sockets whose closure signals a process exit to the highest file descriptors.
 //!
-//! When a process is killed, Linux closes its descriptors one by one from the highest to the lowest, and some are slow:
-//! about 20 ms for a TUN device and 15 ms for each packet socket. Once the listener is closed, connections to it are
-//! refused, so peers detect the exit immediately instead of after the suspect timeout (`dial`).
+//! Linux closes those first, so peers detect the exit immediately instead of after the suspect timeout (`dial`).
+//! `node_daemon::daemon::crash_detection` describes the whole mechanism.
 
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};

@@ -37,6 +37,7 @@ mod connect;
 mod connection_states;
 mod console;
 mod console_operator;
+mod crash_detection;
 mod crash_per_exchange;
 mod crash_restart;
 mod crl;
@@ -150,6 +151,7 @@ pub fn all() -> Vec<Scenario> {
     [
         baseline::LIST,
         quick::LIST,
+        crash_detection::LIST,
         connect::LIST,
         connection_states::LIST,
         rekey::LIST,

@@ -10,6 +10,7 @@
 //! immediately and before any state changes.
 
 pub mod confinement;
+mod crash_detection;
 pub mod failover;
 pub mod fault_injection;
 mod member;
@@ -42,7 +43,7 @@ use raft::transport::TlsLinks;
 use raft::{Cluster, Opened, Uninitialized};
 pub(crate) use startup::open_error;
 pub use startup::steering_config;
-use startup::{fatal_error, listen, open_port, start_datapath, steering_error};
+use startup::{fatal_error, open_port, steering_error};
 use tokio::sync::{Mutex, mpsc, watch};
 
 use self::confinement::Confinement;
@@ -95,9 +96,7 @@ impl std::ops::Deref for Daemon {
 pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> Result<(), UserError> {
     confinement.log();
     fault_injection::warn();
-    let exit_helper = node_io::exit_helper::ExitHelper::start().inspect_err(|error| {
-        tracing::warn!(%error, "cannot start the exit helper; other nodes will detect a crash later");
-    });
+    let exit_helper = crash_detection::start_helper();
     let raft = runtime::build("raft", Some(runtime::RAFT_THREADS))?;
     let control = runtime::build(runtime::CONTROL, None)?;
     match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
@@ -123,11 +122,8 @@ async fn run_daemon(
     {
         tracing::warn!(%error, "cannot install the saved guard");
     }
-    let (worker, reports) = start_datapath(&config).await.map_err(|error| error.user_error())?;
-    // Before the listener: after a crash the kernel closes later descriptors first, and these take long to close.
-    let lease = Duration::from_millis(config.timing.lease_ms);
-    let forwarder = config.interfaces.as_ref().map(|interfaces| Forwarder::open(&interfaces.tun, lease));
-    let (links, port) = listen(&config, &raft).await.map_err(|error| error.user_error())?;
+    let crash_detection::Resources { worker, reports, forwarder, links, port } =
+        crash_detection::open_in_order(&config, &raft).await.map_err(|error| error.user_error())?;
     let rpc = Rpc::new(Arc::new(links.clone()));
     links.on_rpc(rpc.handler());
     let steering = match steering_config(&config) {
