@@ -29,6 +29,7 @@ mod events_all;
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
 mod guard;
+mod help;
 mod init;
 mod initiate;
 mod join;
@@ -331,7 +332,7 @@ pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints)
 
 /// A typed `--socket` overrides `PONTOON_API`, and a typed token is never ignored in favour of the socket.
 fn parse_arguments(args: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let matches = Cli::command().try_get_matches_from(args)?;
+    let matches = help::with_groups(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     let is_typed = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     cli.global.remote.api.take_if(|url| !is_typed("api") && (url.is_empty() || is_typed("socket")));

@@ -6,6 +6,7 @@ use std::path::Path;
 use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, Command};
 
+use super::help::groups;
 use super::man::{EXIT_CODES, definition, descendants};
 
 const INTRODUCTION: &str = "\
@@ -31,10 +32,12 @@ fn command_reference_is_up_to_date() {
 
 fn reference() -> String {
     let root = definition();
-    let mut page = format!("{INTRODUCTION}\n| command | purpose |\n|---|---|\n");
-    for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let name = command.get_name();
-        page += &format!("| [`{name}`](#pontoon-{name}) | {} |\n", markdown(command.get_about()));
+    let mut page = INTRODUCTION.to_owned();
+    for (heading, commands) in groups(&root) {
+        page += &format!("\n**{heading}**\n\n| command | purpose |\n|---|---|\n");
+        for (name, about) in commands {
+            page += &format!("| [`{name}`](#pontoon-{name}) | {} |\n", markdown(Some(about)));
+        }
     }
     page += "\n## Global options\n\nEvery command accepts these options and `-h`, `--help`. `pontoon -V` prints the version.\n";
     page += &table(root.get_arguments());
