@@ -7,6 +7,7 @@
 //!   cipher    protection of ESP packets and IKE messages: `SealKey`, `OpenKey`
 //!   signature, certificate   digital signatures, X.509 path validation and CRLs
 //!   container certificates and keys in PEM, DER and PKCS #12, with or without a passphrase
+//!   der       writing of DER elements
 //!   sealing   encryption of state at rest
 //!   age       files under a passphrase
 //!   mschapv2  MS-CHAPv2 password authentication
@@ -21,10 +22,15 @@
 //! docs/deploy/security.md.
 #![forbid(unsafe_code)]
 
+// The test CA, which several crates include, calls this crate by its name.
+#[cfg(test)]
+extern crate self as crypto;
+
 pub mod age;
 pub mod certificate;
 pub mod cipher;
 pub mod container;
+pub mod der;
 pub mod hash;
 pub mod kex;
 pub mod mschapv2;

@@ -302,17 +302,7 @@ fn signed(content: &[u8]) -> Vec<u8> {
     const ED25519: [u8; 7] = [0x30, 5, 6, 3, 0x2b, 0x65, 0x70];
     let key = SigningKey::from_pem(CA_PEM).expect("the test CA's key");
     let signature = key.sign(Scheme::Ed25519, content).expect("an Ed25519 key");
-    element(0x30, &[content, &ED25519, &[3, 65, 0], &signature])
-}
-
-/// Encodes a DER element.
-fn element(tag: u8, content: &[&[u8]]) -> Vec<u8> {
-    let whole = content.concat();
-    let mut length: Vec<u8> = whole.len().to_be_bytes().into_iter().skip_while(|octet| *octet == 0).collect();
-    if whole.len() >= 128 {
-        length.insert(0, 0x80 | length.len() as u8);
-    }
-    [&[tag], &length[..], &whole].concat()
+    crypto::der::concat(0x30, &[content, &ED25519, &[3, 65, 0], &signature])
 }
 
 /// Reassembles authenticated fragments. Each takes five octets of input: number, total, and length divided by 8. The

@@ -4,9 +4,9 @@ use crypto::certificate::{Certificate, OcspRequest, RawKey, Revocations};
 use crypto::container::{self, Contents};
 use crypto::rng::SeededRng;
 use crypto::signature::SigningKey;
-use crypto::{Secret, age};
+use crypto::{Secret, age, der};
 
-use super::{CA_PEM, element, signed};
+use super::{CA_PEM, signed};
 
 const PASSPHRASE: &[u8] = b"correct horse battery staple";
 
@@ -15,9 +15,9 @@ pub fn ocsp(data: &[u8]) {
     const BASIC: [u8; 11] = [6, 9, 0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1];
     const SUCCESSFUL: [u8; 3] = [0x0a, 1, 0];
     let ca = &Certificate::from_pem(CA_PEM).expect("the test CA's certificate")[0];
-    let bytes = element(0x30, &[&BASIC, &element(4, &[&signed(data)])]);
+    let bytes = der::concat(0x30, &[&BASIC, &der::concat(4, &[&signed(data)])]);
     let (known, now) = (Revocations::default(), ca.valid.0.midpoint(ca.valid.1));
-    for response in [data, &element(0x30, &[&SUCCESSFUL, &element(0xa0, &[&bytes])])] {
+    for response in [data, &der::concat(0x30, &[&SUCCESSFUL, &der::concat(0xa0, &[&bytes])])] {
         let request = OcspRequest { issuer: ca, serial: &[0x81], nonce: Some([7; 16]) };
         if let Ok(status) = request.verify(response, &known, now) {
             assert!(status.is_revoked || now < status.next_update, "an expired response admits a peer");

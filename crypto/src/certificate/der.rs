@@ -6,6 +6,7 @@ use x509_parser::asn1_rs::{Any, Class, Tag};
 use x509_parser::prelude::FromDer;
 
 use super::Certificate;
+use crate::der::encode;
 use crate::signature::Scheme;
 
 /// The longest serial number whose sign counts. Longer ones are random, so no two differ only in their sign. Some CAs
@@ -96,14 +97,4 @@ pub(super) fn extension<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], bool, &'a 
     let kind = element(&mut members, Tag::Oid)?.1;
     let is_critical = element(&mut members, Tag::Boolean).is_some_and(|(_, flag)| flag != [0]);
     Some((kind, is_critical, element(&mut members, Tag::OctetString)?.1))
-}
-
-/// Encodes an element with this identifier octet.
-pub(super) fn encode(identifier: u8, content: &[u8]) -> Vec<u8> {
-    let len = content.len().to_be_bytes();
-    match super::revocation::trimmed(&len) {
-        [] => vec![identifier, 0],
-        &[short] if short < 0x80 => [&[identifier, short][..], content].concat(),
-        long => [&[identifier, 0x80 | long.len() as u8][..], long, content].concat(),
-    }
 }

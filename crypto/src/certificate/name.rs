@@ -6,7 +6,7 @@ use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, X509Name};
 use x509_parser::x509::AttributeTypeAndValue;
 
-use super::der::encode;
+use crate::der::encode;
 use crate::hash::sha256;
 
 /// Short names of attribute types (RFC 4514, 3). Other types are shown as OIDs.

@@ -7,9 +7,10 @@
 use x509_parser::asn1_rs::{Any, Class, Tag};
 use x509_parser::prelude::FromDer;
 
-use super::der::{Signed, element, encode, encode_serial, explicit, extension, serial};
+use super::der::{Signed, element, encode_serial, explicit, extension, serial};
 use super::revocation::time;
 use super::{CLOCK_SKEW_S, Certificate, IssuerId, PathRules, Revocations};
+use crate::der::encode;
 use crate::hash::sha1;
 
 /// The contents of the object identifiers id-sha1, id-pkix-ocsp-basic and id-pkix-ocsp-nonce.

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use super::Contents;
 use super::pbe::{Passphrase, Purpose, pkcs12_key};
+use crate::der::concat as der;
 use crate::hash::sha1;
 use crate::rng::Rng;
 
@@ -110,20 +111,6 @@ fn integer(value: u32) -> Vec<u8> {
     // One more bit than the value has, for the sign.
     let len = (u32::BITS - value.leading_zeros()) as usize / 8 + 1;
     der(INTEGER, &[&u64::from(value).to_be_bytes()[8 - len..]])
-}
-
-fn der(tag: u8, members: &[&[u8]]) -> Vec<u8> {
-    let content = members.concat();
-    let mut element = vec![tag];
-    if content.len() < 0x80 {
-        element.push(content.len() as u8);
-    } else {
-        let len: Vec<u8> = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
-        element.push(0x80 | len.len() as u8);
-        element.extend(len);
-    }
-    element.extend(content);
-    element
 }
 
 #[cfg(test)]

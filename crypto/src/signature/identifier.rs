@@ -10,6 +10,7 @@ use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::AlgorithmIdentifier;
 
 use super::{Hash, KeyType, Scheme};
+use crate::der;
 
 const RSA: Oid<'static> = oid!(1.2.840.113549.1.1.1);
 const RSA_PSS: Oid<'static> = oid!(1.2.840.113549.1.1.10);
@@ -43,18 +44,18 @@ impl Scheme {
         const NULL: &[u8] = &[5, 0];
         if let Scheme::RsaPss(hash) = self {
             let (_, oid, salt) = HASHES.iter().find(|(known, ..)| *known == hash)?;
-            let hash = sequence(&[&tagged(6, oid.as_bytes()), NULL]);
-            let mask = sequence(&[&tagged(6, MGF1.as_bytes()), &hash]);
+            let hash = sequence(&[&der::encode(6, oid.as_bytes()), NULL]);
+            let mask = sequence(&[&der::encode(6, MGF1.as_bytes()), &hash]);
             let parameters = sequence(&[
-                &tagged(0xa0, &hash),
-                &tagged(0xa1, &mask),
-                &tagged(0xa2, &tagged(2, &[*salt as u8])),
+                &der::encode(0xa0, &hash),
+                &der::encode(0xa1, &mask),
+                &der::encode(0xa2, &der::encode(2, &[*salt as u8])),
             ]);
-            return Some(sequence(&[&tagged(6, RSA_PSS.as_bytes()), &parameters]));
+            return Some(sequence(&[&der::encode(6, RSA_PSS.as_bytes()), &parameters]));
         }
         let (_, oid) = PLAIN.iter().find(|(scheme, _)| *scheme == self)?;
         let parameters = if matches!(self, Scheme::RsaPkcs1(_)) { NULL } else { &[] };
-        Some(sequence(&[&tagged(6, oid.as_bytes()), parameters]))
+        Some(sequence(&[&der::encode(6, oid.as_bytes()), parameters]))
     }
 
     /// Decodes an AlgorithmIdentifier. Returns `None` for an unsupported scheme or trailing bytes.
@@ -100,10 +101,5 @@ pub(super) fn key_kind(identifier: &AlgorithmIdentifier<'_>) -> Option<KeyType> 
 }
 
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {
-    tagged(0x30, &parts.concat())
-}
-
-fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
-    let len = u8::try_from(content.len()).ok().filter(|len| *len < 128);
-    [&[tag, len.expect("an identifier is short")], content].concat()
+    der::concat(0x30, parts)
 }

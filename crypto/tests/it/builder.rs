@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crypto::certificate::Certificate;
+pub use crypto::der::encode as der;
 
 // The last arcs of extensions below 2.5.29.
 pub const KEY_USAGE: u8 = 15;
@@ -179,14 +180,6 @@ pub fn directory_point(common_name: &str) -> Vec<u8> {
 pub fn pem<'a>(label: &str, all: impl Iterator<Item = &'a [u8]>) -> String {
     let lines = |der: &[u8]| der.chunks(48).map(|it| BASE64_STANDARD.encode(it) + "\n").collect::<String>();
     all.map(|der| format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines(der))).collect()
-}
-
-pub fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-    match u16::try_from(content.len()).unwrap().to_be_bytes() {
-        [0, low @ 0..0x80] => [&[tag, low], content].concat(),
-        [0, low] => [&[tag, 0x81, low], content].concat(),
-        [high, low] => [&[tag, 0x82, high, low], content].concat(),
-    }
 }
 
 pub fn sequence(members: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {

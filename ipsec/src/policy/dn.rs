@@ -5,6 +5,7 @@
 //! ```
 
 use crypto::certificate::{NameAttribute, name_attributes};
+use crypto::der;
 
 const OID: u8 = 0x06;
 const UTF8_STRING: u8 = 0x0c;
@@ -48,7 +49,7 @@ const ATTRIBUTES: [(&[&str], &[u8]); 28] = [
     (&["ND"], b"\x02\x82\x06\x01\x0a\x07\x14"),
 ];
 
-/// Encodes a name in DER. Returns `None` unless every part is a known attribute type with a value.
+/// Encodes a name of less than 64 KiB in DER. Returns `None` unless every part is a known attribute type with a value.
 pub(super) fn encode(text: &str) -> Option<Vec<u8>> {
     let text = text.trim_matches(' ');
     let (separator, text) = text.strip_prefix('/').map_or((',', text), |rest| ('/', rest));
@@ -64,10 +65,10 @@ pub(super) fn encode(text: &str) -> Option<Vec<u8>> {
             true => PRINTABLE_STRING,
             false => UTF8_STRING,
         };
-        let attribute = [element(OID, oid)?, element(tag, value.as_bytes())?].concat();
-        parts.extend(element(SET, &element(SEQUENCE, &attribute)?)?);
+        let attribute = der::concat(SEQUENCE, &[&der::encode(OID, oid), &der::encode(tag, value.as_bytes())]);
+        parts.extend(der::encode(SET, &attribute));
     }
-    element(SEQUENCE, &parts)
+    (parts.len() <= usize::from(u16::MAX)).then(|| der::encode(SEQUENCE, &parts))
 }
 
 /// Returns the number of wildcards that `pattern` needs to match `name`, or `None` if it does not match. A value of `*`
@@ -94,14 +95,4 @@ pub(super) fn values(name: &[u8]) -> Vec<Vec<u8>> {
 
 pub(super) fn is_wildcard(value: &[u8]) -> bool {
     value == b"*"
-}
-
-/// Encodes one DER element of less than 64 KiB.
-fn element(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
-    let header = match u16::try_from(content.len()).ok()?.to_be_bytes() {
-        [0, low @ 0..=0x7f] => vec![tag, low],
-        [0, low] => vec![tag, 0x81, low],
-        [high, low] => vec![tag, 0x82, high, low],
-    };
-    Some([header.as_slice(), content].concat())
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crypto::der::encode as der;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
@@ -154,15 +155,6 @@ impl Ca {
 /// Encodes a `CRLDistributionPoints` with one URL.
 pub fn distribution_points(url: &str) -> Vec<u8> {
     [0x86, 0xa0, 0xa0, 0x30, 0x30].into_iter().fold(url.as_bytes().to_vec(), |inner, tag| der(tag, &inner))
-}
-
-fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-    let header = match u16::try_from(content.len()).expect("a short element").to_be_bytes() {
-        [0, low @ 0..0x80] => vec![tag, low],
-        [0, low] => vec![tag, 0x81, low],
-        [high, low] => vec![tag, 0x82, high, low],
-    };
-    [&header[..], content].concat()
 }
 
 /// Splits an encoded sequence into its encoded members.

@@ -2,9 +2,10 @@
 
 use x509_parser::asn1_rs::Tag;
 
-use crate::certificate::der::{element, encode, explicit, general_name};
+use crate::certificate::der::{element, explicit, general_name};
 use crate::certificate::name::NameId;
 use crate::certificate::{Certificate, PathRules};
+use crate::der::encode;
 
 // The tags of two forms of `GeneralName`.
 const DIRECTORY: u32 = 4;
