@@ -160,16 +160,16 @@ impl Table {
         }
         tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
         while is_tracked && let Some(fragment) = self.fragments.release(Some(child.ike), &flow) {
-            if let Some(tally) = &child.installed.tally {
-                tally.inbound.add(1, fragment.len() as u64);
+            if let Some(group_counters) = &child.installed.group_counters {
+                group_counters.inbound.add(1, fragment.len() as u64);
             }
             self.released.push((spi.segment(), fragment));
         }
         if let Some(clamp) = Clamp::of(inner, child.inner_mtu.min(self.device_mtu)) {
             clamp.apply(inner);
         }
-        if let Some(tally) = &child.installed.tally {
-            tally.inbound.add(1, inner.len() as u64);
+        if let Some(group_counters) = &child.installed.group_counters {
+            group_counters.inbound.add(1, inner.len() as u64);
         }
         let start = ESP_HEADER_LEN + protection.iv_len();
         Ok(Some(start..start + inner.len()))

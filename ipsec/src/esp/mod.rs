@@ -44,6 +44,7 @@ mod claim;
 mod denied;
 mod drops;
 mod fragments;
+mod group_counters;
 mod icmp_error;
 mod inbound;
 mod mss;
@@ -51,7 +52,6 @@ mod outbound;
 mod pace;
 mod probe;
 mod table;
-mod tally;
 mod too_big;
 
 #[cfg(test)]
@@ -64,11 +64,11 @@ pub use denied::Denied;
 pub use drops::{DropReason, Drops};
 pub use flow::Flow;
 pub use fragments::FragmentTracker;
+pub use group_counters::{GroupCounters, Volume};
 pub use icmp_error::IcmpError;
 pub use inbound::{Arrival, Origin};
 pub use outbound::Sealer;
 pub use routes::{Prefix, Routes};
 pub use selection::Selection;
 pub use table::{ChildIndex, Event, Install, Replay, Table, TableError};
-pub use tally::{Tally, Volume};
 pub use too_big::{QuotedHeader, TooBig};

@@ -142,8 +142,8 @@ impl Drop for Sealer<'_> {
             stats.last_outbound_ms.store(self.now.0, Relaxed);
             stats.next_number.store(child.numbers.next().0, Relaxed);
             child.report_activity(self.events);
-            if let Some(tally) = &child.installed.tally {
-                tally.outbound.add(self.packets, self.octets);
+            if let Some(group_counters) = &child.installed.group_counters {
+                group_counters.outbound.add(self.packets, self.octets);
             }
         }
         if self.events.len() < self.events.capacity()

@@ -29,7 +29,7 @@ use super::lifetime::{Age, Limits};
 use super::replay::WindowState;
 use super::selection::Selection;
 use super::selectors::Selectors;
-use super::{DropReason, Drops, Flow, FragmentTracker, Tally};
+use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters};
 use crate::policy::Sizing;
 use crate::policy::access::Permit;
 use crate::policy::{Routing, Selector};
@@ -68,7 +68,7 @@ pub struct Install {
     /// Counters shared with other threads.
     pub stats: Arc<ChildStats>,
     /// The counters that it shares with the other Child SAs of its connection in this table.
-    pub tally: Option<Arc<Tally>>,
+    pub group_counters: Option<Arc<GroupCounters>>,
 }
 
 impl Install {
@@ -84,7 +84,7 @@ impl Install {
             permit: None,
             replay: Replay::Fresh,
             stats: Arc::default(),
-            tally: None,
+            group_counters: None,
         }
     }
 

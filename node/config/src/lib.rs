@@ -37,6 +37,7 @@ mod redaction;
 mod renewal;
 pub mod signatures;
 pub mod source;
+pub mod suite_names;
 pub mod suites;
 pub mod swanctl;
 pub mod system_cas;
@@ -44,7 +45,6 @@ pub mod system_cas;
 mod testing;
 pub mod units;
 pub mod url;
-pub mod words;
 
 pub use advertise::Advertise;
 pub use containers::first_line;

@@ -377,7 +377,7 @@ fn find<T: Copy>(table: &[(&str, T)], word: &str) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::words;
+    use crate::suite_names;
 
     #[test]
     fn ike_proposals_are_parsed() {
@@ -409,7 +409,7 @@ mod tests {
             let words: Vec<String> = ike(text, Dialect::V1)
                 .unwrap()
                 .into_iter()
-                .map(|proposal| words::ike(&proposal.into()))
+                .map(|proposal| suite_names::ike(&proposal.into()))
                 .collect();
             assert_eq!(words, expected, "{text}");
         }
@@ -426,7 +426,10 @@ mod tests {
             ("aes256-sha256-modp1024", "aes256-sha256-prfsha256-modp1024", true),
         ] {
             let [proposal] = ike(text, Dialect::V2).unwrap()[..] else { panic!("{text}") };
-            assert_eq!((words::ike(&proposal.into()).as_str(), proposal.is_legacy()), (expected, is_legacy));
+            assert_eq!(
+                (suite_names::ike(&proposal.into()).as_str(), proposal.is_legacy()),
+                (expected, is_legacy)
+            );
             assert!(ike(text, Dialect::V1).is_err(), "{text}");
         }
         assert!(esp("aes256-sha1", Dialect::V2).unwrap()[0].is_legacy());

@@ -75,7 +75,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         permit: None,
         replay: Replay::Fresh,
         stats: Arc::default(),
-        tally: None,
+        group_counters: None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use ipsec::ike;
 use ipsec::record::CloseReason;
-use node_config::words;
+use node_config::suite_names;
 
 use crate::{Event, Observe};
 
@@ -22,8 +22,8 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
         ike::Event::Up { ike, address, suite, initiator, inner } => observe.emit(Event::IkeUp {
             ike,
             peer_address: address,
-            suite: words::ike(&suite),
-            initiator: words::side(initiator),
+            suite: suite_names::ike(&suite),
+            initiator: suite_names::side(initiator),
             index,
             inner,
         }),
@@ -37,9 +37,11 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
             connection: old.connection,
             peer_id: old.peer.to_string(),
         }),
-        ike::Event::ChildUp { ike, child, suite } => {
-            observe.emit(Event::ChildUp { child, peer_id: ike.peer.to_string(), suite: words::esp(&suite) })
-        }
+        ike::Event::ChildUp { ike, child, suite } => observe.emit(Event::ChildUp {
+            child,
+            peer_id: ike.peer.to_string(),
+            suite: suite_names::esp(&suite),
+        }),
         ike::Event::ChildRekeyed { ike, old, child } => observe.emit(Event::ChildRekeyed {
             name: child.name,
             old_spi_in: old,

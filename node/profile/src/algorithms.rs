@@ -7,7 +7,7 @@ use ipsec::policy::{Child, Connection, EspProposal, IkeProposal};
 use ipsec::record::EspSuite;
 use node_api::error::UserError;
 use node_api::profile::ClientKind;
-use node_config::{suites, words};
+use node_config::{suite_names, suites};
 
 use super::{android, apple, windows};
 
@@ -53,12 +53,12 @@ pub(super) fn esp(
 }
 
 pub(super) fn ike_text(proposal: &IkeProposal) -> String {
-    words::ike(&(*proposal).into())
+    suite_names::ike(&(*proposal).into())
 }
 
 pub(super) fn esp_text(proposal: &EspProposal) -> String {
     let EspProposal { protection, group, additional, esn } = *proposal;
-    words::esp(&EspSuite { protection, group, additional, esn: esn == Some(true) })
+    suite_names::esp(&EspSuite { protection, group, additional, esn: esn == Some(true) })
 }
 
 /// Returns the PRF with the hash of the integrity algorithm, or `None` for an AEAD.

@@ -324,8 +324,12 @@ fn counters_are_published() {
     us.table.unserve(SEGMENT);
     us.table.serve(SEGMENT, Epoch(9)).unwrap();
     let record = ChildRecord { block: block(Epoch(9), 50, 60), ..child(gcm(), 5) };
-    let tally = Arc::<crate::esp::Tally>::default();
-    let with_stats = Install { stats: stats.clone(), tally: Some(tally.clone()), ..install(record, path()) };
+    let group_counters = Arc::<crate::esp::GroupCounters>::default();
+    let with_stats = Install {
+        stats: stats.clone(),
+        group_counters: Some(group_counters.clone()),
+        ..install(record, path())
+    };
     us.table.install(with_stats, &mut SeededRng::new(1)).unwrap();
     let packet = us.seal(&down()).unwrap();
     us.open(&peer.seal(&up()).unwrap()).unwrap();
@@ -333,8 +337,11 @@ fn counters_are_published() {
     assert_eq!((read(&stats.packets_out), read(&stats.octets_out)), (1, packet.len() as u64));
     assert_eq!((read(&stats.packets_in), read(&stats.octets_in)), (1, packet.len() as u64));
     assert_eq!((read(&stats.next_number), read(&stats.edge), read(&stats.last_inbound_ms)), (51, 1, NOW.0));
-    assert_eq!((tally.outbound.packets(), tally.outbound.octets()), (1, down().len() as u64));
-    assert_eq!((tally.inbound.packets(), tally.inbound.octets()), (1, up().len() as u64));
+    assert_eq!(
+        (group_counters.outbound.packets(), group_counters.outbound.octets()),
+        (1, down().len() as u64)
+    );
+    assert_eq!((group_counters.inbound.packets(), group_counters.inbound.octets()), (1, up().len() as u64));
 }
 
 /// A test step. Commands may be reordered and repeated, as in a queue. `Reserve` and `Assign` model the log, which

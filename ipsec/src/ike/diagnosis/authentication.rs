@@ -1,6 +1,6 @@
 //! Explains a refused IKE_AUTH request in terms of the connection that came nearest to admitting the peer.
 
-use super::{Cause, Failure, Reason, words};
+use super::{Cause, Failure, Reason, format};
 use crate::policy::nearest::Mismatch;
 use crate::policy::selection::{Claimed, Claims};
 use crate::policy::{Auth, Connection, Gateway};
@@ -10,7 +10,7 @@ const NO_CONNECTION: &str = "no connection for these identities";
 
 /// Describes the peer of a first IKE_AUTH request.
 pub fn of_request(reason: Reason, request: &Payloads) -> Failure {
-    let claim = words::claim(request, request.id_i(), request.id_r());
+    let claim = format::claim(request, request.id_i(), request.id_r());
     Failure::from(reason).of(request.id_i().and_then(Id::identity)).offered(claim)
 }
 
@@ -66,7 +66,7 @@ pub fn no_candidate(
     };
     let failure = of_request(reason, request).on(connection);
     match mismatch {
-        Mismatch::Suite => failure.offered(words::proposals(&[Proposal::ike(0, None, &claims.suite)])),
+        Mismatch::Suite => failure.offered(format::proposals(&[Proposal::ike(0, None, &claims.suite)])),
         Mismatch::LocalAddress => failure.offered(format!("gateway address {}", claims.local)),
         _ => failure,
     }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Cause, Failure, words};
+use super::{Cause, Failure, format};
 use crate::ike::create_child::{dynamic_addresses, with_leases};
 use crate::ike::negotiate::narrow;
 use crate::policy::{Child, Childless, Connection, Gateway, Pool};
@@ -29,7 +29,7 @@ pub fn refused(
     let Some(connection) = gateway.connection(&record.connection) else {
         return Failure::from(Cause::Reconfigured.because("the connection was removed")).of_sa(record);
     };
-    let offer = || payloads.sa().map(|offer| words::proposals(&offer.proposals)).unwrap_or_default();
+    let offer = || payloads.sa().map(|offer| format::proposals(&offer.proposals)).unwrap_or_default();
     let failure = match (notify, requested) {
         (NotifyType::NO_PROPOSAL_CHOSEN, Requested::FirstChild(_))
             if connection.childless == Childless::Force =>
@@ -46,7 +46,7 @@ pub fn refused(
             let failure =
                 Failure::from(Cause::EspProposal.because("no ESP proposal in common")).offered(offer());
             match nearest_child(record, connection, (requested, payloads), gateway) {
-                Some(child) => failure.accepted(words::esp(child)),
+                Some(child) => failure.accepted(format::esp(child)),
                 None => failure,
             }
         }
@@ -106,12 +106,12 @@ fn selectors(
     let (_, peer) = addresses(record, connection, requested, gateway);
     let describe = |child: &Child| {
         let local = child.local_selectors(&[record.path.local.ip()]);
-        words::child_selectors(child, &local, &child.remote_selectors(&peer))
+        format::child_selectors(child, &local, &child.remote_selectors(&peer))
     };
     let (reason, accepted) = match requested {
         Requested::ChildRekey(old) => (
             "the traffic selectors are not those of the rekeyed child SA",
-            words::selectors(&old.local_ts, &old.remote_ts),
+            format::selectors(&old.local_ts, &old.remote_ts),
         ),
         _ => {
             let reason = match peer.is_empty() {
@@ -120,12 +120,12 @@ fn selectors(
                 }
                 false => "no traffic selectors in common",
             };
-            (reason, words::list(connection.children.iter().map(describe), "; "))
+            (reason, format::list(connection.children.iter().map(describe), "; "))
         }
     };
     let failure = Failure::from(Cause::Selectors.because(reason)).accepted(accepted);
     match payloads.ts_r().zip(payloads.ts_i()) {
-        Some((ours, theirs)) => failure.offered(words::selectors(&ours.selectors, &theirs.selectors)),
+        Some((ours, theirs)) => failure.offered(format::selectors(&ours.selectors, &theirs.selectors)),
         None => failure,
     }
 }
@@ -156,9 +156,9 @@ fn no_lease(connection: &Connection, payloads: &Payloads, gateway: &Gateway) -> 
         format!(
             "pool {} with {}",
             pool.name,
-            words::list(ranges.map(|it| format!("{}-{}", it.first, it.last)), " ")
+            format::list(ranges.map(|it| format!("{}-{}", it.first, it.last)), " ")
         )
     };
-    let accepted = words::list(gateway.pools_of(connection).map(describe), "; ");
+    let accepted = format::list(gateway.pools_of(connection).map(describe), "; ");
     Failure::from(reason).offered(offered.to_owned()).accepted(accepted)
 }

@@ -13,8 +13,8 @@ pub(super) mod abandoned;
 pub(super) mod authentication;
 mod cause;
 pub(super) mod child;
+pub(super) mod format;
 mod unverified;
-pub(super) mod words;
 
 pub use cause::{Cause, Reason};
 pub use unverified::Unverified;
@@ -106,7 +106,7 @@ impl Failure {
     pub fn on(mut self, connection: &Connection) -> Failure {
         let Diagnosis { cause, connection: name, accepted, .. } = &mut *self.diagnosis;
         *name = Some(connection.name.clone());
-        *accepted = accepted.take().or_else(|| words::settings(connection, *cause));
+        *accepted = accepted.take().or_else(|| format::settings(connection, *cause));
         self
     }
 

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Cause, Diagnosis, Reason, words};
+use super::{Cause, Diagnosis, Reason, format};
 use crate::datagram::Datagram;
 use crate::ike::{Action, DropReason, Event};
 use crate::policy::{Connection, Gateway};
@@ -58,7 +58,7 @@ impl Unverified {
                 diagnosis.offered = Some(format!("address {address}"));
                 diagnosis.accepted = Some(match gateway.connections.is_empty() {
                     true => "no connection is configured".to_owned(),
-                    false => format!("address {}", words::list(all, " ")),
+                    false => format!("address {}", format::list(all, " ")),
                 });
             }
             (Cause::IkeProposal, Ok(message)) => {
@@ -66,8 +66,8 @@ impl Unverified {
                     let compared = gateway.offers_for(address).into_iter().take(COMPARED_MAX);
                     let nearest =
                         compared.min_by_key(|connection| Reverse(shared_transforms(connection, offer)));
-                    diagnosis.offered = Some(words::proposals(&offer.proposals));
-                    diagnosis.accepted = nearest.and_then(|connection| words::settings(connection, cause));
+                    diagnosis.offered = Some(format::proposals(&offer.proposals));
+                    diagnosis.accepted = nearest.and_then(|connection| format::settings(connection, cause));
                 }
             }
             (Cause::Malformed, Err(error)) => diagnosis.offered = Some(error.to_string()),
@@ -100,7 +100,7 @@ fn dropped(reason: DropReason, datagram: &Datagram) -> Option<Reason> {
 
 /// Counts the offered transforms that a connection accepts in any of its suites.
 fn shared_transforms(connection: &Connection, offer: &Sa) -> usize {
-    let ours = words::ike_proposals(&connection.ike);
+    let ours = format::ike_proposals(&connection.ike);
     let is_ours = |transform: &&Transform| ours.iter().any(|it| it.transforms.contains(transform));
     offer.proposals.iter().flat_map(|proposal| &proposal.transforms).filter(is_ours).count()
 }

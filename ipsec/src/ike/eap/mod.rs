@@ -37,7 +37,7 @@ use crate::wire::{self, EapCode, EapType, Header, Id, Notify, NotifyType, Payloa
 use self::radius::{Authorization, RadiusState};
 use self::tls::TlsSession;
 use super::authentication::UNSUPPORTED_GATEWAY_ID;
-use super::diagnosis::{Cause, Failure, authentication as explain, words};
+use super::diagnosis::{Cause, Failure, authentication as explain, format};
 use super::managed_users::{Login, login};
 use super::responder::half_open::{HalfOpen, VerifiedAuth};
 use super::{Action, Context, DropReason, Endpoint, ExchangeResult, authentication};
@@ -253,7 +253,7 @@ impl Endpoint {
             (_, Some((EapType::NAK, wanted))) => {
                 let refused =
                     Failure::from(Cause::EapMethod.because("the peer rejected the configured EAP method"));
-                let refused = refused.offered(words::eap_methods(wanted)).on(connection);
+                let refused = refused.offered(format::eap_methods(wanted)).on(connection);
                 self.fail(header, datagram, failure(request_id), refused)
             }
             _ => self.fail(

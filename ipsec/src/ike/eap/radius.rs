@@ -28,7 +28,7 @@ use crate::types::{Epoch, MessageId, Millis, Spi};
 use crate::wire::{self, EapCode, EapType, Header, Payloads};
 
 use super::{Eap, Stage, User, failure};
-use crate::ike::diagnosis::{Cause, Failure, Reason, words};
+use crate::ike::diagnosis::{Cause, Failure, Reason, format};
 use crate::ike::responder::half_open::HalfOpen;
 use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult};
 
@@ -143,8 +143,8 @@ impl Endpoint {
                 if admitted.is_empty() {
                     let refused = Failure::from(no_admitted_method(&radius, wanted))
                         .of(Some(conversation.name(ctx).into_id()))
-                        .offered(words::eap_methods(wanted))
-                        .accepted(words::eap_methods(&radius.wanted_methods()));
+                        .offered(format::eap_methods(wanted))
+                        .accepted(format::eap_methods(&radius.wanted_methods()));
                     return self.fail(header, datagram, failure(conversation.identifier), refused);
                 }
                 Some(wire::Eap::new(EapCode::RESPONSE, response.identifier, EapType::NAK, &admitted))
@@ -250,7 +250,7 @@ impl Endpoint {
         let mut refused = Failure::from(reason).of(Some(conversation.name(ctx).into_id()));
         if let Some(radius) = ctx.gateway.radius(&conversation.radius) {
             refused =
-                refused.accepted(format!("auth eap-radius, servers {}", words::list(&radius.servers, " ")));
+                refused.accepted(format!("auth eap-radius, servers {}", format::list(&radius.servers, " ")));
         }
         self.fail(&header, &datagram, failure(conversation.identifier), refused)
     }
@@ -274,7 +274,7 @@ impl Endpoint {
                 let reason = Cause::RadiusInvalid.because("the RADIUS server offers no admitted EAP method");
                 let refused = Failure::from(reason)
                     .of(Some(conversation.name(ctx).into_id()))
-                    .accepted(words::eap_methods(&wanted));
+                    .accepted(format::eap_methods(&wanted));
                 return self.fail(header, datagram, failure(conversation.identifier), refused);
             }
             let nak = wire::Eap::new(EapCode::RESPONSE, request.identifier, EapType::NAK, &wanted);

@@ -25,7 +25,7 @@ use crate::wire::{self, EapCode, EapType, Header, Payloads};
 use super::radius::connections;
 use super::{Eap, Stage, User, failure, request};
 use crate::ike::crl_wait::Received;
-use crate::ike::diagnosis::{Cause, Failure, Reason, words};
+use crate::ike::diagnosis::{Cause, Failure, Reason, format};
 use crate::ike::responder::half_open::HalfOpen;
 use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, authentication};
 
@@ -256,7 +256,7 @@ fn admit<'a>(
             }
         }
     }
-    let offered = format!("auth eap-tls, {}", words::certificate(own));
+    let offered = format!("auth eap-tls, {}", format::certificate(own));
     Err(Failure::from(reason).offered(offered).on(nearest.unwrap_or(presented)))
 }
 

@@ -22,7 +22,7 @@ use crate::wire::{
 use crate::ike::authentication::AuthInput;
 use crate::ike::create_child::{RequestedChild, child_from_response};
 use crate::ike::diagnosis::authentication::with_ppk;
-use crate::ike::diagnosis::{Cause, Failure, Reason, peer_error, words};
+use crate::ike::diagnosis::{Cause, Failure, Reason, format, peer_error};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::keyed_child;
 use crate::ike::keys::{IntAuth, Nonces};
@@ -218,7 +218,7 @@ impl Endpoint {
         let VerifiedResponder { identity: claimed_id, certified, mixed } = match verified {
             Ok(verified) => verified,
             Err(reason) => {
-                let failure = Failure::from(reason).offered(words::claim(payloads, payloads.id_r(), None));
+                let failure = Failure::from(reason).offered(format::claim(payloads, payloads.id_r(), None));
                 let events = vec![self.start_failed(name, (failure, None), ctx)];
                 return Conclusion { events, ..abort_auth(CloseReason::NotAuthentic) };
             }

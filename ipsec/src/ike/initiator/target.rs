@@ -7,7 +7,7 @@ use crate::limits;
 use crate::policy::{Connection, Gateway, GatewayId, PeerName, RemoteAddress};
 use crate::wire::{ExchangeType, NotifyType};
 
-use crate::ike::diagnosis::{Failure, words};
+use crate::ike::diagnosis::{Failure, format};
 use crate::ike::{Action, Cause, Context, Endpoint, ExchangeResult};
 
 impl Endpoint {
@@ -80,5 +80,5 @@ pub(super) fn explain_source(
         _ => return failure,
     }
     let settings = failure.diagnosis.accepted.take().unwrap_or_default();
-    failure.accepted(format!("sent from {used}, not from {}; {settings}", words::list(others, " ")))
+    failure.accepted(format!("sent from {used}, not from {}; {settings}", format::list(others, " ")))
 }

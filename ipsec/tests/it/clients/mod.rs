@@ -4,8 +4,8 @@
 //! Each step of the initial exchanges reaches a new owner that has only the standby's state. Later owners have the
 //! records.
 
+mod notation;
 mod profiles;
-mod words;
 
 use std::collections::HashMap;
 
@@ -47,14 +47,14 @@ fn every_profile_stays_connected_for_ten_hours() {
         let mut lab = Lab::with(gateway(profile, &corp));
         let mut client = connect(&mut lab, profile, &corp);
         let record = lab.only();
-        let (ike, esp) = (words::proposals(ProtocolId::IKE, &[profile.expected.0]), [profile.expected.1]);
-        let wanted = words::known_ike(&ike)[0];
+        let (ike, esp) = (notation::proposals(ProtocolId::IKE, &[profile.expected.0]), [profile.expected.1]);
+        let wanted = notation::known_ike(&ike)[0];
         assert_eq!((record.suite.protection, record.suite.prf), (wanted.protection, wanted.prf));
         assert_eq!(record.suite.group, wanted.group);
-        let esp = &words::proposals(ProtocolId::ESP, &esp)[0];
+        let esp = &notation::proposals(ProtocolId::ESP, &esp)[0];
         assert_eq!(
             record.children[0].suite.protection,
-            words::known_esp(std::slice::from_ref(esp))[0].protection
+            notation::known_esp(std::slice::from_ref(esp))[0].protection
         );
         assert!(esp.transforms.iter().any(|it| it.as_esn() == Some(record.children[0].suite.esn)));
         run_session(&mut lab, &mut client, profile);
@@ -83,7 +83,9 @@ fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
         let (ike, esp) = match word {
             "modern" => (suites::modern_ike(), suites::modern_esp()),
             "legacy" => (suites::legacy_ike(), suites::legacy_esp()),
-            suite => (words::known_ike(&words::proposals(ProtocolId::IKE, &[suite])), suites::modern_esp()),
+            suite => {
+                (notation::known_ike(&notation::proposals(ProtocolId::IKE, &[suite])), suites::modern_esp())
+            }
         };
         connection.ike.extend(ike);
         connection.children[0].esp.extend(esp);
@@ -135,15 +137,17 @@ fn machine(lab: &mut Lab, mut config: Config, corp: &Corp, fragments: usize) -> 
 
 /// Starts the profile's client. Returns it with its first request.
 fn start_client(lab: &mut Lab, profile: &Profile, corp: &Corp) -> (Client, Vec<Datagram>) {
-    let (ike, esp) =
-        (words::proposals(ProtocolId::IKE, profile.ike), words::proposals(ProtocolId::ESP, profile.esp));
+    let (ike, esp) = (
+        notation::proposals(ProtocolId::IKE, profile.ike),
+        notation::proposals(ProtocolId::ESP, profile.esp),
+    );
     let has = |quirk| profile.quirks.contains(&quirk);
     let refusal = Notify::new(WINDOWS_ERROR, INVALID_SITUATION.to_be_bytes());
     let laptop = profile.networks.is_empty();
     let config = Config {
         local_id: Identity::parse(CLIENT),
-        ike: words::known_ike(&ike),
-        esp: words::known_esp(&esp),
+        ike: notation::known_ike(&ike),
+        esp: notation::known_esp(&esp),
         ask_ip4: laptop,
         ask_ip6: laptop,
         local_ts: profile.networks.iter().map(|text| Selector::network(net(text))).collect(),
@@ -152,8 +156,8 @@ fn start_client(lab: &mut Lab, profile: &Profile, corp: &Corp) -> (Client, Vec<D
         dialect: Dialect {
             ike,
             esp,
-            init: words::message(profile.init),
-            auth: words::message(profile.auth),
+            init: notation::message(profile.init),
+            auth: notation::message(profile.auth),
             widens_selectors: has(Quirk::WidensSelectors),
             keeps_proposal_number: has(Quirk::KeepsProposalNumber),
             requires_pfs: has(Quirk::RequiresPfs),

@@ -4,7 +4,7 @@
 //! strongSwan, Libreswan (222, 765, 1450: iOS, Azure, macOS 14) and hwdsl2/setup-ipsec-vpn (Android, macOS); Android's
 //! IKE library; the guides of AWS, Google Cloud, Cisco and Fortinet. Where no log shows the payload order, strongSwan's is used.
 
-/// A client's behavior, in the notation of `words.rs`.
+/// A client's behavior, in the notation of `notation.rs`.
 pub struct Profile {
     pub name: &'static str,
     /// The proposals configured on the gateway.

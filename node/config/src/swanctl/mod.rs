@@ -18,7 +18,7 @@ mod merge;
 mod proposals;
 mod text;
 pub(super) mod unused;
-mod words;
+mod values;
 mod write;
 
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ use grammar::Section;
 use ipsec::policy::Dialect;
 pub use keys::table;
 pub use text::is_swanctl;
-pub(super) use words::{decode_secret, list};
+pub(super) use values::{decode_secret, list};
 use write::DaemonSettings;
 
 use super::parallel::in_parallel;

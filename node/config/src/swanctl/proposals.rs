@@ -5,7 +5,7 @@
 
 use ipsec::policy::Dialect;
 
-use super::words::list;
+use super::values::list;
 use crate::diagnostic::InvalidValue;
 use crate::suites;
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::grammar::{Section, Value};
 use super::keys::READ;
-use super::words::is_yes;
+use super::values::is_yes;
 use crate::diagnostic::{Code, Diagnostic};
 use crate::files::Files;
 use crate::notes::Notes;

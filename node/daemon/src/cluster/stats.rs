@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn golden_figures() {
         let wanted = StatsRequest { applied: 300, digest: true, children: true, ..StatsRequest::default() };
-        assert_golden("asks/figures-wanted.v1.bin", wanted);
+        assert_golden("rpc/stats-request.v1.bin", wanted);
         let child = ChildCounters {
             spi_in: 0x0700_0001,
             packets_in: 1,
@@ -224,6 +224,6 @@ mod tests {
             isolated: true,
             ..NodeStats::default()
         };
-        assert_golden("asks/figures.v1.bin", figures);
+        assert_golden("rpc/stats.v1.bin", figures);
     }
 }

@@ -11,7 +11,7 @@ use ipsec::policy::Gateway;
 use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Side};
 use ipsec::types::{ChildSpi, Millis, Segment};
 use node_api as api;
-use node_config::words;
+use node_config::suite_names;
 use node_control::wire::SasPage;
 use node_control::{ControlResult, Handle, call};
 use raft::state::{NodeId, State};
@@ -97,7 +97,7 @@ impl Page {
                 Phase::Replaced { .. } => api::SaState::Rekeyed,
                 Phase::Closing { .. } => api::SaState::Closing,
             },
-            suite: words::ike(&record.suite),
+            suite: suite_names::ike(&record.suite),
             age_s,
             rekey_in_s: (rekey_s > 0).then(|| rekey_s as i64 - age_s as i64),
             message_ids: api::MessageIds { ours: record.next_request.0, theirs: record.expected.0 },
@@ -131,7 +131,7 @@ fn child_sa(
         name: child.name.clone(),
         spi_in: child.spi_in,
         spi_out: child.spi_out,
-        suite: words::esp(&child.suite),
+        suite: suite_names::esp(&child.suite),
         encap: if record.path.encapsulates() { api::Encap::Udp } else { api::Encap::Esp },
         state: match child.phase {
             ChildPhase::Live if stale => api::SaState::Stale,

@@ -170,6 +170,6 @@ mod tests {
             served: stats::bitmap(|segment| segment.0 % 2 == 1),
             balances: true,
         };
-        assert_golden("asks/load.v1.bin", report);
+        assert_golden("rpc/load.v1.bin", report);
     }
 }

@@ -462,8 +462,8 @@ mod tests {
 
     #[test]
     fn golden_fence_messages() {
-        assert_golden("asks/promise.v1.bin", FenceRequest { node: 5, incarnation: 0xb1, generation: 3 });
+        assert_golden("rpc/fence-request.v1.bin", FenceRequest { node: 5, incarnation: 0xb1, generation: 3 });
         let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57 }) };
-        assert_golden("asks/promised.v1.bin", response);
+        assert_golden("rpc/fence-response.v1.bin", response);
     }
 }

@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn golden_lists() {
-        assert_golden("asks/revocations-question.v1.bin", CrlRequest { hash: vec![7; 32], offset: 262_144 });
+        assert_golden("rpc/crl-request.v1.bin", CrlRequest { hash: vec![7; 32], offset: 262_144 });
         let info = CrlInfo {
             url: URL.into(),
             hash: vec![7; 32],
@@ -237,6 +237,6 @@ mod tests {
             seen_ms: Some(3),
         };
         let response = CrlResponse { crls: vec![info], piece: vec![5; 9], ..CrlResponse::default() };
-        assert_golden("asks/revocations.v1.bin", response);
+        assert_golden("rpc/crl-response.v1.bin", response);
     }
 }

@@ -8,7 +8,7 @@ use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
 use node_io::worker_of;
 use node_observe::Observe;
-use node_observe::usage::Tallies;
+use node_observe::usage::WorkerCounters;
 use raft::Cluster;
 
 use super::migration::MigrationStore;
@@ -44,8 +44,8 @@ pub struct NodeContext {
 
 impl NodeContext {
     /// Returns the traffic counters of the worker that serves `segment`.
-    pub(super) fn tallies(&self, segment: Segment) -> Tallies {
-        self.observe.metrics().usage().tallies(worker_of(segment, self.worker.worker_count()))
+    pub(super) fn worker_counters(&self, segment: Segment) -> WorkerCounters {
+        self.observe.metrics().usage().worker_counters(worker_of(segment, self.worker.worker_count()))
     }
 }
 

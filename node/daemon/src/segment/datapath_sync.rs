@@ -58,8 +58,8 @@ impl SegmentActor {
                 (self.context.gateway.load(), self.context.worker.segment_stats(spi.segment()));
             let now =
                 Installed::new(record, state, &gateway, self.context.cluster_clock.utc()).suspending(expired);
-            let tallies = self.context.tallies(spi.segment());
-            let installs = now.installs(before.as_ref(), state, &gateway, &stats, &tallies);
+            let worker_counters = self.context.worker_counters(spi.segment());
+            let installs = now.installs(before.as_ref(), state, &gateway, &stats, &worker_counters);
             commands.extend(installs.into_iter().map(|install| WorkerCommand::Install(Box::new(install))));
             self.installed.insert(spi, now);
         }

@@ -37,6 +37,6 @@ mod tests {
 
     #[test]
     fn golden_half_open() {
-        assert_golden("asks/mirror.v1.bin", HalfOpen::new(Segment(7), &Secret::from([5; 40])));
+        assert_golden("rpc/half-open.v1.bin", HalfOpen::new(Segment(7), &Secret::from([5; 40])));
     }
 }

@@ -13,7 +13,7 @@ use ipsec::record::{ChildRecord, Guard, IkeRecord};
 use ipsec::types::{ChildSpi, EspSeq, Millis, Spi};
 use node_datapath::{InheritedSas, SegmentStats, WorkerCommand};
 use node_io::clock::{Clock, SystemClock};
-use node_observe::usage::Tallies;
+use node_observe::usage::WorkerCounters;
 use raft::state::State;
 
 use super::NodeContext;
@@ -30,7 +30,7 @@ pub(super) struct Inherited {
     utc: Millis,
     gateway: Arc<Gateway>,
     stats: Arc<SegmentStats>,
-    tallies: Tallies,
+    worker_counters: WorkerCounters,
     checkpoints: ReplayCheckpoints,
 }
 
@@ -47,7 +47,7 @@ impl Inherited {
             utc: context.cluster_clock.utc(),
             gateway: context.gateway.load().clone(),
             stats: context.worker.segment_stats(segment),
-            tallies: context.tallies(segment),
+            worker_counters: context.worker_counters(segment),
             checkpoints: context.checkpoints.clone(),
         });
         let mut commands = vec![WorkerCommand::Serve { segment, epoch }];
@@ -113,7 +113,9 @@ impl InheritedSas for Inherited {
         let Some(record) = self.state.record(ike) else { return Vec::new() };
         let mut commands = Vec::new();
         let installed = self.installed(record);
-        for mut install in installed.installs(None, &self.state, &self.gateway, &self.stats, &self.tallies) {
+        for mut install in
+            installed.installs(None, &self.state, &self.gateway, &self.stats, &self.worker_counters)
+        {
             let child = install.child.spi_in;
             install.replay = self.replay(&install.child);
             commands.push(WorkerCommand::Install(Box::new(install)));

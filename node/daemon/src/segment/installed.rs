@@ -12,7 +12,7 @@ use ipsec::policy::{Gateway, Routing, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis};
 use node_datapath::SegmentStats;
-use node_observe::usage::Tallies;
+use node_observe::usage::WorkerCounters;
 use raft::state::State;
 
 pub(super) struct Installed {
@@ -95,7 +95,7 @@ impl Installed {
         state: &State,
         gateway: &Gateway,
         stats: &SegmentStats,
-        tallies: &Tallies,
+        worker_counters: &WorkerCounters,
     ) -> Vec<Install> {
         let (record, mut installs) = (&self.record, Vec::new());
         for child in self.children().filter(|child| !state.stale().has_child(child.spi_in)) {
@@ -130,7 +130,7 @@ impl Installed {
                 permit: self.permit.clone(),
                 replay: Replay::Fresh,
                 stats: stats.get_or_create(child.spi_in),
-                tally: connection.map(|connection| tallies.of(&connection.name)),
+                group_counters: connection.map(|connection| worker_counters.of(&connection.name)),
             });
         }
         installs

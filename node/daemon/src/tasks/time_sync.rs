@@ -201,6 +201,6 @@ mod tests {
     #[test]
     fn golden_time() {
         let answer = ClockResponse { clock: 1_735_689_600_123, cluster_time: Some(1_735_689_600_456) };
-        assert_golden("asks/clock.v1.bin", answer);
+        assert_golden("rpc/clock.v1.bin", answer);
     }
 }

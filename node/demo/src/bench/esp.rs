@@ -213,7 +213,7 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
         permit: None,
         replay: Replay::Fresh,
         stats: Arc::default(),
-        tally: None,
+        group_counters: None,
     };
     table.install(install, &mut OsRng).map_err(refused)?;
     Ok(table)

@@ -7,8 +7,8 @@ use crypto::kex::{Group, PrivateKey};
 use crypto::rng::OsRng;
 use crypto::signature::{KeyType, SigningKey, VerifyingKey};
 use node_api::output::Rows;
+use node_config::suite_names;
 use node_config::units::grouped;
-use node_config::words;
 use rcgen::PublicKeyData as _;
 use serde::Serialize;
 
@@ -61,7 +61,8 @@ pub fn measure(rounds: u32, deadline: Deadline) -> (IkeResults, RunStatus) {
     let signatures = measure_cases(KEYS, rounds, deadline, |&kind| signature(kind));
     let connects = measure_cases(AuthMethod::ALL, rounds, deadline, |&method| connect(method));
     let status = RunStatus::of(&exchanges).merge(RunStatus::of(&signatures)).merge(RunStatus::of(&connects));
-    let mut ike = to_results(exchanges, [Operation::KeyExchange], |group| words::group(group).to_owned());
+    let mut ike =
+        to_results(exchanges, [Operation::KeyExchange], |group| suite_names::group(group).to_owned());
     ike.extend(to_results(signatures, [Operation::Sign, Operation::Verify], |kind| {
         authentication::key_name(kind).to_owned()
     }));

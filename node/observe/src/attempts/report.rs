@@ -9,7 +9,7 @@ use ipsec::policy::Identity;
 use ipsec::record::{CloseReason, IkeRecord, Side};
 use ipsec::wire::NotifyType;
 use node_config::active::CurrentGateway;
-use node_config::words;
+use node_config::suite_names;
 
 use super::Outcome;
 use crate::event::fields::{Fields, fields};
@@ -132,7 +132,7 @@ pub fn record_success(observe: &Observe, events: &[ike::Event]) {
             let leases: String = inner.iter().map(|address| format!(", inner address {address}")).collect();
             let replaces = has(|it| matches!(it, ike::Event::Down { why: CloseReason::Superseded, .. }));
             let replaced = if replaces { "; it replaced an IKE SA of the same identity" } else { "" };
-            let why = format!("IKE SA with {}{leases}{replaced}", words::ike(suite));
+            let why = format!("IKE SA with {}{leases}{replaced}", suite_names::ike(suite));
             Some((ike, Some(address.ip().to_canonical()), *initiator == Side::Us, why))
         }
         _ => None,

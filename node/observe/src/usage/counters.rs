@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ipsec::esp::Tally;
+use ipsec::esp::GroupCounters;
 use ipsec::policy::Gateway;
 
 use crate::proto::ConnectionTotals;
@@ -27,7 +27,7 @@ pub(super) struct Counters {
 struct Entry {
     setups: u64,
     /// By worker.
-    tallies: BTreeMap<usize, Arc<Tally>>,
+    by_worker: BTreeMap<usize, Arc<GroupCounters>>,
     /// The totals when the connection got its current series.
     base: ConnectionTotals,
 }
@@ -37,8 +37,8 @@ impl Counters {
         self.entries.entry(connection.to_owned()).or_default().setups += 1;
     }
 
-    pub fn tally(&mut self, connection: &str, worker: usize) -> Arc<Tally> {
-        self.entries.entry(connection.to_owned()).or_default().tallies.entry(worker).or_default().clone()
+    pub fn group_counters(&mut self, connection: &str, worker: usize) -> Arc<GroupCounters> {
+        self.entries.entry(connection.to_owned()).or_default().by_worker.entry(worker).or_default().clone()
     }
 
     /// Applies a new revision, in which the connections `labelled` have their own series.
@@ -62,7 +62,7 @@ impl Counters {
     pub fn drop_removed(&mut self) {
         self.removed.retain(|name| {
             let Some(entry) = self.entries.get(name) else { return false };
-            let is_used = entry.tallies.values().any(|tally| Arc::strong_count(tally) > 1);
+            let is_used = entry.by_worker.values().any(|it| Arc::strong_count(it) > 1);
             if !is_used {
                 self.settled = self.settled.plus(&entry.in_series());
                 self.entries.remove(name);
@@ -90,11 +90,11 @@ impl Counters {
 impl Entry {
     fn totals(&self) -> ConnectionTotals {
         let mut totals = ConnectionTotals { setups: self.setups, ..ConnectionTotals::default() };
-        for tally in self.tallies.values() {
-            totals.packets_in += tally.inbound.packets();
-            totals.octets_in += tally.inbound.octets();
-            totals.packets_out += tally.outbound.packets();
-            totals.octets_out += tally.outbound.octets();
+        for worker in self.by_worker.values() {
+            totals.packets_in += worker.inbound.packets();
+            totals.octets_in += worker.inbound.octets();
+            totals.packets_out += worker.outbound.packets();
+            totals.octets_out += worker.outbound.octets();
         }
         totals
     }

@@ -11,7 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use ipsec::esp::Tally;
+use ipsec::esp::GroupCounters;
 use ipsec::policy::Gateway;
 use raft_state::{LeaseCounter, NodeId, PoolCount, SaCount, SaCounter, State};
 
@@ -42,9 +42,9 @@ struct Levels {
     leases: LeaseCounter,
 }
 
-/// The source of one worker's tallies.
+/// The source of one worker's counters.
 #[derive(Clone, Debug)]
-pub struct Tallies {
+pub struct WorkerCounters {
     meter: UsageMeter,
     worker: usize,
 }
@@ -71,8 +71,8 @@ impl UsageMeter {
         lock(&self.counters).count_setup(connection);
     }
 
-    pub fn tallies(&self, worker: usize) -> Tallies {
-        Tallies { meter: self.clone(), worker }
+    pub fn worker_counters(&self, worker: usize) -> WorkerCounters {
+        WorkerCounters { meter: self.clone(), worker }
     }
 
     /// Returns what this node has counted since its start, by connection.
@@ -91,9 +91,9 @@ impl UsageMeter {
     }
 }
 
-impl Tallies {
-    /// Returns the tally in which the worker counts the packets of `connection`.
-    pub fn of(&self, connection: &str) -> Arc<Tally> {
-        lock(&self.meter.counters).tally(connection, self.worker)
+impl WorkerCounters {
+    /// Returns the worker's counters for the packets of `connection`.
+    pub fn of(&self, connection: &str) -> Arc<GroupCounters> {
+        lock(&self.meter.counters).group_counters(connection, self.worker)
     }
 }

@@ -44,9 +44,9 @@ fn bytes_in(metrics: &Metrics, label: &str) -> Option<f64> {
 fn series_sum_the_workers_and_disappear_with_their_connection() {
     let metrics = Metrics::new();
     follow(&metrics, &gateway(1, [1, 2]));
-    let tallies = [0, 1].map(|worker| metrics.usage().tallies(worker).of("c1"));
-    tallies[0].inbound.add(1, 100);
-    tallies[1].inbound.add(2, 50);
+    let worker_counters = [0, 1].map(|worker| metrics.usage().worker_counters(worker).of("c1"));
+    worker_counters[0].inbound.add(1, 100);
+    worker_counters[1].inbound.add(2, 50);
     metrics.usage().count_setup("c1");
     assert_eq!(["c1", "c2", OVERFLOW_LABEL].map(|it| bytes_in(&metrics, it)), [Some(150.0), Some(0.0), None]);
     assert_eq!(value(&metrics, "pontoon_connection_setups_total{connection=\"c1\"}"), Some(1.0));
@@ -57,7 +57,7 @@ fn series_sum_the_workers_and_disappear_with_their_connection() {
     let text = metrics.encode().unwrap();
     assert!(!text.contains("\"c1\"") && !text.contains("\"p1\""), "{text}");
     assert_eq!(metrics.usage().totals().len(), 1, "Child SAs still count into it");
-    drop(tallies);
+    drop(worker_counters);
     follow(&metrics, &without);
     assert_eq!(metrics.usage().totals().len(), 0);
 }
@@ -67,7 +67,7 @@ fn overflow_series_never_falls() {
     let (metrics, last) = (Metrics::new(), LABELLED_MAX + 2);
     follow(&metrics, &gateway(1, 0..=last));
     let names = [LABELLED_MAX - 1, last - 1, last].map(|n| format!("c{n}"));
-    let [edge, removed, promoted] = [0, 1, 2].map(|at| metrics.usage().tallies(0).of(&names[at]));
+    let [edge, removed, promoted] = [0, 1, 2].map(|at| metrics.usage().worker_counters(0).of(&names[at]));
     edge.inbound.add(1, 1);
     removed.inbound.add(1, 20);
     promoted.inbound.add(1, 300);

@@ -10,7 +10,7 @@ use super::rounds::files_of;
 use super::{Names, Writer, remote_sides};
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{list, stem, uses_certificate};
+use crate::swanctl::values::{list, stem, uses_certificate};
 
 /// The encoded object identifier of the IP address delegation extension (RFC 3779, 2.2.1).
 const ADDRESS_BLOCKS: [u8; 10] = [0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x07];

@@ -13,7 +13,7 @@ use crate::diagnostic::{Code, InvalidValue, invalid};
 use crate::networks;
 use crate::swanctl::grammar::Section;
 use crate::swanctl::proposals::Protocol;
-use crate::swanctl::words::{addresses, bytes, duration, is_yes, list, method, seconds, selector};
+use crate::swanctl::values::{addresses, bytes, duration, is_yes, list, method, seconds, selector};
 
 const DYNAMIC: &str = "dynamic";
 /// The smallest volume between rekeys that `gateway.toml` allows.

@@ -12,7 +12,7 @@ use crate::model;
 use crate::swanctl::grammar::{Section, Value};
 use crate::swanctl::proposals::{Protocol, reduce};
 use crate::swanctl::unused;
-use crate::swanctl::words::{addresses, duration, is_yes, list, method, seconds, subnet};
+use crate::swanctl::values::{addresses, duration, is_yes, list, method, seconds, subnet};
 
 /// The shortest intervals between rekeys and between reauthentications that `gateway.toml` allows.
 pub(super) const REKEY_S_MIN: u64 = 60;

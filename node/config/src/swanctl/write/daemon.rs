@@ -11,7 +11,7 @@ use crate::files::{Files, decode};
 use crate::notes::Notes;
 use crate::source::{TEXT_LEN_MAX, read_bounded};
 use crate::swanctl::grammar::{Section, Value, parse};
-use crate::swanctl::words::{is_yes, method};
+use crate::swanctl::values::{is_yes, method};
 
 /// The top-level sections that the daemon reads, in order of precedence.
 const NAMESPACES: [&str; 3] = ["charon-systemd", "charon", "libstrongswan"];

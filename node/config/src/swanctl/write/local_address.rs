@@ -6,7 +6,7 @@ use ipsec::policy::Dialect;
 
 use super::Writer;
 use crate::swanctl::grammar::Section;
-use crate::swanctl::words::list;
+use crate::swanctl::values::list;
 
 impl Writer<'_> {
     /// Writes `address` into the current table, or reports why `local_addrs` is ignored.

@@ -6,7 +6,7 @@ use super::Writer;
 use super::rounds::files_of;
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::Section;
-use crate::swanctl::words::{list, uses_certificate};
+use crate::swanctl::values::{list, uses_certificate};
 
 /// strongSwan takes no longer Class attribute as a group.
 const GROUP_LEN_MAX: usize = 43;

@@ -9,7 +9,7 @@ use super::{DaemonSettings, Names, Writer};
 use crate::diagnostic::Code;
 use crate::networks;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{addresses, list, subnet};
+use crate::swanctl::values::{addresses, list, subnet};
 
 impl Writer<'_> {
     pub(super) fn pools(&mut self, pools: &Section, connections: &Section, daemon: &DaemonSettings) {

@@ -10,7 +10,7 @@ use super::secrets::ANY;
 use crate::diagnostic::{Code, InvalidValue};
 use crate::swanctl::credentials::CredentialFiles;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{constraints, list, method, uses_certificate};
+use crate::swanctl::values::{constraints, list, method, uses_certificate};
 
 /// What names the gateway's credential.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

@@ -8,7 +8,7 @@ use ipsec::policy::Dialect;
 use super::{Names, Writer};
 use crate::diagnostic::Code;
 use crate::swanctl::grammar::{Section, Value};
-use crate::swanctl::words::{decode_secret, normalize_dn};
+use crate::swanctl::values::{decode_secret, normalize_dn};
 
 /// The identity that matches all others in `gateway.toml`.
 pub(super) const ANY: &str = "*";

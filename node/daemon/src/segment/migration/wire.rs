@@ -233,8 +233,8 @@ mod tests {
             ("take", MigrateRequest::split_takes(vec![part]).remove(0)),
             ("abandon", MigrateRequest::abandon(&segments)),
         ] {
-            assert_golden(&format!("asks/move-{name}.v1.bin"), request);
+            assert_golden(&format!("rpc/move-{name}.v1.bin"), request);
         }
-        assert_golden("asks/move-answer.v1.bin", MigrateResponse::of(Err("why".into())));
+        assert_golden("rpc/move-response.v1.bin", MigrateResponse::of(Err("why".into())));
     }
 }

@@ -157,7 +157,7 @@ fn golden_accounts_update() {
             .is_none()
     );
     let book = AccountingUpdate { segment: 7, full: true, accounts: vec![account], ended: vec![9] };
-    assert_golden("asks/accounts.v1.bin", book);
+    assert_golden("rpc/accounting.v1.bin", book);
 }
 
 #[test]

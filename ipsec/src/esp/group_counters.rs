@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// Unlike `ChildStats`, it never takes over the counts of a previous owner.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub struct Tally {
+pub struct GroupCounters {
     pub inbound: Volume,
     pub outbound: Volume,
 }
