@@ -183,7 +183,8 @@ fn captured_messages_round_trip() {
 //= test IK-95
 #[test]
 fn rfc_7634_message_decrypts() {
-    let Some(path) = common::vectors("rfc/rfc7634-chacha20poly1305.json") else { return };
+    let path =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../crypto/tests/vectors/rfc/rfc7634-chacha20poly1305.json");
     let vector: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     let field = |name: &str| hex::decode(vector["ikev2"][name].as_str().unwrap()).unwrap();
     let octets = field("message");

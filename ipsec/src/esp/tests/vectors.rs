@@ -3,15 +3,9 @@
 use super::*;
 use serde_json::Value;
 
-fn load(name: &str) -> Option<Value> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/vectors/rfc/").to_owned() + name;
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Some(serde_json::from_str(&text).unwrap()),
-        Err(_) => {
-            println!("skipped: {name} not found");
-            None
-        }
-    }
+fn load(name: &str) -> Value {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../crypto/tests/vectors/rfc/").to_owned() + name;
+    serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 
 fn octets(value: &Value, field: &str) -> Vec<u8> {
@@ -53,7 +47,7 @@ fn deliver(table: &mut Table, mut packet: Vec<u8>) -> Result<Vec<u8>, DropReason
 //= test ES-4
 #[test]
 fn rfc_4106() {
-    let Some(file) = load("rfc4106-esp-aes-gcm.json") else { return };
+    let file = load("rfc4106-esp-aes-gcm.json");
     let mut opened = 0;
     for case in file["tests"].as_array().unwrap() {
         let cipher = match case["key_bits"].as_u64() {
@@ -89,7 +83,7 @@ fn rfc_4106() {
 //= test ES-4
 #[test]
 fn rfc_7634() {
-    let Some(file) = load("rfc7634-chacha20poly1305.json") else { return };
+    let file = load("rfc7634-chacha20poly1305.json");
     let case = &file["esp"];
     let protection = Protection::new(Cipher::ChaCha20Poly1305, None).unwrap();
     let mut table = receiver(case, protection, &octets(case, "keymat"), &[]);
@@ -100,7 +94,7 @@ fn rfc_7634() {
 //= test ES-6
 #[test]
 fn rfc_3602() {
-    let Some(file) = load("rfc3602-aes-cbc.json") else { return };
+    let file = load("rfc3602-aes-cbc.json");
     let text = file.to_string();
     assert!(text.contains("tunnel"));
     let integ = Integ::HmacSha256_128;

@@ -12,7 +12,7 @@ pub mod world;
 
 use std::path::{Path, PathBuf};
 
-/// Returns the path of a shared test vector file or directory. Prints a skip notice and returns `None` if it is
+/// Returns the path of a third-party capture, which is not in the repository. Prints a skip notice and returns `None` if it is
 /// missing.
 pub fn vectors(path: &str) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/vectors");
