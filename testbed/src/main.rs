@@ -6,9 +6,11 @@
 mod compose;
 mod distributions;
 mod fuzz;
+mod licences;
 mod mutants;
 mod netns;
 mod package;
+mod release;
 mod spec;
 mod suite;
 mod tiers;
@@ -56,6 +58,8 @@ enum Command {
     },
     /// Build the Debian package in target/debian
     PackageDeb,
+    /// Build the package, the tarball, the container image, the licences and checksums in target/dist
+    PackageAll(release::Options),
     /// Test the package on stock distributions in virtual machines
     Distributions {
         #[arg(value_parser = distributions::ALL.map(|it| it.name))]
@@ -119,6 +123,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
         Command::Compose { act: action } => run_compose(action).map(|()| true),
         Command::PackageDeb => package::deb().inspect(|path| println!("{}", path.display())).map(|_| true),
+        Command::PackageAll(options) => release::build(options).map(|()| true),
         Command::Distributions { name, cases } => distributions::run(name.as_deref(), &cases),
         Command::Spec { all } => {
             let coverage = spec::cover(&root())?;

@@ -23,10 +23,14 @@ pub fn deb() -> Result<PathBuf> {
 pub fn released_deb(release: Release) -> Result<PathBuf> {
     release.build()?;
     let source = release.unpack()?;
-    let target = source.join("target");
+    deb_of(&release.program()?, &source, &source.join("target"))
+}
+
+/// Packs `program` with the files of the workspace `source`, in the build directory `target`.
+pub fn deb_of(program: &Path, source: &Path, target: &Path) -> Result<PathBuf> {
     fs::create_dir_all(target.join("release"))?;
-    fs::copy(release.program()?, target.join("release/pontoon")).context(target.display())?;
-    pack(&source, &target)
+    fs::copy(program, target.join("release/pontoon")).context(program.display())?;
+    pack(source, target)
 }
 
 /// Packs the workspace `source`, whose program is in `target`, and returns the path that cargo-deb prints.
