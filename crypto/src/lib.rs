@@ -19,7 +19,7 @@
 //! payloads). Tests cross-check them.
 //!
 //! By design, no API takes a raw nonce. The IV of an AEAD comes from the epoch and counter that a `SealKey` owns; see
-//! docs/deploy/security.md.
+//! docs/internals/architecture.md.
 #![forbid(unsafe_code)]
 
 // The test CA, which several crates include, calls this crate by its name.

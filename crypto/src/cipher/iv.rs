@@ -2,7 +2,7 @@
 //!
 //! This is the only source of nonces for sealing. The epoch changes with every change of owner and every actor restart,
 //! and the counter starts at 0 and only increases. Two senders therefore never share an IV under one key, even if all
-//! other fencing fails (docs/deploy/security.md). `EpochIv` is neither `Clone` nor `Copy`, because a copy would repeat IVs.
+//! other fencing fails (docs/internals/architecture.md). `EpochIv` is neither `Clone` nor `Copy`, because a copy would repeat IVs.
 //!
 //! After a restore from backup, a key's epochs may already have been used in the lost history. Such a key uses random
 //! IVs instead.

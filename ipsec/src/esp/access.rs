@@ -1,4 +1,4 @@
-//! Checks a decrypted packet against the access rules of its SA. `docs/clients/access.md` defines the cases.
+//! Checks a decrypted packet against the access rules of its SA. `docs/clients/access.md` describes the rules.
 
 use super::flow::{Flow, IPV4_HEADER, IPV6_HEADER, Ports, protocol};
 use super::icmp_error::IcmpError;

@@ -5,6 +5,9 @@
 //!
 //! All workers share one directory, because a copy for each would multiply the memory per tunnel. A worker takes the
 //! read lock once per batch, for the lookups only.
+//!
+//! The kernel puts an inner packet on the TUN queue on which its flow's reverse direction was last written. When a flow's
+//! first reply changes that queue, packets that are being handed to another worker can be overtaken once.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

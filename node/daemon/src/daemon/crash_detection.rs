@@ -11,6 +11,7 @@
 //! | The TUN device and the forwarder open before the links. | They close after all sockets of the links. | `open_in_order` |
 //!
 //! Without a measure, takeovers are only slower. The scenario `smoke::crash_detection` checks all three on a running node.
+//! A SIGKILL to both processes, as from the OOM killer, defeats the first measure.
 
 use std::io;
 use std::time::Duration;

@@ -9,6 +9,8 @@
 //! The detector runs on the mesh thread. It counts heartbeat rounds and reads no clock, so a pause of the whole process
 //! or machine is no hang. In the second half of the limit, a runnable control thread is charged only its CPU time: an endless
 //! loop uses that up, and a thread that waits for a CPU does not.
+//!
+//! It detects neither a blocked task other than a segment actor, nor an actor that keeps calling the engine without effect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

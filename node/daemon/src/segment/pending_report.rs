@@ -1,5 +1,5 @@
 //! Reports the events of a change that takes effect although its proposal does not return success: the commit timed out,
-//! or the segment's actor stopped first.
+//! or the segment's actor stopped first. A change that arrives in a snapshot gets no event.
 
 use std::time::Duration;
 
