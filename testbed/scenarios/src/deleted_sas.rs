@@ -14,7 +14,7 @@ scenarios! {
 }
 
 fn deleted(env: &TestEnv) -> Result {
-    let mut fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     // Alice stays connected, so that there is always an SA to inspect; Bob's SA is deleted.
     fixture.client.load(&Connection::client(BOB))?;
     let recording = fixture.cluster.fabric.capture(&fixture.cluster.path("replayed.pcap"), SnapLen::Whole)?;
