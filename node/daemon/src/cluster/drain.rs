@@ -98,9 +98,19 @@ fn check_not_cancelled(cluster: &Cluster, node: NodeId) -> Result<(), UserError>
 /// Waits until `node` owns no segment, every reachable node has applied that, and another node has announced the
 /// service addresses.
 pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
-    while owned(cluster, node) > 0 {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    loop {
+        while owned(cluster, node) > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        until_announced(cluster, rpc, node).await;
+        // A move that was planned before the drain may have brought segments meanwhile.
+        if owned(cluster, node) == 0 {
+            return;
+        }
     }
+}
+
+async fn until_announced(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
     let wanted = StatsRequest { applied: cluster.state().applied(), ..StatsRequest::default() };
     let deadline = Instant::now() + APPLY_TIMEOUT;
     // Query only the nodes that respond, because a hung one would use up the whole timeout.
@@ -215,9 +225,14 @@ fn name(cluster: &Cluster, node: NodeId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use ipsec::types::{Millis, Segment};
+    use raft::state::Cause;
+
     use super::*;
     use crate::cluster::method;
     use crate::segment::migration::tests::join;
+    use crate::test_support::commands::assign;
     use crate::test_support::{TestMember, until};
 
     #[tokio::test(flavor = "multi_thread")]
@@ -234,6 +249,21 @@ mod tests {
         cluster.propose(Command::SetDraining { node, draining: Draining::No }).await.unwrap();
         member.mailboxes.set_holds_addresses(true);
         assert!(draining.await.unwrap_err().what.ends_with("was cancelled"));
+        member.end().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn drain_waits_for_a_segment_that_arrives_after_its_start() {
+        let member = TestMember::serving().await;
+        let (cluster, node) = (&member.cluster, join(&member.cluster).await);
+        let move_to = |to| cluster.propose(assign(&cluster.state(), Segment(7), to, Cause::Moved, Millis(1)));
+        let mut drained = Box::pin(until_drained(cluster, &member.rpc, node));
+        assert!((&mut drained).now_or_never().is_none(), "no node has announced the addresses");
+        move_to(node).await.unwrap();
+        member.mailboxes.set_holds_addresses(true);
+        assert!(tokio::time::timeout(20 * POLL_INTERVAL, &mut drained).await.is_err());
+        move_to(cluster.node()).await.unwrap();
+        drained.await;
         member.end().await;
     }
 

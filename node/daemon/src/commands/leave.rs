@@ -165,6 +165,10 @@ impl LeaveContext {
                 Err(ProposeError::Unknown | ProposeError::NotLeader(_)) => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
+                // A move that was planned before the drain has ended after it.
+                Err(ProposeError::Refused(Refusal::OwnsSegments)) => {
+                    drain::until_drained(cluster, &self.rpc, node).await;
+                }
                 Err(error) => return Err(proposal_error(error)),
             }
         }
