@@ -195,15 +195,16 @@ pub(super) fn merged(mut proposals: Vec<Proposal>) -> Vec<Proposal> {
     let additional = (1..=AdditionalKe::MAX).map(TransformType::of_additional);
     let kinds = [TransformType::KE, TransformType::PRF, TransformType::INTEG, TransformType::ENCR];
     for kind in kinds.into_iter().chain(additional) {
-        let of_other_kinds = |proposal: &Proposal| -> Vec<Transform> {
-            proposal.transforms.iter().filter(|transform| transform.kind != kind).cloned().collect()
-        };
+        let is_of_other_kind = |transform: &&Transform| transform.kind != kind;
         let mut fewer: Vec<Proposal> = Vec::new();
         for proposal in proposals {
-            let others = of_other_kinds(&proposal);
-            let same =
-                |known: &Proposal| known.has(kind) == proposal.has(kind) && of_other_kinds(known) == others;
-            match fewer.iter_mut().find(|known| same(known)) {
+            let others = || proposal.transforms.iter().filter(is_of_other_kind);
+            let same = |known: &Proposal| {
+                known.transforms.iter().filter(is_of_other_kind).eq(others())
+                    && known.has(kind) == proposal.has(kind)
+            };
+            // At most one matches, and in an expanded list it is usually the last.
+            match fewer.iter_mut().rfind(|known| same(known)) {
                 Some(known) => known.transforms.extend(proposal.of(kind).cloned()),
                 None => fewer.push(proposal),
             }
