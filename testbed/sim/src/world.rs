@@ -40,6 +40,9 @@ const HEALTHY_FOR_MS: u64 = 1_000;
 /// With a seed that is a multiple of this, the last machine is a witness.
 const WITNESS_EVERY: u64 = 3;
 
+/// With a seed that is a multiple of this, the gateway checks a client's liveness after a second of silence.
+const DPD_EVERY: u64 = 4;
+
 /// Number of recent client packets that an attacker keeps for replay.
 const RECORDED: usize = 256;
 
@@ -68,6 +71,7 @@ pub struct World {
     holder: usize,
     /// A router spreads the clients over all nodes. Otherwise the holder receives all packets.
     sprays: bool,
+    has_dpd: bool,
     recorded: VecDeque<(SocketAddr, Vec<u8>)>,
     pub settled: bool,
     verbose: bool,
@@ -128,6 +132,7 @@ impl World {
             sent_to_clients: 0,
             holder: 0,
             sprays: rng.chance(300),
+            has_dpd: seed.is_multiple_of(DPD_EVERY),
             recorded: VecDeque::new(),
             settled: false,
             verbose,
@@ -179,7 +184,7 @@ impl World {
         });
         let configure = Configure {
             expected_revision: 0,
-            toml: GATEWAY_TOML.into(),
+            toml: GATEWAY_TOML.replace("\"0s\"", if self.has_dpd { "\"1s\"" } else { "\"0s\"" }),
             // Several files, so that their order matters.
             files: ["a", "b", "c"].map(|name| (name.to_owned(), Secret::from_slice(name.as_bytes()))).into(),
             comment: String::new(),
