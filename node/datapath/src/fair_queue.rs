@@ -1,6 +1,9 @@
 //! A bounded packet queue that serves hashed buckets in turn, and a newly active bucket first (RFC 8290, 4, without CoDel).
 //!
 //! Packets are stored in linked cells of one allocation. Order is preserved within a bucket.
+//!
+//! A long queue absorbs bursts, but does not fit the CPU's cache, which costs a seventh of a worker's time. It is of no
+//! use to a sender that ignores losses, so such a bucket is kept short until it has become empty.
 
 use std::collections::VecDeque;
 
@@ -12,6 +15,13 @@ const CELLS_MAX: usize = 20_480;
 
 /// A bucket holds at most this multiple of the free cells, so a long one leaves room for the others.
 const SHARE_OF_FREE: usize = 4;
+
+/// A bucket's excess rises by this for each refused cell, and falls by one for each accepted one. TCP loses far less.
+const EXCESS_PER_REFUSED: usize = 16;
+
+/// The excess from which a bucket counts as flooded, and the cells that it may then hold: a little more than four turns.
+const FLOODED_FROM: usize = EXCESS_PER_REFUSED * CELLS_MAX;
+const FLOODED_CELLS_MAX: usize = 400;
 
 /// The bytes of a bucket's turn: enough for one super-packet, or one segmented send.
 pub(super) const TURN_LEN: usize = 62_000;
@@ -50,6 +60,8 @@ struct Bucket {
     cells: usize,
     /// The part of its turn that the bucket has used.
     used: usize,
+    /// See `EXCESS_PER_REFUSED`.
+    excess: usize,
     is_listed: bool,
 }
 
@@ -74,10 +86,14 @@ impl<M: Copy> FairQueue<M> {
     /// Copies a packet into the bucket of `key`. Returns false if the packet is empty or exceeds the bucket's share.
     pub fn push(&mut self, key: usize, meta: M, packet: &[u8]) -> bool {
         let (bucket, len) = (&mut self.buckets[key % BUCKETS], packet.len());
-        let left = (CELLS_MAX - self.cells.len() + self.free.len()).checked_sub(len.div_ceil(CELL_LEN));
-        if len == 0 || left.is_none_or(|left| bucket.cells > SHARE_OF_FREE * left) {
+        let cells = len.div_ceil(CELL_LEN);
+        let left = (CELLS_MAX - self.cells.len() + self.free.len()).checked_sub(cells);
+        let is_flooded = bucket.excess >= FLOODED_FROM && bucket.cells >= FLOODED_CELLS_MAX;
+        if len == 0 || is_flooded || left.is_none_or(|left| bucket.cells > SHARE_OF_FREE * left) {
+            bucket.excess = (bucket.excess + EXCESS_PER_REFUSED * cells).min(2 * FLOODED_FROM);
             return false;
         }
+        bucket.excess = bucket.excess.saturating_sub(cells);
         for part in packet.chunks(CELL_LEN) {
             let index = self.free.pop().unwrap_or(self.cells.len());
             if index == self.cells.len() {
@@ -132,6 +148,8 @@ impl<M: Copy> FairQueue<M> {
             bucket.is_listed = is_new || bucket.cells > 0;
             if bucket.is_listed {
                 self.old.push_back(index);
+            } else {
+                bucket.excess = 0;
             }
         }
     }
@@ -157,6 +175,22 @@ mod tests {
             assert!(lengths.iter().all(|&len| queue.push(key, len, &packet(len))));
             assert_eq!(lengths.map(|_| pop(&mut queue)), lengths.map(|len| Some((len, packet(len)))));
             assert_eq!((pop(&mut queue), queue.len(), queue.cells.len()), (None, 0, 12));
+        }
+    }
+
+    #[test]
+    fn only_a_bucket_that_keeps_losing_much_is_kept_short() {
+        for (offered_per_100_served, is_short) in [(102, false), (125, true)] {
+            let mut queue = FairQueue::new();
+            let fill = |queue: &mut FairQueue<usize>| (0..).take_while(|_| queue.push(1, 1, &[0])).count();
+            let capacity = fill(&mut queue);
+            for _ in 0..2_000 {
+                (0..100).for_each(|_| _ = pop(&mut queue).unwrap());
+                (0..offered_per_100_served).for_each(|_| _ = queue.push(1, 1, &[0]));
+            }
+            assert_eq!(queue.len(), if is_short { FLOODED_CELLS_MAX } else { capacity });
+            while pop(&mut queue).is_some() {}
+            assert_eq!(fill(&mut queue), capacity, "after the flood");
         }
     }
 

@@ -14,6 +14,7 @@ use super::datagrams::Load;
 use super::{Bench, LARGE_LEN, WARM_UP};
 use crate::affinity::Split;
 use crate::ha::DIRECTIONS;
+use crate::measure::measure_all;
 use crate::table::{Table, quantile, sorted};
 use crate::{baseline, nodes};
 
@@ -37,20 +38,25 @@ pub(super) fn run(bench: &mut Bench<'_>, program: &str) -> Result {
     let idle = round_trips(&peered, count)?;
     for (direction, download) in bench.options.select(&DIRECTIONS) {
         let mut load = Load { len: LARGE_LEN, per_second: 100_000, burst: 44 };
-        let (_flood, carried, busy) = loop {
-            let flood = load.start(peered.host(), &gateway.server, &[Peered::source(2)], download)?;
+        let carried_during = |wait: &mut dyn FnMut() -> Result| -> Result<(f64, f64)> {
             let before = gateway.fabric.matched_frames()?;
-            let usage = crate::measure::measure_all(&pids, || {
-                std::thread::sleep(WARM_UP);
-                Ok((gateway.fabric.matched_frames()? - before) * LARGE_LEN as u64)
-            })?;
-            let carried = usage.bytes as f64 / LARGE_LEN as f64 / usage.wall_s;
-            if carried < CARRIED_SHARE * f64::from(load.per_second) {
-                break (flood, carried, 100.0 * usage.threads_cpu_s / usage.wall_s);
+            let usage = measure_all(&pids, || wait().and_then(|()| gateway.fabric.matched_frames()))?;
+            Ok(((usage.bytes - before) as f64 / usage.wall_s, 100.0 * usage.threads_cpu_s / usage.wall_s))
+        };
+        let warm_up = &mut || {
+            std::thread::sleep(WARM_UP);
+            Ok(())
+        };
+        let _flood = loop {
+            let flood = load.start(peered.host(), &gateway.server, &[Peered::source(2)], download)?;
+            if carried_during(warm_up)?.0 < CARRIED_SHARE * f64::from(load.per_second) {
+                break flood;
             }
             load.per_second += load.per_second / 2;
         };
-        let loaded = round_trips(&peered, count)?;
+        let mut loaded = Vec::new();
+        let (carried, busy) =
+            carried_during(&mut || round_trips(&peered, count).map(|times| loaded = times))?;
         let lost = 100.0 * (count - loaded.len()) as f64 / count as f64;
         let at = |times: &[f64], share| quantile(times, share).unwrap_or(f64::NAN);
         let values = [at(&idle, 0.99), at(&loaded, 0.5), at(&loaded, 0.99), lost, carried / 1e3, busy];
