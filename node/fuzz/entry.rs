@@ -124,7 +124,10 @@ fn render(report: &Report) {
         let (line, column) = report.position(diagnostic);
         assert!(line > 0 && column > 0);
     }
-    let _ = (report.render(false), report.summary());
+    // Drawing one takes longer than parsing the input, which may have dozens.
+    let mut last = report.clone();
+    last.diagnostics.drain(..report.diagnostics.len().saturating_sub(1));
+    let _ = (last.render(false), report.summary());
 }
 
 /// Parses a control call from the CLI, or one forwarded by another node.

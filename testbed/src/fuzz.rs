@@ -53,6 +53,9 @@ fn fuzz(name: &str, corpus: &Path, seconds: u32) -> Result<bool> {
     std::fs::create_dir_all(&grown)?;
     let mut command = Command::new(program);
     command.env("PONTOON_FUZZ", name).args([&grown, corpus]).arg("-timeout=20");
+    // Some targets write each input to a file.
+    let memory = tempfile::tempdir_in("/dev/shm").ok();
+    command.envs(memory.iter().map(|dir| ("TMPDIR", dir.path())));
     command.args([format!("-max_total_time={seconds}"), format!("-artifact_prefix={}/", corpus.display())]);
     let output = command.output().context(exec::show(&command))?;
     let log = String::from_utf8_lossy(&output.stderr);
