@@ -32,8 +32,7 @@ const READ_AHEAD_LEN: usize = 4 * BATCH_LEN;
 /// Aggregates are efficient as they are, so they are copied only after the source has been full for this long.
 const AGGREGATES_GRACE_MS: u64 = 2;
 
-/// The same if the source has carried only one segment for `SHARED_MS`. Its bursts then delay no other tunnel.
-const UNSHARED_GRACE_MS: u64 = 25;
+/// A source counts as shared for this long after it has carried packets of different segments.
 const SHARED_MS: u64 = 60_000;
 
 /// The time after which an unused queue returns its memory.
@@ -42,6 +41,8 @@ const RELEASE_MS: u64 = 10_000;
 /// The packets of one read.
 pub(super) trait Batch {
     type Meta: Copy;
+    /// Replaces `AGGREGATES_GRACE_MS` while the source is not shared. Its bursts then delay no other tunnel's traffic.
+    const UNSHARED_GRACE_MS: u64 = 25;
     /// Returns whether the worker is behind the source.
     fn is_full(&self) -> bool;
     fn has_aggregates(&self) -> bool;
@@ -95,7 +96,7 @@ impl<M: Copy> Intake<M> {
     ) -> io::Result<()> {
         read(batch)?;
         self.full_since = batch.is_full().then(|| self.full_since.unwrap_or(now));
-        let grace = if now < self.shared_until { AGGREGATES_GRACE_MS } else { UNSHARED_GRACE_MS };
+        let grace = if now < self.shared_until { AGGREGATES_GRACE_MS } else { B::UNSHARED_GRACE_MS };
         let has_grace = |since| now.since(since) < grace && batch.has_aggregates();
         if self.queued() == 0 && self.full_since.is_none_or(has_grace) {
             return Ok(());
@@ -195,6 +196,10 @@ impl Batch for Outer<'_> {
 /// The key is the destination address, which needs no lookup.
 impl Batch for InnerBatch {
     type Meta = VirtioNetHdr;
+
+    /// The device carries no IKE messages, so a queue would only cost the one busy tunnel its copies. The first packet of
+    /// another tunnel waits in the kernel's queue, and makes the device shared.
+    const UNSHARED_GRACE_MS: u64 = u64::MAX;
 
     fn is_full(&self) -> bool {
         InnerBatch::is_full(self)

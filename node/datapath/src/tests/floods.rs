@@ -122,3 +122,14 @@ fn aggregates_are_queued_sooner_if_the_socket_carries_several_segments() {
         assert_eq!(env.dropped(DropReason::UnknownSpi), 256 + processed, "{is_shared}, {behind_ms} ms");
     }
 }
+
+#[test]
+fn super_packets_of_an_unshared_device_are_never_queued() {
+    let mut env = TestWorker::serving(1_000);
+    (0..40).for_each(|_| env.inside.deliver(&udp([10, 1, 2, 3], [10, 200, 0, 8], 60_000, true)));
+    env.run_once();
+    env.clock.advance(100);
+    env.run_once();
+    // A read has four of them, and a batch from the queue three.
+    assert_eq!(env.dropped(DropReason::NoPolicy), 2 * 4);
+}
