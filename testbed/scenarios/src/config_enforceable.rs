@@ -48,8 +48,9 @@ fn refused(env: &TestEnv) -> Result {
     let (cluster, third) = (&fixture.cluster, Edge::named("edge-3")?);
     let node = cluster.node(Edge::named("edge-1")?);
     let apply = |remote_ts: &str| run_on_file(node, &["config", "apply"], &with_site(remote_ts));
-    let checked = run_on_file(node, &["check"], &with_site("198.51.100.0/29"))?;
-    expect_refused(&checked, &["service address 198.51.100.1"])?;
+    let upper_half = with_site("0.0.0.0/0") + "routes = [\"128.0.0.0/1\"]\n";
+    expect_refused(&run_on_file(node, &["check"], &upper_half)?, &["reserved"])?;
+    expect_refused(&run_on_file(node, &["config", "apply"], &upper_half)?, &["reserved"])?;
     expect_refused(&apply("198.51.100.0/29")?, &["service address 198.51.100.1"])?;
     expect_refused(&apply("198.18.0.13")?, &["edge-3's advertise address"])?;
     expect_refused(&apply("198.51.0.0/16")?, &["connected network 198.51.100.0/24"])?;
