@@ -22,6 +22,7 @@ power_on() {
     # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts. The options
     # after it save time: at random addresses, for example, QEMU translates each process's code again.
     # With one emulated CPU, or without preemption in the kernel, other work delays the daemon for longer than its lease.
+    # With two, QEMU 7.2 can run a stale breakpoint while the kernel patches its code. The console then shows "Oops: int3".
     qemu-system-x86_64 -accel tcg -smp 2 -m 1024 -nodefaults -display none -kernel "$1/kernel" -initrd "$1/initrd" \
         -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0 preempt=full' \
         -drive "file=$1/disk,format=raw,if=virtio,snapshot=on" -device virtio-rng \
