@@ -134,7 +134,7 @@ fn demo() -> Result {
     let tun = "--user --map-root-user --net ip tuntap add mode tun";
     exec::run(Command::new("unshare").args(tun.split(' ')))
         .map_err(|_| Stop::Skipped("cannot create a TUN device in a user namespace".into()))?;
-    cargo::run(cargo::command(&["demo"]).env("CARGO_TARGET_DIR", cargo::target_dir()?.join("demo")))
+    cargo::run(&mut cargo::command(&["demo"]))
 }
 
 /// Checks the JSDoc types of the console's JavaScript. Skipped without the TypeScript compiler.
