@@ -4,41 +4,30 @@
 //! entries, the new state is published before the proposers get their responses, so a proposer always finds its effect
 //! in the published state.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::{Stream, StreamExt};
 use ipsec::record::{Change, Step};
-use ipsec::types::{Incarnation, Spi};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use tokio::sync::{broadcast, oneshot, watch};
 
-use super::journal::{JournalEntry, JournalWriter};
-use super::receipts::Receipts;
+use super::journal::JournalEntry;
+use super::published::{Applied, Published};
 use super::{
     Answer, OrLogId, OrSnapshotMeta, OrStoredMembership, Proposal, TypeConfig, log_id, members, meta,
     or_entry, or_log_id, or_membership, or_meta,
 };
 use crate::blocking::run_in_background;
 use crate::continuity::era;
-use crate::state::{
-    Command, Outcome, Refusal, Sas, State, Touched, supported_version, unsupported_version_message,
-};
+use crate::state::{Command, Outcome, Refusal, Sas, State, supported_version, unsupported_version_message};
 use crate::store::snapshot::{Meta, SnapshotFile, Snapshots};
 use crate::store::{LogId, LogStore, Members, StoreError};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
-
-/// The number of `Applied` notifications that a slow reader may lag by before it gets a lag error.
-const APPLIED_BACKLOG: usize = 4096;
-
-/// The number of outcomes retained for forwarded proposals.
-const AWAITED_MAX: usize = 4096;
 
 /// The number of entries that `replay` reads at a time.
 const REPLAY_STEP: u64 = 1024;
@@ -55,207 +44,6 @@ const CHANGE_OVERHEAD: usize = 38;
 
 /// The largest such change of a liveness check. An empty INFORMATIONAL message has at most 96 bytes.
 const CHECK_LEN_MAX: usize = CHANGE_OVERHEAD + 128;
-
-/// A notification of the changes at an index. Refused commands change nothing and are not reported. Neither is a
-/// `Touched::Request` whose proposer gets the outcome.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Applied {
-    Command {
-        index: u64,
-        touched: Arc<[Touched]>,
-    },
-    /// The state was replaced by a snapshot; readers must reread everything.
-    Snapshot {
-        index: u64,
-    },
-}
-
-impl Applied {
-    fn touches_members(&self) -> bool {
-        match self {
-            Applied::Command { touched, .. } => touched.contains(&Touched::Members),
-            Applied::Snapshot { .. } => true,
-        }
-    }
-}
-
-/// The state and the notifications that the state machine publishes.
-#[derive(Debug)]
-pub struct Published {
-    state: watch::Sender<Arc<State>>,
-    applied: broadcast::Sender<Applied>,
-    /// The index of the last applied entry of any kind.
-    reached: watch::Sender<u64>,
-    /// Signalled when the replicated members change.
-    members: watch::Sender<()>,
-    awaited: RetainedOutcomes,
-    state_waiters: StateWaiters,
-    /// Set when this binary must stop because it has encountered data from a newer version.
-    too_old: watch::Sender<Option<StoreError>>,
-    /// The incarnation of this process, set just before its start is proposed.
-    pub(crate) process: OnceLock<Incarnation>,
-    /// Set when a discontinuity follows the start of this process, or is due and needs a new process.
-    pub(crate) superseded: watch::Sender<bool>,
-    pub(crate) journal: JournalWriter,
-    pub(crate) receipts: Receipts,
-    /// The IKE SAs for which a change to the window may take effect after its proposal has ended.
-    unresolved: Mutex<BTreeSet<Spi>>,
-    /// The weighted size of the batches that were applied since they last caused a snapshot.
-    pub(crate) batch_bytes: AtomicUsize,
-    pub(crate) is_snapshot_postponed: AtomicBool,
-}
-
-/// Callers that wait for the state directly after a given entry, to compare it with another node's.
-#[derive(Debug, Default)]
-struct StateWaiters {
-    waiting: AtomicUsize,
-    requests: Mutex<Vec<(u64, oneshot::Sender<Arc<State>>)>>,
-}
-
-/// Recent outcomes, retained for forwarded proposals whose index is not known until the leader responds.
-#[derive(Debug, Default)]
-struct RetainedOutcomes {
-    waiting: AtomicUsize,
-    outcomes: Mutex<VecDeque<Outcome>>,
-}
-
-/// A guard that keeps outcomes retained while it exists.
-#[derive(Debug)]
-pub struct OutcomeGuard(Arc<Published>);
-
-impl Published {
-    pub fn new() -> Arc<Published> {
-        let (state, _) = watch::channel(Arc::new(State::default()));
-        let (applied, _) = broadcast::channel(APPLIED_BACKLOG);
-        let (reached, members, awaited, state_waiters, too_old, process, superseded) = Default::default();
-        Arc::new(Published {
-            state,
-            applied,
-            reached,
-            members,
-            awaited,
-            state_waiters,
-            too_old,
-            process,
-            superseded,
-            journal: JournalWriter::default(),
-            receipts: Receipts::default(),
-            unresolved: Mutex::default(),
-            batch_bytes: AtomicUsize::new(0),
-            is_snapshot_postponed: AtomicBool::new(false),
-        })
-    }
-
-    /// Records that this node must stop because it has encountered data from a newer version. Keeps only the first
-    /// error.
-    pub fn set_too_old(&self, why: &StoreError) {
-        self.too_old.send_if_modified(|known| {
-            let changed = known.is_none();
-            known.get_or_insert_with(|| why.clone());
-            changed
-        });
-    }
-
-    pub fn too_old(&self) -> watch::Receiver<Option<StoreError>> {
-        self.too_old.subscribe()
-    }
-
-    pub fn members_changed(&self) -> watch::Receiver<()> {
-        self.members.subscribe()
-    }
-
-    /// Waits until the entry at `index` is applied.
-    pub async fn reached(&self, index: u64) {
-        // The sender lives as long as `self`.
-        let _ = self.reached.subscribe().wait_for(|reached| *reached >= index).await;
-    }
-
-    /// Returns a receiver for the state directly after the entry at `index`, or `None` if that entry is already
-    /// applied. The sender is dropped if the index is skipped.
-    pub fn state_at(&self, index: u64) -> Option<oneshot::Receiver<Arc<State>>> {
-        let (sender, receiver) = oneshot::channel();
-        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        requests.push((index, sender));
-        self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
-        (*self.reached.borrow() < index).then_some(receiver)
-    }
-
-    /// Notifies the waiters that `state` is the result of applying the entry at `index`.
-    fn notify_state_waiters(&self, index: u64, state: &State) {
-        if self.state_waiters.waiting.load(Ordering::SeqCst) == 0 {
-            return;
-        }
-        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        for (at, sender) in requests.extract_if(.., |(at, _)| *at <= index) {
-            if at == index {
-                // The receiver may have stopped waiting.
-                let _ = sender.send(Arc::new(state.clone()));
-            }
-        }
-        self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
-    }
-
-    /// Starts retaining outcomes. Must be called before the proposal is sent.
-    pub fn await_outcomes(self: &Arc<Self>) -> OutcomeGuard {
-        self.awaited.waiting.fetch_add(1, Ordering::SeqCst);
-        OutcomeGuard(self.clone())
-    }
-
-    fn keep_awaited<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome>) {
-        if self.awaited.waiting.load(Ordering::SeqCst) == 0 {
-            return;
-        }
-        let mut kept = self.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.extend(outcomes.cloned());
-        let surplus = kept.len().saturating_sub(AWAITED_MAX);
-        kept.drain(..surplus);
-    }
-
-    /// Has the next change to this IKE SA reported, even if it is a `Touched::Request`.
-    pub fn report_next_change(&self, spi: Spi) {
-        self.unresolved.lock().unwrap_or_else(PoisonError::into_inner).insert(spi);
-    }
-
-    fn notification(&self, outcome: &Outcome) -> Option<Applied> {
-        let mut unresolved = self.unresolved.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_reported = |touched: &Touched| match touched {
-            Touched::Request(spi) => unresolved.remove(spi),
-            Touched::Ike(spi) => {
-                unresolved.remove(spi);
-                true
-            }
-            _ => true,
-        };
-        let touched: Vec<Touched> = outcome.touched.iter().copied().filter(is_reported).collect();
-        (!touched.is_empty()).then(|| Applied::Command { index: outcome.index, touched: touched.into() })
-    }
-
-    pub fn state(&self) -> Arc<State> {
-        self.state.borrow().clone()
-    }
-
-    pub fn applied(&self) -> broadcast::Receiver<Applied> {
-        self.applied.subscribe()
-    }
-}
-
-impl OutcomeGuard {
-    /// Returns the outcome of the applied command at `index`, or `None` if it arrived in a snapshot or was evicted.
-    pub fn outcome(&self, index: u64) -> Option<Outcome> {
-        let kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        let position = kept.binary_search_by_key(&index, |outcome| outcome.index).ok()?;
-        Some(kept[position].clone())
-    }
-}
-
-impl Drop for OutcomeGuard {
-    fn drop(&mut self) {
-        let mut kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.0.awaited.waiting.fetch_sub(1, Ordering::SeqCst) == 1 {
-            kept.clear();
-        }
-    }
-}
 
 #[derive(Debug)]
 pub struct StateMachine {
@@ -435,19 +223,12 @@ impl StateMachine {
         if self.is_superseded() {
             self.published.superseded.send_replace(true);
         }
-        self.published.state.send_replace(Arc::new(self.state.clone()));
+        self.published.set_state(self.state.clone());
         self.published.journal.allow_for(self.state.sas().len());
         std::mem::take(&mut self.unpublished)
             .into_iter()
             .for_each(|entry| self.published.journal.push(entry));
-        for applied in outcomes {
-            if applied.touches_members() {
-                self.published.members.send_replace(());
-            }
-            // Sending fails only if there is no subscriber.
-            drop(self.published.applied.send(applied));
-        }
-        self.published.reached.send_replace(self.last.map_or(0, |last| last.index));
+        self.published.notify(outcomes, self.last.map_or(0, |last| last.index));
     }
 }
 
@@ -595,26 +376,6 @@ mod tests {
             at: Millis(1),
             takeover: Some(Takeover { from, fence_generation: 0, granters, voters, silent_ms: 1 }),
         })
-    }
-
-    #[test]
-    fn change_to_a_window_is_reported_only_after_an_unknown_outcome() {
-        let (published, [a, b]) = (Published::new(), [Spi(1), Spi(2)]);
-        let reported = |touched: &[Touched]| {
-            let outcome =
-                Outcome { index: 1, touched: touched.into(), result: Ok(crate::state::Effect::Done) };
-            match published.notification(&outcome)? {
-                Applied::Command { touched, .. } => Some(touched.to_vec()),
-                Applied::Snapshot { .. } => unreachable!(),
-            }
-        };
-        let checks = [Touched::Request(a), Touched::Request(b)];
-        assert_eq!(reported(&checks), None);
-        published.report_next_change(b);
-        assert_eq!(reported(&checks), Some(vec![Touched::Request(b)]));
-        published.report_next_change(a);
-        assert_eq!(reported(&[Touched::Ike(a), Touched::Request(b)]), Some(vec![Touched::Ike(a)]));
-        assert_eq!(reported(&checks), None);
     }
 
     /// Without a cluster, `State` refuses everything with `NoCluster`, which shows that the command reached it.

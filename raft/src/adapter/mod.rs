@@ -15,6 +15,7 @@ mod log;
 mod machine;
 mod network;
 mod node;
+mod published;
 mod receipts;
 mod voter_logs;
 
@@ -27,8 +28,9 @@ mod unknown_entry;
 
 pub use journal::{Journal, JournalEntry};
 pub(crate) use log::Log;
-pub use machine::{Applied, Published, StateMachine};
+pub use machine::StateMachine;
 pub use node::{MembershipWatch, RaftNode};
+pub use published::{Applied, Published};
 pub use receipts::Receipt;
 
 use network::Network;

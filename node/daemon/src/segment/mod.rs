@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use crypto::rng::OsRng;
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, Ticket};
-use ipsec::limits;
 use ipsec::radius::AccessResponse;
 use ipsec::record::{self, Change, Guard, Path, Sealed, Step};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
@@ -29,7 +28,7 @@ use node_datapath::relay::Owner;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::attempts::report_unverified;
 use node_observe::ike_events;
-use raft::state::{BlockRequest, Command, NodeId, Refusal, Reserve, State, Touched};
+use raft::state::{BlockRequest, NodeId, Refusal, State, Touched};
 use raft::task::SpawnBoxed;
 use raft::{Applied, ProposeError};
 use tokio::sync::broadcast::error::RecvError;
@@ -47,6 +46,7 @@ use self::view::{AddressReservation, SegmentView};
 use crate::cluster::method;
 
 pub(crate) mod accounting;
+mod blocks;
 mod context;
 mod datapath_sync;
 pub(crate) mod dispatch;
@@ -493,37 +493,6 @@ impl SegmentActor {
         }
     }
 
-    /// Queues a request for sequence numbers. The latest request for each direction wins.
-    fn queue_reservation(&mut self, wanted: BlockRequest) {
-        let known = self.wanted.entry(wanted.child).or_insert(wanted);
-        known.ike = wanted.ike;
-        known.upto = known.upto.max(wanted.upto);
-        if wanted.count > 0 {
-            known.count = wanted.count;
-        }
-    }
-
-    /// Proposes the queued requests in one entry. Later requests wait until it completes.
-    fn reserve(&mut self) {
-        if self.reserving || self.wanted.is_empty() {
-            return;
-        }
-        self.reserving = true;
-        let children = self.wanted.drain().map(|(_, wanted)| wanted).take(RESERVE_BATCH_MAX).collect();
-        let command = Command::Reserve(Reserve { guard: self.guard, children });
-        let cluster = self.context.cluster.clone();
-        self.commits.spawn_boxed(async move {
-            // Whatever the outcome, the worker repeats any request that was not granted.
-            match cluster.propose(command).await {
-                Ok(_) => {}
-                // A stalled log would grant every repetition in the end, and the next owner would skip them all.
-                Err(ProposeError::Unknown) => resolve_unknown(&cluster).await,
-                Err(error) => tracing::debug!(%error, "cannot reserve sequence numbers"),
-            }
-            Completion::Reserve
-        });
-    }
-
     /// Sends commands to the worker. A stopped worker reports its own failure, which ends the process.
     async fn send_to_worker(&self, commands: Vec<WorkerCommand>) {
         message_log::sent(&self.context.cluster, &commands);
@@ -543,11 +512,6 @@ impl Drop for SegmentActor {
         self.context.observe.metrics().ike_half_open.dec_by(self.half_open_reported);
     }
 }
-
-/// Maximum Child SAs in one request for sequence numbers.
-const RESERVE_BATCH_MAX: usize = 256;
-
-const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH_MAX);
 
 /// Calls the engine with the current time, randomness, policy and state.
 fn engine<T>(

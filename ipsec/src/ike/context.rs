@@ -1,0 +1,100 @@
+//! What the engine reads from its caller: the time, the configuration and the replicated state.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crypto::rng::Rng;
+
+use super::{CookieSecrets, LogLoad, NodeAddress};
+use crate::policy::{Gateway, GatewayId, Identity, ManagedUser, Pool, UserName};
+use crate::record::{IkeRecord, Tombstone};
+use crate::throttle::Throttle;
+use crate::types::{ChildSpi, Millis, Spi};
+
+/// Read-only access to the replicated state and to the datapath's activity times.
+pub trait View {
+    fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>>;
+    /// Returns the tombstone of a deleted IKE SA.
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>>;
+    /// Returns all IKE SAs of the engine's segment.
+    fn records(&self) -> Vec<Arc<IkeRecord>>;
+    /// Returns the IKE SA of the Child SA with this inbound SPI.
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi>;
+    /// Returns the IKE SAs of this peer identity and connection, in all segments and phases.
+    fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
+    /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
+    fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
+    /// Returns true if a live or recently deleted IKE SA has this SPI. Late messages must not reach a different SA.
+    fn ike_spi_taken(&self, spi: Spi) -> bool;
+    /// Returns true if a Child SA has this inbound SPI, or an outstanding request offers it.
+    fn child_spi_taken(&self, spi: ChildSpi) -> bool;
+    /// Returns true if the IKE SA's keys predate the last discontinuity, and so may have been used in a history that
+    /// the log has lost. Constant for the life of the SA and of the engine.
+    fn is_stale_ike(&self, spi: Spi) -> bool;
+    /// Like `is_stale_ike`, for the Child SA with this inbound SPI, even after a new IKE SA has inherited it.
+    fn is_stale_child(&self, spi: ChildSpi) -> bool;
+    /// Returns true if the last request on this stale IKE SA was made after the last discontinuity, by any owner.
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool;
+    /// Picks an address of `pool` for `peer`: its previous one if possible, else `requested` if free, else any free one
+    /// of that family.
+    fn free_address(
+        &self,
+        pool: &Pool,
+        peer: &Identity,
+        requested: Option<IpAddr>,
+        v4: bool,
+    ) -> Option<IpAddr>;
+    /// Returns the IKE SA that holds this inner address.
+    fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>>;
+    fn user(&self, name: &UserName) -> Option<&ManagedUser>;
+    /// Returns the managed users as whom the peer has authenticated: with a password, or with a certificate that the
+    /// cluster issued for their names.
+    fn users_of(&self, record: &IkeRecord) -> Vec<&ManagedUser>;
+    fn cookie_secrets(&self) -> CookieSecrets;
+    /// Returns when this Child SA last received a packet, on the caller's monotonic clock.
+    fn last_inbound(&self, child: ChildSpi) -> Option<Millis>;
+    /// Like `last_inbound`, for packets to the peer.
+    fn last_outbound(&self, child: ChildSpi) -> Option<Millis>;
+    /// Returns true if this Child SA is known to have carried traffic shortly before the handover.
+    fn was_active(&self, _child: ChildSpi) -> bool {
+        false
+    }
+    /// Returns the public addresses of all nodes, in the same order on each. Empty if the nodes share their addresses.
+    fn node_addresses(&self) -> Vec<NodeAddress> {
+        Vec::new()
+    }
+    /// Returns true if ESP must be UDP-encapsulated because of a 1:1 NAT, which public addresses hide from NAT detection.
+    fn forces_encapsulation(&self) -> bool {
+        false
+    }
+    /// Returns where the administrator redirects the peer of this IKE SA or, for `None`, a peer not yet identified.
+    fn redirect_of(&self, _record: Option<&IkeRecord>) -> Option<GatewayId> {
+        None
+    }
+    /// Returns the node's count of password attempts, or `None` if they are not limited.
+    fn throttle(&self) -> Option<&Throttle>;
+    fn log_load(&self) -> LogLoad {
+        LogLoad::Unbatched
+    }
+    /// Returns false if the cluster has committed a configuration later than `revision`, or none at all.
+    fn is_newest(&self, _revision: u64) -> bool {
+        true
+    }
+}
+
+/// The environment that the caller passes to each call.
+pub struct Context<'a> {
+    /// Monotonic time, used for all timers.
+    pub now: Millis,
+    /// UTC time, used only in records.
+    pub utc: Millis,
+    pub rng: &'a mut dyn Rng,
+    pub gateway: &'a Gateway,
+    pub view: &'a dyn View,
+}
+
+impl std::fmt::Debug for Context<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Context(now {}, configuration {})", self.now.0, self.gateway.revision)
+    }
+}
