@@ -7,11 +7,13 @@
 //! A call to this node bypasses the link, so callers treat all nodes alike. A request that cannot be decoded, or has no
 //! handler yet because the node has just started, gets an empty response, which the caller sees as an error.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use futures_util::future::join_all;
 use prost::Message;
 use raft::state::NodeId;
 use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, TlsLinks};
@@ -127,6 +129,53 @@ impl Rpc {
         A::decode(&answer.ok_or_else(no_response)?[..]).map_err(|_| no_response())
     }
 
+    /// Sends each request to its node, concurrently, and returns the results in the same order. A call ends after
+    /// `timeout`, or when `give_up` completes for its node.
+    ///
+    /// A call that fails is repeated once, so that a switch to another path does not make a node look down. The method must
+    /// therefore be idempotent.
+    pub async fn fan_out<Q: Message, A: Message + Default, F: Future<Output = ()>>(
+        &self,
+        method: Method<Q, A>,
+        requests: Vec<(NodeId, Q)>,
+        timeout: Duration,
+        give_up: impl Fn(NodeId) -> F,
+    ) -> Vec<Result<A, LinkError>> {
+        let (deadline, mut calls) = (tokio::time::Instant::now() + timeout, Vec::new());
+        for (node, request) in requests {
+            let given_up = give_up(node);
+            let call = async move {
+                match self.call(node, method, &request, timeout).await {
+                    Err(LinkError::Failed(_)) => {
+                        self.call(node, method, &request, deadline - tokio::time::Instant::now()).await
+                    }
+                    result => result,
+                }
+            };
+            calls.push(async move {
+                tokio::select! {
+                    result = call => result,
+                    () = given_up => Err(LinkError::TimedOut),
+                }
+            });
+        }
+        join_all(calls).await
+    }
+
+    /// Like `fan_out`, with one request for all `nodes`. Returns the responses that arrive in time.
+    pub async fn call_all<Q: Message + Copy, A: Message + Default>(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        method: Method<Q, A>,
+        request: Q,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, A> {
+        let nodes = Vec::from_iter(nodes);
+        let requests = nodes.iter().map(|&node| (node, request)).collect();
+        let results = self.fan_out(method, requests, timeout, |_| std::future::pending()).await;
+        nodes.into_iter().zip(results).filter_map(|(node, result)| Some((node, result.ok()?))).collect()
+    }
+
     async fn dispatch(&self, from: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
         let (&method, request) = request.split_first()?;
         let handler = self.handlers.get(usize::from(method))?.load_full()?;
@@ -179,6 +228,31 @@ pub mod tests {
                 tokio::time::timeout(timeout, handler(me, request)).await.map_err(|_| LinkError::TimedOut)
             })
         }
+    }
+
+    #[tokio::test]
+    async fn fan_out_keeps_the_order_and_gives_up_on_single_nodes() {
+        let network = TestNetwork::default();
+        let [local, _, _] = [1, 2, 3].map(|node| {
+            let rpc = network.connect(NodeId(node));
+            rpc.register(method::APPLIED, move |_, index: u64| async move {
+                if node == 2 {
+                    std::future::pending::<()>().await;
+                }
+                index + node
+            });
+            rpc
+        });
+        let requests = [3, 2, 4, 1].map(|node| (NodeId(node), 10 * node)).into();
+        let give_up = |node| async move {
+            if node != NodeId(2) {
+                std::future::pending::<()>().await;
+            }
+        };
+        let results = local.fan_out(method::APPLIED, requests, Duration::from_secs(3_600), give_up).await;
+        let is_expected =
+            matches!(results[..], [Ok(33), Err(LinkError::TimedOut), Err(LinkError::Unreachable(_)), Ok(11)]);
+        assert!(is_expected, "{results:?}");
     }
 
     #[tokio::test]

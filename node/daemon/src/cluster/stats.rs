@@ -11,14 +11,10 @@ use ipsec::esp::ChildStats;
 use ipsec::types::{ChildSpi, Segment};
 use node_config::active::host::Host;
 use node_config::networks::selector_text;
-use prost::Message;
 use raft::state::NodeId;
-use raft::task::SpawnBoxed;
-use raft::transport::LinkError;
 use raft::{Cluster, Role};
-use tokio::task::JoinSet;
 
-use crate::cluster::method::{self, Method};
+use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 pub use crate::proto::{ChildCounters, NodeStats, StatsRequest};
 
@@ -106,41 +102,12 @@ pub async fn gather_from(
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
     if !wanted.digest {
-        return call_all(nodes, rpc, method::STATS, *wanted, timeout).await;
+        return rpc.call_all(nodes, method::STATS, *wanted, timeout).await;
     }
     let (nodes, plain) = (Vec::from_iter(nodes), StatsRequest { digest: false, ..*wanted });
-    let ask = |request| call_all(nodes.clone(), rpc, method::STATS, request, timeout);
+    let ask = |request| rpc.call_all(nodes.clone(), method::STATS, request, timeout);
     let (mut all, with_digests) = tokio::join!(ask(plain), ask(*wanted));
     all.extend(with_digests);
-    all
-}
-
-/// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
-///
-/// A call whose connection fails is repeated once, so that a switch to another path does not make a node look down.
-pub async fn call_all<Q: Message + Copy + 'static, A: Message + Default + 'static>(
-    nodes: impl IntoIterator<Item = NodeId>,
-    rpc: &Rpc,
-    method: Method<Q, A>,
-    request: Q,
-    timeout: Duration,
-) -> BTreeMap<NodeId, A> {
-    let mut requests = JoinSet::new();
-    for node in nodes {
-        let rpc = rpc.clone();
-        requests.spawn_boxed(async move {
-            let started = tokio::time::Instant::now();
-            let mut figures = rpc.call(node, method, &request, timeout).await;
-            if matches!(figures, Err(LinkError::Failed(_))) {
-                figures = rpc.call(node, method, &request, timeout.saturating_sub(started.elapsed())).await;
-            }
-            figures.ok().map(|figures| (node, figures))
-        });
-    }
-    let mut all = BTreeMap::new();
-    while let Some(answered) = requests.join_next().await {
-        all.extend(answered.ok().flatten());
-    }
     all
 }
 

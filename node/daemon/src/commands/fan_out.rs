@@ -1,8 +1,7 @@
-//! Sends one RPC to several members at once, and explains each missing response.
+//! Uses `Rpc::fan_out` for a command, and explains each missing response to the administrator.
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use node_api::Unanswered;
 use node_api::error::UserError;
 use node_control::ControlResult;
@@ -75,11 +74,8 @@ impl Daemon {
         method: Method<Q, A>,
         request: impl Fn(&Member) -> Q,
     ) -> Vec<(Member, Result<A, LinkError>)> {
-        let mut calls = Vec::new();
-        for member in &members {
-            calls.push(self.call_member(member.id, method, request(member)));
-        }
-        let results = join_all(calls).await;
+        let requests = members.iter().map(|member| (member.id, request(member))).collect();
+        let results = self.rpc.fan_out(method, requests, ALIVE_TIMEOUT, |node| self.until_silent(node)).await;
         members.into_iter().zip(results).collect()
     }
 
@@ -131,21 +127,10 @@ impl Daemon {
         });
     }
 
-    async fn call_member<Q: Message, A: Message + Default>(
-        &self,
-        node: NodeId,
-        method: Method<Q, A>,
-        request: Q,
-    ) -> Result<A, LinkError> {
-        let silent = async {
-            while self.peer_monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
-                tokio::time::sleep(LIVENESS_INTERVAL).await;
-            }
-            tokio::time::sleep(SILENT_TIMEOUT).await;
-        };
-        tokio::select! {
-            response = self.rpc.call(node, method, &request, ALIVE_TIMEOUT) => response,
-            () = silent => Err(LinkError::TimedOut),
+    async fn until_silent(&self, node: NodeId) {
+        while self.peer_monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
         }
+        tokio::time::sleep(SILENT_TIMEOUT).await;
     }
 }

@@ -5,7 +5,7 @@ use node_control::ControlResult;
 
 use super::name_of;
 use crate::cluster::method;
-use crate::cluster::stats::{RPC_TIMEOUT, call_all};
+use crate::cluster::stats::RPC_TIMEOUT;
 use crate::daemon::Daemon;
 use crate::proto::{ConnectionTotals, UsageReport, UsageRequest};
 
@@ -13,7 +13,7 @@ impl Daemon {
     pub(super) async fn gather_usage(&self) -> ControlResult<Usage> {
         let cluster = self.member()?;
         let nodes: Vec<_> = cluster.state().members().gateways().map(|member| member.id).collect();
-        let reports = call_all(nodes.clone(), &self.rpc, method::USAGE, UsageRequest {}, RPC_TIMEOUT).await;
+        let reports = self.rpc.call_all(nodes.clone(), method::USAGE, UsageRequest {}, RPC_TIMEOUT).await;
         let (state, gateway, meter) =
             (cluster.state(), self.gateway.load().clone(), self.observe.metrics().usage());
         meter.follow(&gateway, &state, cluster.node());

@@ -68,9 +68,7 @@ impl ClusterLoad {
     pub async fn gather(cluster: &Cluster, rpc: &Rpc) -> ClusterLoad {
         let state = cluster.state();
         let members = state.members().gateways().map(|member| member.id);
-        ClusterLoad::new(
-            stats::call_all(members, rpc, method::LOAD, LoadRequest {}, stats::RPC_TIMEOUT).await,
-        )
+        ClusterLoad::new(rpc.call_all(members, method::LOAD, LoadRequest {}, stats::RPC_TIMEOUT).await)
     }
 
     pub fn new(reports: BTreeMap<NodeId, LoadReport>) -> ClusterLoad {

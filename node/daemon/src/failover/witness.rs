@@ -86,7 +86,7 @@ pub async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, liveness: &Liveness, 
         return false;
     }
     let request = SilenceRequest { node: leader.0 };
-    let responses = stats::call_all(witnesses, rpc, method::SILENCE, request, SILENCE_TIMEOUT).await;
+    let responses = rpc.call_all(witnesses, method::SILENCE, request, SILENCE_TIMEOUT).await;
     responses.values().filter(|response| response.silent).count() >= needed
 }
 
