@@ -43,7 +43,7 @@ pub const ALL: [EntryPoint; 12] = [
     ("api", api),
     ("mesh", mesh),
     ("bundle", crate::cluster::mesh::bundle::fuzz::run),
-    ("asks", asks),
+    ("rpc_request", rpc_request),
     ("marks", marks),
 ];
 
@@ -173,7 +173,7 @@ pub fn mesh(data: &[u8]) {
 }
 
 /// Parses an RPC request from another node. The first byte selects the method.
-pub fn asks(data: &[u8]) {
+pub fn rpc_request(data: &[u8]) {
     let Some((&method, request)) = data.split_first() else { return };
     match method % 5 {
         0 => drop(FenceRequest::decode(request)),
