@@ -8,6 +8,8 @@ use serde_json::Value;
 use testbed_support::outcome::{Context, Result};
 use testbed_support::{cargo, exec};
 
+pub const FILE: &str = "THIRD-PARTY-LICENSES";
+
 const INTRODUCTION: &str = "\
 pontoon is statically linked with these Rust crates, whose source is at https://crates.io.
 The list is followed by the licence files that the crates include.

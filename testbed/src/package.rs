@@ -10,6 +10,8 @@ use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 use testbed_support::{cargo, exec, root};
 
+use crate::licences;
+
 /// The version of cargo-deb to install if there is none on `PATH`.
 const CARGO_DEB_VERSION: &str = "3.8.0";
 
@@ -49,7 +51,7 @@ pub fn release_program() -> Result<PathBuf> {
     Ok(cargo::target_dir()?.join("release/pontoon"))
 }
 
-/// Replaces `dir` with the manual pages and completions that `program` generates.
+/// Replaces `dir` with the manual pages and completions that `program` generates, and the dependencies' licences.
 fn generate_assets(program: &Path, dir: &Path) -> Result {
     if dir.exists() {
         fs::remove_dir_all(dir).context(dir.display())?;
@@ -61,7 +63,7 @@ fn generate_assets(program: &Path, dir: &Path) -> Result {
         let script = exec::run(Command::new(program).args(["completions", shell]))?;
         fs::write(dir.join(shell), script).context(dir.display())?;
     }
-    Ok(())
+    fs::write(dir.join(licences::FILE), licences::collect()?).context(dir.display())
 }
 
 /// Returns the path of cargo-deb. Installs it under `target/tools` if it is missing.

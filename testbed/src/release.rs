@@ -12,7 +12,6 @@ use testbed_support::{cargo, ensure, exec, root};
 use crate::{licences, package};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const LICENCES: &str = "THIRD-PARTY-LICENSES";
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -37,7 +36,7 @@ pub fn build(options: Options) -> Result {
     let deb = package::deb_of(&program, &root(), &scratch.path().join("target"))?;
     exec::run(Command::new("cp").arg(deb).arg(&output))?;
     assemble(&program, &tree)?;
-    fs::copy(tree.join(LICENCES), output.join(LICENCES))?;
+    fs::copy(tree.join(licences::FILE), output.join(licences::FILE))?;
     let name = format!("pontoon-{VERSION}-{ARCH}");
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--mode=go=rX", "--file"]);
@@ -66,7 +65,7 @@ fn assemble(program: &Path, tree: &Path) -> Result {
     let files = ["LICENSE-APACHE", "LICENSE-MIT", "node/dist"];
     exec::run(Command::new("cp").arg("--recursive").args(files).arg(tree).current_dir(root()))?;
     fs::remove_dir_all(tree.join("dist/debian"))?;
-    Ok(fs::write(tree.join(LICENCES), licences::collect()?)?)
+    Ok(fs::write(tree.join(licences::FILE), licences::collect()?)?)
 }
 
 /// Builds the image `pontoon:VERSION` from `tree`, checks that its program starts, and writes it to `file` plus `.gz`.
