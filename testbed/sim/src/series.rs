@@ -40,6 +40,7 @@ pub struct Run {
     pub commits: u64,
     pub takeovers: u64,
     pub reservations: u64,
+    pub checks: u64,
     pub departures: u64,
     pub successors: u64,
     pub connects: u64,
@@ -98,6 +99,7 @@ impl Run {
             commits: checker.commits,
             takeovers: checker.takeovers,
             reservations: checker.reservations,
+            checks: checker.checks,
             departures: checker.departures,
             successors: checker.successors,
             connects: sum(|client| client.connects),
@@ -154,6 +156,7 @@ impl Run {
         self.commits += other.commits;
         self.takeovers += other.takeovers;
         self.reservations += other.reservations;
+        self.checks += other.checks;
         self.departures += other.departures;
         self.successors += other.successors;
         self.connects += other.connects;
@@ -178,6 +181,7 @@ impl Run {
         for (what, count) in [
             ("a takeover", self.takeovers),
             ("an additional block", self.reservations),
+            ("a liveness check", self.checks),
             ("a node that has left", self.departures),
             ("a replacement of a dead node", self.successors),
             ("a discontinuity that lost entries", self.lost_entries),
@@ -232,12 +236,13 @@ impl fmt::Display for Run {
         writeln!(f, "faults: {}", faults.join(", "))?;
         writeln!(
             f,
-            "{} packets to clients checked, {} entries, {} takeovers, {} additional blocks, {} nodes \
+            "{} packets to clients checked, {} entries, {} takeovers, {} additional blocks, {} liveness checks, {} nodes \
              left, {} replaced, {} connections, {} replies, {} packets duplicated after a crash",
             self.packets,
             self.commits,
             self.takeovers,
             self.reservations,
+            self.checks,
             self.departures,
             self.successors,
             self.connects,

@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use history::Point;
 pub use inner::Probe;
+use ipsec::record::{Purpose, Step};
 use raft::state::{ClusterId, Command, Outcome, State};
 use raft::store::Entry;
 use testbed_checkers::s22_secrets::Search;
@@ -140,6 +141,8 @@ pub struct Checker {
     pub takeovers: u64,
     /// Entries that granted an owner more sequence numbers.
     pub reservations: u64,
+    /// Committed liveness checks of the gateway.
+    pub checks: u64,
     /// Nodes that have left, and nodes that have replaced a dead one.
     pub departures: u64,
     pub successors: u64,
@@ -250,6 +253,10 @@ impl Checker {
                 _ => {}
             }
         }
+        let steps =
+            command.changes(&outcome).filter(|(_, is_accepted)| *is_accepted).flat_map(|(it, _)| &it.steps);
+        let is_check = |step: &&Step| matches!(step, Step::Requested(it) if it.purpose == Purpose::Liveness);
+        self.checks += steps.filter(is_check).count() as u64;
         self.check_epoch(&command, &outcome);
         self.track_deleted(&outcome);
         self.check_new_sa(&command, &outcome);
