@@ -21,6 +21,10 @@ use crate::types::{MessageId, Millis};
 const WIDE_EVERY: u32 = 4;
 const WIDEST_EVERY: u32 = 32;
 
+/// The widest round takes over ten seconds, and the expected ID is almost always among the lowest. That round therefore
+/// repeats its first batch after this many IDs, in case the network has returned meanwhile.
+const REPEAT_EVERY: u32 = 16 * PROBE_BATCH;
+
 /// The pause after the first round. It doubles up to `PAUSE_MS`.
 const FIRST_PAUSE_MS: u64 = 250;
 
@@ -38,6 +42,8 @@ pub(super) struct Search {
     narrow_rounds: u32,
     /// The number of IDs sent in this round.
     sent: u32,
+    /// The last batch has repeated the first one of its round.
+    has_repeated: bool,
     /// No probe is assumed to be in flight from this time on.
     drained_at: Millis,
     /// Set if a request with the ID `floor` was sent.
@@ -61,6 +67,7 @@ impl Search {
             round: 0,
             narrow_rounds: 0,
             sent: 0,
+            has_repeated: false,
             drained_at: now,
             request: None,
         }
@@ -131,10 +138,17 @@ impl Search {
             return vec![self.floor];
         }
         let id = |offset: u32| self.floor.0.saturating_add(offset);
+        let skipped = self.has_fewer_tries(PROTECTED_TRIES).then(|| id(1));
+        let ids =
+            |from, end| (id(from)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
+        self.has_repeated = !self.has_repeated && self.sent > 0 && self.sent.is_multiple_of(REPEAT_EVERY);
+        if self.has_repeated {
+            (self.at, self.drained_at) = (now, now.after(REORDER_MS));
+            return ids(0, PROBE_BATCH);
+        }
         let is_narrow = is_cautious && self.round > 0 && self.sent == 0 && self.narrow_rounds < NARROW_ROUNDS;
         let end = if is_narrow { NARROW_WIDTH } else { width(self.round).min(self.sent + PROBE_BATCH) };
-        let skipped = self.has_fewer_tries(PROTECTED_TRIES).then(|| id(1));
-        let batch = (id(self.sent)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
+        let batch = ids(self.sent, end);
         self.probed_end = self.probed_end.max(id(end));
         (self.sent, self.at, self.drained_at) = (end, now, now.after(REORDER_MS));
         if is_narrow || end == width(self.round) {
@@ -159,5 +173,28 @@ fn width(round: u32) -> u32 {
         None if round.is_multiple_of(WIDEST_EVERY) => WIDTHS[3],
         None if round.is_multiple_of(WIDE_EVERY) => WIDTHS[2],
         None => WIDTHS[1],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::limits::recovery::{INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS};
+
+    #[test]
+    fn lowest_id_is_probed_every_two_seconds_while_the_widest_round_proceeds() {
+        let (mut search, mut now) = (Search::new(MessageId(7), Millis(0)), Millis(0));
+        let (mut probed, mut lowest_at) = (BTreeSet::new(), Millis(0));
+        while probed.len() < WIDTHS[3] as usize {
+            let batch = search.next_batch(false, now);
+            if batch.contains(&MessageId(7)) {
+                lowest_at = now;
+            }
+            assert!(now.since(lowest_at) <= 2_000 && now.0 < INITIATOR_TIMEOUT_MS, "at {now:?}");
+            now = search.at.max(now.after(PROBE_INTERVAL_MS * batch.len() as u64));
+            probed.extend(batch);
+        }
     }
 }
