@@ -8,6 +8,8 @@
 //! - The SA is *damaged*: the gateway has lost one of its exchanges, or the client has moved while it is stale. The
 //!   client reconnects if the SA stays unresponsive, as a client with DPD does.
 //! - The client is in the middle of a rekey, which a stale SA does not answer. The gateway may then delete the SA.
+//!
+//! With own addresses, a drain also deletes the SAs that faults have kept at the node's address until its deadline.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -17,6 +19,7 @@ use ipsec::client::udp::{self, Incoming};
 use ipsec::client::{Client, ClientCommand, Config, EndReason, Event, Output, Retransmit};
 use ipsec::policy::Network;
 use ipsec::types::{Millis, Spi};
+use raft::state::Draining;
 
 use super::checker::{Invariant, Probe, SharedChecker};
 use super::host::{NAT_T, SERVICE};
@@ -140,6 +143,12 @@ impl SimClient {
 
     fn is_damaged(&self, checker: &SharedChecker) -> bool {
         self.spis().any(|spi| checker.lock().is_damaged(spi, self.address.ip()))
+    }
+
+    fn uses_drained_address(&self, checker: &SharedChecker) -> bool {
+        let checker = checker.lock();
+        let mut drained = checker.state().members().iter().filter(|member| member.draining != Draining::No);
+        self.gateway().is_some_and(|ip| drained.any(|member| member.public.contains(&ip)))
     }
 
     fn forget_connection(&mut self) {
@@ -302,6 +311,7 @@ impl SimClient {
                     let expected = self.leaving
                         || end == EndReason::WeDeleted
                         || self.is_filtered() && end == EndReason::TooManyRounds
+                        || end == EndReason::GatewayDeleted && self.uses_drained_address(checker)
                         || self.established_spi.is_none();
                     if !expected && self.damaged_at.is_none() {
                         checker.lock().report(

@@ -14,7 +14,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crypto::Secret;
+use ipsec::policy::Dialect;
 use ipsec::types::{Millis, Segment};
+use node_config::GatewaySource;
 use raft::state::{Command, Configure, Draining, NodeId};
 
 use super::checker;
@@ -182,11 +184,14 @@ impl World {
         let formed = self.run_until(FORM_TIMEOUT_MS, |world| {
             world.members().filter(|(_, member)| member.cluster.status().voters.len() == all).count() == all
         });
+        let toml = GATEWAY_TOML.replace("\"0s\"", if self.has_dpd { "\"1s\"" } else { "\"0s\"" });
+        // Several files, so that their order matters.
+        let files = ["a", "b", "c"].map(|name| (name.to_owned(), Secret::from_slice(name.as_bytes()))).into();
+        let source = GatewaySource { toml, files }.with_dialect(Dialect::LATEST);
         let configure = Configure {
             expected_revision: 0,
-            toml: GATEWAY_TOML.replace("\"0s\"", if self.has_dpd { "\"1s\"" } else { "\"0s\"" }),
-            // Several files, so that their order matters.
-            files: ["a", "b", "c"].map(|name| (name.to_owned(), Secret::from_slice(name.as_bytes()))).into(),
+            toml: source.toml,
+            files: source.files,
             comment: String::new(),
             at: Millis(1),
             by: "edge-1".into(),
