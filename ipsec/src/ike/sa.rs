@@ -85,7 +85,8 @@ impl Sa {
     }
 
     pub fn schedule(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        self.next = self.timers.next(ctx.gateway.connection(&record.connection), ctx.view.log_load());
+        self.next =
+            self.timers.next(record.phase, ctx.gateway.connection(&record.connection), ctx.view.log_load());
     }
 
     /// Advances the next timeout if the new configuration has a shorter `dpd` or `idle`.

@@ -247,11 +247,15 @@ impl Timers {
     }
 
     /// Returns the earliest deadline. An outstanding request blocks all others, because the window is one (IK-16).
-    pub fn next(&self, connection: Option<&Connection>, load: LogLoad) -> Millis {
+    pub fn next(&self, phase: Phase, connection: Option<&Connection>, load: LogLoad) -> Millis {
         let end = self.end.map(|(at, _)| at);
         if let Some(retransmit) = &self.retransmit {
             // The end of the session or of the authentication still applies.
             return end.map_or(retransmit.at, |end| end.min(retransmit.at));
+        }
+        // No other timer starts a request on a replaced IKE SA, so a deadline that has passed would stay due.
+        if let Some(leftover) = self.ike.leftover.filter(|_| matches!(phase, Phase::Replaced { .. })) {
+            return leftover;
         }
         if self.close.is_some() || self.needs_routability_check || !self.commands.is_empty() {
             return Millis(0);

@@ -4,6 +4,7 @@ use crypto::kex::Group;
 use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
+use ipsec::limits::LEFTOVER_MS;
 
 use crate::common::lab::{Lab, client_config, connected, policy};
 
@@ -207,4 +208,20 @@ fn command_for_replaced_sa_reaches_successor() {
     lab.settle(&mut client, delete);
     lab.settle(&mut client, answers);
     assert!(lab.records.is_empty(), "{:?}", lab.records);
+}
+
+/// `Lab::sleep` fails if a deadline stays due.
+#[test]
+fn replaced_sa_waits_for_its_delete_without_liveness_checks() {
+    let mut gateway = policy();
+    gateway.connections[0].dpd_ms = 5_000;
+    let mut lab = Lab::with(gateway);
+    let mut client = lab.connect(client_config("alice"));
+    let old = lab.only().spi;
+    let rekey = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.deliver(&rekey[0]);
+    lab.sleep(LEFTOVER_MS - 1);
+    assert!(lab.records[&old].outstanding.is_none());
+    lab.sleep(1);
+    assert!(lab.records[&old].outstanding.is_some(), "the gateway sends the Delete itself");
 }

@@ -291,12 +291,19 @@ impl Lab {
 
     /// Advances the time, and returns the datagrams that the gateway's timers send.
     pub fn sleep(&mut self, millis: u64) -> Vec<Datagram> {
+        const PASSES_MAX: usize = 32;
         self.now += millis;
         let mut sent = Vec::new();
-        while let Some(action) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
-            sent.extend(self.execute(action));
+        // A command that has become obsolete takes a pass without an action.
+        for _ in 0..PASSES_MAX {
+            while let Some(action) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
+                sent.extend(self.execute(action));
+            }
+            if self.engine(|endpoint, _| endpoint.next_timeout()).is_none_or(|at| at.0 > self.now) {
+                return sent;
+            }
         }
-        sent
+        panic!("a deadline stays due, so the engine's caller would never wait");
     }
 
     /// Like `sleep`, in steps of one second, so that each timer fires on time.
