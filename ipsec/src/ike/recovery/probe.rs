@@ -141,7 +141,9 @@ impl Search {
         let skipped = self.has_fewer_tries(PROTECTED_TRIES).then(|| id(1));
         let ids =
             |from, end| (id(from)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
-        self.has_repeated = !self.has_repeated && self.sent > 0 && self.sent.is_multiple_of(REPEAT_EVERY);
+        // A request is retransmitted anyway.
+        let is_due = self.request.is_none() && self.sent > 0 && self.sent.is_multiple_of(REPEAT_EVERY);
+        self.has_repeated = is_due && !self.has_repeated;
         if self.has_repeated {
             (self.at, self.drained_at) = (now, now.after(REORDER_MS));
             return ids(0, PROBE_BATCH);
