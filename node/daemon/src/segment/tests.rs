@@ -11,7 +11,7 @@ use ipsec::record::{
 };
 use ipsec::types::{MessageId, Revision};
 use raft::Cluster;
-use raft::state::Cause;
+use raft::state::{Cause, Command};
 
 use super::*;
 use crate::test_support::commands::{self, assign};
