@@ -38,6 +38,9 @@ const CONNECT_TIMEOUT_MS: u64 = 4_000;
 /// How long a client waits for replies on an SA that a restore has damaged.
 const DEAD_PEER_MS: u64 = 3_000;
 
+/// The time between two probes of a quiet client.
+const QUIET_PACE_MS: u64 = 2_500;
+
 /// Range of the time between a client's actions.
 const ACTION_INTERVAL_MS: (u64, u64) = (500, 8_000);
 
@@ -45,6 +48,8 @@ pub struct SimClient {
     pub index: u64,
     pub address: SocketAddr,
     pub has_psk: bool,
+    /// It sends so seldom that the gateway checks its liveness.
+    pub is_quiet: bool,
     /// What it dials instead of the service address; see `own`.
     pub node_addresses: Vec<IpAddr>,
     client: Option<Client>,
@@ -100,6 +105,7 @@ impl SimClient {
             index,
             address,
             has_psk,
+            is_quiet: false,
             node_addresses: Vec::new(),
             client: None,
             established_spi: None,
@@ -176,7 +182,7 @@ impl SimClient {
             self.handle_output(now, output, checker, out);
         }
         if now >= self.next_probe {
-            self.next_probe = now + self.pace_ms;
+            self.next_probe = now + if self.is_quiet && !settled { QUIET_PACE_MS } else { self.pace_ms };
             self.send_probe(out);
         }
     }

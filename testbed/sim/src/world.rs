@@ -42,7 +42,8 @@ const HEALTHY_FOR_MS: u64 = 1_000;
 /// With a seed that is a multiple of this, the last machine is a witness.
 const WITNESS_EVERY: u64 = 3;
 
-/// With a seed that is a multiple of this, the gateway checks a client's liveness after a second of silence.
+/// With a seed that is a multiple of this, the gateway checks a client's liveness after a second of silence, and one
+/// client is quiet during the faults.
 const DPD_EVERY: u64 = 4;
 
 /// Number of recent client packets that an attacker keeps for replay.
@@ -166,6 +167,7 @@ impl World {
         self.check_dead_port();
         let end = self.now + if self.inject_self_test_restore() { 0 } else { storm_ms };
         self.next_fault = self.now;
+        self.clients[1].is_quiet = self.has_dpd;
         while self.now < end && !self.has_violation() {
             self.advance_faults();
             self.tick();
