@@ -133,7 +133,7 @@ impl Rpc {
     /// `timeout`, or when `give_up` completes for its node.
     ///
     /// A call that fails is repeated once, so that a switch to another path does not make a node look down. The method must
-    /// therefore be idempotent.
+    /// therefore be idempotent. Periodic tasks use `call`, because their next round is the repetition.
     pub async fn fan_out<Q: Message, A: Message + Default, F: Future<Output = ()>>(
         &self,
         method: Method<Q, A>,
@@ -163,7 +163,7 @@ impl Rpc {
     }
 
     /// Like `fan_out`, with one request for all `nodes`. Returns the responses that arrive in time.
-    pub async fn call_all<Q: Message + Copy, A: Message + Default>(
+    pub async fn call_all<Q: Message + Clone, A: Message + Default>(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
         method: Method<Q, A>,
@@ -171,7 +171,7 @@ impl Rpc {
         timeout: Duration,
     ) -> BTreeMap<NodeId, A> {
         let nodes = Vec::from_iter(nodes);
-        let requests = nodes.iter().map(|&node| (node, request)).collect();
+        let requests = nodes.iter().map(|&node| (node, request.clone())).collect();
         let results = self.fan_out(method, requests, timeout, |_| std::future::pending()).await;
         nodes.into_iter().zip(results).filter_map(|(node, result)| Some((node, result.ok()?))).collect()
     }
@@ -193,6 +193,7 @@ impl fmt::Debug for Rpc {
 pub mod tests {
     use std::collections::HashMap;
     use std::sync::Mutex;
+    use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
 
@@ -253,6 +254,23 @@ pub mod tests {
         let is_expected =
             matches!(results[..], [Ok(33), Err(LinkError::TimedOut), Err(LinkError::Unreachable(_)), Ok(11)]);
         assert!(is_expected, "{results:?}");
+    }
+
+    #[tokio::test]
+    async fn fan_out_repeats_a_failed_call_once() {
+        for (failures, expected) in [(1, Some(7)), (2, None)] {
+            let (network, calls) = (TestNetwork::default(), AtomicU32::new(0));
+            let (local, remote) = (network.connect(NodeId(1)), network.connect(NodeId(2)));
+            remote.register(method::APPLIED, |_, index: u64| async move { index });
+            let handler = remote.handler();
+            let flaky: PeerRpcHandler = Arc::new(move |from, request| {
+                let fails = calls.fetch_add(1, Ordering::Relaxed) < failures;
+                handler(from, if fails { Vec::new() } else { request })
+            });
+            network.0.lock().unwrap().insert(NodeId(2), flaky);
+            let responses = local.call_all([NodeId(2)], method::APPLIED, 7, Duration::from_secs(3_600)).await;
+            assert_eq!(responses.get(&NodeId(2)).copied(), expected);
+        }
     }
 
     #[tokio::test]

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Spi;
 use node_api::error::UserError;
@@ -29,10 +28,10 @@ pub async fn clear(cluster: &Cluster, rpc: &Rpc, node: NodeId, deadline: Instant
     let (stranded, deadline) = (list(cluster, node), Instant::now() + DELETE_TIMEOUT);
     tracing::warn!(%node, ike_sas = stranded.len(), "deleting the IKE SAs that have not left the drained node");
     let (state, request) = (cluster.state(), CloseStrandedRequest { node: node.0 });
-    let call = |owner| rpc.call(owner, method::CLOSE_STRANDED, &request, DELETE_TIMEOUT);
-    let calls: Vec<_> = state.members().gateways().map(|member| member.id).map(call).collect();
+    let gateways = Vec::from_iter(state.members().gateways().map(|member| member.id));
+    let calls = rpc.call_all(gateways, method::CLOSE_STRANDED, request, DELETE_TIMEOUT);
     // A failed call matters only if SAs remain.
-    let (_, closed) = tokio::join!(join_all(calls), timeout_at(deadline, until_none(cluster, node)));
+    let (_, closed) = tokio::join!(calls, timeout_at(deadline, until_none(cluster, node)));
     // The Delete of a closing SA may still wait behind another request. A peer that never responds is no error.
     for spi in stranded {
         while is_closing(&cluster.state(), spi) && Instant::now() < deadline {

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use crypto::certificate::{Certificate, IssuerId, MissingCrl, OcspError, OcspStatus, PathLink, name_text};
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::CrlCache;
@@ -265,15 +264,11 @@ impl OcspClient {
     /// Returns the newest usable status of any other node, so that the outcome does not depend on the node.
     async fn ask_other_nodes(&self, link: &PathLink) -> Option<OcspStatus> {
         let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
-        let mut calls = Vec::new();
-        for (node, _) in (self.fetch_order)().others {
-            calls.push(self.rpc.call(node, method::OCSP, &request, RPC_TIMEOUT));
-        }
-        let (responses, now_s) = (join_all(calls).await, self.cluster_clock.utc_s());
-        let usable = responses
-            .into_iter()
-            .flatten()
-            .filter(|it| it.is_known && (it.is_revoked || now_s < it.next_update));
+        let others = Vec::from_iter((self.fetch_order)().others.into_iter().map(|(node, _)| node));
+        let responses = self.rpc.call_all(others, method::OCSP, request, RPC_TIMEOUT).await;
+        let now_s = self.cluster_clock.utc_s();
+        let usable =
+            responses.into_values().filter(|it| it.is_known && (it.is_revoked || now_s < it.next_update));
         let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =
             usable.max_by_key(|it| (it.this_update, it.is_revoked))?;
         Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer })

@@ -5,7 +5,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use ipsec::policy::Gateway;
 use ipsec::record::IkeRecord;
 use ipsec::types::Spi;
@@ -41,13 +40,10 @@ pub(super) async fn wait(cluster: &Cluster, rpc: &Rpc, gateway: &Gateway, spi: S
     if state.record(spi).is_none_or(|record| destinations(gateway, record).is_empty()) {
         return;
     }
-    let ask = |node| async move {
-        let reached = rpc.call(node, method::ROUTED, &RoutedIndex { index }, ROUTE_TIMEOUT).await;
-        if !reached.is_ok_and(|reached| reached.index >= index) {
-            tracing::debug!(%node, ike = %spi, "node has not confirmed the route to the peer");
-        }
-    };
     let nodes: Vec<_> = state.members().gateways().map(|member| member.id).collect();
     drop(state);
-    join_all(nodes.into_iter().map(ask)).await;
+    let reached = rpc.call_all(nodes.clone(), method::ROUTED, RoutedIndex { index }, ROUTE_TIMEOUT).await;
+    for node in nodes.iter().filter(|node| reached.get(node).is_none_or(|reached| reached.index < index)) {
+        tracing::debug!(%node, ike = %spi, "node has not confirmed the route to the peer");
+    }
 }

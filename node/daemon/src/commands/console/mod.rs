@@ -7,7 +7,6 @@ mod search;
 
 use std::collections::{BTreeMap, HashMap};
 
-use futures_util::future::join_all;
 use ipsec::types::ChildSpi;
 use node_api as api;
 use node_api::error::UserError;
@@ -162,13 +161,10 @@ impl Daemon {
         &self,
         requests: BTreeMap<NodeId, ConsoleRequest>,
     ) -> BTreeMap<NodeId, ConsoleReport> {
-        let mut calls = Vec::new();
-        for (node, request) in requests {
-            calls.push(async move {
-                let report = self.rpc.call(node, method::CONSOLE, &request, RPC_TIMEOUT).await;
-                Some((node, report.ok()?))
-            });
-        }
-        join_all(calls).await.into_iter().flatten().collect()
+        let nodes = Vec::from_iter(requests.keys().copied());
+        let requests = requests.into_iter().collect();
+        let reports =
+            self.rpc.fan_out(method::CONSOLE, requests, RPC_TIMEOUT, |_| std::future::pending()).await;
+        nodes.into_iter().zip(reports).filter_map(|(node, report)| Some((node, report.ok()?))).collect()
     }
 }
