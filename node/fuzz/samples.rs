@@ -26,9 +26,12 @@ pub fn write(fuzz: &Path) {
     let calls = [Call::Status, Call::Members, Call::Sas { peer: Some("alice".into()) }];
     let calls = calls.iter().map(|call| serde_json::to_vec(call).expect("a call can be written"));
     let marks = b"0a000001 5\n0a000002 100000002\n".to_vec();
-    for (target, samples) in
-        [("mesh", mesh()), ("asks", asks()), ("control", calls.collect()), ("marks", vec![marks])]
-    {
+    for (target, samples) in [
+        ("mesh", mesh()),
+        ("rpc_request", rpc_requests()),
+        ("control", calls.collect()),
+        ("marks", vec![marks]),
+    ] {
         for (number, octets) in samples.into_iter().enumerate() {
             let path = fuzz.join("corpus").join(target).join(format!("sample-{number}"));
             if !path.exists() {
@@ -67,7 +70,7 @@ fn mesh() -> Vec<Vec<u8>> {
     .into()
 }
 
-fn asks() -> Vec<Vec<u8>> {
+fn rpc_requests() -> Vec<Vec<u8>> {
     let segments = [(Segment(7), Epoch(3)), (Segment(8), Epoch(1))];
     let carried = MigratedChild {
         spi_in: ChildSpi(0x0700_0001),
