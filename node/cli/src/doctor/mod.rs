@@ -94,7 +94,7 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     checks.push(raw_esp());
     checks.extend([500, 4500].map(|port| udp_port(port, running)));
     checks.extend(config.iter().flat_map(|config| advertise(config.advertise.all())));
-    checks.extend(config.as_ref().and_then(single_path));
+    checks.extend(config.as_ref().and_then(|config| single_path(config, &Host::inspect().ok()?)));
     checks.push(fsync(data_dir));
     let interfaces = config.iter().flat_map(|config| &config.interfaces);
     checks.extend(interfaces.flat_map(|it| [link(&it.outside.device), link(&it.inside.device)]));
@@ -252,9 +252,9 @@ fn udp_port(port: u16, running: bool) -> Check {
 }
 
 /// Suggests the inside network as a second path, if the only one is a dedicated network.
-fn single_path(config: &NodeConfig) -> Option<Check> {
+pub(crate) fn single_path(config: &NodeConfig, host: &Host) -> Option<Check> {
     let (&[first], Some(sides)) = (config.advertise.all(), &config.interfaces) else { return None };
-    let second = Host::inspect().ok()?.second_path(first, &sides.outside.device, &sides.inside.device)?;
+    let second = host.second_path(first, &sides.outside.device, &sides.inside.device)?;
     Some(warn(
         "advertise",
         format!("the nodes have one path: all traffic stops if the network of {} fails", first.ip()),

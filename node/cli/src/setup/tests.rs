@@ -62,6 +62,20 @@ fn dedicated_network_gets_the_inside_as_second_path() {
 }
 
 #[test]
+fn doctor_suggests_the_second_path_to_an_existing_node() {
+    let host = host(THREE);
+    let both = r#"["10.20.0.11:7400", "10.10.0.11:7400"]"#;
+    let written =
+        templates::node_toml(&planned(&host, &format!("{CLUSTER} --advertise 10.20.0.11"), None).unwrap());
+    let advice = |advertise: &str| {
+        let (config, _) = NodeConfig::parse("node.toml", &written.replace(both, advertise), "/".as_ref());
+        crate::doctor::single_path(&config.unwrap(), &host)?.fix
+    };
+    assert!(advice(r#""10.20.0.11:7400""#).unwrap().contains(both));
+    assert_eq!([both, r#""10.10.0.11:7400""#].map(advice), [None, None]);
+}
+
+#[test]
 fn devices_and_steering_follow_the_addresses() {
     for (devices, flags, expected) in [
         (THREE, CLUSTER, "10.10.0.11:7400, eth0 192.0.2.1/24 Announce, eth1 10.10.0.1/24 Announce"),
