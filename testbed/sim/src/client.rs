@@ -19,7 +19,6 @@ use ipsec::client::udp::{self, Incoming};
 use ipsec::client::{Client, ClientCommand, Config, EndReason, Event, Output, Retransmit};
 use ipsec::policy::Network;
 use ipsec::types::{Millis, Spi};
-use raft::state::Draining;
 
 use super::checker::{Invariant, Probe, SharedChecker};
 use super::host::{NAT_T, SERVICE};
@@ -50,6 +49,8 @@ pub struct SimClient {
     pub has_psk: bool,
     /// It sends so seldom that the gateway checks its liveness.
     pub is_quiet: bool,
+    /// It still uses the own address of a leaving node whose drain has reached its deadline.
+    pub is_stranded: bool,
     /// What it dials instead of the service address; see `own`.
     pub node_addresses: Vec<IpAddr>,
     client: Option<Client>,
@@ -106,6 +107,7 @@ impl SimClient {
             address,
             has_psk,
             is_quiet: false,
+            is_stranded: false,
             node_addresses: Vec::new(),
             client: None,
             established_spi: None,
@@ -149,12 +151,6 @@ impl SimClient {
 
     fn is_damaged(&self, checker: &SharedChecker) -> bool {
         self.spis().any(|spi| checker.lock().is_damaged(spi, self.address.ip()))
-    }
-
-    fn uses_drained_address(&self, checker: &SharedChecker) -> bool {
-        let checker = checker.lock();
-        let mut drained = checker.state().members().iter().filter(|member| member.draining != Draining::No);
-        self.gateway().is_some_and(|ip| drained.any(|member| member.public.contains(&ip)))
     }
 
     fn forget_connection(&mut self) {
@@ -317,7 +313,7 @@ impl SimClient {
                     let expected = self.leaving
                         || end == EndReason::WeDeleted
                         || self.is_filtered() && end == EndReason::TooManyRounds
-                        || end == EndReason::GatewayDeleted && self.uses_drained_address(checker)
+                        || end == EndReason::GatewayDeleted && self.is_stranded
                         || self.established_spi.is_none();
                     if !expected && self.damaged_at.is_none() {
                         checker.lock().report(

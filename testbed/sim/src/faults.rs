@@ -349,6 +349,7 @@ impl World {
     /// Marks the node on `host` for permanent removal, which makes its backup useless.
     fn retire(&mut self, host: Host) {
         self.hosts[host].retired_node = self.network.lock().nodes[host];
+        self.hosts[host].retired_at = self.now;
         self.hosts[host].backup = None;
         self.replacements += 1;
     }

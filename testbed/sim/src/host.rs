@@ -81,6 +81,7 @@ pub struct Host {
     restart_at: Option<u64>,
     /// The machine's previous node, which left or was lost. Cleared once its replacement is a voter.
     pub retired_node: Option<NodeId>,
+    pub retired_at: u64,
 }
 
 /// A running process. The field order is the drop order.
@@ -145,6 +146,7 @@ impl Host {
             processes: 0,
             restart_at: None,
             retired_node: None,
+            retired_at: 0,
         }
     }
 

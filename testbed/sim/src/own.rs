@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use raft::state::State;
 
 use super::network::Host;
+use super::process::LEAVE_TIMEOUT_MS;
+use super::profile::scaled;
 use super::world::World;
 
 pub fn address(host: Host) -> IpAddr {
@@ -27,6 +29,19 @@ impl World {
             gateways.map(|host| *host.own_address.insert(address(host.index))).collect();
         self.clients.iter_mut().for_each(|client| client.node_addresses.clone_from(&addresses));
         self.checker.lock().own_addresses = true;
+    }
+
+    /// Marks the clients whose SAs a `leave` may delete. It gives its drain half of its time.
+    pub fn mark_stranded(&mut self) {
+        for client in &mut self.clients {
+            let dialled = self
+                .hosts
+                .iter()
+                .find(|host| host.own_address.is_some() && host.own_address == client.gateway());
+            client.is_stranded = dialled.is_some_and(|host| {
+                host.retired_node.is_some() && self.now >= host.retired_at + scaled(LEAVE_TIMEOUT_MS) / 2
+            });
+        }
     }
 
     /// Describes a reachable client that does not use its owner's address, if there is one.

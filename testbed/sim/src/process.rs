@@ -18,7 +18,7 @@ use super::joins::Joins;
 use super::profile::scaled;
 
 /// Timeout of `pontoon leave`. `LEAVE_RETRY_DELAY` is the pause before the administrator repeats it.
-const LEAVE_TIMEOUT_MS: u64 = 10_000;
+pub const LEAVE_TIMEOUT_MS: u64 = 10_000;
 const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The start-up and exit state of a process.

@@ -319,8 +319,11 @@ impl World {
             if self.network.lock().states[host] != HostState::Running {
                 continue;
             }
-            let node = self.network.lock().nodes[host];
-            let cluster = self.network.lock().cluster_of(host);
+            // A process that shuts down closes its links before its workers stop.
+            let member =
+                self.hosts[host].member().map(|it| (it.cluster.node(), it.cluster.identity().cluster));
+            let node = self.network.lock().nodes[host].or(member.map(|(node, _)| node));
+            let cluster = self.network.lock().cluster_of(host).or(member.map(|(_, cluster)| cluster));
             let _told_with_its_name = tracing::info_span!("on", edge = host + 1).entered();
             self.hosts[host].step(self.now, &mut sent);
             for sent in sent.drain(..) {
@@ -337,6 +340,7 @@ impl World {
                 }
             }
         }
+        self.mark_stranded();
         self.step_clients();
         self.replay();
         if self.now.is_multiple_of(5) {
