@@ -259,7 +259,8 @@ impl Endpoint {
         action.unwrap_or_else(Action::Drop)
     }
 
-    /// Reports that the change decided for `spi` has been applied on this node.
+    /// Reports that the change decided for `spi` has been applied on this node or, if its outcome was unknown, that the
+    /// view now shows whether it was.
     pub fn committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         self.refresh(spi, ctx);
         self.end_commit(spi, ctx.view.record(spi), ctx);
@@ -282,7 +283,7 @@ impl Endpoint {
         self.relocation.resume(spi, ctx);
         match record {
             Some(record) => self.starts.changed(&record.connection, ctx.now),
-            None => self.starts.refused(spi, ctx),
+            None => drop(self.refuse(spi, ctx)),
         }
     }
 

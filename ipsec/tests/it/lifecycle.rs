@@ -2,10 +2,11 @@
 
 use ipsec::client::{self, EndReason};
 use ipsec::ike::{Action, Event, SaCommand};
+use ipsec::limits::HALF_OPEN_MS;
 use ipsec::record::{CloseReason, Path, Phase};
 use ipsec::types::Millis;
 
-use crate::common::lab::connected;
+use crate::common::lab::{Lab, client_config, connected};
 
 //= test IK-84
 //= test IK-86
@@ -37,6 +38,24 @@ fn gateway_deletes_child_and_ike_sa() {
     assert!(lab.records.is_empty());
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
     assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::Terminated, .. })));
+}
+
+/// After a change of leader, the caller learns only that the log has settled.
+#[test]
+fn login_whose_entry_was_lost_succeeds_on_retransmission_or_expires() {
+    for retransmits in [true, false] {
+        let mut lab = Lab::new();
+        let (mut client, auth) = lab.complete_init(client_config("anna"));
+        let Action::Commit(lost) = lab.engine(|endpoint, ctx| endpoint.handle(&auth[0], ctx)) else {
+            panic!("expected a decision")
+        };
+        lab.engine(|endpoint, ctx| endpoint.committed(lost.change.spi, ctx));
+        match retransmits {
+            true => lab.settle(&mut client, auth),
+            false => drop(lab.sleep(HALF_OPEN_MS)),
+        }
+        assert_eq!((client.is_up(), lab.half_open()), (retransmits, 0));
+    }
 }
 
 //= test IK-76
