@@ -232,6 +232,17 @@ fn rekey_survives_lost_responses_without_a_flood_of_probes() {
 }
 
 #[test]
+fn recovered_peer_gets_the_nodes_addresses_again() {
+    let (mut lab, mut client) = crate::mobike::mobile();
+    let mut backup = back_up(&mut lab);
+    backup.0.values_mut().for_each(|record| Arc::make_mut(record).mobility.as_mut().unwrap().announced = 7);
+    restore(&mut lab, &backup);
+    run(&mut lab, Some(&mut client), 10_000);
+    assert_recovered(&lab, &client);
+    assert_eq!(lab.only().mobility.unwrap().announced, 0);
+}
+
+#[test]
 fn a_forged_response_does_not_move_the_search() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);

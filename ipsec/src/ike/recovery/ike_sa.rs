@@ -17,7 +17,7 @@ use crate::limits::recovery::{
     CLOSING_TIMEOUT_MS, CROWDED_FROM, EXTENSION_MS, GAP_MIN, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS,
     KEPT_PROBES, PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
 };
-use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Purpose, Step};
+use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Phase, Purpose, Step};
 use crate::types::{MessageId, Millis};
 use crate::wire::Header;
 
@@ -314,7 +314,11 @@ impl Endpoint {
         let (expected, next_request) = (record.expected, floor.max(record.next_request));
         let request = self.ike_rekey_request(record, ctx)?;
         let (asked, datagrams) = self.seal_request(&IkeRecord { next_request, ..record.clone() }, request)?;
-        let steps = vec![Step::Synchronised { expected, next_request, skip: 0 }, Step::Await(None), asked];
+        let mut steps =
+            vec![Step::Synchronised { expected, next_request, skip: 0 }, Step::Await(None), asked];
+        // In the lost history, the peer may have moved to another node's own address. An address update moves it back.
+        let informed = record.mobility.filter(|mobility| mobility.announced != 0);
+        steps.extend(informed.map(|mobility| Step::SetMobility(Mobility { announced: 0, ..mobility })));
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, datagrams, Vec::new(), ctx))
     }
