@@ -247,11 +247,18 @@ pub fn is_name_byte(byte: u8) -> bool {
 /// Returns the known word closest to a mistyped one, if any is close enough.
 pub fn nearest<'w>(typed: &str, known: impl Iterator<Item = &'w str>) -> Option<&'w str> {
     let lowered = typed.to_ascii_lowercase().replace('-', "_");
-    known
-        .map(|word| (strsim::damerau_levenshtein(&lowered, &word.replace('-', "_")), word))
-        .filter(|(distance, word)| *distance <= (word.len().max(typed.len()) / 3).max(1))
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, word)| word)
+    let length = lowered.chars().count();
+    let distance_to = |word: &str| {
+        let (word, limit) = (word.replace('-', "_"), (word.len().max(typed.len()) / 3).max(1));
+        // Both are lower bounds of the distance, and far cheaper to compute.
+        let may_be_close = length.abs_diff(word.chars().count()) <= limit
+            && lowered.chars().filter(|letter| !word.contains(*letter)).count() <= limit;
+        may_be_close
+            .then(|| strsim::damerau_levenshtein(&lowered, &word))
+            .filter(|distance| *distance <= limit)
+    };
+    let close = known.filter_map(|word| Some((distance_to(word)?, word)));
+    close.min_by_key(|(distance, _)| *distance).map(|(_, word)| word)
 }
 
 #[cfg(test)]
