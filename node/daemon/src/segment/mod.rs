@@ -481,6 +481,8 @@ impl SegmentActor {
             ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
                 self.retry_address(spi).await
             }
+            // The process is about to exit. The IKE SA stays busy, or a due timer would propose again at once.
+            ProposeError::Fatal(_) => {}
             ProposeError::NotLeader(_) => self.engine(|endpoint, ctx| endpoint.log_unavailable(spi, ctx)),
             _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
         }
