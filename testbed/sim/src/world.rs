@@ -305,6 +305,8 @@ impl World {
             network.update_connections();
             (network.is_healthy(), network.processes(), std::mem::take(&mut network.tapped))
         };
+        // A node that is still starting receives no replay checkpoints.
+        let healthy = healthy && self.hosts.iter().all(|host| host.member().is_some());
         {
             let mut checker = self.checker.lock();
             checker.now = self.now;
