@@ -105,10 +105,8 @@ fn no_handover_starts(cluster: &mut Cluster, storage: &Path, address: IpAddr) ->
 
 fn full(env: &TestEnv) -> Result {
     let ike = vec!["aes128gcm16-prfsha256-x25519".into(), IKE.into()];
-    // Frequent liveness checks make a snapshot due within a minute or two.
-    let (dpd, seconds) = env.choose(("1s", 0), ("30s", 3_600));
-    let (mut cluster, storage) =
-        start(env, ClusterSpec::wan(), &Gateway { ike, dpd, ..Gateway::default() }.toml())?;
+    let gateway = |dpd| Gateway { ike: ike.clone(), dpd, ..Gateway::default() }.toml();
+    let (mut cluster, storage) = start(env, ClusterSpec::wan(), &gateway("30s"))?;
     let population = Population::start(&cluster.client)?;
     population.run(|clients| clients.connect(500))?;
     let log = cluster.any()?.data_dir().join("log");
@@ -122,7 +120,9 @@ fn full(env: &TestEnv) -> Result {
     let follower = cluster.follower()?;
     cluster.kill(follower)?;
     cluster.restart_and_wait(follower)?;
-    std::thread::sleep(Duration::from_secs(seconds));
+    std::thread::sleep(Duration::from_secs(env.choose(0, 3_600)));
+    // Frequent liveness checks make a snapshot due within a minute or two.
+    cluster.any()?.apply(&gateway("1s"))?;
     cluster
         .edges()
         .try_for_each(|it| cluster.node(it).wait_health("disk-full", Some("snapshot"), 5 * TIMEOUT))?;
