@@ -22,6 +22,7 @@
 //!   soak        three nodes: 100,000 tunnels with DPD, and a cold start
 //!   churn       three nodes: what each holds during an hour of short sessions, drains and key rotations
 //!   paper       the paper's three tests, with strongSwan as the client
+//!   headline    the README's table, from `handover`, `ha` and `scale`; runs only if it is named
 //!
 //!   options     the command line
 //!   baseline    alternation with the program of `--baseline`
@@ -50,6 +51,7 @@ mod download;
 mod gap;
 mod ha;
 mod handover;
+mod headline;
 mod idle;
 mod iperf;
 mod liveness;
@@ -247,6 +249,13 @@ pub const ALL: &[Benchmark] = &[
         cases: paper::cases,
         run: paper::run,
     },
+    Benchmark {
+        name: headline::NAME,
+        what: "the headline table and its plots, from handover, ha and scale",
+        flags: &["--publish"],
+        cases: Vec::new,
+        run: headline::run,
+    },
 ];
 
 /// Prints each benchmark with its flags and cases.
@@ -268,7 +277,10 @@ pub fn chosen(names: &[String], options: &Options) -> Result<Vec<Benchmark>> {
         let known: Vec<&str> = ALL.iter().map(|benchmark| benchmark.name).collect();
         return Err(Stop::Failed(format!("unknown benchmark {name}; available: {}", known.join(", "))));
     }
-    let is_named = |one: &Benchmark| names.is_empty() || names.iter().any(|name| name == one.name);
+    let is_named = |one: &Benchmark| match names {
+        [] => one.name != headline::NAME,
+        _ => names.iter().any(|name| name == one.name),
+    };
     let chosen: Vec<Benchmark> = ALL.iter().copied().filter(is_named).collect();
     for flag in options.flags() {
         let taken = chosen.iter().any(|one| one.flags.contains(&flag));
@@ -295,7 +307,7 @@ pub fn run(chosen: &[Benchmark], options: &Options) -> Result<bool> {
     let (mut results, mut complete) = (serde_json::Map::new(), true);
     for benchmark in chosen {
         println!("\n== {}: {}", benchmark.name, benchmark.what);
-        let dir =
+        let mut dir =
             tempfile::Builder::new().prefix("pontoon-bench-").tempdir().context("temporary directory")?;
         let (load, started) = (LoadAverage::now(), Instant::now());
         let tables = (benchmark.run)(&TestEnv::new(dir.path()), options);
@@ -311,7 +323,8 @@ pub fn run(chosen: &[Benchmark], options: &Options) -> Result<bool> {
                 json!({ "skipped": why })
             }
             Err(Stop::Failed(why) | Stop::Broken(why)) => {
-                println!("   failed: {why}");
+                println!("   failed: {why}\n   its files are kept in {}", dir.path().display());
+                dir.disable_cleanup(true);
                 complete = false;
                 json!({ "failed": why })
             }

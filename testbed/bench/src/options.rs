@@ -39,6 +39,9 @@ pub struct Options {
     /// Directory for raw data and plots [default: target/figures]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
+    /// Replace the headline table and its plots in the README and the manual
+    #[arg(long, conflicts_with = "quick")]
+    pub publish: bool,
     /// Also write the results to this file
     #[arg(long)]
     pub json: Option<PathBuf>,
@@ -87,13 +90,18 @@ impl Options {
             ("--workers", self.workers.is_some()),
             ("--baseline", self.baseline.is_some()),
             ("--percent", self.percent.is_some()),
+            ("--publish", self.publish),
         ];
         flags.into_iter().filter(|(_, given)| *given).map(|(flag, _)| flag).collect()
     }
 
+    pub(super) fn out_dir(&self) -> PathBuf {
+        self.out.clone().unwrap_or_else(|| root().join("target/figures"))
+    }
+
     /// Writes a file into the output directory and prints its path.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
-        let dir = self.out.clone().unwrap_or_else(|| root().join("target/figures"));
+        let dir = self.out_dir();
         std::fs::create_dir_all(&dir).context(dir.display())?;
         let path = dir.join(name);
         std::fs::write(&path, text).context(path.display())?;

@@ -1,11 +1,12 @@
-//! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster, with DPD off.
+//! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster.
 //!
 //! ```text
 //!   connect ─> history ─> census ─> idle ─> load ─> kill, return and drain of a follower ─> census ─> `sas`
 //! ```
 //!
-//! That is the case `history`, which alone runs by default. `no-history` is the same without the session history, and
-//! `dpd` measures liveness checks instead (`liveness`). `access` measures the cost of access rules.
+//! That is the case `defaults`, which alone runs unless others are named. `history` is the same with DPD off, and
+//! `no-history` also turns the session history off. `dpd` measures liveness checks instead (`liveness`), and `access` the
+//! cost of access rules.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -43,6 +44,7 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The tunnels are watched after the set-ups until the history is complete, and for at least 1 ms each, up to this time.
 const AFTER_SETUPS: Duration = Duration::from_secs(60);
 
+const DEFAULTS: &str = "defaults";
 const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
@@ -69,7 +71,7 @@ const SAS_MEMORY: [(&str, &str); 3] = [
 ];
 const SAS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub const FALSE_TAKEOVERS: &str = "takeovers before any fault";
-const SILENCES: [&str; 4] = [
+pub const SILENCES: [&str; 4] = [
     "silence at a kill, ms",
     "silence at a return, ms",
     "silence at a drain, ms",
@@ -81,13 +83,18 @@ const RETRIED: &str = "tunnels that needed a retry afterwards";
 pub const LOST: &str = "tunnels lost afterwards";
 
 pub fn cases() -> Vec<&'static str> {
-    vec![HISTORY, NO_HISTORY, DPD, ACCESS]
+    vec![DEFAULTS, HISTORY, NO_HISTORY, DPD, ACCESS]
+}
+
+/// Returns the numbers of tunnels in ascending order.
+pub fn counts(options: &Options) -> Vec<usize> {
+    options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000])
 }
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
-    let counts = options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000]);
+    let counts = counts(options);
     let named: Vec<&str> = cases().into_iter().filter(|case| options.names(case)).collect();
-    let mut cases = if named.is_empty() { vec![HISTORY] } else { named };
+    let mut cases = if named.is_empty() { vec![DEFAULTS] } else { named };
     let mut tables = Vec::new();
     if cases.pop_if(|case| *case == ACCESS).is_some() {
         for count in options.tunnels(&[100], &[10_000]) {
@@ -106,20 +113,25 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
                     env.note(format_args!("{name}, {figure}: {}", short(value)));
                     samples.add(&[program, case, &count.to_string(), figure], value);
                 };
-                let dpd = if case == DPD { liveness::interval(options).0 } else { "0s" };
+                let (dpd, dpd_s) = dpd_of(options, case);
                 let cluster = start_cluster(env, options, dpd, case != NO_HISTORY)?;
                 match case {
                     DPD => liveness::measure(env, options, &cluster, count, &mut record).context(&name),
-                    _ => measure(env, options, cluster, count, &mut record).context(&name),
+                    _ => measure(env, options, cluster, count, dpd_s, &mut record).context(&name),
                 }
             })?;
         }
     }
     options.write("scale.csv", &samples.csv())?;
-    if cases.contains(&HISTORY) {
-        options.write("scale.svg", &draw(&samples, &counts)?)?;
+    if let Some(case) = cases.iter().find(|case| **case != DPD) {
+        options.write("scale.svg", &draw(&samples, &counts, case, dpd_of(options, case).0)?)?;
     }
     Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).chain(tables).collect())
+}
+
+/// Returns the value of `dpd` in a case, as text and in seconds.
+fn dpd_of(options: &Options, case: &str) -> (&'static str, u32) {
+    if [DEFAULTS, DPD].contains(&case) { liveness::interval(options) } else { ("0s", 0) }
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.
@@ -170,6 +182,7 @@ fn measure(
     options: &Options,
     mut cluster: Cluster,
     count: usize,
+    dpd_s: u32,
     record: &mut dyn FnMut(&str, f64),
 ) -> Result {
     let (seconds, empty_kib) = (options.seconds(1, 5), resident_kib(&cluster)?);
@@ -191,8 +204,10 @@ fn measure(
     record(SETUP_SILENCE, population.run(Clients::longest_silence)?.as_secs_f64() * 1e3);
     record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
 
-    std::thread::sleep(PAUSE);
-    record(IDLE, cpu_percent(&cluster, seconds)?);
+    // Traffic postpones a tunnel's liveness check by one interval.
+    let until_checks = Duration::from_secs(dpd_s.into());
+    std::thread::sleep(PAUSE.max(until_checks));
+    record(IDLE, cpu_percent(&cluster, seconds.max(dpd_s))?);
     let kib = resident_kib(&cluster)?;
     record(MEMORY, kib / 1_024.0);
     record(TUNNEL_MEMORY, (kib - empty_kib) * 1.024 / count as f64);
@@ -207,6 +222,7 @@ fn measure(
     record(LOAD_LOSS, 100.0 - 100.0 * replies / (f64::from(LOAD_RATE) * f64::from(seconds)));
     record(FALSE_TAKEOVERS, nodes::takeovers(&cluster)?);
 
+    std::thread::sleep(until_checks);
     for _ in 0..options.rounds(1, 3) {
         measure_silences(&mut cluster, &population, record)?;
     }
@@ -325,7 +341,7 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
             let title = format!("three nodes, idle tunnels, dpd = {}", liveness::interval(options).0);
             (Table::new(title, &columns), liveness::FIGURES.to_vec())
         }
-        _ => layout(case, &columns),
+        _ => layout(case, dpd_of(options, case).0, &columns),
     };
     for figure in figures {
         let mut row = vec![figure.into()];
@@ -343,9 +359,9 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
     table
 }
 
-/// Returns the empty table of a case without DPD, and the figures of its rows.
-fn layout(case: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
-    let table = Table::new(format!("three nodes, DPD off, {case}, {CONCURRENCY} set-ups at once"), columns)
+/// Returns the empty table of a case of `measure`, and the figures of its rows.
+fn layout(case: &str, dpd: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
+    let table = Table::new(format!("three nodes, dpd = {dpd}, {case}, {CONCURRENCY} set-ups at once"), columns)
         .note(format!(
             "per packet: {LOAD_RATE} echoes per second through all tunnels in turn, two packets each; includes idle CPU"
         ))
@@ -369,11 +385,11 @@ fn layout(case: &str, columns: &[&str]) -> (Table, Vec<&'static str>) {
     )
 }
 
-fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {
+fn draw(samples: &Samples, counts: &[usize], case: &str, dpd: &str) -> Result<String> {
     let series = |label: &str, colour, figure| Series {
         label: label.to_owned(),
         colour,
-        values: medians(samples, counts, HISTORY, figure),
+        values: medians(samples, counts, case, figure),
     };
     let single = |figure| Panel { axis: String::from(figure), series: vec![series(figure, 0, figure)] };
     let mut panels = Vec::from([SETUPS, IDLE, MEMORY, PACKET, SAS].map(single));
@@ -382,8 +398,8 @@ fn draw(samples: &Samples, counts: &[usize]) -> Result<String> {
         axis: "longest silence, ms".into(),
         series: faults.map(|(colour, (label, figure))| series(label, colour, figure)).collect(),
     });
-    let subtitle = "three nodes and the load generator on one machine, DPD off; medians";
-    plot::lines("Cost against the number of tunnels", subtitle, "tunnels", counts, &panels)
+    let subtitle = format!("three nodes and the load generator on one machine, dpd = {dpd}; medians");
+    plot::lines("Cost against the number of tunnels", &subtitle, "tunnels", counts, &panels)
 }
 
 /// Returns the median of a figure for each number of tunnels, or NaN where it was not measured.

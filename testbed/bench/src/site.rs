@@ -13,6 +13,9 @@ use crate::measure::measure_all;
 use crate::nodes;
 use crate::table::{Cell, quantile, sorted};
 
+/// The default of `dpd` in `gateway.toml`.
+pub const DEFAULT_DPD: &str = "30s";
+
 /// Returns the gateway configuration of all benchmarks.
 pub fn gateway() -> Gateway {
     Gateway { ike: vec![IKE.to_owned()], esp: vec![ESP.to_owned()], ..Gateway::default() }

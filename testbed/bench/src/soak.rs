@@ -12,11 +12,10 @@ use testbed_support::outcome::Result;
 
 use super::options::{Options, names_of};
 use super::scale::{self, PATIENCE};
+use super::site::DEFAULT_DPD;
 use super::table::{Cell, Table, quantile, short, sorted};
 use super::{baseline, nodes};
 
-/// The default of `dpd` in `gateway.toml`.
-const DPD: &str = "30s";
 const PROGRESS_SECONDS: u32 = 30;
 /// Covers reading the log and the election before the first tunnel answers.
 const COLD_START_PATIENCE: Duration = Duration::from_secs(90);
@@ -47,12 +46,14 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 }
 
 fn measure(env: &TestEnv, options: &Options, program: &str, count: usize) -> Result<Table> {
-    let mut cluster = scale::start_cluster(env, options, DPD, true)?;
+    let mut cluster = scale::start_cluster(env, options, DEFAULT_DPD, true)?;
     let population = Population::start(&cluster.client)?;
     let started = Instant::now();
     scale::connect(env, &population, count)?;
-    let mut table = Table::new(format!("three nodes, {count} tunnels, dpd = {DPD}"), &["figure", program])
-        .note("recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second");
+    let mut table =
+        Table::new(format!("three nodes, {count} tunnels, dpd = {DEFAULT_DPD}"), &["figure", program]).note(
+            "recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second",
+        );
     table.row(vec![scale::SETUPS.into(), Cell::Number(count as f64 / started.elapsed().as_secs_f64())]);
     for (_, phase) in options.select(&PHASES) {
         let figures = match phase {

@@ -4,6 +4,7 @@ use std::fmt;
 
 pub use node_demo::bench::results::{quantile, sorted};
 use serde_json::{Map, Value, json};
+use testbed_support::outcome::{Context, Result};
 
 /// Results with a title, column names and notes.
 #[derive(Clone, Debug)]
@@ -65,6 +66,25 @@ impl Table {
         self
     }
 
+    /// Returns the cell in `column` of the row that starts with these texts.
+    pub fn cell(&self, start: &[&str], column: &str) -> Result<Cell> {
+        let row =
+            self.rows.iter().find(|row| row.iter().zip(start).all(|(cell, text)| cell.to_string() == *text));
+        let found = row.zip(self.columns.iter().position(|name| name == column));
+        found.map(|(row, at)| row[at].clone()).context(format!("{}: no {column} of {start:?}", self.title))
+    }
+
+    pub fn markdown(&self) -> String {
+        let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
+        let text = |cell: &Cell| match cell {
+            Cell::Number(number) => grouped(*number),
+            Cell::Nothing => String::new(),
+            _ => cell.to_string(),
+        };
+        let rows: String = self.rows.iter().map(|row| line(&Vec::from_iter(row.iter().map(text)))).collect();
+        format!("{}{}|\n{rows}", line(&self.columns), "|---".repeat(self.columns.len()))
+    }
+
     pub fn json(&self) -> Value {
         let row = |cells: &Vec<Cell>| {
             let named = self.columns.iter().zip(cells).map(|(name, cell)| (name.clone(), cell.json()));
@@ -124,6 +144,18 @@ pub fn short(number: f64) -> String {
         size if size >= 99.95 => format!("{number:.0}"),
         size if size >= 9.995 => format!("{number:.1}"),
         _ => format!("{number:.2}"),
+    }
+}
+
+/// Like `short`, with a comma between thousands.
+pub fn grouped(number: f64) -> String {
+    match number.round() as u64 {
+        whole @ 1_000.. => {
+            let mut text = whole.to_string();
+            (1..text.len()).rev().skip(2).step_by(3).for_each(|at| text.insert(at, ','));
+            text
+        }
+        _ => short(number),
     }
 }
 
