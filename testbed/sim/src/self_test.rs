@@ -40,7 +40,7 @@ const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     (Mutant::LostDelete, Invariant::I5, &["compact", "crash"], 2),
     (Mutant::EarlyPurge, Invariant::S24, &["compact", "crash"], 1),
     (Mutant::OldNode, Invariant::S24, &["lost-disk"], 1),
-    (Mutant::AnyOrder, Invariant::I10, &[], 41),
+    (Mutant::AnyOrder, Invariant::I10, &[], 1),
     (Mutant::NoPreVote, Invariant::PreVote, &["halves"], 1),
     (Mutant::InClear, Invariant::I8, &["rough", "slow-disk"], 4),
     (Mutant::Unsorted, Invariant::I6, &["halves", "one-way"], 1),

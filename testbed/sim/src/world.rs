@@ -187,8 +187,8 @@ impl World {
             world.members().filter(|(_, member)| member.cluster.status().voters.len() == all).count() == all
         });
         let toml = GATEWAY_TOML.replace("\"0s\"", if self.has_dpd { "\"1s\"" } else { "\"0s\"" });
-        // Several files, so that their order matters.
-        let files = ["a", "b", "c"].map(|name| (name.to_owned(), Secret::from_slice(name.as_bytes()))).into();
+        // With the marker of the dialect there are two files, so that their order matters.
+        let files = [("a".to_owned(), Secret::from_slice(b"a"))].into();
         let source = GatewaySource { toml, files }.with_dialect(Dialect::LATEST);
         let configure = Configure {
             expected_revision: 0,
