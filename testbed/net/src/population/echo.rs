@@ -52,6 +52,7 @@ impl Clients {
         let (before, count) = (self.replies, self.last_reply.len());
         let order: Vec<usize> = (0..rate as usize * seconds as usize).map(|n| n * STRIDE % count).collect();
         self.echo_series(&order, rate)?;
+        self.await_replies(|clients| clients.replies - before >= order.len() as u64)?;
         Ok(self.replies - before)
     }
 
@@ -70,6 +71,11 @@ impl Clients {
         while !missing.is_empty() && progress.elapsed() < patience {
             self.echo_series(&missing, CENSUS_RATE)?;
             let before = missing.len();
+            // Counting the replies would end the wait early, because some are to earlier echoes, such as the watch's.
+            self.await_replies(|clients| {
+                while missing.pop_if(|at| clients.last_reply[*at].is_some()).is_some() {}
+                missing.is_empty()
+            })?;
             missing.retain(|&at| self.last_reply[at].is_none());
             retried.get_or_insert(missing.len());
             if missing.len() < before {
@@ -158,9 +164,9 @@ impl Clients {
         Ok(())
     }
 
-    /// Sends one echo for each entry of `order` at `rate` per second, and waits for the replies.
+    /// Sends one echo for each entry of `order` at `rate` per second.
     fn echo_series(&mut self, order: &[usize], rate: u32) -> Result {
-        let (started, expected, mut sent) = (Instant::now(), self.replies + order.len() as u64, 0);
+        let (started, mut sent) = (Instant::now(), 0);
         while sent < order.len() {
             let due = (started.elapsed().as_secs_f64() * f64::from(rate)) as usize;
             let end = due.min(sent + BURST_MAX).min(order.len());
@@ -172,8 +178,13 @@ impl Clients {
             }
             self.drain()?;
         }
+        Ok(())
+    }
+
+    /// Reads replies until `is_complete` returns true, for at most `REPLY_TIMEOUT`.
+    fn await_replies(&mut self, mut is_complete: impl FnMut(&Clients) -> bool) -> Result {
         let last_sent = Instant::now();
-        while self.replies < expected && last_sent.elapsed() < REPLY_TIMEOUT {
+        while !is_complete(self) && last_sent.elapsed() < REPLY_TIMEOUT {
             self.poll(TICK_MS)?;
         }
         Ok(())
