@@ -40,7 +40,8 @@ pub const PATIENCE: Duration = Duration::from_secs(15);
 /// The pause after each phase, so that its work is not charged to the next.
 const PAUSE: Duration = Duration::from_secs(1);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(600);
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// The history of a million set-ups can need over an hour beside the watched tunnels.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(7_200);
 /// The tunnels are watched after the set-ups until the history is complete, and for at least 1 ms each, up to this time.
 const AFTER_SETUPS: Duration = Duration::from_secs(60);
 
