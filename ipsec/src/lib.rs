@@ -9,6 +9,7 @@
 //!   admission  whether a configuration still admits an established SA
 //!   ike        the IKE engine: takes a record and an input, returns a `Decision`; changes nothing
 //!   throttle   the limits on password guesses
+//!   rate       rates and fair shares, by which limits on peers are enforced
 //!   radius     RADIUS packets: authentication, accounting, dynamic authorization
 //!   esp        packet processing: sequence numbers, windows, selectors, encapsulation
 //!   labels     declares the enums whose variants are metric labels
@@ -37,6 +38,7 @@ pub mod mutants;
 pub mod policy;
 mod proto;
 pub mod radius;
+pub mod rate;
 pub mod record;
 pub mod spec;
 pub mod throttle;
