@@ -5,6 +5,8 @@
 //!
 //! Proposals, lifetimes, the gateway's own certificate and the value of a secret do not affect admission.
 
+pub(crate) mod selector_budget;
+
 use std::net::IpAddr;
 
 use crypto::certificate::ChainError;
@@ -27,6 +29,7 @@ pub enum Denial {
     Lease,
     Certificate(ChainError),
     Children,
+    Selectors,
 }
 
 impl Denial {
@@ -53,6 +56,7 @@ impl Denial {
             Denial::Lease => "the inner address is outside the connection's pool",
             Denial::Certificate(distrust) => distrust.text(),
             Denial::Children => "the child was removed or its traffic selectors were narrowed",
+            Denial::Selectors => "the peer has chosen too many traffic selectors",
         }
     }
 }
@@ -91,6 +95,9 @@ pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Resul
     check_peer(connection, record)?;
     check_method(connection, record, utc)?;
     check_secrets(gateway, connection, record)?;
+    if selector_budget::is_exceeded(connection, record) {
+        return Err(Denial::Selectors);
+    }
     let leasable = |ip: &IpAddr| gateway.pool_with(connection, *ip).is_some();
     record.inner_addresses.iter().all(leasable).then_some(connection).ok_or(Denial::Lease)
 }

@@ -1,10 +1,14 @@
-//! A fast hash for locally chosen keys: SPIs are random, and prefixes come from the configuration and pools. Attackers
-//! can choose what is looked up but not what is inserted, so a multiplicative hash is sufficient.
+//! A fast multiplicative hash for the tables on the packet path.
 
-use std::hash::{BuildHasher, Hasher};
+use std::hash::{BuildHasher, Hasher, RandomState};
 
+/// For keys that this node chooses, such as SPIs. A peer can choose what is looked up, but not what is inserted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NumberHasher;
+
+/// For keys that a peer may choose, such as prefixes. The peer cannot compute collisions without the seed.
+#[derive(Clone, Copy, Debug)]
+pub struct SeededHasher(u64);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NumberHash(u64);
@@ -17,6 +21,20 @@ impl BuildHasher for NumberHasher {
 
     fn build_hasher(&self) -> NumberHash {
         NumberHash(0)
+    }
+}
+
+impl Default for SeededHasher {
+    fn default() -> SeededHasher {
+        SeededHasher(RandomState::new().hash_one(0))
+    }
+}
+
+impl BuildHasher for SeededHasher {
+    type Hasher = NumberHash;
+
+    fn build_hasher(&self) -> NumberHash {
+        NumberHash(self.0)
     }
 }
 

@@ -69,6 +69,6 @@ pub use icmp_error::IcmpError;
 pub use inbound::{Arrival, Origin};
 pub use outbound::Sealer;
 pub use routes::{Prefix, Routes};
-pub use selection::Selection;
+pub use selection::{Selection, Sources};
 pub use table::{ChildIndex, Event, Install, Replay, Table, TableError};
 pub use too_big::{QuotedHeader, TooBig};

@@ -6,11 +6,11 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use super::hash::NumberHasher;
+use super::hash::SeededHasher;
 use super::selectors::number;
 use crate::policy::Selector;
 
-type Level<T> = HashMap<u128, Box<[T]>, NumberHasher>;
+type Level<T> = HashMap<u128, Box<[T]>, SeededHasher>;
 
 /// Prefixes of one family, each with its SAs in ascending order.
 #[derive(Clone, Debug)]
@@ -42,25 +42,31 @@ impl<T> Default for Routes<T> {
 
 impl<T: Copy + Ord> Routes<T> {
     pub fn insert(&mut self, selector: &Selector, sa: T) {
-        for prefix in Prefix::of(selector) {
-            let sas = self.family(prefix).level(prefix.length).entry(prefix.address).or_default();
-            if let Err(at) = sas.binary_search(&sa) {
-                *sas = [&sas[..at], &[sa], &sas[at..]].concat().into();
-            }
-        }
+        Prefix::of(selector).for_each(|prefix| self.insert_prefix(prefix, sa));
     }
 
     pub fn remove(&mut self, selector: &Selector, sa: T) {
-        for prefix in Prefix::of(selector) {
-            let family = self.family(prefix);
-            let level = family.level(prefix.length);
-            if let Some(sas) = level.get_mut(&prefix.address) {
-                *sas = sas.iter().copied().filter(|other| *other != sa).collect();
-                if sas.is_empty() {
-                    level.remove(&prefix.address);
-                }
+        Prefix::of(selector).for_each(|prefix| self.remove_prefix(prefix, sa));
+    }
+
+    pub(super) fn insert_prefix(&mut self, prefix: Prefix, sa: T) {
+        let sas = self.family(prefix).level(prefix.length).entry(prefix.address).or_default();
+        if let Err(at) = sas.binary_search(&sa) {
+            *sas = [&sas[..at], &[sa], &sas[at..]].concat().into();
+        }
+    }
+
+    pub(super) fn remove_prefix(&mut self, prefix: Prefix, sa: T) {
+        let family = self.family(prefix);
+        let level = family.level(prefix.length);
+        if let Some(sas) = level.get_mut(&prefix.address) {
+            *sas = sas.iter().copied().filter(|other| *other != sa).collect();
+            if sas.is_empty() {
+                level.remove(&prefix.address);
             }
-            family.levels.retain(|(_, level)| !level.is_empty());
+        }
+        if level.is_empty() {
+            family.levels.retain(|(length, _)| *length != prefix.length);
         }
     }
 
@@ -98,10 +104,32 @@ impl<T: Copy + Ord> Routes<T> {
 
 impl Prefix {
     /// Splits the addresses of a selector into prefixes.
-    pub(super) fn of(selector: &Selector) -> impl Iterator<Item = Prefix> + use<> {
+    pub fn of(selector: &Selector) -> impl Iterator<Item = Prefix> + use<> {
         let is_ipv4 = selector.start.is_ipv4();
         prefixes(number(selector.start), number(selector.end), if is_ipv4 { 32 } else { 128 })
             .map(move |(address, length)| Prefix { address, length, is_ipv4 })
+    }
+
+    /// Returns the prefixes of these selectors, each once and in order.
+    pub fn distinct<'a>(selectors: impl IntoIterator<Item = &'a Selector>) -> Vec<Prefix> {
+        let mut prefixes: Vec<Prefix> = selectors.into_iter().flat_map(Prefix::of).collect();
+        prefixes.sort_unstable();
+        prefixes.dedup();
+        prefixes
+    }
+
+    /// Returns, for each family among `prefixes`, the longest prefix that covers all of them.
+    pub(super) fn covering(prefixes: &[Prefix]) -> Vec<Prefix> {
+        let of_family = |is_ipv4| prefixes.iter().copied().filter(move |it| it.is_ipv4 == is_ipv4);
+        [true, false].into_iter().filter_map(|is_ipv4| of_family(is_ipv4).reduce(Prefix::joined)).collect()
+    }
+
+    /// Returns the longest prefix that covers two of one family.
+    fn joined(self, other: Prefix) -> Prefix {
+        let width = if self.is_ipv4 { 32 } else { 128 };
+        let common = (self.address ^ other.address).leading_zeros() - (128 - width);
+        let length = common.min(self.length).min(other.length);
+        Prefix { address: mask(self.address, length, width), length, ..self }
     }
 
     pub fn is_default_route(self) -> bool {

@@ -7,7 +7,11 @@
 //!
 //! Many tunnels can lead to one network, as when each customer's `local_ts` reaches the same service. The second level
 //! keeps the cost of a packet independent of their number, unless only protocols or ports tell them apart.
+//!
+//! The second level has an entry for each pair of a route and a source. To keep that linear in the selectors of an SA,
+//! one with many of both is entered under a single prefix that covers its sources. The test of the SA is exact anyway.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use super::Flow;
@@ -17,12 +21,35 @@ use crate::policy::Selector;
 /// The most SAs of one prefix that are tested one by one.
 const SCANNED_MAX: usize = 4;
 
+/// An SA with more routes and more sources than this is entered with a covering source.
+const FACTOR_MAX: usize = 4;
+
 /// An index of SAs by their routes. `T` identifies an SA, and `R` ranks the SAs of one prefix.
 #[derive(Debug)]
 pub struct Selection<T, R> {
     routes: Routes<T>,
     /// For each prefix with more than `SCANNED_MAX` SAs: these SAs by their local selectors.
     by_source: BTreeMap<Prefix, Routes<(R, T)>>,
+}
+
+/// The rank and the source prefixes under which the second level lists an SA.
+#[derive(Debug)]
+pub struct Sources<R> {
+    rank: R,
+    prefixes: Vec<Prefix>,
+}
+
+impl<R> Sources<R> {
+    /// Describes an SA by its highest rank, its routes and its local selectors.
+    pub fn new<'a>(
+        rank: R,
+        routes: impl IntoIterator<Item = &'a Selector>,
+        local: impl IntoIterator<Item = &'a Selector>,
+    ) -> Sources<R> {
+        let prefixes = Prefix::distinct(local);
+        let is_large = prefixes.len() > FACTOR_MAX && Prefix::distinct(routes).len() > FACTOR_MAX;
+        Sources { rank, prefixes: if is_large { Prefix::covering(&prefixes) } else { prefixes } }
+    }
 }
 
 impl<T, R> Default for Selection<T, R> {
@@ -32,47 +59,38 @@ impl<T, R> Default for Selection<T, R> {
 }
 
 impl<T: Copy + Ord, R: Copy + Ord> Selection<T, R> {
-    /// Adds an SA. `describe` returns the highest rank and the local selectors of this or any other SA of the index.
-    /// These must not change until that SA is removed.
-    pub fn insert<'a>(
-        &mut self,
-        routes: impl IntoIterator<Item = &'a Selector>,
-        sa: T,
-        describe: impl Fn(T) -> Option<(R, Vec<Selector>)>,
-    ) {
-        for route in routes {
-            self.routes.insert(route, sa);
-            for prefix in Prefix::of(route) {
-                let all = self.routes.get(prefix);
-                if all.len() <= SCANNED_MAX {
-                    continue;
-                }
-                let index = self.by_source.entry(prefix).or_default();
-                for &sa in if index.is_empty() { all } else { std::slice::from_ref(&sa) } {
-                    let Some((rank, sources)) = describe(sa) else { continue };
-                    sources.iter().for_each(|source| index.insert(source, (rank, sa)));
+    /// Adds an SA with its distinct `routes`. `describe` is called at most once for each SA of the index. Its result for
+    /// an SA must not change until that SA is removed.
+    pub fn insert(&mut self, routes: &[Prefix], sa: T, describe: impl Fn(T) -> Option<Sources<R>>) {
+        let mut described = BTreeMap::new();
+        for &route in routes {
+            self.routes.insert_prefix(route, sa);
+            let all = self.routes.get(route);
+            if all.len() <= SCANNED_MAX {
+                continue;
+            }
+            let index = self.by_source.entry(route).or_default();
+            let missing = if index.is_empty() { all } else { std::slice::from_ref(&sa) };
+            for &sa in missing {
+                if let Some(Sources { rank, prefixes }) = described.entry(sa).or_insert_with(|| describe(sa))
+                {
+                    prefixes.iter().for_each(|&source| index.insert_prefix(source, (*rank, sa)));
                 }
             }
         }
     }
 
-    /// Removes an SA, given all its routes. `describe` must still return what it did for `insert`.
-    pub fn remove<'a>(
-        &mut self,
-        routes: impl IntoIterator<Item = &'a Selector>,
-        sa: T,
-        describe: impl Fn(T) -> Option<(R, Vec<Selector>)>,
-    ) {
-        for route in routes {
-            self.routes.remove(route, sa);
-            for prefix in Prefix::of(route) {
-                if self.routes.get(prefix).len() <= SCANNED_MAX {
-                    self.by_source.remove(&prefix);
-                } else if let Some(index) = self.by_source.get_mut(&prefix)
-                    && let Some((rank, sources)) = describe(sa)
-                {
-                    sources.iter().for_each(|source| index.remove(source, (rank, sa)));
-                }
+    /// Removes an SA, given the arguments with which it was inserted.
+    pub fn remove(&mut self, routes: &[Prefix], sa: T, describe: impl Fn(T) -> Option<Sources<R>>) {
+        let described = LazyCell::new(|| describe(sa));
+        for &route in routes {
+            self.routes.remove_prefix(route, sa);
+            if self.routes.get(route).len() <= SCANNED_MAX {
+                self.by_source.remove(&route);
+            } else if let Some(index) = self.by_source.get_mut(&route)
+                && let Some(Sources { rank, prefixes }) = &*described
+            {
+                prefixes.iter().for_each(|&source| index.remove_prefix(source, (*rank, sa)));
             }
         }
     }
@@ -134,15 +152,31 @@ mod tests {
         let route = [Selector::addresses(ip(0), ip(255))];
         // Each SA has a source of its own, or all have the same one.
         for (sources, expected) in [(1_000, 7), (1, 999)] {
-            let describe = |sa: u32| Some((sa, vec![Selector::host(ip(sa % sources))]));
+            let describe = |sa: u32| Some(Sources::new(sa, &route, &[Selector::host(ip(sa % sources))]));
             let (mut selection, mut tested) = (Selection::default(), Vec::new());
-            (0..1_000).for_each(|sa| selection.insert(&route, sa, describe));
+            (0..1_000).for_each(|sa| selection.insert(&Prefix::distinct(&route), sa, describe));
             selection.select(&flow(7 % sources, 9), |sa| {
                 tested.push(sa);
                 Some(sa)
             });
             assert_eq!(tested, [expected]);
         }
+    }
+
+    #[test]
+    fn entries_are_linear_in_the_selectors() {
+        let hosts = |first: u32| Vec::from_iter((0..255).map(|at| Selector::host(ip(first + 2 * at))));
+        let (routes, local, calls) = (hosts(0), hosts(1 << 20), std::cell::Cell::new(0));
+        let describe = |sa: u32| {
+            calls.set(calls.get() + 1);
+            Some(Sources::new(sa, &routes, &local))
+        };
+        let mut selection = Selection::default();
+        (0..8).for_each(|sa| selection.insert(&Prefix::distinct(&routes), sa, describe));
+        assert_eq!(calls.get(), 8, "each SA is described once");
+        assert_eq!(describe(0).unwrap().prefixes.len(), 1);
+        assert_eq!(selection.select(&flow((1 << 20) + 508, 508), Some), Some(7));
+        assert_eq!(selection.select(&flow(1 << 21, 508), Some), None);
     }
 
     proptest! {
@@ -155,13 +189,17 @@ mod tests {
         ) {
             let last = |sa: usize| (1 << sas[sa].0) - 1;
             let sources = |sa: usize| sas[sa].1..=sas[sa].1 + sas[sa].2;
+            // Every second SA has enough further routes to be entered with a covering source.
+            let further = |sa: usize| (0..8 * (sa as u32 % 2)).map(|at| Selector::host(ip(1_000 + at)));
+            let routes = |sa: usize| Vec::from_iter(further(sa).chain([Selector::addresses(ip(0), ip(last(sa)))]));
             let describe = |sa: usize| {
-                Some((sas[sa].3, vec![Selector::addresses(ip(*sources(sa).start()), ip(*sources(sa).end()))]))
+                let local: Vec<Selector> = sources(sa).map(|at| Selector::host(ip(at))).collect();
+                Some(Sources::new(sas[sa].3, &routes(sa), &local))
             };
             let admit = |sa: usize| Some(sas[sa].4?.min(sas[sa].3)).filter(|_| sources(sa).contains(&source));
             let (mut selection, mut present) = (Selection::default(), std::collections::BTreeSet::new());
             for sa in toggled.into_iter().filter(|sa| *sa < sas.len()) {
-                let route = [Selector::addresses(ip(0), ip(last(sa)))];
+                let route = Prefix::distinct(&routes(sa));
                 if present.remove(&sa) {
                     selection.remove(&route, sa, describe);
                 } else {

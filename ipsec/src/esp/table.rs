@@ -27,9 +27,9 @@ use super::claim::Claim;
 use super::hash::NumberHasher;
 use super::lifetime::{Age, Limits};
 use super::replay::WindowState;
-use super::selection::Selection;
+use super::selection::{Selection, Sources};
 use super::selectors::Selectors;
-use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters};
+use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters, Prefix};
 use crate::policy::Sizing;
 use crate::policy::access::Permit;
 use crate::policy::{Routing, Selector};
@@ -510,12 +510,18 @@ impl Table {
     /// Enters an installed Child SA into `routes`, or removes it from there.
     fn set_routed(&mut self, index: ChildIndex, is_routed: bool) {
         let child = |index: ChildIndex| self.children.get(index.0 as usize)?.as_deref();
-        let describe = |index| child(index).map(|it| (it.preference(), it.installed.child.local_ts.clone()));
-        let Some(destinations) = child(index).map(|it| it.installed.destinations()) else { return };
+        let describe = |index| {
+            let Child { installed, .. } = child(index)?;
+            let routes = installed.destinations();
+            Some(Sources::new(child(index)?.preference(), routes.iter(), &installed.child.local_ts))
+        };
+        let Some(routes) = child(index).map(|it| Prefix::distinct(it.installed.destinations().iter())) else {
+            return;
+        };
         if is_routed {
-            self.routes.insert(destinations.iter(), index, describe);
+            self.routes.insert(&routes, index, describe);
         } else {
-            self.routes.remove(destinations.iter(), index, describe);
+            self.routes.remove(&routes, index, describe);
         }
     }
 

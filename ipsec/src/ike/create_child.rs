@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use crypto::Secret;
 use crypto::kex::{Group, PrivateKey};
 
-use crate::admission::peer_addresses;
+use crate::admission::{peer_addresses, selector_budget};
 use crate::limits;
 use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, Selector};
 use crate::record::{
@@ -179,13 +179,8 @@ impl Endpoint {
                 )?
             }
         };
-        let exchange = match agreed.suite.group {
-            Some(group) => Some(exchange_keys(group, payloads.ke(), ctx)?),
-            None => None,
-        };
         let spi_out = agreed.answer.child_spi().ok_or(Notify::bare(NotifyType::INVALID_SYNTAX))?;
         let spi_in = self.fresh_child_spi(ctx).ok_or(Notify::bare(NotifyType::NO_ADDITIONAL_SAS))?;
-        let (ke, shared) = exchange.unzip();
         let claimed = initial_claim(Some(connection), &agreed.name);
         let child = ChildRecord {
             name: agreed.name,
@@ -203,6 +198,11 @@ impl Endpoint {
             granted: EspSeq(0),
             claimed,
         };
+        if !selector_budget::has_room(connection, record, &child) {
+            return Err(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
+        }
+        let exchange = agreed.suite.group.map(|group| exchange_keys(group, payloads.ke(), ctx));
+        let (ke, shared) = exchange.transpose()?.unzip();
         // The notifies for IPComp and transport mode are not echoed, which declines both.
         //= IK-92
         //= IK-93
@@ -338,7 +338,7 @@ pub(super) fn child_from_response(
         granted: EspSeq(0),
         claimed: initial_claim(Some(connection), requested.name),
     };
-    Some(half_made(child, nonces, shared))
+    selector_budget::has_room(connection, record, &child).then(|| half_made(child, nonces, shared))
 }
 
 fn half_made(child: ChildRecord, nonces: Nonces<'_>, shared: Option<Secret>) -> PendingSa {

@@ -298,13 +298,20 @@ pub(super) fn esp(ours: &[EspProposal], offer: &Sa, with_group: bool) -> Option<
         .find_map(|suite| offer.proposals.iter().find_map(|proposal| match_esp(proposal, suite, with_group)))
 }
 
-/// Narrows the requested selectors to the allowed ones, keeping the peer's order (RFC 7296, 2.9).
+/// Narrows the requested selectors to the allowed ones, keeping the peer's order (RFC 7296, 2.9). Returns none if there
+/// are more than `SELECTOR_OVERLAPS_MAX` overlaps, because each is compared with the whole result.
 //= IK-64
 //= IK-66
 pub(super) fn narrow(requested: &Ts, allowed: &[Selector]) -> Vec<Selector> {
-    let mut result: Vec<Selector> = Vec::new();
+    let (mut result, mut overlaps) = (Vec::<Selector>::new(), 0);
     for requested in &requested.selectors {
+        // An allowed selector covers its own overlaps with the others.
+        let allowed = if allowed.contains(requested) { std::slice::from_ref(requested) } else { allowed };
         for common in allowed.iter().filter_map(|allowed| requested.intersect(allowed)) {
+            overlaps += 1;
+            if overlaps > limits::SELECTOR_OVERLAPS_MAX {
+                return Vec::new();
+            }
             if result.len() < limits::SELECTORS_PER_SIDE && !result.iter().any(|known| known.covers(&common))
             {
                 result.retain(|known| !common.covers(known));

@@ -1,11 +1,13 @@
 //! The destinations that each IKE SA of the cluster carries, from its record, its learned routes and the `routes` and `priority` of the
 //! configuration. The directory, the filter of `shared-mac` and kernel forwarding all derive their entries from here.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use ipsec::admission;
+use ipsec::esp::Prefix;
+use ipsec::limits::CHOSEN_PREFIXES_WITH_REKEYS_MAX;
 use ipsec::policy::{Gateway, Routing, Selector};
-use ipsec::record::{ChildPhase, ChildRecord};
+use ipsec::record::{ChildPhase, ChildRecord, IkeRecord};
 use ipsec::types::Spi;
 use raft_state::State;
 
@@ -18,9 +20,14 @@ pub struct Destination {
     pub priority: u32,
 }
 
-/// The routing of the children that do not have the default, by connection and child name.
+/// What the destinations of SAs depend on in the configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ChildRoutes(HashMap<String, HashMap<String, Routing>>);
+pub struct ChildRoutes {
+    /// The routing of the children that do not have the default, by connection and child name.
+    routing: HashMap<String, HashMap<String, Routing>>,
+    /// The configured selectors whose addresses are not one prefix.
+    ranges: HashSet<Selector>,
+}
 
 impl From<Selector> for Destination {
     fn from(selector: Selector) -> Destination {
@@ -34,22 +41,37 @@ impl ChildRoutes {
         let mut next = ChildRoutes::default();
         for connection in &gateway.connections {
             for child in connection.children.iter().filter(|child| child.routing != Routing::default()) {
-                let children = next.0.entry(connection.name.clone()).or_default();
+                let children = next.routing.entry(connection.name.clone()).or_default();
                 children.insert(child.name.clone(), child.routing.clone());
             }
+            let selectors = connection.children.iter().flat_map(|it| it.local_ts.iter().chain(&it.remote_ts));
+            next.ranges.extend(selectors.filter(|selector| Prefix::of(selector).nth(1).is_some()));
         }
         std::mem::replace(self, next) != *self
     }
 
     /// Returns the Child SAs of an IKE SA, each with its routing.
     fn children<'a>(&self, state: &'a State, spi: Spi) -> Vec<(&'a ChildRecord, Routing)> {
-        let Some(record) = state.record(spi) else { return Vec::new() };
-        let configured = self.0.get(&record.connection);
+        let Some(record) = state.record(spi).filter(|record| !self.is_oversized(record)) else {
+            return Vec::new();
+        };
+        let configured = self.routing.get(&record.connection);
         let routing = |child: &ChildRecord| {
             let routing = admission::routing(configured.and_then(|it| it.get(&child.name)), record);
             state.learned().added_to(routing, &record.connection, &child.name)
         };
         record.children.iter().map(|child| (child, routing(child))).collect()
+    }
+
+    /// Returns true if the address ranges that the peer has chosen split into too many prefixes. An earlier release may have
+    /// stored such an IKE SA. `admission` denies it, so it carries no traffic until its owner has deleted it.
+    fn is_oversized(&self, record: &IkeRecord) -> bool {
+        let selectors = record.children.iter().flat_map(|it| it.local_ts.iter().chain(&it.remote_ts));
+        let chosen = selectors.filter(|selector| !self.ranges.contains(selector));
+        chosen
+            .flat_map(|selector| Prefix::of(selector).skip(1))
+            .nth(CHOSEN_PREFIXES_WITH_REKEYS_MAX)
+            .is_some()
     }
 
     /// Returns the directory's entry for an IKE SA, which removes it if it is gone.

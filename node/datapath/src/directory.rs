@@ -10,12 +10,12 @@
 //! first reply changes that queue, packets that are being handed to another worker can be overtaken once.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::flow::Ports;
-use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, selectors};
+use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, Sources, selectors};
 use ipsec::policy::snat::{Snat, is_alias};
 use ipsec::policy::{Routing, Selector};
 use ipsec::record::ChildRecord;
@@ -28,6 +28,9 @@ use super::transit::TunnelRoutes;
 /// The most routes of a Child SA that a lookup compares one by one.
 const SCANNED_MAX: usize = 16;
 
+/// The routes after which `Directory::update` releases the lock. The routes of one IKE SA change together.
+const ROUTES_PER_SLICE: usize = 1_024;
+
 /// A handle to the directory. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Directory(Arc<RwLock<Index>>);
@@ -36,8 +39,6 @@ pub struct Directory(Arc<RwLock<Index>>);
 pub(super) struct Index {
     selection: Selection<Spi, Preference>,
     sas: Sas,
-    /// For each Child SA with more routes than `SCANNED_MAX`, by its position: the positions of its routes.
-    indexed: BTreeMap<(Spi, usize), Routes<usize>>,
     /// The segments whose inner packets the filter of `shared-mac` passes.
     admitted: Admitted,
     snat: Snat,
@@ -60,32 +61,65 @@ pub struct Entry<'a> {
 }
 
 /// The parts of a Child SA that decide which packets it carries.
-#[derive(PartialEq)]
 struct Child {
     /// The local selectors, followed by the routed part of the remote ones.
     selectors: Box<[Selector]>,
     local_len: usize,
     preference: Preference,
     is_client: bool,
+    /// The positions of the routes, if there are more than `SCANNED_MAX`.
+    index: Option<Box<Routes<usize>>>,
+}
+
+/// The change of one IKE SA, with all that can be computed without the write lock.
+struct Replacement {
+    spi: Spi,
+    children: Box<[Child]>,
+    old_routes: Vec<Prefix>,
+    new_routes: Vec<Prefix>,
 }
 
 impl Directory {
-    /// Replaces the Child SAs of IKE SAs. Workers wait for the changes to be entered, so pass a few hundred SAs at most.
+    /// Replaces the Child SAs of distinct IKE SAs. Only one thread may call this. The changes are entered in slices,
+    /// between which the workers continue.
     pub fn update<'a>(&self, sas: impl IntoIterator<Item = Entry<'a>>) {
-        let index = self.read();
-        let changed: Vec<(Spi, Box<[Child]>)> = sas
-            .into_iter()
-            .map(|Entry { spi, is_client, children }| {
-                let sending = children.into_iter().filter(|(child, _)| sends(child));
-                (spi, sending.map(|child| Child::of(child, is_client)).collect::<Box<[Child]>>())
-            })
-            .filter(|(spi, children)| index.sas.children(*spi) != &children[..])
-            .collect();
-        drop(index);
-        if !changed.is_empty() {
-            let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
-            changed.into_iter().for_each(|(spi, children)| index.set(spi, children));
+        let (mut slice, mut routes) = (Vec::new(), 0);
+        for replacement in sas.into_iter().filter_map(|entry| self.prepare(entry)) {
+            routes += replacement.old_routes.len() + replacement.new_routes.len();
+            slice.push(replacement);
+            if routes >= ROUTES_PER_SLICE {
+                self.enter(std::mem::take(&mut slice));
+                routes = 0;
+            }
         }
+        self.enter(slice);
+    }
+
+    /// Returns `None` if the directory already has these Child SAs.
+    fn prepare(&self, Entry { spi, is_client, children }: Entry<'_>) -> Option<Replacement> {
+        let sending = children.into_iter().filter(|(child, _)| sends(child));
+        let mut children: Box<[Child]> = sending.map(|child| Child::of(child, is_client)).collect();
+        let index = self.read();
+        let old = index.sas.children(spi);
+        if old.iter().map(Child::content).eq(children.iter().map(Child::content)) {
+            return None;
+        }
+        let old_routes = Prefix::distinct(old.iter().flat_map(Child::remote));
+        drop(index);
+        children.iter_mut().for_each(Child::index_routes);
+        let new_routes = Prefix::distinct(children.iter().flat_map(Child::remote));
+        Some(Replacement { spi, children, old_routes, new_routes })
+    }
+
+    fn enter(&self, slice: Vec<Replacement>) {
+        if slice.is_empty() {
+            return;
+        }
+        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let replaced: Vec<_> = slice.into_iter().map(|replacement| index.set(replacement)).collect();
+        // The old entries are freed without the lock.
+        drop(index);
+        drop(replaced);
     }
 
     /// Records the segments whose packets the filter of `shared-mac` passes from `now` on.
@@ -206,28 +240,24 @@ impl Index {
         remote: IpAddr,
         test: impl Fn(&[Selector], &[Selector]) -> bool,
     ) -> impl Iterator<Item = &Child> {
-        self.sas.children(spi).iter().enumerate().filter_map(move |(at, child)| {
+        self.sas.children(spi).iter().filter(move |child| {
             let (local, routes) = child.selectors.split_at(child.local_len);
-            let passes = match self.indexed.get(&(spi, at)) {
+            match &child.index {
                 Some(index) => index.candidates(remote).flatten().any(|&n| test(local, &routes[n..=n])),
                 None => test(local, routes),
-            };
-            passes.then_some(child)
+            }
         })
     }
 
-    fn set(&mut self, spi: Spi, children: Box<[Child]>) {
-        let before = self.sas.children(spi);
-        self.selection.remove(before.iter().flat_map(Child::remote), spi, |spi| self.sas.describe(spi));
-        (0..before.len()).for_each(|at| drop(self.indexed.remove(&(spi, at))));
-        for (at, child) in children.iter().enumerate().filter(|(_, child)| child.remote().len() > SCANNED_MAX)
-        {
-            let index = self.indexed.entry((spi, at)).or_default();
-            child.remote().iter().enumerate().for_each(|(n, route)| index.insert(route, n));
-        }
-        self.sas.set(spi, children);
-        let routes = self.sas.children(spi).iter().flat_map(Child::remote);
-        self.selection.insert(routes, spi, |spi| self.sas.describe(spi));
+    /// Returns the Child SAs that the IKE SA had before.
+    fn set(
+        &mut self,
+        Replacement { spi, children, old_routes, new_routes }: Replacement,
+    ) -> Option<Box<[Child]>> {
+        self.selection.remove(&old_routes, spi, |spi| self.sas.describe(spi));
+        let replaced = self.sas.set(spi, children);
+        self.selection.insert(&new_routes, spi, |spi| self.sas.describe(spi));
+        replaced
     }
 }
 
@@ -237,14 +267,10 @@ impl Sas {
         of_segment.and_then(|sas| sas.get(&spi)).map_or(&[], |children| children)
     }
 
-    fn set(&mut self, spi: Spi, children: Box<[Child]>) {
+    fn set(&mut self, spi: Spi, children: Box<[Child]>) -> Option<Box<[Child]>> {
         self.0.resize_with(Segment::COUNT, HashMap::new);
         let of_segment = &mut self.0[usize::from(spi.segment().0)];
-        if children.is_empty() {
-            of_segment.remove(&spi);
-        } else {
-            of_segment.insert(spi, children);
-        }
+        if children.is_empty() { of_segment.remove(&spi) } else { of_segment.insert(spi, children) }
     }
 
     fn preference(&self, spi: Spi) -> Option<Preference> {
@@ -252,9 +278,9 @@ impl Sas {
     }
 
     /// Returns what `Selection` needs to know of an IKE SA.
-    fn describe(&self, spi: Spi) -> Option<(Preference, Vec<Selector>)> {
+    fn describe(&self, spi: Spi) -> Option<Sources<Preference>> {
         let local = self.children(spi).iter().flat_map(|child| &child.selectors[..child.local_len]);
-        Some((self.preference(spi)?, local.copied().collect()))
+        Some(Sources::new(self.preference(spi)?, self.children(spi).iter().flat_map(Child::remote), local))
     }
 }
 
@@ -265,7 +291,21 @@ impl Child {
             local_len: record.local_ts.len(),
             preference: (Reverse(routing.priority), record.established_at),
             is_client,
+            index: None,
         }
+    }
+
+    fn index_routes(&mut self) {
+        if self.remote().len() > SCANNED_MAX {
+            let mut index = Routes::default();
+            self.remote().iter().enumerate().for_each(|(at, route)| index.insert(route, at));
+            self.index = Some(Box::new(index));
+        }
+    }
+
+    /// Returns the fields from which the others are derived.
+    fn content(&self) -> (&[Selector], usize, Preference, bool) {
+        (&self.selectors, self.local_len, self.preference, self.is_client)
     }
 
     fn remote(&self) -> &[Selector] {

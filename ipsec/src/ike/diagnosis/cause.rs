@@ -82,6 +82,8 @@ causes! {
     PoolMissing "pool-missing"
     AddressNotRequested "address-not-requested"
     ChildLimit "child-limit"
+    /// The selectors that the peer has chosen exceed the limit of one IKE SA.
+    SelectorLimit "selector-limit"
     Childless "childless"
     Superseded "superseded"
     AddressChanged "address-changed"

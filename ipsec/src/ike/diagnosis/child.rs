@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::{Cause, Failure, format};
 use crate::ike::create_child::{dynamic_addresses, with_leases};
 use crate::ike::negotiate::narrow;
+use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::{Child, Childless, Connection, Gateway, Pool};
 use crate::record::{ChildRecord, IkeRecord};
 use crate::wire::{ConfigAttribute, NotifyType, Payloads};
@@ -53,6 +54,11 @@ pub fn refused(
         (NotifyType::TS_UNACCEPTABLE, _) => selectors(record, connection, (requested, payloads), gateway),
         (NotifyType::INTERNAL_ADDRESS_FAILURE | NotifyType::FAILED_CP_REQUIRED, _) => {
             no_lease(connection, payloads, gateway)
+        }
+        (NotifyType::NO_ADDITIONAL_SAS, _) if record.children.len() < CHILDREN_PER_IKE_SA => {
+            Cause::SelectorLimit
+                .because("the peer has chosen too many traffic selectors in one IKE SA")
+                .into()
         }
         (NotifyType::NO_ADDITIONAL_SAS, _) => {
             Cause::ChildLimit.because("too many child SAs in one IKE SA").into()

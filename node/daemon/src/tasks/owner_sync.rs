@@ -2,6 +2,7 @@
 //! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
 //! packet without an SA initiates a connection.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipsec::types::{Segment, Spi};
@@ -94,7 +95,8 @@ impl OwnerSync {
             _ => None,
         };
         self.sync_owners(state, &touched.iter().filter_map(of_segment).collect::<Vec<_>>()).await?;
-        self.sync_sas(state, &touched.iter().filter_map(of_sa).collect::<Vec<_>>()).await;
+        let spis: BTreeSet<Spi> = touched.iter().filter_map(of_sa).collect();
+        self.sync_sas(state, &Vec::from_iter(spis)).await;
         Ok(())
     }
 

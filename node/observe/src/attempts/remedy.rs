@@ -156,6 +156,9 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             format!("make the peer request an address (strongSwan: vips = 0.0.0.0), or remove {table}.pool")
         }
         Cause::ChildLimit => "use fewer child SAs with several networks each, or a second IKE SA".into(),
+        Cause::SelectorLimit => {
+            format!("let the peer request fewer networks, or list them in the children of {table}")
+        }
         Cause::Childless => format!("make {table}.childless agree with the peer, or remove that key"),
         Cause::Superseded => format!(
             "none if the peer is connected; if several devices share this identity, set {table}.unique = \"never\""
