@@ -94,9 +94,37 @@ impl Group {
         if let Group::MlKem512 | Group::MlKem768 | Group::MlKem1024 = self {
             return mlkem::encapsulate(self, peer, rng).ok_or(InvalidPublicValue);
         }
+        if !self.has_element(peer) {
+            return Err(InvalidPublicValue);
+        }
         let private = PrivateKey::generate(self, rng);
         let shared = private.agree(peer)?;
         Ok((private.public, shared))
+    }
+
+    /// Validates a Diffie-Hellman public value at a fraction of the cost of an exchange. Only `agree` can recognise a
+    /// Curve25519 point of small order.
+    fn has_element(self, value: &[u8]) -> bool {
+        value.len() == self.public_len()
+            && match self {
+                Group::Modp1024 | Group::Modp2048 | Group::Modp3072 | Group::Modp4096 => {
+                    modp::is_valid(self, value)
+                }
+                Group::Ecp256 | Group::Ecp384 | Group::Ecp521 => ecp::is_valid(self, value),
+                Group::Curve25519 | Group::MlKem512 | Group::MlKem768 | Group::MlKem1024 => true,
+            }
+    }
+
+    /// Returns the approximate CPU time of `respond` on a slow server, in microseconds.
+    pub fn cost_us(self) -> u64 {
+        match self {
+            Group::Curve25519 | Group::Ecp256 | Group::MlKem512 | Group::MlKem768 | Group::MlKem1024 => 200,
+            Group::Modp1024 | Group::Ecp384 => 800,
+            Group::Ecp521 => 1_200,
+            Group::Modp2048 => 3_000,
+            Group::Modp3072 => 9_000,
+            Group::Modp4096 => 18_000,
+        }
     }
 
     /// Returns the length of an exported private key, in bytes. MODP exponents are at least twice as long as the

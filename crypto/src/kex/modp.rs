@@ -86,6 +86,17 @@ pub(super) fn agree(group: Group, exponent: &[u8], peer: &[u8]) -> Option<Secret
     }
 }
 
+/// Returns true if `agree` accepts `peer`, which must have the length of the prime.
+pub(super) fn is_valid(group: Group, peer: &[u8]) -> bool {
+    match group {
+        Group::Modp1024 => MODP_1024.element(peer).is_some(),
+        Group::Modp2048 => MODP_2048.element(peer).is_some(),
+        Group::Modp3072 => MODP_3072.element(peer).is_some(),
+        Group::Modp4096 => MODP_4096.element(peer).is_some(),
+        _ => unreachable!("not a MODP group"),
+    }
+}
+
 struct Modp<const LIMBS: usize>(FixedMontyParams<LIMBS>);
 
 impl<const LIMBS: usize> Modp<LIMBS> {
@@ -94,12 +105,14 @@ impl<const LIMBS: usize> Modp<LIMBS> {
     }
 
     //= IK-26
+    fn element(&self, public: &[u8]) -> Option<Uint<LIMBS>> {
+        let value = Uint::<LIMBS>::from_be_slice(public);
+        // The value is public, so this comparison need not be constant-time.
+        (Uint::ONE < value && value < self.0.modulus().wrapping_sub(&Uint::ONE)).then_some(value)
+    }
+
     fn power(&self, base: &[u8], exponent: &[u8]) -> Option<Secret> {
-        let base = Uint::<LIMBS>::from_be_slice(base);
-        // The base is public, so this comparison need not be constant-time.
-        if base <= Uint::ONE || base >= self.0.modulus().wrapping_sub(&Uint::ONE) {
-            return None;
-        }
+        let base = self.element(base)?;
         let bits = u32::try_from(exponent.len() * 8).ok()?;
         let mut wide = Zeroizing::new(vec![0; Uint::<LIMBS>::BYTES]);
         let start = wide.len().checked_sub(exponent.len())?;

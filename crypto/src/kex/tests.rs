@@ -359,3 +359,18 @@ fn values_of_small_order_are_refused() {
         assert_eq!(key.agree(&hex::decode(value).unwrap()), Err(InvalidPublicValue), "{value}");
     }
 }
+
+#[test]
+fn invalid_public_value_is_refused_before_a_key_is_generated() {
+    use crate::rng::{Rng, SeededRng};
+    // Every value of the right length is a Curve25519 point.
+    for group in
+        Group::ALL.into_iter().filter(|group| *group != Group::Curve25519 && group.public_len() <= 512)
+    {
+        for value in [vec![0; group.public_len()], vec![0xff; group.public_len()], vec![2; 7]] {
+            let mut rng = SeededRng::new(1);
+            assert!(group.respond(&value, &mut rng).is_err(), "{group:?}");
+            assert_eq!(rng.u64(), SeededRng::new(1).u64(), "{group:?} has drawn a private key");
+        }
+    }
+}
