@@ -1,6 +1,8 @@
 //! Implementation limits. Constants fixed by the RFCs are in `spec`. Relations between limits are asserted at compile
 //! time.
 
+use crate::rate::Rate;
+
 /// The minimum block of sequence numbers (the paper's checkpoint interval).
 pub const SMALLEST_BLOCK: u64 = 10_000;
 
@@ -34,6 +36,27 @@ pub const FIRST_CLAIM: u64 = 16;
 /// crash.
 pub const LARGEST_CLAIM: u64 = 200_000;
 
+/// The claims of one Child SA. A steady peer needs ten a second, but one that skips numbers could cause one per packet.
+pub const CLAIMS: Rate = Rate { burst: 64, per_second: 40 };
+
+/// Limits on one login: an IKE SA and those that rekeys derive from it (I14).
+pub mod login {
+    use super::Rate;
+
+    /// The peer's rekeys are refused while it has this many IKE SAs. It needs two, and three in a rekey collision.
+    pub const IKE_SAS_MAX: usize = 4;
+    /// Commits beyond which the peer's requests are dropped. Creating, rekeying and deleting 64 Child SAs takes 320.
+    pub const COMMITS: Rate = Rate { burst: 512, per_second: 20 };
+    /// The same for the microseconds of CPU time that its messages cost. 128 exchanges with MODP-4096 fit.
+    pub const WORK_US: Rate = Rate { burst: 3_000_000, per_second: 50_000 };
+    /// A commit counts this many times while the IKE SA is closing, because an identity can have many such SAs.
+    pub const CLOSING_COMMIT_WEIGHT: u64 = 64;
+    /// The time between two reports that the login exceeds a rate.
+    pub const REPORT_INTERVAL_MS: u64 = 10_000;
+    /// Replaced and closing IKE SAs of an identity whose logins are limited, beyond that limit. A login removes the excess.
+    pub const ENDED_PER_IDENTITY: usize = 16;
+}
+
 /// Child SAs under one IKE SA.
 pub const CHILDREN_PER_IKE_SA: usize = 64;
 
@@ -49,6 +72,46 @@ pub const HALF_OPEN_MIN_AGE_MS: u64 = 5_000;
 
 /// Half-open IKE SAs per segment at which a COOKIE becomes required (RFC 7296, 2.6).
 pub const HALF_OPEN_BEFORE_COOKIE: usize = 8;
+
+/// What the unauthenticated peers of one node may use together (I13). A lone address gets half; see `rate::Shares`.
+pub mod unauthenticated {
+    use super::Rate;
+
+    /// The microseconds of CPU time spent on attempts that have not succeeded, or not yet.
+    pub const WORK_US: Rate = Rate { burst: 2_000_000, per_second: 500_000 };
+    /// Half-open IKE SAs. Beyond this, only an address with fewer than `HALF_OPEN_ASSURED` gets another.
+    pub const HALF_OPEN: u64 = 4_096;
+    pub const HALF_OPEN_ASSURED: u64 = 8;
+    /// The unproven sources together must leave this many times their own use free. Cookies are required beyond that.
+    pub const UNPROVEN_WORK_RESERVE: u64 = 8;
+    pub const UNPROVEN_HALF_OPEN_RESERVE: u64 = 3;
+    /// An attempt that has begun continues until its source has used this many times the free work.
+    pub const CONTINUATION_FACTOR: u64 = 3;
+}
+
+/// Estimates of CPU time, in microseconds. `Group::cost_us` has those of key exchanges.
+pub mod work {
+    pub const MESSAGE_US: u64 = 100;
+    /// The verification of a peer's certificate.
+    pub const CERTIFICATE_US: u64 = 500;
+
+    /// Returns the cost of a message. A long one has many proposals or selectors to compare.
+    pub fn of_message(len: usize) -> u64 {
+        MESSAGE_US + (len * len / 16_384) as u64
+    }
+
+    /// Returns the cost of our signature of `len` bytes. That of RSA is cubic in the length of the key.
+    pub fn of_signature(len: usize) -> u64 {
+        (len as u64).pow(3) / 16_384
+    }
+}
+
+/// The repeated responses of one IKE SA. A peer retransmits about once a second at first.
+pub const RESENDS: Rate = Rate { burst: 16, per_second: 4 };
+/// The same for all deleted IKE SAs of a segment.
+pub const RESENDS_OF_DELETED: Rate = Rate { burst: 64, per_second: 16 };
+/// The repeated responses of a half-open SA to another address than that of its IKE_SA_INIT.
+pub const RESENDS_TO_UNPROVEN_MAX: u8 = 3;
 
 /// The lifetime of a half-open IKE SA.
 pub const HALF_OPEN_MS: u64 = 30_000;
@@ -284,7 +347,7 @@ pub const EAP_ROUNDS_MAX: u32 = 100;
 pub const EAP_TLS_LEN_MAX: usize = 16_384;
 /// Octets of TLS data per outbound message. With all headers, this fits the minimum IPv6 MTU.
 pub const EAP_TLS_FRAGMENT_LEN: usize = 1_024;
-/// Octets of TLS data stored per segment. Beyond this, the oldest handshake is evicted.
+/// Octets of TLS data stored per segment. Beyond this, a handshake of the source with the most is evicted.
 pub const EAP_TLS_PER_SEGMENT: usize = 1 << 20;
 /// Bytes of a session's RADIUS Class attributes, with their headers. More might not fit into an accounting request.
 pub const CLASSES_LEN_MAX: usize = 3_072;
@@ -345,3 +408,8 @@ const fn total_timeout_ms(tries: u32) -> u64 {
 
 /// How long a replaced SA waits for the Delete from the side that rekeyed it, before a local Delete is sent.
 pub const LEFTOVER_MS: u64 = 30_000;
+
+/// How long an IKE SA stays after it has begun to close, whatever the peer does.
+pub const CLOSING_MS: u64 = 80_000;
+
+const _: () = assert!(total_timeout_ms(RETRANSMIT_TRIES) < CLOSING_MS);

@@ -116,6 +116,8 @@ pub enum Dialect {
     V3,
     /// The keys and meanings of cluster version 4.
     V4,
+    /// The keys and meanings of cluster version 5.
+    V5,
 }
 
 /// One `[connections.NAME]`.
@@ -138,6 +140,8 @@ pub struct Connection {
     /// The names of its pools. Empty if peers lease no address.
     pub pools: Vec<String>,
     pub unique: Unique,
+    /// The most logins of one identity; 0 means no limit.
+    pub max_tunnels: usize,
     pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,
@@ -331,7 +335,7 @@ impl Auth<Arc<TrustStore>> {
 }
 
 impl Dialect {
-    pub const LATEST: Dialect = Dialect::V4;
+    pub const LATEST: Dialect = Dialect::V5;
 
     /// Returns the dialect of the revisions that a cluster of this version stores.
     pub fn of_cluster_version(version: u32) -> Dialect {
@@ -339,7 +343,8 @@ impl Dialect {
             0 | 1 => Dialect::V1,
             2 => Dialect::V2,
             3 => Dialect::V3,
-            _ => Dialect::V4,
+            4 => Dialect::V4,
+            _ => Dialect::V5,
         }
     }
 }

@@ -28,8 +28,9 @@ pub const NONCE_LEN_MAX: usize = 256;
 /// Octets of the data of a COOKIE notify (RFC 7296, 2.6).
 pub const COOKIE_LEN_MIN: usize = 1;
 pub const COOKIE_LEN_MAX: usize = 64;
-/// The shortest data of a COOKIE2 notify (RFC 4555, 4.2.5).
+/// The shortest and the longest data of a COOKIE2 notify (RFC 4555, 4.2.5).
 pub const COOKIE2_LEN_MIN: usize = 8;
+pub const COOKIE2_LEN_MAX: usize = 64;
 /// How long a responder should keep retransmitting to a peer that may be changing its address (RFC 4555, 3.11).
 pub const MOBIKE_TIMEOUT_MS: u64 = 300_000;
 /// The message sizes that an implementation must and should support (RFC 7296, 2).

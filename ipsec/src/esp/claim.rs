@@ -8,7 +8,8 @@
 //! ```
 
 use super::pace::Pace;
-use crate::limits::{FIRST_CLAIM, LARGEST_CLAIM};
+use crate::limits::{CLAIMS, FIRST_CLAIM, LARGEST_CLAIM};
+use crate::rate::Bucket;
 use crate::record::Claimed;
 use crate::types::{EspSeq, Millis};
 
@@ -25,6 +26,7 @@ pub(super) struct Claim {
     ceiling: EspSeq,
     stranded: bool,
     pace: Pace,
+    requests: Bucket,
 }
 
 impl Claim {
@@ -62,9 +64,11 @@ impl Claim {
         let wanted = self.pace.estimate(CLAIM_DURATION_MS, now, number.0).unwrap_or(FIRST_CLAIM);
         let wanted = wanted.clamp(FIRST_CLAIM, LARGEST_CLAIM);
         let left = self.ceiling.0.saturating_sub(number.0);
-        if left * 2 > wanted || !self.pace.try_request(RETRY_INTERVAL_MS, now, number.0) {
+        let is_due = left * 2 <= wanted && self.requests.room_at(CLAIMS) <= now;
+        if !is_due || !self.pace.try_request(RETRY_INTERVAL_MS, now, number.0) {
             return None;
         }
+        self.requests.charge(CLAIMS, 1, now);
         Some(EspSeq(number.0.saturating_add(wanted)))
     }
 }

@@ -106,7 +106,7 @@ impl Table {
             detect_stranded(child, seq, packet, &mut self.events);
             return Err(DropReason::Replay);
         }
-        if child.reported == Age::Hard {
+        if child.reported == Age::Hard || !child.installed.child.phase.receives() {
             return Err(DropReason::Expired);
         }
         let protection = child.protection();
@@ -237,7 +237,12 @@ fn record_inbound(
     let Some((origin, peer)) = moves else { return };
     let path = child.path;
     let learns = origin.udp && path.encapsulates() && !path.we_behind_nat && origin.local == path.local;
-    if learns && peer != path.peer && raise(events, Event::PeerMoved { ike, child: spi_in, peer }) {
+    if !learns || peer == path.peer {
+        return;
+    }
+    // Only the latest address counts, so a peer that changes its port with each packet does not fill the queue.
+    events.pop_if(|last| matches!(last, Event::PeerMoved { child, .. } if *child == spi_in));
+    if raise(events, Event::PeerMoved { ike, child: spi_in, peer }) {
         child.set_path(crate::record::Path { peer, ..path });
     }
 }

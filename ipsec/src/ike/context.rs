@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crypto::rng::Rng;
 
-use super::{CookieSecrets, LogLoad, NodeAddress};
+use super::{CookieSecrets, LogLoad, NodeAddress, Quotas};
 use crate::policy::{Gateway, GatewayId, Identity, ManagedUser, Pool, UserName};
 use crate::record::{IkeRecord, Tombstone};
 use crate::throttle::Throttle;
@@ -73,6 +73,8 @@ pub trait View {
     }
     /// Returns the node's count of password attempts, or `None` if they are not limited.
     fn throttle(&self) -> Option<&Throttle>;
+    /// Returns the node's quotas for unauthenticated peers, or `None` if they are not limited.
+    fn quotas(&self) -> Option<&Quotas>;
     fn log_load(&self) -> LogLoad {
         LogLoad::Unbatched
     }

@@ -7,7 +7,8 @@
 //! | new or rekeyed Child SA | rekeying the IKE SA | TEMPORARY_FAILURE | IK-76 |
 //! | new Child SA | requesting the same child and networks | TEMPORARY_FAILURE | |
 //! | IKE SA rekey | creating, rekeying or deleting a Child SA | TEMPORARY_FAILURE | IK-76 |
-//! | IKE SA rekey | rekeying the IKE SA | accepted; the nonces decide | IK-75 |
+//! | IKE SA rekey | rekeying the IKE SA | accepted once; the nonces decide | IK-75 |
+//! | IKE SA rekey | the login has too many IKE SAs | TEMPORARY_FAILURE | |
 //! | Child SA rekey | deleting that Child SA | TEMPORARY_FAILURE | IK-76 |
 //! | Child SA rekey | rekeying that Child SA | accepted; the nonces decide | IK-74 |
 //! | any of these | the same, already in its additional key exchanges | TEMPORARY_FAILURE | KE-8 |
@@ -35,7 +36,6 @@ use super::follow_up::conflicts_with_outstanding;
 use super::keys::Nonces;
 use super::negotiate::{self, ChildMismatch};
 use super::port_selectors::announce_fragments;
-use super::rekey_ike::awaits_collision_result;
 use super::{Context, Endpoint};
 
 const SPI_DRAWS: usize = 16;
@@ -76,7 +76,7 @@ impl Endpoint {
     ) -> RequestOutcome {
         let ours = record.outstanding.as_ref().map(|outstanding| &outstanding.purpose);
         //= IK-73
-        let settled = record.phase == Phase::Established && !awaits_collision_result(record, ctx);
+        let settled = record.phase == Phase::Established && !self.is_provisional(record.spi);
         if !settled || matches!(ours, Some(Purpose::DeleteIke)) {
             return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         }

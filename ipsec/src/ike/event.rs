@@ -29,6 +29,12 @@ labelled! {
         Busy = "ike_busy",
         /// The limit on half-open SAs or on pending RADIUS queries is reached.
         Overload = "ike_overload",
+        /// The source has its share of the node's unauthenticated work or half-open SAs.
+        Quota = "ike_quota",
+        /// An authentic request exceeds the rate of its login, or that of repeated responses.
+        RateLimit = "ike_rate_limit",
+        /// A request from a responder that has not authenticated.
+        NotAuthenticated = "ike_not_authenticated",
         /// A retransmitted password that still has to wait because of earlier wrong ones.
         Throttled = "ike_throttled",
         /// No connection is configured for this peer address. No reply is sent, so as not to reveal the gateway.
@@ -192,7 +198,7 @@ pub enum Event {
     },
     /// An IKE_SA_INIT request was refused with a notify. `Unverified::of` also finds those that got no response.
     InitRefused(Unverified),
-    /// The peer gave up an attempt, or gets no response because of earlier wrong passwords.
+    /// A failure without a notify: the peer gave up an attempt, or has met a limit.
     Abandoned {
         address: SocketAddr,
         reason: &'static str,

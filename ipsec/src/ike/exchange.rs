@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   request   expected ID      decrypt ─> handler ─> steps + payloads ─> Commit, reply sealed
-//!             previous ID      Send the committed reply
+//!             previous ID      verify ─> Send the committed reply (`resend`)
 //!   response  outstanding ID   decrypt ─> conclude() ─> steps ─> Commit
 //!   any other ID               Drop(window)
 //! ```
@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::limits;
-use crate::mutants::Mutant;
 use crate::record::{CloseReason, IkeRecord, Outstanding, Path, Phase, Purpose, Side, Step};
 use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType, ParseError, Payloads};
 
@@ -138,15 +137,12 @@ impl Endpoint {
             is_retransmission && ctx.utc.since(tombstone.at) < limits::TOMBSTONE_MS
         });
         if let Some(tombstone) = ended {
-            return resend_reply(header, datagram, &tombstone.octets);
+            return self.resend_last(header, datagram, &tombstone.octets, ctx);
         }
         //= IK-89
-        if !self.may_send_stray(ctx) {
-            return Err(DropReason::UnknownSpi);
-        }
         let octets = Message::notification(header, Notify::bare(NotifyType::INVALID_IKE_SPI)).emit();
         Ok(Action::Send {
-            datagrams: vec![datagram.reply(octets)],
+            datagrams: vec![self.stray_reply(datagram, octets, ctx).ok_or(DropReason::UnknownSpi)?],
             events: vec![exchange_event(header, ExchangeResult::Refused)],
         })
     }
@@ -161,19 +157,15 @@ impl Endpoint {
         datagram: &Datagram,
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
+        if may_be_unauthenticated(record) {
+            return Err(DropReason::NotAuthenticated);
+        }
         if let Some(action) = self.synchronise(record, header, datagram, ctx)? {
             return Ok(action);
         }
         if let Some(reply) = record.last_reply.as_ref().filter(|reply| reply.message_id == header.message_id)
         {
-            if Mutant::OtherReply.is_injected() {
-                let sa = self.sas.get_mut(&record.spi).ok_or(DropReason::Busy)?;
-                let fresh =
-                    Message { header: header.reply(), payloads: Payloads::default(), encrypted: None };
-                let octets = fresh.seal(&mut sa.seal).map_err(|_| DropReason::Internal)?;
-                return resend_reply(header, datagram, &octets);
-            }
-            return resend_reply(header, datagram, &reply.octets);
+            return self.resend_committed(record, header, datagram, &reply.octets, ctx);
         }
         // A request from the responder may overtake its IKE_AUTH response.
         if header.message_id != record.expected || record.phase == Phase::Connecting {
@@ -181,10 +173,15 @@ impl Endpoint {
         }
         //= IK-83
         //= IK-88
-        let Some(Decrypted { payloads, longest, .. }) = self.open(record, header, datagram, ctx)? else {
-            return Ok(Action::Wait);
-        };
+        let Some(decrypted) = self.open(record, header, datagram, ctx)? else { return Ok(Action::Wait) };
+        let login = &self.sas.get(&record.spi).ok_or(DropReason::Busy)?.login;
+        if login.room_at() > ctx.now {
+            return Ok(login.refuse(record, ctx.now));
+        }
+        login.charge_work(decrypted.work_us(), ctx.now);
+        let Decrypted { payloads, longest, .. } = decrypted;
         let outcome = match payloads {
+            Ok(payloads) if mobike::has_oversized_cookie(&payloads) => protocol_violation(record),
             Ok(payloads) => match header.exchange {
                 ExchangeType::CREATE_CHILD_SA => self.create_child(record, &payloads, ctx),
                 ExchangeType::IKE_FOLLOWUP_KE => self.follow_up(record, &payloads, ctx),
@@ -225,9 +222,9 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
         answered_request(record, header)?;
-        let Some(Decrypted { payloads, .. }) = self.open(record, header, datagram, ctx)? else {
-            return Ok(Action::Wait);
-        };
+        let Some(decrypted) = self.open(record, header, datagram, ctx)? else { return Ok(Action::Wait) };
+        self.sas.get(&record.spi).ok_or(DropReason::Busy)?.login.charge_work(decrypted.work_us(), ctx.now);
+        let payloads = decrypted.payloads;
         if let (Phase::Connecting, Ok(payloads)) = (record.phase, &payloads)
             && let Some(held) = self.await_signer_crls(payloads.id_r(), (header, datagram, payloads), ctx)
         {
@@ -348,14 +345,13 @@ impl Endpoint {
     }
 }
 
-/// Resends the identical reply to a retransmitted request (RFC 7296, 2.1).
-//= IK-15
-pub(super) fn resend_reply(header: &Header, datagram: &Datagram, reply: &[u8]) -> Result<Action, DropReason> {
-    if !fragments::is_first(&datagram.octets) {
-        return Err(DropReason::Fragment);
-    }
-    let events = vec![exchange_event(header, ExchangeResult::Retransmitted)];
-    Ok(Action::Send { datagrams: datagram.replies(reply), events })
+/// Returns true if we are closing an IKE SA whose responder may never have authenticated. It has the keys all the same,
+/// and each of its requests would be a write to the log (I11).
+fn may_be_unauthenticated(record: &IkeRecord) -> bool {
+    use CloseReason::{Misbehaved, NotAuthentic, Unconfigured};
+    record.initiator == Side::Us
+        && record.last_reply.is_none()
+        && matches!(record.phase, Phase::Closing { why: NotAuthentic | Misbehaved | Unconfigured })
 }
 
 /// Handles invalid syntax in an authenticated message, which is fatal for the SA (RFC 7296, 2.21.3).
@@ -382,7 +378,7 @@ fn new_path(record: &IkeRecord, datagram: &Datagram) -> Option<Path> {
     (moved && follows).then_some(Path { local: datagram.local, peer: datagram.peer, ..record.path })
 }
 
-fn exchange_event(header: &Header, result: ExchangeResult) -> Event {
+pub(super) fn exchange_event(header: &Header, result: ExchangeResult) -> Event {
     Event::Exchange { exchange: header.exchange, result }
 }
 

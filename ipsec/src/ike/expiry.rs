@@ -45,8 +45,11 @@ impl Endpoint {
         if expired.is_empty() || is_repaired(record, ctx) {
             return None;
         }
-        for old in expired.into_iter().filter(|old| old.phase == ChildPhase::Live) {
-            if let Some(request) = self.child_rekey_request(record, old, ctx) {
+        for old in expired {
+            let lifetime = self.sas.get_mut(&record.spi)?.timers.children.get_mut(&old.spi_in)?;
+            let needs_successor =
+                std::mem::take(&mut lifetime.needs_successor) || old.phase == ChildPhase::Live;
+            if needs_successor && let Some(request) = self.child_rekey_request(record, old, ctx) {
                 self.sas.get_mut(&record.spi)?.timers.expired_child = Some(old.spi_in);
                 let close = Step::SetChildPhase { spi_in: old.spi_in, phase: ChildPhase::Closing { why } };
                 return self.request_with(record, vec![close], without_rekey_notify(request), ctx);
@@ -70,6 +73,9 @@ impl Endpoint {
         let is_unknown = response.has_notify(NotifyType::CHILD_SA_NOT_FOUND);
         let is_last = match &record.children[..] {
             [] => self.sas.get(&record.spi)?.timers.expired_child == Some(old),
+            [only] if only.phase == (ChildPhase::Closing { why: CloseReason::Expired }) => {
+                is_unknown && only.spi_in == old
+            }
             [_] => is_unknown && self.expired_children(record.spi, ctx.now) == [old],
             _ => false,
         };

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use crypto::cipher::{OpenKey, SealKey};
+use crypto::kex::Group;
 
 use crate::limits;
 use crate::spec::{NON_ESP_MARKER, PORT_NAT_T, UDP_HEADER_LEN};
@@ -37,6 +38,16 @@ pub(super) struct Decrypted {
 impl Decrypted {
     fn new(chain: (PayloadType, Vec<u8>), longest: Option<usize>) -> Decrypted {
         Decrypted { payloads: Payloads::parse(chain.0, &chain.1), longest, chain }
+    }
+
+    /// Estimates the CPU time of handling the message, in microseconds: its length, its key exchange and its certificates.
+    pub fn work_us(&self) -> u64 {
+        let Ok(payloads) = &self.payloads else { return limits::work::MESSAGE_US };
+        let exchange_us = payloads.ke().and_then(|ke| ke.group.group()).map_or(0, Group::cost_us);
+        let certificates = payloads.certs().count().min(limits::CERTIFICATES_MAX) as u64;
+        limits::work::of_message(self.chain.1.len())
+            + exchange_us
+            + certificates * limits::work::CERTIFICATE_US
     }
 
     /// Returns the whole message in the form that AUTH covers. `octets` is the datagram that completed it.
@@ -137,14 +148,6 @@ impl Fragments {
     pub fn next_expiry(&self) -> Option<Millis> {
         self.0.values().map(|partial| partial.started.after(limits::HALF_OPEN_MS)).min()
     }
-}
-
-/// Returns true for an unfragmented message or a first fragment. Only these trigger the retransmission of a reply (RFC
-/// 7383, 2.6.1); otherwise every fragment would trigger the whole reply.
-//= IK-15
-pub(super) fn is_first(octets: &[u8]) -> bool {
-    let fragment = Message::parse(octets).ok().and_then(|message| message.encrypted?.fragment);
-    fragment.is_none_or(|fragment| fragment.number == 1)
 }
 
 /// Seals a message, fragmenting it if it is long and the peer supports that. `longest` is the peer's longest fragment;

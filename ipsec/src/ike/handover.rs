@@ -123,6 +123,10 @@ impl Endpoint {
             progress,
             trace: Default::default(),
             guess: Default::default(),
+            // The previous owner has admitted it.
+            permit: Default::default(),
+            resent: Default::default(),
+            resent_to_unproven: 0,
         };
         // This also marks it for our own standby.
         self.half_open.create(key, half_open);

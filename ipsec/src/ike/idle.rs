@@ -2,12 +2,12 @@
 //! shorter.
 //!
 //! ESP packets in either direction count as traffic; IKE messages and NAT keepalives do not. The datapath is asked only
-//! at the deadline and when the record changes. The idle time continues across rekeys, and starts again at a new owner.
+//! at the deadline, and before and after the record changes. The idle time continues across rekeys, and starts again at a new owner.
 
 use crate::record::{IkeRecord, Phase};
-use crate::types::{Millis, Spi};
+use crate::types::Millis;
 
-use super::{Context, Endpoint};
+use super::Context;
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct IdleTimer {
@@ -37,26 +37,14 @@ impl IdleTimer {
         }
     }
 
-    pub fn restart(&mut self, now: Millis) {
-        self.last_traffic = now;
+    /// Takes over the idle time of the IKE SA that was rekeyed.
+    pub fn continue_from(&mut self, old: IdleTimer) {
+        if old.limit_ms > 0 {
+            *self = old;
+        }
     }
 
     pub fn deadline(&self) -> Option<Millis> {
         (self.limit_ms > 0).then(|| self.last_traffic.after(self.limit_ms))
-    }
-}
-
-impl Endpoint {
-    /// Passes the idle time of `old` on, if another IKE SA has just inherited its Child SAs.
-    pub(super) fn transfer_idle_time(&mut self, old: Spi, ctx: &mut Context<'_>) {
-        let Some(sa) = self.sas.get(&old).filter(|sa| sa.timers.idle.limit_ms > 0) else { return };
-        let holder = sa.timers.children.keys().find_map(|&child| ctx.view.ike_of(child));
-        let Some(new_spi) = holder.filter(|&holder| holder != old) else { return };
-        let last_traffic = sa.timers.idle.last_traffic;
-        self.refresh(new_spi, ctx);
-        if let Some(sa) = self.sas.get_mut(&new_spi) {
-            sa.timers.idle.last_traffic = last_traffic;
-            sa.wake();
-        }
     }
 }

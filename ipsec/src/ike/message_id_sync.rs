@@ -86,12 +86,15 @@ impl Endpoint {
         if sa.busy {
             return if sa.enqueue(datagram) { Ok(Some(Action::Wait)) } else { Err(DropReason::Busy) };
         }
-        sa.note_activity(record, ctx);
         let expected = counts.next_request;
         let next_request = counts.expected.max(record.next_request);
         let advances = expected >= record.expected && record.synchronised.is_none_or(|last| expected > last);
         if !advances || expected.max(next_request) > LAST_SETTABLE {
             return Err(DropReason::Window);
+        }
+        sa.note_activity(record, ctx);
+        if sa.login.room_at() > ctx.now {
+            return Ok(Some(sa.login.refuse(record, ctx.now)));
         }
         let answer = MessageIdSync { nonce: counts.nonce, next_request, expected };
         let reply = Message::notification(header, answer.into()).seal(&mut sa.seal);

@@ -20,7 +20,7 @@ use crate::datagram::Datagram;
 use crate::limits::ADDITIONAL_ADDRESSES_MAX;
 use crate::policy::Connection;
 use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Path, Phase, Purpose, Step};
-use crate::spec::COOKIE2_LEN_MIN;
+use crate::spec::{COOKIE2_LEN_MAX, COOKIE2_LEN_MIN};
 use crate::types::MessageId;
 use crate::wire::{ExchangeType, Header, Notify, NotifyType, Payloads};
 
@@ -70,6 +70,11 @@ pub(super) fn address_list(source: IpAddr, addresses: &[IpAddr], connection: &Co
 pub(super) fn has_forbidden_nat(payloads: &Payloads, datagram: &Datagram) -> bool {
     let forbidden = payloads.notify(NotifyType::NO_NATS_ALLOWED);
     forbidden.is_some_and(|notify| notify.data != addresses(datagram.peer, datagram.local))
+}
+
+/// Returns true if COOKIE2 is longer than RFC 4555 allows. Its echo would be stored with the response.
+pub(super) fn has_oversized_cookie(payloads: &Payloads) -> bool {
+    payloads.notify(NotifyType::COOKIE2).is_some_and(|cookie| cookie.data.len() > COOKIE2_LEN_MAX)
 }
 
 /// Encodes the data of NO_NATS_ALLOWED: both addresses, then both ports (RFC 4555, 4.2.6).

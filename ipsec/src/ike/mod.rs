@@ -24,6 +24,7 @@
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `dpd`, `expiry`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
+//! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision` and `tunnel_limit` (I14) |
 //! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
@@ -31,6 +32,7 @@ pub mod keys;
 
 mod authentication;
 mod certificate_checks;
+mod collision;
 mod context;
 mod create_child;
 mod crl_wait;
@@ -48,6 +50,7 @@ mod informational;
 mod initiator;
 mod ke_retry;
 mod keepalive;
+mod login;
 mod managed_users;
 mod message_id_sync;
 mod mobike;
@@ -57,17 +60,21 @@ mod nodes;
 mod outline;
 mod port_selectors;
 mod ppk;
+mod quotas;
 mod reauth;
 mod recovery;
 mod rekey_child;
 mod rekey_ike;
 mod relocation;
+mod resend;
 mod responder;
 mod sa;
 mod sa_table;
+pub mod screening;
 mod terminate;
 mod timeout;
 mod timer;
+mod tunnel_limit;
 mod unadmitted;
 
 pub use context::{Context, View};
@@ -82,28 +89,34 @@ pub use initiator::notice::{Notice, NoticeKind};
 pub use negotiate::fits_one_offer;
 pub use nodes::{NodeAddress, NodeState};
 pub use outline::{HandshakeKeys, Outline};
+pub use quotas::Quotas;
 pub use responder::cookie::CookieSecrets;
+pub use tunnel_limit::SilenceQuery;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::policy::PeerName;
+use crate::rate::Bucket;
 use crate::record::{Change, Guard, IkeRecord, Path, Phase, Sealed, Step};
 use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
 
 use certificate_checks::CertificateChecks;
+use collision::Collisions;
 use crl_wait::CrlWaits;
 use fragments::Fragments;
 use initiator::Starts;
 use keepalive::Keepalives;
+use login::Successor;
 use recovery::Recovery;
 use relocation::Relocation;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
 use sa_table::SaTable;
+use tunnel_limit::Count;
 use unadmitted::Unadmitted;
 
 /// Returns the segment of an IKE message from its cleartext header: the top byte of our SPI or, for an initial request,
@@ -140,6 +153,8 @@ pub enum Action {
     QueryRadius(Box<RadiusQuery>),
     /// A message that waits for CRLs. The caller must pass it to `Endpoint::crls_settled`, whether they arrive or not.
     AwaitCrls(Box<CrlWait>),
+    /// The caller must call `Endpoint::silence_known`, whether the owners of these IKE SAs answer or not.
+    QuerySilence(SilenceQuery),
 }
 
 impl Action {
@@ -191,6 +206,7 @@ pub struct Endpoint {
     half_open: HalfOpenTable,
     starts: Starts,
     sas: SaTable,
+    collisions: Collisions,
     /// The latest inbound Child SA SPIs. The view does not know those whose changes are still being committed.
     drawn_spis: Vec<ChildSpi>,
     fragments: Fragments,
@@ -204,6 +220,8 @@ pub struct Endpoint {
     liveness_booked_until: Millis,
     /// (second, replies sent in it): the rate limit for unprotected notifies.
     stray_replies: (u64, u32),
+    /// The repeated responses of deleted IKE SAs.
+    tombstone_replies: Bucket,
 }
 
 impl Endpoint {
@@ -215,6 +233,7 @@ impl Endpoint {
             half_open: HalfOpenTable::default(),
             starts: Starts::default(),
             sas: SaTable::default(),
+            collisions: Collisions::default(),
             drawn_spis: Vec::new(),
             fragments: Fragments::default(),
             crl_waits: CrlWaits::default(),
@@ -225,6 +244,7 @@ impl Endpoint {
             relocation: Relocation::new(ctx),
             liveness_booked_until: Millis(0),
             stray_replies: (0, 0),
+            tombstone_replies: Bucket::default(),
         };
         let records = ctx.view.records();
         records.iter().for_each(|record| endpoint.load_sa(record, ctx));
@@ -262,6 +282,7 @@ impl Endpoint {
     /// Reports that the change decided for `spi` has been applied on this node or, if its outcome was unknown, that the
     /// view now shows whether it was.
     pub fn committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        self.continue_login(spi, ctx);
         self.refresh(spi, ctx);
         self.end_commit(spi, ctx.view.record(spi), ctx);
     }
@@ -271,6 +292,7 @@ impl Endpoint {
         let record = ctx.view.record(spi).filter(|record| record.phase == Phase::Established);
         let Some((record, sa)) = record.zip(self.sas.get_mut(&spi)) else { return self.committed(spi, ctx) };
         sa.refresh(&record, ctx);
+        self.track_collision(spi, Some(&record));
         self.recovery.track(&record, ctx);
         self.relocation.track(&record, ctx);
         self.end_commit(spi, Some(record), ctx);
@@ -278,6 +300,7 @@ impl Endpoint {
 
     fn end_commit(&mut self, spi: Spi, record: Option<Arc<IkeRecord>>, ctx: &mut Context<'_>) {
         if let Some(sa) = self.sas.get_mut(&spi) {
+            record.iter().for_each(|record| sa.login.charge_commit(record, ctx.now));
             sa.free(|before| record.as_ref().is_none_or(|record| record.revision != before), ctx);
         }
         self.relocation.resume(spi, ctx);
@@ -304,6 +327,7 @@ impl Endpoint {
     /// Like `refused`, but returns the IKE_AUTH decision that was pending, if any.
     fn refuse(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Box<VerifiedAuth>> {
         self.starts.refused(spi, ctx);
+        self.collisions.note_pending(spi, &[]);
         if let Some(sa) = self.sas.get_mut(&spi) {
             sa.free(|_| false, ctx);
         }
@@ -314,7 +338,7 @@ impl Endpoint {
     /// Reloads the record of `spi` after a change by this engine or by the owner of another segment.
     pub fn refresh(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         let record = ctx.view.record(spi);
-        self.transfer_idle_time(spi, ctx);
+        self.track_collision(spi, record.as_deref());
         self.transfer_commands(spi, record.as_deref(), ctx);
         match record {
             Some(record) => match self.sas.get_mut(&spi) {
@@ -396,8 +420,8 @@ impl Endpoint {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Queues a command, which runs as soon as the SA is not busy and has no request outstanding. Returns false if
-    /// there is no such SA.
+    /// Queues a command, which runs as soon as the SA is not busy and has no request outstanding. `Terminate` removes an
+    /// IKE SA that is closing already, without waiting for its peer. Returns false if there is no such SA.
     pub fn command(&mut self, command: SaCommand, ctx: &mut Context<'_>) -> bool {
         let (SaCommand::Terminate(spi)
         | SaCommand::TerminateChild(spi, _)
@@ -418,6 +442,11 @@ impl Endpoint {
             {
                 false
             }
+            SaCommand::Terminate(_) if matches!(record.phase, Phase::Closing { .. }) => {
+                sa.timers.removal = Some(ctx.now);
+                sa.wake();
+                true
+            }
             _ => {
                 sa.timers.enqueue(command);
                 sa.wake();
@@ -434,12 +463,17 @@ impl Endpoint {
     pub fn peer_moved(&mut self, spi: Spi, path: Path, ctx: &mut Context<'_>) -> Option<Action> {
         let record = ctx.view.record(spi)?;
         let sa = self.sas.get_mut(&spi)?;
-        if sa.stale || record.path.we_behind_nat || record.path == path {
+        if sa.stale || record.path.we_behind_nat {
             return None;
         }
-        if sa.busy {
+        if sa.busy || sa.login.room_at() > ctx.now {
             // The datapath reports a move only once, so remember it.
             sa.moved = Some(path);
+            sa.wake();
+            return None;
+        }
+        sa.moved = None;
+        if record.path == path {
             return None;
         }
         sa.busy = true;
@@ -463,7 +497,11 @@ impl Endpoint {
         // The record can appear before `committed` reports its IKE_AUTH. That call must not end a later decision.
         let busy = self.half_open.get(record.spi).is_some_and(|half_open| half_open.busy);
         // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
-        let half_open = self.half_open.remove(record.spi).map(|half_open| (half_open.seal, half_open.open));
+        let half_open = self.half_open.remove(record.spi).map(|half_open| {
+            half_open.permit.refund(ctx.now);
+            (half_open.seal, half_open.open)
+        });
+        let count = if half_open.is_some() { Count::of_new(record, ctx) } else { Count::Done };
         let keys = half_open.or_else(|| self.starts.committed(record.spi));
         let sa = match keys.filter(|_| !ctx.view.is_stale_ike(record.spi)) {
             Some((seal, open)) => Some(Sa::with_keys(seal, open, record, ctx)),
@@ -472,7 +510,12 @@ impl Endpoint {
         match sa {
             Some(mut sa) => {
                 sa.busy = busy;
+                sa.count = count;
+                if sa.count.is_due() {
+                    sa.wake();
+                }
                 self.sas.insert(record.spi, sa);
+                self.track_collision(record.spi, Some(record));
                 self.unadmitted.review(record, ctx);
                 self.certificates.track(record);
                 self.recovery.track(record, ctx);
@@ -485,26 +528,35 @@ impl Endpoint {
 
     /// Builds the `Commit` action for `record`. The caller must have set `busy`.
     fn commit(
-        &self,
+        &mut self,
         record: &IkeRecord,
         steps: Vec<Step>,
         replies: Vec<Datagram>,
         events: Vec<Event>,
         ctx: &Context<'_>,
     ) -> Action {
+        self.collisions.note_pending(record.spi, &steps);
+        if let Some(sa) = self.sas.get_mut(&record.spi) {
+            // The change may remove a Child SA together with its counters.
+            sa.timers.idle.sample(record, ctx);
+            sa.successor = Successor::of(&steps, sa.timers.idle);
+        }
         let change =
             Change { guard: self.guard, spi: record.spi, revision: record.revision, at: ctx.utc, steps };
         Action::Commit(Decision { change, replies: Sealed::new(replies), events })
     }
 
-    /// Counts an unprotected notify. Returns true if it is within this second's limit.
-    fn may_send_stray(&mut self, ctx: &Context<'_>) -> bool {
+    /// Returns `reply` if an unprotected notify may answer `request`: it is not longer, and within this second's limit.
+    fn stray_reply(&mut self, request: &Datagram, reply: Vec<u8>, ctx: &Context<'_>) -> Option<Datagram> {
+        if reply.len() > request.octets.len() {
+            return None;
+        }
         let second = ctx.now.0 / 1_000;
         if self.stray_replies.0 != second {
             self.stray_replies = (second, 0);
         }
         self.stray_replies.1 += 1;
-        self.stray_replies.1 <= limits::STRAY_REPLIES_PER_SECOND
+        (self.stray_replies.1 <= limits::STRAY_REPLIES_PER_SECOND).then(|| request.reply(reply))
     }
 }
 

@@ -17,6 +17,7 @@ use crate::wire::{ExchangeType, Ke, Nonce, Notify, NotifyType, Payloads, Sa};
 
 use super::create_child::exchange_keys;
 use super::diagnosis::child::Requested;
+use super::diagnosis::{Cause, Failure};
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
 use super::informational::{colliding_ike_sa, delete_ike};
 use super::ke_retry::requested_group;
@@ -32,6 +33,19 @@ impl Endpoint {
         payloads: &Payloads,
         ctx: &mut Context<'_>,
     ) -> RequestOutcome {
+        // A login that escaped to a new IKE SA before it is counted would not be limited by `max_tunnels`.
+        let Some(sa) = self.sas.get(&record.spi).filter(|sa| sa.count.is_done()) else {
+            return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
+        };
+        let has_collided = colliding_ike_sa(record).is_some_and(|theirs| ctx.view.record(theirs).is_some());
+        if has_collided || sa.login.ike_sas() >= limits::login::IKE_SAS_MAX {
+            let kind = NotifyType::TEMPORARY_FAILURE;
+            let mut outcome = RequestOutcome::refuse_with(kind);
+            let reason = Cause::RequestRate
+                .because("the peer rekeys the IKE SA again before its earlier rekeys have ended");
+            outcome.events.push(Failure::from(reason).of_sa(record).refused(record.path.peer, kind));
+            return outcome;
+        }
         match self.agree_on_successor(record, payloads, ctx) {
             Ok((half_made, answer)) => {
                 let mut steps = Vec::new();
@@ -72,7 +86,8 @@ impl Endpoint {
         //= IK-70
         let (ke, shared) = exchange_keys(chosen.group, payloads.ke(), ctx)?;
         let nonce_r = Nonce::random(ctx.rng);
-        let spi = self.fresh_spi(ctx).ok_or(Notify::bare(NotifyType::TEMPORARY_FAILURE))?;
+        let spi =
+            self.fresh_spi(record.path.peer.ip(), ctx).ok_or(Notify::bare(NotifyType::TEMPORARY_FAILURE))?;
         let half_made = PendingSa {
             sa: AgreedSa::Ike { spi, peer_spi, suite: chosen.into() },
             nonce_i: nonce_i.0.clone(),
@@ -100,7 +115,7 @@ impl Endpoint {
         let group = offered.or(suites.first().map(|suite| suite.group))?;
         let current = IkeProposal { group, ..record.suite.into() };
         suites.sort_by_key(|suite| suite.group != group);
-        let spi = self.fresh_spi(ctx)?;
+        let spi = self.fresh_spi(record.path.peer.ip(), ctx)?;
         let nonce = Nonce::random(ctx.rng);
         let private = PrivateKey::generate(group, ctx.rng);
         let payloads = Payloads::default()
@@ -219,15 +234,9 @@ fn transfer_children(
     }
 }
 
-/// Returns the initiator's and responder's SPI of the IKE SA that the peer's colliding rekey created.
+/// Returns the initiator's and responder's SPI of the IKE SA that the peer's colliding rekey created, if it can inherit.
 pub(super) fn new_sa_spis(new_spi: Spi, ctx: &Context<'_>) -> Option<(Spi, Spi)> {
-    ctx.view.record(new_spi).map(|record| record.spis())
-}
-
-/// Returns true if this IKE SA was created in a rekey collision that is not resolved yet.
-pub(super) fn awaits_collision_result(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    record.children.is_empty()
-        && ctx.view.records().iter().any(|other| colliding_ike_sa(other) == Some(record.spi))
+    ctx.view.record(new_spi).filter(|record| record.phase == Phase::Established).map(|record| record.spis())
 }
 
 pub(super) fn rekeyed_event(old: &IkeRecord, (new_spi_i, new_spi_r): (Spi, Spi)) -> Event {

@@ -9,12 +9,15 @@ use crypto::cipher::{OpenKey, SealKey};
 
 use crate::datagram::Datagram;
 use crate::limits::WAITING_PER_IKE_SA;
+use crate::rate::Bucket;
 use crate::record::{IkeKeys, IkeRecord, Path, Side};
 use crate::types::{Epoch, Millis, Revision};
 
 use super::initiator::child::Round;
 use super::ke_retry::KeRetry;
+use super::login::{Login, Successor};
 use super::timer::Timers;
+use super::tunnel_limit::Count;
 use super::{Context, SaCommand};
 
 pub(super) struct Sa {
@@ -26,9 +29,17 @@ pub(super) struct Sa {
     pub busy: bool,
     /// Datagrams that arrived while busy.
     waiting: VecDeque<Datagram>,
-    /// A new path of the peer that the datapath reported while busy.
+    /// A new path of the peer that the datapath reported while the SA was busy or its login had no room.
     pub moved: Option<Path>,
     pub timers: Timers,
+    pub login: Login,
+    pub successor: Option<Box<Successor>>,
+    pub count: Count,
+    /// The time of the peer's last authentic message, or at which this owner loaded the SA.
+    pub last_heard: Millis,
+    /// The repeated responses to the peer's known address, and to any other. Replays from elsewhere use only the second.
+    pub resent_to_peer: Bucket,
+    pub resent_elsewhere: Bucket,
     /// The command that the pending change executes, and the record revision that it is based on.
     pub in_flight: Option<(SaCommand, Revision)>,
     /// The group that the peer requires in rekeys of the IKE SA.
@@ -51,22 +62,25 @@ impl Sa {
     }
 
     pub fn with_keys(seal: SealKey, open: OpenKey, record: &IkeRecord, ctx: &mut Context<'_>) -> Sa {
-        let timers = Timers::new(record, ctx);
-        let (busy, waiting, moved, in_flight) = (false, VecDeque::new(), None, None);
-        let (ike_ke, child_ke, next) = (KeRetry::default(), BTreeMap::new(), Millis(0));
         let mut sa = Sa {
             seal,
             open,
             stale: false,
-            busy,
-            waiting,
-            moved,
-            timers,
-            in_flight,
-            ike_ke,
-            child_ke,
+            busy: false,
+            waiting: VecDeque::new(),
+            moved: None,
+            timers: Timers::new(record, ctx),
+            login: Login::default(),
+            successor: None,
+            count: Count::Done,
+            last_heard: ctx.now,
+            resent_to_peer: Bucket::default(),
+            resent_elsewhere: Bucket::default(),
+            in_flight: None,
+            ike_ke: KeRetry::default(),
+            child_ke: BTreeMap::new(),
             round: None,
-            next,
+            next: Millis(0),
         };
         sa.schedule(record, ctx);
         sa
@@ -81,12 +95,19 @@ impl Sa {
     //= IK-87
     pub fn note_activity(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         self.timers.last_activity = self.timers.last_activity.max(ctx.now);
+        self.last_heard = ctx.now;
         self.schedule(record, ctx);
     }
 
     pub fn schedule(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         self.next =
             self.timers.next(record.phase, ctx.gateway.connection(&record.connection), ctx.view.log_load());
+        if self.moved.is_some() {
+            self.next = self.next.min(self.login.room_at());
+        }
+        if !self.waiting.is_empty() || self.count.is_due() {
+            self.wake();
+        }
     }
 
     /// Advances the next timeout if the new configuration has a shorter `dpd` or `idle`.
@@ -118,7 +139,7 @@ impl Sa {
             self.timers.retry(command, ctx.now);
             self.wake();
         }
-        if !self.waiting.is_empty() || self.moved.is_some() {
+        if !self.waiting.is_empty() || self.moved.is_some() || self.count.is_due() {
             self.wake();
         }
     }

@@ -1,23 +1,25 @@
-//! Terminates IKE SAs on administrator or RADIUS request, session timeout, a configuration change (`unadmitted`), or
-//! when the peer's certificate is revoked, expired or no longer trusted (`certificate_checks`).
+//! Ends SAs although the peer does not cooperate (I14).
 //!
-//! A peer can block our Delete by leaving an earlier request unanswered. So the Child SAs are removed at once, and the
-//! Delete follows when the window allows it.
+//! A peer can block our Delete by leaving an earlier request unanswered, and can restart that request's retransmissions.
+//! So the traffic stops at the deadline, and the Delete follows when the window allows it. `CLOSING_MS` later, the IKE SA
+//! is removed in any case.
 
-use crate::record::{CloseReason, IkeRecord, Phase, Step};
+use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, Step};
 
 use super::informational::colliding_ike_sa;
-use super::{Action, Context, Endpoint};
+use super::timer::Timers;
+use super::{Action, Context, Endpoint, Event};
 
 impl Endpoint {
-    /// Removes the Child SAs of a terminated or expired IKE SA whose Delete is blocked by an outstanding request.
+    /// Closes an IKE SA or its Child SAs if they are terminated or expired, and an outstanding request blocks the Delete.
     pub(super) fn close_while_outstanding(
         &mut self,
         record: &IkeRecord,
         ctx: &Context<'_>,
     ) -> Option<Action> {
-        let sa = self.sas.get_mut(&record.spi)?;
-        let why = sa.timers.close_reason(ctx.now).filter(|_| record.phase == Phase::Established)?;
+        let sa = self.sas.get_mut(&record.spi).filter(|_| record.phase == Phase::Established)?;
+        sa.timers.idle.sample(record, ctx);
+        let Some(why) = sa.timers.end_reason(ctx.now) else { return self.stop_children(record, ctx) };
         sa.busy = true;
         // Also close the IKE SA created by the peer's simultaneous rekey, or the peer would keep it.
         if let Some(new_sa) = colliding_ike_sa(record).and_then(|new_sa| self.sas.get_mut(&new_sa)) {
@@ -26,6 +28,39 @@ impl Endpoint {
         }
         Some(self.commit(record, closing_steps(record, why), Vec::new(), Vec::new(), ctx))
     }
+
+    fn stop_children(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
+        let sa = self.sas.get_mut(&record.spi)?;
+        let (mut steps, mut events) = (Vec::new(), Vec::new());
+        for child in &record.children {
+            let Some(why) = stop_reason(&mut sa.timers, child, ctx) else { continue };
+            match child.phase {
+                // A rekeyed Child SA receives while its Delete is outstanding, so only its removal stops it.
+                ChildPhase::Closing { why } => {
+                    steps.push(Step::RemoveChild { spi_in: child.spi_in, why });
+                    events.push(Event::ChildDown { ike: record.into(), child: child.into(), why });
+                }
+                _ => steps
+                    .push(Step::SetChildPhase { spi_in: child.spi_in, phase: ChildPhase::Closing { why } }),
+            }
+        }
+        if steps.is_empty() {
+            return None;
+        }
+        sa.busy = true;
+        Some(self.commit(record, steps, Vec::new(), events, ctx))
+    }
+}
+
+/// Returns why `child` must stop now, and notes whether it needs a successor.
+fn stop_reason(timers: &mut Timers, child: &ChildRecord, ctx: &Context<'_>) -> Option<CloseReason> {
+    if timers.terminates(child.spi_in) {
+        return Some(CloseReason::Terminated);
+    }
+    let lifetime = timers.children.get_mut(&child.spi_in)?;
+    lifetime.expiry.filter(|at| *at <= ctx.now)?;
+    lifetime.needs_successor = child.phase == ChildPhase::Live;
+    Some(CloseReason::Expired)
 }
 
 /// Returns the steps that remove all Child SAs and put the IKE SA into `Closing`.

@@ -12,41 +12,79 @@ use crate::wire::ExchangeType;
 
 use super::exchange::{OutgoingRequest, down_event};
 use super::informational::{delete_children, delete_ike};
-use super::rekey_ike::awaits_collision_result;
-use super::sa::Sa;
 use super::terminate::closing_steps;
 use super::{Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike};
 
 impl Endpoint {
     pub(super) fn sa_timeout(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
-        if let Some(datagram) = self.sas.get_mut(&spi).and_then(Sa::take_waiting) {
-            let action = self.handle(&datagram, ctx);
-            // Another datagram may be queued.
-            if let Some(sa) = self.sas.get_mut(&spi) {
-                sa.wake();
-            }
-            return Some(action);
-        }
-        let moved = self.sas.get_mut(&spi).and_then(|sa| sa.moved.take());
-        if let Some(action) = moved.and_then(|path| self.peer_moved(spi, path, ctx)) {
-            return Some(action);
-        }
         let Some(record) = ctx.view.record(spi) else {
-            self.sas.remove(&spi);
-            self.recovery.forget(spi);
-            return None;
+            let waiting = self.sas.get_mut(&spi).and_then(|sa| sa.take_waiting());
+            if waiting.is_none() {
+                self.refresh(spi, ctx);
+            }
+            return waiting.map(|datagram| self.handle(&datagram, ctx));
         };
-        if record.outstanding.is_some() {
-            let closed = self.close_while_outstanding(&record, ctx);
-            return closed.or_else(|| self.retransmit(&record, ctx));
-        }
-        let action = self.next_request(&record, ctx);
+        let action = self
+            .retire_loser(&record, ctx)
+            .or_else(|| self.limit_tunnels(&record, ctx))
+            .or_else(|| self.deferred_input(&record, ctx))
+            .or_else(|| self.run_timers(&record, ctx));
         if action.is_none()
             && let Some(sa) = self.sas.get_mut(&spi)
         {
             sa.schedule(&record, ctx);
         }
         action
+    }
+
+    /// Handles a message or a move that had to wait. A peer can keep these coming, so they yield to a hard deadline.
+    fn deferred_input(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) -> Option<Action> {
+        let sa = self.sas.get_mut(&record.spi)?;
+        if sa.timers.hard_deadline(record.phase).is_some_and(|at| at <= ctx.now) {
+            return None;
+        }
+        let Some(datagram) = sa.take_waiting() else {
+            let path = sa.moved.take()?;
+            return self.peer_moved(record.spi, path, ctx);
+        };
+        let action = self.handle(&datagram, ctx);
+        // Another datagram may be queued.
+        if let Some(sa) = self.sas.get_mut(&record.spi) {
+            sa.wake();
+        }
+        Some(action)
+    }
+
+    fn run_timers(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
+        if self.sas.get(&record.spi)?.timers.removal.is_some_and(|at| at <= ctx.now) {
+            return self.remove_unanswered(record, ctx);
+        }
+        if record.outstanding.is_none() {
+            return self.next_request(record, ctx);
+        }
+        self.close_while_outstanding(record, ctx).or_else(|| self.retransmit(record, ctx))
+    }
+
+    /// Removes an IKE SA without the peer's response.
+    fn remove_unanswered(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) -> Option<Action> {
+        self.sas.get_mut(&record.spi)?.busy = true;
+        let why = match record.phase {
+            Phase::Closing { why } => why,
+            Phase::Replaced { .. } => CloseReason::Rekeyed,
+            Phase::Connecting | Phase::Established => CloseReason::PeerSilent,
+        };
+        let (exchange, ended) = match record.phase {
+            Phase::Connecting => {
+                let failure = (Cause::PeerSilent.because("no response to IKE_AUTH"), None);
+                (ExchangeType::IKE_AUTH, Some(self.start_failed(&record.connection, failure, ctx)))
+            }
+            // The tunnel continues on the new IKE SA. OpenIKED never answers the Delete of the old one.
+            _ if why == CloseReason::Rekeyed => (ExchangeType::INFORMATIONAL, None),
+            _ => (ExchangeType::INFORMATIONAL, Some(down_event(record, why))),
+        };
+        let mut events = vec![Event::Exchange { exchange, result: ExchangeResult::TimedOut }];
+        events.extend(ended);
+        Some(self.commit(record, vec![Step::Remove { why }], Vec::new(), events, ctx))
     }
 
     /// Retransmits the outstanding request with exponential backoff, and finally declares the peer dead (RFC 7296,
@@ -57,7 +95,6 @@ impl Endpoint {
         let sa = self.sas.get_mut(&record.spi)?;
         let timer = sa.timers.retransmit.as_mut()?;
         if timer.at > ctx.now {
-            sa.schedule(record, ctx);
             return None;
         }
         timer.tries += 1;
@@ -65,24 +102,7 @@ impl Endpoint {
         let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
         let tries = if uses_mobike { limits::RETRANSMIT_TRIES_MOBIKE } else { limits::RETRANSMIT_TRIES };
         if timer.tries > tries {
-            sa.busy = true;
-            let why = match record.phase {
-                Phase::Closing { why } => why,
-                Phase::Replaced { .. } => CloseReason::Rekeyed,
-                Phase::Connecting | Phase::Established => CloseReason::PeerSilent,
-            };
-            let (exchange, ended) = match record.phase {
-                Phase::Connecting => {
-                    let failure = (Cause::PeerSilent.because("no response to IKE_AUTH"), None);
-                    (ExchangeType::IKE_AUTH, Some(self.start_failed(&record.connection, failure, ctx)))
-                }
-                // The tunnel continues on the new IKE SA. OpenIKED never answers the Delete of the old one.
-                _ if why == CloseReason::Rekeyed => (ExchangeType::INFORMATIONAL, None),
-                _ => (ExchangeType::INFORMATIONAL, Some(down_event(record, why))),
-            };
-            let mut events = vec![Event::Exchange { exchange, result: ExchangeResult::TimedOut }];
-            events.extend(ended);
-            return Some(self.commit(record, vec![Step::Remove { why }], Vec::new(), events, ctx));
+            return self.remove_unanswered(record, ctx);
         }
         timer.wait_ms = timer.wait_ms * limits::RETRANSMIT_PERCENT / 100;
         timer.at = ctx.now.after(timer.wait_ms);
@@ -103,12 +123,9 @@ impl Endpoint {
             Phase::Connecting => None,
             Phase::Closing { why } => Some(why),
             Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(CloseReason::Rekeyed),
-            //= IK-72
             Phase::Established => {
                 sa.timers.idle.sample(record, ctx);
-                (sa.timers.close_reason(now))
-                    .or(passed(sa.timers.ike.expiry).then_some(CloseReason::Expired))
-                    .or(passed(sa.timers.idle.deadline()).then_some(CloseReason::Idle))
+                sa.timers.end_reason(now)
             }
         };
         if let Some(why) = close {
@@ -144,7 +161,8 @@ impl Endpoint {
                 match child.phase {
                     ChildPhase::Closing { why } => Some((child.spi_in, why)),
                     ChildPhase::Replaced => {
-                        passed(lifetime.leftover).then_some((child.spi_in, CloseReason::Rekeyed))
+                        let is_due = passed(lifetime.leftover) || passed(lifetime.expiry);
+                        is_due.then_some((child.spi_in, CloseReason::Rekeyed))
                     }
                     ChildPhase::Live => {
                         passed(lifetime.expiry).then_some((child.spi_in, CloseReason::Expired))
@@ -193,13 +211,15 @@ impl Endpoint {
         command: SaCommand,
         ctx: &mut Context<'_>,
     ) -> Option<Action> {
-        // Do not create an SA while the peer is in the additional key exchanges for one of its own.
         let creates_sa = matches!(
             command,
             SaCommand::RekeyIke(_) | SaCommand::RekeyChild(..) | SaCommand::CreateMissingChildren(_)
         );
-        if record.follow_up.is_some() && creates_sa {
-            self.sas.get_mut(&record.spi)?.timers.postpone(command, ctx.now);
+        let is_provisional = self.is_provisional(record.spi);
+        let sa = self.sas.get_mut(&record.spi)?;
+        // With `follow_up`, the peer is in the additional key exchanges for an SA of its own.
+        if creates_sa && (record.follow_up.is_some() || is_provisional || sa.login.is_exhausted(ctx.now)) {
+            sa.timers.postpone(command, ctx.now);
             return None;
         }
         match command {
@@ -211,10 +231,6 @@ impl Endpoint {
                 self.close_children(record, &[(spi_in, CloseReason::Terminated)], ctx)
             }
             SaCommand::RekeyIke(_) => {
-                if awaits_collision_result(record, ctx) {
-                    self.sas.get_mut(&record.spi)?.timers.postpone(command, ctx.now);
-                    return None;
-                }
                 let Some(request) = self.ike_rekey_request(record, ctx) else {
                     return Some(cannot_rekey(record, None, ctx));
                 };

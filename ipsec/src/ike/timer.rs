@@ -14,6 +14,9 @@
 //! | authentication | IKE_AUTH, if it has a lifetime; see `reauth` | Delete | RFC 4478 |
 //! | follow-up | the peer's SA needs another key exchange | discard the state | RFC 9370, 2.2.4 |
 //! | leftover (IKE, Child) | replacement by a rekey | our Delete, if the peer sends none | 2.8 |
+//! | removal | the start of closing, or replacement | remove the IKE SA without the peer's response | |
+//!
+//! An outstanding request delays only the timers that need a request of their own. See `hard_deadline` for the others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -48,6 +51,10 @@ pub(super) struct Timers {
     /// Pending commands, in order.
     pub commands: Vec<SaCommand>,
     pub close: Option<CloseReason>,
+    /// The time at which a replaced or closing IKE SA is removed.
+    pub removal: Option<Millis>,
+    /// The IKE SA has lost a rekey collision, and its record does not show that yet.
+    pub has_lost: bool,
     needs_routability_check: bool,
 }
 
@@ -63,8 +70,13 @@ pub(super) struct Retransmit {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Lifetime {
     pub rekey: Option<Millis>,
+    /// A Child SA has one for as long as it receives packets.
     pub expiry: Option<Millis>,
     pub leftover: Option<Millis>,
+    /// A Child SA that is closing, and accepts no packets.
+    is_stopped: bool,
+    /// A Child SA that has expired while a request was outstanding, and whose replacement is not requested yet.
+    pub needs_successor: bool,
 }
 
 impl Lifetime {
@@ -85,7 +97,7 @@ impl Lifetime {
         Lifetime {
             rekey: Some(ctx.now.after(rekey_ms.saturating_sub(age_ms))),
             expiry: Some(ctx.now.after(expiry_ms.saturating_sub(age_ms))),
-            leftover: None,
+            ..Lifetime::default()
         }
     }
 
@@ -112,6 +124,8 @@ impl Timers {
             children: BTreeMap::new(),
             commands: Vec::new(),
             close: None,
+            removal: None,
+            has_lost: false,
             needs_routability_check: false,
         };
         timers.refresh(record, ctx);
@@ -136,18 +150,15 @@ impl Timers {
             .as_ref()
             .map(|awaited| ctx.now.after(limits::FOLLOW_UP_MS.saturating_sub(ctx.utc.since(awaited.since))));
         if matches!(record.phase, Phase::Replaced { .. } | Phase::Closing { .. }) {
-            self.ike = Lifetime { leftover: self.ike.leftover, ..Lifetime::default() };
-            self.ike.leftover.get_or_insert(ctx.now.after(match record.phase {
-                Phase::Closing { .. } => 0,
-                _ => limits::LEFTOVER_MS,
-            }));
+            let delete_ms =
+                if matches!(record.phase, Phase::Closing { .. }) { 0 } else { limits::LEFTOVER_MS };
+            let leftover = self.ike.leftover.or(Some(ctx.now.after(delete_ms)));
+            self.ike = Lifetime { leftover, ..Lifetime::default() };
+            let removal = ctx.now.after(delete_ms + limits::CLOSING_MS);
+            self.removal = Some(self.removal.map_or(removal, |earlier| earlier.min(removal)));
         }
         self.idle.configure(record, ctx);
         self.idle.sample(record, ctx);
-        // A Child SA that was deleted without a rekey may have carried traffic until now, and its counters are gone.
-        if self.children.iter().any(|(&spi, it)| it.leftover.is_none() && record.child(spi).is_none()) {
-            self.idle.restart(ctx.now);
-        }
         self.children.retain(|&spi, _| record.child(spi).is_some());
         for child in &record.children {
             let lifetime = self
@@ -155,7 +166,9 @@ impl Timers {
                 .entry(child.spi_in)
                 .or_insert_with(|| Box::new(child_lifetime(record, child, ctx)));
             if child.phase != ChildPhase::Live {
-                **lifetime = Lifetime { leftover: lifetime.leftover, ..Lifetime::default() };
+                lifetime.rekey = None;
+                lifetime.is_stopped = !child.phase.receives();
+                lifetime.expiry = lifetime.expiry.filter(|_| !lifetime.is_stopped);
                 lifetime.leftover.get_or_insert(ctx.now.after(match child.phase {
                     ChildPhase::Closing { .. } => 0,
                     _ => limits::LEFTOVER_MS,
@@ -246,12 +259,44 @@ impl Timers {
         self.close.or(self.end.filter(|(at, _)| *at <= now).map(|(_, why)| why))
     }
 
-    /// Returns the earliest deadline. An outstanding request blocks all others, because the window is one (IK-16).
+    /// Like `close_reason`, and also for the lifetime and the idle timeout. The caller must have sampled the traffic.
+    //= IK-72
+    pub fn end_reason(&self, now: Millis) -> Option<CloseReason> {
+        let has_passed = |deadline: Option<Millis>| deadline.is_some_and(|at| at <= now);
+        self.close_reason(now)
+            .or(has_passed(self.ike.expiry).then_some(CloseReason::Expired))
+            .or(has_passed(self.idle.deadline()).then_some(CloseReason::Idle))
+    }
+
+    /// Returns true if a pending command terminates this Child SA, and it still accepts packets.
+    pub fn terminates(&self, child: ChildSpi) -> bool {
+        self.commands.iter().any(|it| matches!(it, SaCommand::TerminateChild(_, named) if *named == child))
+            && self.children.get(&child).is_some_and(|lifetime| !lifetime.is_stopped)
+    }
+
+    /// Returns the earliest deadline that nothing may delay: neither an outstanding request nor the peer's messages.
+    pub fn hard_deadline(&self, phase: Phase) -> Option<Millis> {
+        if phase != Phase::Established {
+            return self.removal;
+        }
+        let is_terminated = self.children.keys().any(|&child| self.terminates(child));
+        if self.close.is_some() || self.has_lost || is_terminated {
+            return Some(Millis(0));
+        }
+        let of_ike = [self.end.map(|(at, _)| at), self.ike.expiry, self.idle.deadline()];
+        of_ike.into_iter().chain(self.children.values().map(|lifetime| lifetime.expiry)).flatten().min()
+    }
+
+    /// Returns the earliest deadline.
     pub fn next(&self, phase: Phase, connection: Option<&Connection>, load: LogLoad) -> Millis {
-        let end = self.end.map(|(at, _)| at);
+        let request = self.next_request(phase, connection, load);
+        self.hard_deadline(phase).map_or(request, |deadline| deadline.min(request))
+    }
+
+    /// Returns when a request is to be sent. An outstanding one blocks all others, because the window is one (IK-16).
+    fn next_request(&self, phase: Phase, connection: Option<&Connection>, load: LogLoad) -> Millis {
         if let Some(retransmit) = &self.retransmit {
-            // The end of the session or of the authentication still applies.
-            return end.map_or(retransmit.at, |end| end.min(retransmit.at));
+            return retransmit.at;
         }
         // No other timer starts a request on a replaced IKE SA, so a deadline that has passed would stay due.
         if let Some(leftover) = self.ike.leftover.filter(|_| matches!(phase, Phase::Replaced { .. })) {
@@ -264,7 +309,7 @@ impl Timers {
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
         let liveness = liveness.map(|at| load.align(at));
-        let others = [self.ike.next(), end, self.idle.deadline(), self.reauth, self.follow_up, liveness];
+        let others = [self.ike.next(), self.reauth, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

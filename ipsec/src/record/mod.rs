@@ -177,7 +177,8 @@ pub enum Phase {
     /// Locally initiated and waiting for the IKE_AUTH response. The peer is not yet authenticated.
     Connecting,
     Established,
-    /// Replaced by a rekey. Its Child SAs have moved to `successor`, and it awaits deletion.
+    /// Replaced by a rekey. Its Child SAs have moved to `successor`, and it awaits deletion. The IKE SA that has lost a
+    /// rekey collision never had any, and its `successor` is zero.
     Replaced {
         successor: Spi,
     },
@@ -376,6 +377,13 @@ pub enum ChildPhase {
     Closing {
         why: CloseReason,
     },
+}
+
+impl ChildPhase {
+    /// Returns true if the Child SA accepts packets. After a rekey it does so until it is deleted (RFC 7296, 2.8).
+    pub fn receives(self) -> bool {
+        !matches!(self, ChildPhase::Closing { why } if why != CloseReason::Rekeyed)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

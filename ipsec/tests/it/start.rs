@@ -7,12 +7,12 @@ use crypto::cipher::Cipher;
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, SaCommand, StartTrigger};
+use ipsec::ike::{DropReason, Event, SaCommand, StartTrigger};
 use ipsec::limits;
 use ipsec::policy::*;
-use ipsec::record::{Phase, Side};
+use ipsec::record::{CloseReason, Phase, Side};
 use ipsec::types::*;
-use ipsec::wire::{Header, Notify, NotifyType, Payloads};
+use ipsec::wire::{ExchangeType, Header, Notify, NotifyType, Payloads};
 
 use crate::ca::{Ca, Key};
 use crate::certificates::{credential, revoke, trusting, trusting_with_crls};
@@ -549,4 +549,25 @@ fn revoked_responder_is_disconnected() {
     sites.pass_in_steps(5_000);
     assert!(sites.lyon.records.values().all(|record| record.phase != Phase::Established));
     assert!(sites.failures().contains(&("a revoked certificate", None)), "{:?}", sites.failures());
+}
+
+/// The responder has the keys although it has not authenticated, so each of its requests would be a commit (I11).
+#[test]
+fn responder_that_failed_to_authenticate_is_served_no_request() {
+    let mut sites = Sites::initiating(|lyon, _| {
+        lyon.connections[0].remote_auth = Auth::Certificate(trusting(&Ca::root("Corp")))
+    });
+    let mut to_paris = sites.lyon.sleep(0);
+    for _ in 0..2 {
+        let to_lyon = sites.paris.deliver(&to_paris[0].reversed());
+        to_paris = sites.lyon.deliver(&to_lyon[0].reversed());
+    }
+    let before = sites.lyon.records.clone();
+    let phases: Vec<Phase> = before.values().map(|record| record.phase).collect();
+    assert_eq!(phases, [Phase::Closing { why: CloseReason::NotAuthentic }]);
+    let first = (false, MessageId(0));
+    let request =
+        crafted::seal_as_gateway(&mut sites.paris, ExchangeType::INFORMATIONAL, first, Payloads::default());
+    assert!(sites.lyon.deliver(&request).is_empty());
+    assert_eq!((&sites.lyon.drops[..], &sites.lyon.records), (&[DropReason::NotAuthenticated][..], &before));
 }

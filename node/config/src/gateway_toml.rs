@@ -49,6 +49,9 @@ mod selectors;
 mod sizing;
 mod snat;
 
+/// The highest `max_tunnels`. Each login reads all IKE SAs of its identity.
+const MAX_TUNNELS_MAX: usize = 10_000;
+
 /// The file format version.
 const VERSION: &str = "1";
 const DPD_MS: u64 = 30_000;
@@ -225,6 +228,10 @@ impl<'a> Compiler<'a> {
         self.dialect >= Dialect::V4
     }
 
+    fn is_v5(&self) -> bool {
+        self.dialect >= Dialect::V5
+    }
+
     /// Reports a reference to a table of `section` that is not among the `known` ones. `fix` is the hint
     /// if no name is similar.
     fn undefined<'k>(
@@ -257,6 +264,7 @@ impl<'a> Compiler<'a> {
         let has_pool = table.has("pool");
         let words = [("replace", Unique::Replace), ("keep", Unique::Keep), ("never", Unique::Never)];
         let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
+        let max_tunnels = if self.is_v5() { table.integer("max_tunnels", 0..=MAX_TUNNELS_MAX) } else { None };
         let dpd = table.duration_ms("dpd");
         self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
         if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
@@ -336,6 +344,7 @@ impl<'a> Compiler<'a> {
             ike,
             pools,
             unique,
+            max_tunnels: max_tunnels.unwrap_or(0),
             sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
             idle_ms: idle.map_or(0, |idle| idle.value),

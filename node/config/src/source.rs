@@ -367,10 +367,11 @@ pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
 
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
-const DIALECT_MARKERS: [(Dialect, &str); 3] = [
+const DIALECT_MARKERS: [(Dialect, &str); 4] = [
     (Dialect::V2, "pontoon:dialect-2"),
     (Dialect::V3, "pontoon:dialect-3"),
     (Dialect::V4, "pontoon:dialect-4"),
+    (Dialect::V5, "pontoon:dialect-5"),
 ];
 
 fn is_marker(name: &str) -> bool {
@@ -431,7 +432,12 @@ psk = { file = "y.psk" }
     fn stored_marker_gives_the_dialect() {
         assert_eq!(Dialect::of_cluster_version(raft_state::LATEST_VERSION), Dialect::LATEST);
         let mut source = GatewaySource::default();
-        for (version, stored) in [(3, &["pontoon:dialect-3"][..]), (2, &["pontoon:dialect-2"]), (1, &[])] {
+        for (version, stored) in [
+            (4, &["pontoon:dialect-4"][..]),
+            (3, &["pontoon:dialect-3"]),
+            (2, &["pontoon:dialect-2"]),
+            (1, &[]),
+        ] {
             let dialect = Dialect::of_cluster_version(version);
             source = source.with_dialect(dialect);
             assert_eq!(source.files.keys().map(String::as_str).collect::<Vec<_>>(), stored);

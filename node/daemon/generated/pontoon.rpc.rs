@@ -45,6 +45,17 @@ pub struct Account {
     pub port: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivityRequest {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub spis: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ActivityResponse {
+    /// The milliseconds of silence of those IKE SAs that the node serves, by SPI.
+    #[prost(btree_map = "fixed64, uint64", tag = "1")]
+    pub silence_ms: ::prost::alloc::collections::BTreeMap<u64, u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttemptsRequest {
     #[prost(string, optional, tag = "1")]
     pub peer: ::core::option::Option<::prost::alloc::string::String>,

@@ -214,6 +214,11 @@ impl Metrics {
         self.ike_refusals.get_or_create(&[("cause", cause.code())]).inc_by(count);
     }
 
+    /// Returns the count of `ike_refusals` for a cause.
+    pub fn ike_refused(&self, cause: ipsec::ike::Cause) -> u64 {
+        self.ike_refusals.get(&[("cause", cause.code())]).map_or(0, |counter| counter.get())
+    }
+
     /// Counts a batch of processed ESP packets. `octets` is the total size of the inner packets.
     pub fn esp(&self, direction: Direction, packets: u64, octets: u64) {
         let label = [("direction", direction.name())];

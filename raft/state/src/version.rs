@@ -25,7 +25,7 @@ use super::members::Members;
 use super::outcome::Refusal;
 
 /// The highest cluster version of this release.
-pub const LATEST_VERSION: u32 = 4;
+pub const LATEST_VERSION: u32 = 5;
 
 /// Whether this build supports the unreleased next cluster version: see [`supported_version`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");

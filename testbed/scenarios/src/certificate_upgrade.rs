@@ -11,7 +11,7 @@ const UNENFORCED: &str = "certificates-unenforced";
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn upgrade(env: &TestEnv) -> Result {
-    Release::LAST.program()?;
+    Release::THIRD.program()?;
     let root = Ca::root("test");
     let expired = root.intermediate("issuing", |it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
     let gateway = certified_gateway(env, &root, Key::P256)?;
@@ -24,7 +24,7 @@ fn upgrade(env: &TestEnv) -> Result {
     write("authority.pem", &[&*root.certificate, &expired.certificate].concat())?;
     write("clients.psk", PSK)?;
     let file = write("gateway.toml", &gateway.toml())?;
-    let spec = ClusterSpec { build: Build::Released(Release::LAST), ..ClusterSpec::relaxed() };
+    let spec = ClusterSpec { build: Build::Released(Release::THIRD), ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::loaded(env, spec, &gateway, &Settings::default())?;
     let ClusterFixture { cluster, client, .. } = &mut fixture;
     client.load(

@@ -17,8 +17,10 @@ scenarios! {
     "upgrade::from_first_release" => from_first_release,
     /// nodes of the second release run beside current ones under load, and open their data again: 0 lost
     "upgrade::from_second_release" => from_second_release,
+    /// the same for 0.2.0
+    "upgrade::from_third_release" => |env| from_recent_release(env, Release::THIRD),
     /// the same for the last release
-    "upgrade::from_last_release" => from_last_release,
+    "upgrade::from_last_release" => |env| from_recent_release(env, Release::LAST),
     /// the leader is killed in each mix of the last release and this build: the tunnel stays, and no number repeats
     "upgrade::killed_leader" => killed_leader,
 }
@@ -111,19 +113,26 @@ fn from_second_release(env: &TestEnv) -> Result {
             expect_text(&cluster.node(third).cli_ok(&["audit"])?, &["create_api_token", "upgrade"])
         })?;
         let applied = run_on_file(cluster.node(third), &["config", "apply"], &new_key)?;
-        let notice = "rules of cluster version 4";
+        let notice = &format!("rules of cluster version {CURRENT}");
         ensure!(applied.code == Some(0) && applied.stdout.contains(notice), "{applied:?}");
         Ok(())
     })
 }
 
-fn from_last_release(env: &TestEnv) -> Result {
+fn from_recent_release(env: &TestEnv, release: Release) -> Result {
+    let new_key = Gateway::default().toml().replacen("\nunique", "\nmax_tunnels = 10\nunique", 1);
     from_release(
         env,
-        Release::LAST,
-        |_| Ok(()),
+        release,
+        |cluster| {
+            let [first, _, _] = edges(cluster)?;
+            let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
+            ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
+            Ok(())
+        },
         |cluster| {
             cluster.any()?.cli_ok(&["upgrade"])?;
+            cluster.any()?.apply(&new_key)?;
             ensure!(version(cluster)? == CURRENT, "the current version is not active");
             Ok(())
         },

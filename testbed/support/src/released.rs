@@ -17,8 +17,10 @@ impl Release {
     /// Cluster version 2.
     pub const SECOND: Release = Release("6f17aac");
     /// 0.2.0, with cluster version 3.
-    pub const LAST: Release = Release("91ce7d2");
-    pub const ALL: [Release; 3] = [Release::FIRST, Release::SECOND, Release::LAST];
+    pub const THIRD: Release = Release("91ce7d2");
+    /// 0.3.0, with cluster version 4.
+    pub const LAST: Release = Release("1b94dbf");
+    pub const ALL: [Release; 4] = [Release::FIRST, Release::SECOND, Release::THIRD, Release::LAST];
 
     /// Returns the `pontoon` that `build` made, or for the last release the one that `PONTOON_RELEASED` names. Skips the
     /// scenario if there is none.

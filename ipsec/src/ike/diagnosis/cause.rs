@@ -86,6 +86,12 @@ causes! {
     SelectorLimit "selector-limit"
     Childless "childless"
     Superseded "superseded"
+    /// A newer login has replaced this one, because its identity had too many.
+    TunnelLimit "tunnel-limit"
+    /// A logged-in peer sends more requests or rekeys than a login may.
+    RequestRate "request-rate"
+    /// An address has its share of the work and memory for unauthenticated peers.
+    SourceLimit "source-limit"
     AddressChanged "address-changed"
     NatForbidden "nat-forbidden"
     Unresolved "unresolved"

@@ -1,4 +1,4 @@
-//! Refusals before IKE_SA_INIT completes. Their source may be spoofed and their rate is unbounded, so recognizing one
+//! Refusals before IKE_SA_INIT completes, and drops at a limit. Their source may be spoofed and their rate is unbounded, so recognizing one
 //! allocates nothing. The caller asks for the description only within its rate limit.
 
 use std::cmp::Reverse;
@@ -86,6 +86,13 @@ fn dropped(reason: DropReason, datagram: &Datagram) -> Option<Reason> {
     };
     Some(match reason {
         DropReason::Version if is_version_1() => Cause::Ikev1.because("the peer uses IKEv1"),
+        DropReason::Quota => {
+            Cause::SourceLimit.because("too many unfinished or failed logins from this address")
+        }
+        DropReason::RateLimit => Cause::RequestRate.because("too many requests or retransmissions"),
+        DropReason::NotAuthenticated => {
+            Cause::Malformed.because("request from a responder that failed to authenticate")
+        }
         _ if !is_init => return None,
         DropReason::NoConnection => Cause::AddressUnknown.because("no connection for this address"),
         DropReason::Overload => Cause::Overload.because("too many half-open IKE SAs"),

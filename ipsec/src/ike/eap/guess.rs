@@ -4,10 +4,11 @@
 //! limit allows that before the half-open SA expires.
 
 use crate::ike::diagnosis::{Cause, Failure};
-use crate::ike::responder::half_open::{HalfOpen, source_prefix};
+use crate::ike::responder::half_open::HalfOpen;
 use crate::ike::{Action, Context, DropReason};
 use crate::policy::LoginName;
 use crate::radius::methods;
+use crate::rate::source_prefix;
 use crate::throttle::Charge;
 use crate::wire::EapType;
 
@@ -34,7 +35,7 @@ impl HalfOpen {
         let user = methods::looks_up_name(method).then(|| name.user());
         // Only IKE_SA_INIT has shown that the peer receives packets at its address. A later request could name any source.
         let peer = self.path.peer;
-        match ctx.view.throttle()?.admit(user, source_prefix(peer), ctx.now) {
+        match ctx.view.throttle()?.admit(user, source_prefix(peer.ip()), ctx.now) {
             Ok(charge) => {
                 self.guess = Guess::Charged(method, charge);
                 None

@@ -43,6 +43,8 @@ pub struct RadiusQuery {
     /// The server that sent the last challenge and holds the conversation's state. `None` allows any server.
     pub server: Option<SocketAddr>,
     pub access: Access,
+    /// The proven source of the peer, by which pending queries are limited.
+    pub source: IpAddr,
 }
 
 /// Identifies the IKE request that is waiting for a RADIUS response.
@@ -167,6 +169,7 @@ impl Endpoint {
         //= RA-5
         let (server, access) =
             (conversation.server, Access { session, eap: message, state: conversation.state.clone() });
+        let source = crate::rate::source_prefix(half_open.path.peer.ip());
         let datagram = datagram.reply(Vec::new());
         let (sent, extension_ms, is_nak) = (ctx.now, half_open.extension_ms, nak.is_some());
         half_open.pending = Some(Box::new(Pending {
@@ -184,7 +187,7 @@ impl Endpoint {
         if radius.timeout_ms > RADIUS_UNATTENDED_TIMEOUT_MS_MAX {
             self.half_open.changed(ticket.spi);
         }
-        Ok(Action::QueryRadius(Box::new(RadiusQuery { ticket, radius, server, access })))
+        Ok(Action::QueryRadius(Box::new(RadiusQuery { ticket, radius, server, access, source })))
     }
 
     /// Resumes the exchange with the outcome of a `RadiusQuery`: the responding server and its response, or an error.

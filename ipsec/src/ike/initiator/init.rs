@@ -45,7 +45,7 @@ impl Endpoint {
         let local = *sources(connection, peer, ctx.gateway).first()?;
         let ends = [local, peer].map(|ip| SocketAddr::new(ip, PORT_IKE));
         let init = Init {
-            spi: self.fresh_spi(ctx)?,
+            spi: self.fresh_spi(peer, ctx)?,
             nonce: Nonce::random(ctx.rng),
             private: PrivateKey::generate(first.group, ctx.rng),
             cookie: None,

@@ -31,11 +31,11 @@ use crate::ike::diagnosis::abandoned::Arrived;
 use crate::ike::diagnosis::child::Requested;
 use crate::ike::diagnosis::{self, Cause, Failure, authentication as explain};
 use crate::ike::eap::radius::assigned_address;
-use crate::ike::exchange::resend_reply;
 use crate::ike::follow_up::keyed_child;
 use crate::ike::initiator::duplicates::{may_be_simultaneous, spare_reopened};
 use crate::ike::keys::Nonces;
 use crate::ike::nodes::{NodeState, Nodes};
+use crate::ike::tunnel_limit::Ended;
 use crate::ike::{
     Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, authentication, fragments,
     managed_users, message_id_sync, mobike, reauth,
@@ -71,8 +71,8 @@ impl Endpoint {
         if half_open.busy {
             return Err(DropReason::Busy);
         }
-        if let Some(last_response) = repeated {
-            return resend_reply(header, datagram, last_response);
+        if repeated.is_some() {
+            return half_open.resend(header, datagram, ctx.now);
         }
         // The response is waiting for a RADIUS server.
         if half_open.pending.is_some() {
@@ -81,6 +81,9 @@ impl Endpoint {
         let decrypted = self.fragments.open(header, &datagram.octets, &half_open.open, ctx.now)?;
         half_open.trace.unanswered = if decrypted.is_some() { Arrived::Request } else { Arrived::Fragments };
         let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
+        if !half_open.permit.continue_with(half_open.path.peer.ip(), decrypted.work_us(), ctx.now) {
+            return Err(DropReason::Quota);
+        }
         half_open.longest = decrypted.longest.or(half_open.longest);
         if due == ExchangeType::IKE_INTERMEDIATE && !aborts {
             return self.intermediate(header, datagram, &decrypted, ctx);
@@ -227,7 +230,9 @@ impl Endpoint {
         record.auth_lifetime = auth_lifetime;
 
         let nonces = (half_open.nonce_i.clone(), half_open.nonce_r.clone());
-        let leases = lease(connection, &record.peer_id, (payloads.config(), &fixed, granted), &older, ctx);
+        let ended = Ended::of(connection, peer_id, ctx);
+        let released = [&older[..], &ended.holders].concat();
+        let leases = lease(connection, &record.peer_id, (payloads.config(), &fixed, granted), &released, ctx);
         let request = ChildRequest {
             payloads,
             nonces: Nonces { initiator: &nonces.0, responder: &nonces.1 },
@@ -308,7 +313,7 @@ impl Endpoint {
         let forgotten =
             |old: &IkeRecord| old.initiator == Side::Peer && payloads.has_notify(NotifyType::INITIAL_CONTACT);
         let supersede = |old: &Arc<IkeRecord>| Step::Supersede { spi: old.spi, silently: forgotten(old) };
-        let mut steps: Vec<Step> = older.iter().map(supersede).collect();
+        let mut steps: Vec<Step> = older.iter().map(supersede).chain(ended.steps).collect();
         let taken: Vec<IpAddr> = fixed.into_iter().filter(|ip| record.inner_addresses.contains(ip)).collect();
         let holders = managed_users::other_holders(&taken, &older, ctx);
         steps.extend(holders.iter().map(|holder| Step::Supersede { spi: holder.spi, silently: false }));
@@ -365,6 +370,11 @@ impl Endpoint {
         result: ExchangeResult,
     ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
+        // The length of an EAP request stands for the TLS handshake that has produced it.
+        let tls_us = answer.eap().map_or(0, |eap| eap.data.len() as u64);
+        half_open
+            .permit
+            .charge(tls_us + answer.auth().map_or(0, |auth| limits::work::of_signature(auth.data.len())));
         let octets = seal(half_open, header, answer).ok_or(DropReason::Internal)?;
         half_open.progress.expected = header.message_id.next().ok_or(DropReason::Internal)?;
         half_open.progress.last_response = Some(octets.clone());

@@ -2,17 +2,18 @@
 //! s, not counting the time for which they wait for a RADIUS server.
 //!
 //! Unauthenticated peers create these entries, so they are never written to the log (I11). Each source (an IPv4 address
-//! or an IPv6 /64) has a quota, and a full table evicts the oldest entry of the source with the most entries (RFC
+//! or an IPv6 /64) has a quota here, besides that of the node (`quotas`). A full table evicts the oldest entry of the source with the most entries (RFC
 //! 8019). A retransmitted IKE_SA_INIT is recognized by its sender and the hash of the whole message (CL-26).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use crypto::cipher::{OpenKey, SealKey};
 use crypto::kex::Group;
 
 use crate::datagram::Datagram;
 use crate::limits;
+use crate::rate::{Bucket, source_prefix};
 use crate::record::{IkeKeys, IkeSuite, Path};
 use crate::types::{MessageId, Millis, Spi};
 use crate::wire::{HashId, Header, NotifyType, Payloads};
@@ -23,6 +24,7 @@ use crate::ike::eap::guess::Guess;
 use crate::ike::eap::radius::Pending;
 use crate::ike::eap::{Eap, Stage};
 use crate::ike::keys::{IntAuth, Nonces};
+use crate::ike::quotas::Permit;
 
 /// The state that IKE_AUTH needs from the preceding exchanges.
 pub(in crate::ike) struct HalfOpen {
@@ -53,6 +55,10 @@ pub(in crate::ike) struct HalfOpen {
     pub progress: Progress,
     pub trace: Trace,
     pub guess: Guess,
+    pub permit: Permit,
+    /// The repeated responses, and how many of them went to another address than that of `path`.
+    pub resent: Bucket,
+    pub resent_to_unproven: u8,
 }
 
 /// An authenticated IKE_AUTH request. It is kept until its change is committed, so that a retry does not repeat the
@@ -164,14 +170,6 @@ impl Announced {
     }
 }
 
-/// Returns the key for per-source quotas: the IPv4 address or the IPv6 /64.
-pub(in crate::ike) fn source_prefix(peer: SocketAddr) -> IpAddr {
-    match peer.ip().to_canonical() {
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX)).into(),
-        ip => ip,
-    }
-}
-
 /// Identifies an IKE_SA_INIT request by its source address and hash.
 pub(in crate::ike) type InitKey = (SocketAddr, [u8; 32]);
 
@@ -227,7 +225,7 @@ impl HalfOpenTable {
     pub fn has_room(&self, peer: SocketAddr, now: Millis) -> bool {
         let settled = |oldest: &HalfOpen| now.since(oldest.created) >= limits::HALF_OPEN_MIN_AGE_MS;
         self.len() < limits::HALF_OPEN_PER_SOURCE
-            || self.by_source().get(&source_prefix(peer)).is_none_or(|entries| {
+            || self.by_source().get(&source_prefix(peer.ip())).is_none_or(|entries| {
                 entries.len() < limits::HALF_OPEN_PER_SOURCE || entries.first().is_some_and(|it| settled(it))
             })
     }
@@ -236,7 +234,7 @@ impl HalfOpenTable {
     //= EX-14
     fn eviction_candidate(&self, peer: SocketAddr) -> Option<Spi> {
         let mut sources = self.by_source();
-        let own = sources.remove(&source_prefix(peer)).unwrap_or_default();
+        let own = sources.remove(&source_prefix(peer.ip())).unwrap_or_default();
         let entries = if own.len() >= limits::HALF_OPEN_PER_SOURCE {
             own
         } else if self.len() >= limits::HALF_OPEN_PER_SEGMENT {
@@ -251,7 +249,7 @@ impl HalfOpenTable {
     fn by_source(&self) -> BTreeMap<IpAddr, Vec<&HalfOpen>> {
         let mut sources: BTreeMap<IpAddr, Vec<&HalfOpen>> = BTreeMap::new();
         for half_open in self.by_age.keys().filter_map(|&(_, spi)| self.get(spi)) {
-            sources.entry(source_prefix(half_open.path.peer)).or_default().push(half_open);
+            sources.entry(source_prefix(half_open.path.peer.ip())).or_default().push(half_open);
         }
         sources
     }
@@ -277,16 +275,20 @@ impl HalfOpenTable {
         self.by_expiry.insert((half_open.expiry(), spi));
     }
 
-    /// Evicts the oldest EAP-TLS handshakes, other than that of `spi`, while their total size exceeds the limit.
+    /// Evicts EAP-TLS handshakes other than that of `spi` while their total size exceeds the limit: the oldest of the
+    /// source that holds the most.
     //= TL-4
     pub fn enforce_tls_limit(&mut self, spi: Spi) {
-        let mut taken: usize = self.iter().map(|half_open| half_open.progress.tls_len()).sum();
-        while taken > limits::EAP_TLS_PER_SEGMENT {
-            let mut by_age =
-                self.by_age.keys().map(|&(_, spi)| (spi, self.by_spi[&spi].0.progress.tls_len()));
-            let Some((oldest, len)) = by_age.find(|&(it, len)| it != spi && len > 0) else { return };
+        let len = |half_open: &HalfOpen| half_open.progress.tls_len();
+        while self.iter().map(len).sum::<usize>() > limits::EAP_TLS_PER_SEGMENT {
+            let candidate = |entries: Vec<&HalfOpen>| {
+                let oldest = entries.iter().find(|it| it.spi != spi && len(it) > 0)?;
+                Some((entries.iter().map(|it| len(it)).sum::<usize>(), oldest.spi))
+            };
+            let Some((_, oldest)) = self.by_source().into_values().filter_map(candidate).max() else {
+                return;
+            };
             self.remove(oldest);
-            taken -= len;
         }
     }
 
@@ -299,8 +301,8 @@ impl HalfOpenTable {
     }
 
     /// Returns the entry that this IKE_SA_INIT request created.
-    pub fn find_by_init(&self, key: &InitKey) -> Option<&HalfOpen> {
-        self.by_init.get(key).and_then(|spi| self.by_spi.get(spi)).map(|(half_open, _)| half_open)
+    pub fn find_by_init(&mut self, key: &InitKey) -> Option<&mut HalfOpen> {
+        self.get_mut(*self.by_init.get(key)?)
     }
 
     pub fn remove(&mut self, spi: Spi) -> Option<HalfOpen> {

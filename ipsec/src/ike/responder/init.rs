@@ -1,13 +1,14 @@
 //! IKE_SA_INIT, as responder (RFC 7296, 1.2 and 2.6): cookies, proposal and key exchange, NAT detection.
 //!
 //! Nothing here is authenticated, so nothing is committed. Checks run in order of increasing cost: duplicate, syntax,
-//! cookie, capacity, proposal, and only then the key exchange.
+//! cookie, quotas, proposal, and only then the key exchange.
 
 use std::net::IpAddr;
 
 use crypto::hash::sha256;
 
 use crate::datagram::Datagram;
+use crate::limits::{self, work};
 use crate::policy::{Dialect, Gateway, IkeProposal};
 use crate::record::{IkeSuite, Path, Side};
 use crate::types::{MessageId, Spi};
@@ -18,6 +19,7 @@ use crate::wire::{
 
 use super::half_open::{Announced, HalfOpen, Progress};
 use crate::ike::keys::{IntAuth, Nonces};
+use crate::ike::quotas::{Permit, Source};
 use crate::ike::{
     Action, Cause, Context, DropReason, Endpoint, Event, ExchangeResult, Reason, Unverified, keys, nat,
     negotiate, sa,
@@ -45,6 +47,9 @@ impl Endpoint {
         let key = (datagram.peer, sha256(&[&datagram.octets]));
         //= IK-15
         if let Some(half_open) = self.half_open.find_by_init(&key) {
+            if !half_open.resent.take(limits::RESENDS, 1, ctx.now) {
+                return Err(DropReason::RateLimit);
+            }
             return Ok(send_reply(datagram.reply(half_open.reply.clone()), ExchangeResult::Retransmitted));
         }
         if !negotiate::accepts_address(ctx.gateway, datagram.peer.ip()) {
@@ -69,19 +74,17 @@ impl Endpoint {
 
         //= IK-20
         //= IK-22
-        if self.half_open.under_load() {
-            let secrets = ctx.view.cookie_secrets();
-            let shown = payloads.notify(NotifyType::COOKIE);
-            let has_valid_cookie = shown
-                .is_some_and(|cookie| secrets.accept(&cookie.data, datagram.peer, header.spi_i, &nonce.0));
-            if !has_valid_cookie {
-                let cookie =
-                    secrets.make(datagram.peer, header.spi_i, &nonce.0).ok_or(DropReason::Overload)?;
-                let notify = Notify::new(NotifyType::COOKIE, cookie);
-                return Ok(refusal(header, datagram, notify, ExchangeResult::Cookie, None));
+        let secrets = ctx.view.cookie_secrets();
+        let is_proven = secrets.is_returned(datagram.peer, header.spi_i, payloads);
+        let Some(mut permit) = self.admit_init(is_proven.then_some(datagram.peer.ip()), ctx) else {
+            if is_proven {
+                return Err(DropReason::Quota);
             }
-        }
-
+            let cookie = secrets.make(datagram.peer, header.spi_i, &nonce.0).ok_or(DropReason::Overload)?;
+            let notify = Notify::new(NotifyType::COOKIE, cookie);
+            return Ok(refusal(header, datagram, notify, ExchangeResult::Cookie, None));
+        };
+        permit.charge(work::of_message(datagram.octets.len()));
         if !self.half_open.has_room(datagram.peer, ctx.now) {
             return Err(DropReason::Overload);
         }
@@ -110,7 +113,18 @@ impl Endpoint {
                 Some(Cause::Malformed.because("nonce too short")),
             ));
         }
-        self.create_half_open(header, datagram, &message, (chosen, answer), key, ctx)
+        // An invalid public value is charged too, because a few can only be recognised by the exchange.
+        permit.charge(chosen.group.cost_us());
+        self.create_half_open(header, datagram, &message, (chosen, answer), (key, permit), ctx)
+    }
+
+    /// Admits a request, with its address if a cookie has proven it. Returns `None` if its source has no room.
+    fn admit_init(&self, proven: Option<IpAddr>, ctx: &Context<'_>) -> Option<Permit> {
+        if proven.is_none() && self.half_open.under_load() {
+            return None;
+        }
+        let source = proven.map_or(Source::Unproven, Source::proven);
+        ctx.view.quotas().map_or(Some(Permit::default()), |quotas| quotas.admit(source, ctx.now))
     }
 
     /// Performs the key exchange, stores the half-open SA and replies.
@@ -120,7 +134,7 @@ impl Endpoint {
         datagram: &Datagram,
         message: &Message,
         (chosen, answer): (IkeProposal, Proposal),
-        key: super::half_open::InitKey,
+        (key, permit): (super::half_open::InitKey, Permit),
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
         let suite = IkeSuite::from(chosen);
@@ -130,7 +144,7 @@ impl Endpoint {
         let (public, shared) =
             suite.group.respond(peer_public, ctx.rng).map_err(|_| DropReason::PublicValue)?;
         let nonce_r = Nonce::random(ctx.rng);
-        let spi = self.fresh_spi(ctx).ok_or(DropReason::Internal)?;
+        let spi = self.fresh_spi(datagram.peer.ip(), ctx).ok_or(DropReason::Internal)?;
         let nonces = Nonces { initiator: &nonce_i, responder: &nonce_r.0 };
         let sk = keys::initial(suite, &shared, nonces, header.spi_i, spi);
         let (seal, open) =
@@ -176,15 +190,20 @@ impl Endpoint {
                 progress: Progress::default(),
                 trace: Default::default(),
                 guess: Default::default(),
+                permit,
+                resent: Default::default(),
+                resent_to_unproven: 0,
             },
         );
         Ok(send_reply(datagram.reply(reply), ExchangeResult::Done))
     }
 
-    pub(in crate::ike) fn fresh_spi(&self, ctx: &mut Context<'_>) -> Option<Spi> {
+    /// Draws a free SPI, which every node recognises as one that was sent to `peer`.
+    pub(in crate::ike) fn fresh_spi(&self, peer: IpAddr, ctx: &mut Context<'_>) -> Option<Spi> {
+        let secrets = ctx.view.cookie_secrets();
         (0..SPI_DRAWS)
-            .map(|_| Spi::random(self.guard.segment, ctx.rng))
-            .find(|&spi| !ctx.view.ike_spi_taken(spi) && !self.half_open.contains(spi))
+            .map(|_| secrets.tagged(Spi::random(self.guard.segment, ctx.rng), peer))
+            .find(|&spi| !spi.is_zero() && !ctx.view.ike_spi_taken(spi) && !self.half_open.contains(spi))
     }
 
     /// Handles a datagram with an invalid header. Only an unsupported version gets a reply (RFC 7296, 2.5).
@@ -213,16 +232,12 @@ impl Endpoint {
         datagram: &Datagram,
         ctx: &Context<'_>,
     ) -> Result<Action, DropReason> {
-        match error.notify() {
-            Some(notify) if !header.response && self.may_send_stray(ctx) => Ok(refusal(
-                header,
-                datagram,
-                notify,
-                ExchangeResult::Refused,
-                Some(Cause::Malformed.because("malformed message")),
-            )),
-            _ => Err(DropReason::Malformed),
-        }
+        let notify = error.notify().filter(|_| !header.response).ok_or(DropReason::Malformed)?;
+        let refused =
+            Unverified { reason: Cause::Malformed.because("malformed message"), notify: Some(notify.kind) };
+        let reply = Message::notification(header, notify).emit();
+        let reply = self.stray_reply(datagram, reply, ctx).ok_or(DropReason::Malformed)?;
+        Ok(send_reply(reply, ExchangeResult::Refused).with_event(Some(Event::InitRefused(refused))))
     }
 }
 

@@ -47,6 +47,7 @@ pub fn policy() -> Gateway {
             criteria: ipsec::policy::Criteria::default(),
             pools: vec!["staff".into()],
             unique: Unique::Replace,
+            max_tunnels: 0,
             dpd_ms: 30_000,
             idle_ms: 0,
             rekey_ms: 0,

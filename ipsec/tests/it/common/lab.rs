@@ -185,7 +185,7 @@ impl Lab {
         sent
     }
 
-    fn execute(&mut self, action: Action) -> Vec<Datagram> {
+    pub fn execute(&mut self, action: Action) -> Vec<Datagram> {
         match action {
             Action::Drop(reason) => {
                 self.drops.push(reason);
@@ -206,6 +206,15 @@ impl Lab {
             }
             Action::AwaitCrls(wait) => {
                 self.crl_waits.push(*wait);
+                Vec::new()
+            }
+            Action::QuerySilence(query) => {
+                self.engine(|endpoint, ctx| {
+                    let known =
+                        query.others.iter().filter_map(|&it| Some((it, endpoint.silence_ms(it, ctx)?)));
+                    let known = known.collect();
+                    endpoint.silence_known(query.spi, known);
+                });
                 Vec::new()
             }
             Action::QueryRadius(query) => {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crypto::Secret;
-use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
+use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, Quotas, View};
 use ipsec::policy::GatewayId;
 use ipsec::policy::*;
 use ipsec::record::{IkeRecord, Tombstone};
@@ -18,6 +18,7 @@ pub struct Cluster {
     pub nodes: Vec<NodeAddress>,
     pub behind_nat: bool,
     pub throttle: Throttle,
+    pub quotas: Quotas,
     pub redirect: Option<GatewayId>,
 }
 
@@ -109,6 +110,9 @@ impl View for LabView<'_> {
     }
     fn throttle(&self) -> Option<&Throttle> {
         Some(&self.cluster.throttle)
+    }
+    fn quotas(&self) -> Option<&Quotas> {
+        Some(&self.cluster.quotas)
     }
     fn log_load(&self) -> LogLoad {
         self.log_load

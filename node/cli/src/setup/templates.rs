@@ -66,6 +66,7 @@ remote = {{ id = "*", auth = "eap-mschapv2" }}
 ike    = "modern"
 pool   = "clients"
 unique = "never"    # a user may connect several devices
+max_tunnels = 10    # of each user; a further login replaces the longest silent one
 [connections.users.children.net]
 local_ts = {networks}
 esp      = "modern"
@@ -76,6 +77,7 @@ esp      = "modern"
 # remote = {{ id = "*", auth = "cert", authority = "vpn" }}
 # pool   = "clients"
 # unique = "never"
+# max_tunnels = 10
 # [connections.certificates.children.net]
 # local_ts = {networks}
 "#

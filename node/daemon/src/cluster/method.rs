@@ -99,6 +99,8 @@ methods! {
     THROTTLE = 41, ThrottleRequest => (), since 3;
     /// Requests the state and the last error of each connection (`commands::connections`).
     CONNECTIONS = 45, Json<()> => Json<Vec<ConnectionStatus>>, since 3;
+    /// Asks how long the peers of IKE SAs have been silent (`segment::activity`).
+    ACTIVITY = 46, ActivityRequest => ActivityResponse, since 5;
 }
 
 impl<Q, A> Method<Q, A> {
@@ -137,7 +139,8 @@ mod tests {
         let released = "FENCE=1 MIGRATE=2 HALF_OPEN_SYNC=3 STATS=4 COMMAND=5 ACCOUNTING=6 CLOCK=7 CRL=8 \
             SESSION_TIMEOUT=9 LOAD=10 MAC_ADDRESSES=11 SILENCE=12 ROUTED=13 APPLIED=15 USAGE=16 ATTEMPTS=17 \
             SESSIONS=18 HISTORY=19 EVENTS=20 LOG=21 CAPTURE=22 CONSOLE=23 OCSP=24 NOTICE=25 CHECKS=26 \
-            SETTINGS=27 REFRESH_REVOCATIONS=28 CLOSE_STRANDED=33 SNAT=35 THROTTLE=41 CONNECTIONS=45";
+            SETTINGS=27 REFRESH_REVOCATIONS=28 CLOSE_STRANDED=33 SNAT=35 THROTTLE=41 CONNECTIONS=45 \
+            ACTIVITY=46";
         let current: Vec<String> = ALL.iter().map(|(name, number)| format!("{name}={number}")).collect();
         assert_eq!(current.join(" "), released);
         assert!(ALL.is_sorted_by(|a, b| a.1 < b.1), "the numbers must rise, so that none is used twice");

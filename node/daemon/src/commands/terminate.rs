@@ -1,13 +1,16 @@
 //! `pontoon terminate --peer` and `--connection`: closes the selected IKE SAs with one log entry for each batch of segments.
+//!
+//! A closing IKE SA keeps its inner addresses while it waits for the peer's response. Terminating it again ends that wait.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::record::{IkeRecord, Phase};
-use ipsec::types::Segment;
-use node_api::error::UserError;
+use ipsec::types::{Segment, Spi};
+use node_api::error::{Exit, UserError};
 use node_api::output::agreeing;
-use node_api::{SaSelection, Terminated};
+use node_api::{SaRef, SaSelection, Terminated};
 use node_control::{ControlResult, Handle, call};
 use raft::Cluster;
 use raft::blocking::run_blocking;
@@ -28,12 +31,12 @@ impl Handle<call::TerminateAll> for Daemon {
     async fn handle(&self, call::TerminateAll(selection): call::TerminateAll) -> ControlResult<Terminated> {
         let cluster = self.upgraded_cluster("terminate by peer or connection").await?;
         let (state, wanted) = (cluster.state(), selection.clone());
-        let entries = run_blocking(move || entries(&state, &wanted)).await;
+        let listed = run_blocking(move || (entries(&state, &wanted), closing_holders(&state, &wanted))).await;
+        let (entries, holders) =
+            listed.map_err(|error| UserError::failed("cannot list the SAs").why(error))?;
         let (mut closed, mut index) = (0, 0);
         let mut previous = BTreeSet::new();
-        for (segments, selected) in
-            entries.map_err(|error| UserError::failed("cannot list the SAs").why(error))?
-        {
+        for (segments, selected) in entries {
             // The timeout only ends the pause.
             let _ = timeout(PACE_TIMEOUT, deletes_requested(&cluster, &previous)).await;
             previous = segments.clone();
@@ -47,6 +50,13 @@ impl Handle<call::TerminateAll> for Daemon {
             })?;
             let count = if let Effect::Closed(count) = committed.effect { count } else { 0 };
             (closed, index) = (closed + count, committed.index);
+        }
+        for spi in holders {
+            match self.handle(call::Terminate { sa: SaRef::Ike(spi) }).await {
+                Ok(_) => closed += 1,
+                Err(error) if error.exit == Exit::NotFound => {}
+                Err(error) => return Err(error),
+            }
         }
         if closed == 0 {
             return Err(match selection {
@@ -90,6 +100,21 @@ fn entries(state: &State, selection: &SaSelection) -> Vec<(BTreeSet<Segment>, Se
         batches(&sas).into_iter().map(move |segments| (segments, selection.clone()))
     });
     commands.collect()
+}
+
+/// Returns the selected IKE SAs that are closing, and still hold inner addresses.
+fn closing_holders(state: &State, selection: &SaSelection) -> Vec<Spi> {
+    let is_holder =
+        |it: &&Arc<IkeRecord>| matches!(it.phase, Phase::Closing { .. }) && !it.inner_addresses.is_empty();
+    match selection {
+        SaSelection::Connection(name) => {
+            state.sas().of_connection(name).filter(is_holder).map(|it| it.spi).collect()
+        }
+        SaSelection::Peer(text) => {
+            let peer = PeerText::new(text);
+            state.records().filter(is_holder).filter(|it| peer.matches(it)).map(|it| it.spi).collect()
+        }
+    }
 }
 
 /// Groups the segments of IKE SAs, which are in SPI order, into batches.

@@ -214,6 +214,7 @@ impl Node {
             observe: self.observe.clone(),
             reservations: Default::default(),
             throttle: Default::default(),
+            quotas: Default::default(),
             migration_store: Default::default(),
             rpc: self.rpc.clone(),
             monitor: self.peer_monitor.clone(),

@@ -17,7 +17,7 @@ mod health;
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -26,13 +26,14 @@ use ipsec::ike::{RadiusQuery, RadiusQueryError};
 use ipsec::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
 use ipsec::policy::Radius;
 use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
+use ipsec::rate::Shares;
 use node_observe::Observe;
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum concurrent Access-Requests. Further clients have to retry.
-const ACCESS_REQUESTS_MAX: usize = 256;
+/// Maximum concurrent Access-Requests, of which the peers at one address get half at most. Further clients have to retry.
+const ACCESS_REQUESTS_MAX: u64 = 512;
 
 /// Maximum concurrent Accounting-Requests. A takeover causes many at once.
 const ACCOUNTING_REQUESTS_MAX: usize = 64;
@@ -54,20 +55,34 @@ pub struct RadiusClient(Arc<ClientInner>);
 
 #[derive(Debug)]
 struct ClientInner {
-    access_permits: Semaphore,
+    access_requests: Mutex<Shares<IpAddr>>,
     accounting_permits: Semaphore,
     /// Unresponsive servers, with the time of their latest failure.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
     observe: Observe,
 }
 
+/// A pending Access-Request, which counts for its source until it is dropped.
+struct AccessPermit<'a>(&'a Mutex<Shares<IpAddr>>, IpAddr);
+
+impl<'a> AccessPermit<'a> {
+    fn acquire(pending: &'a Mutex<Shares<IpAddr>>, source: IpAddr) -> Option<AccessPermit<'a>> {
+        let has_room = pending.lock().unwrap_or_else(PoisonError::into_inner).take(source, 1);
+        has_room.then(|| AccessPermit(pending, source))
+    }
+}
+
+impl Drop for AccessPermit<'_> {
+    fn drop(&mut self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).release(self.1, 1);
+    }
+}
+
 impl RadiusClient {
     pub fn new(observe: Observe) -> RadiusClient {
-        let (permits, accounting_permits) =
-            (Semaphore::new(ACCESS_REQUESTS_MAX), Semaphore::new(ACCOUNTING_REQUESTS_MAX));
         RadiusClient(Arc::new(ClientInner {
-            access_permits: permits,
-            accounting_permits,
+            access_requests: Mutex::new(Shares::new(ACCESS_REQUESTS_MAX)),
+            accounting_permits: Semaphore::new(ACCOUNTING_REQUESTS_MAX),
             silent: Mutex::default(),
             observe,
         }))
@@ -79,8 +94,9 @@ impl RadiusClient {
         &self,
         query: &RadiusQuery,
     ) -> Result<(SocketAddr, AccessResponse), RadiusQueryError> {
-        let Ok(_room) = self.0.access_permits.try_acquire() else { return Err(RadiusQueryError::Overload) };
-        let RadiusQuery { radius, access, server, .. } = query;
+        let RadiusQuery { radius, access, server, source, .. } = query;
+        let _permit =
+            AccessPermit::acquire(&self.0.access_requests, *source).ok_or(RadiusQueryError::Overload)?;
         let order = server.map_or_else(|| self.in_order(radius.servers.clone()), |server| vec![server]);
         for (index, &server) in order.iter().enumerate() {
             let timeout_ms = timeout_ms(radius, index + 1 == order.len());

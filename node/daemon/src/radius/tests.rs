@@ -72,7 +72,10 @@ type Outcome = Result<(SocketAddr, AccessResponse), RadiusQueryError>;
 
 async fn authenticate(client: &RadiusClient, radius: &Radius, server: Option<SocketAddr>) -> Outcome {
     let radius = Arc::new(radius.clone());
-    client.authenticate(&RadiusQuery { ticket: Default::default(), radius, server, access: access() }).await
+    let source = [198, 51, 100, 7].into();
+    client
+        .authenticate(&RadiusQuery { ticket: Default::default(), radius, server, access: access(), source })
+        .await
 }
 
 //= test RA-10
@@ -118,7 +121,9 @@ async fn concurrent_access_requests_are_limited() {
     let silent = server().await;
     let radius = radius(&[&silent]);
     let servers = RadiusClient::new(Observe::new());
-    let permits = servers.0.access_permits.try_acquire_many(ACCESS_REQUESTS_MAX as u32).unwrap();
+    let acquire = |host: u8| AccessPermit::acquire(&servers.0.access_requests, [198, 51, 100, host].into());
+    let permits: Vec<_> = (0..ACCESS_REQUESTS_MAX).map_while(|_| acquire(7)).collect();
+    assert!(permits.len() == 256 && acquire(8).is_some(), "one address leaves room for another");
     assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Overload));
     drop(permits);
     assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Timeout));

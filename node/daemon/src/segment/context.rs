@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ipsec::ike::Quotas;
 use ipsec::throttle::Throttle;
 use ipsec::types::Segment;
 use node_config::active::CurrentGateway;
@@ -31,6 +32,7 @@ pub struct NodeContext {
     pub observe: Observe,
     pub reservations: AddressReservations,
     pub throttle: Arc<Throttle>,
+    pub quotas: Quotas,
     pub checkpoints: ReplayCheckpoints,
     pub migration_store: MigrationStore,
     pub rpc: Rpc,

@@ -50,6 +50,8 @@ pub enum Message {
     /// Has those of these IKE SAs reported to the history whose bytes have grown.
     ReportBytes(Vec<Spi>),
     ReadBytes(Vec<Spi>, oneshot::Sender<Vec<(Spi, crate::proto::SessionBytes)>>),
+    /// Requests the milliseconds for which the peers of these IKE SAs have been silent.
+    ReadSilence(Vec<Spi>, oneshot::Sender<Vec<(Spi, u64)>>),
     /// Makes the actor panic, for tests.
     #[cfg(test)]
     Panic,

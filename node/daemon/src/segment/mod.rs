@@ -12,14 +12,16 @@
 //! 7296, 2.8). Commits for different IKE SAs run concurrently and share an entry; each IKE SA has at most one in flight.
 //! A commit with an unknown outcome keeps its IKE SA busy until a barrier resolves it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crypto::rng::OsRng;
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, Ticket};
+use ipsec::ike::{
+    Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, SilenceQuery, Ticket,
+};
 use ipsec::radius::AccessResponse;
 use ipsec::record::{self, Change, Guard, Path, Sealed, Step};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
@@ -46,6 +48,7 @@ use self::view::{AddressReservation, SegmentView};
 use crate::cluster::method;
 
 pub(crate) mod accounting;
+pub(crate) mod activity;
 mod blocks;
 mod context;
 mod datapath_sync;
@@ -120,6 +123,8 @@ enum Completion {
     AddressConflict(Spi),
     /// A held message whose CRLs have arrived or failed.
     Crls(Box<CrlWait>),
+    /// The answers to the `SilenceQuery` of this IKE SA.
+    Silence(Spi, BTreeMap<Spi, u64>),
     /// A RADIUS result. It is awaited with the proposals, so it is discarded when the segment changes owner.
     Radius {
         ticket: Ticket,
@@ -347,6 +352,13 @@ impl SegmentActor {
             Message::Notice(notice) => self.engine(|endpoint, ctx| endpoint.notice(*notice, ctx)),
             Message::ReportBytes(spis) => self.meters.report(&self.context, spis),
             Message::ReadBytes(spis, answer) => drop(answer.send(self.meters.read(&self.context, spis))),
+            Message::ReadSilence(spis, answer) => {
+                let silences = self.engine(|endpoint, ctx| {
+                    spis.into_iter().filter_map(|spi| Some((spi, endpoint.silence_ms(spi, ctx)?))).collect()
+                });
+                // The requester may be gone.
+                let _ = answer.send(silences);
+            }
             // Handled in `run`.
             Message::Close { .. } => {}
             Message::AddressesChanged => self.engine(|endpoint, ctx| endpoint.addresses_changed(ctx)),
@@ -383,6 +395,11 @@ impl SegmentActor {
             Action::Resolve(name) => lookup::start(name),
             Action::AwaitCrls(wait) => self.await_crls(wait),
             Action::QueryRadius(query) => self.query_radius(*query),
+            Action::QuerySilence(SilenceQuery { spi, others }) => {
+                let silences =
+                    activity::query(self.context.rpc.clone(), &self.context.cluster.state(), &others);
+                self.commits.spawn_boxed(async move { Completion::Silence(spi, silences.await) });
+            }
         }
     }
 
@@ -444,6 +461,7 @@ impl SegmentActor {
                 let action = self.engine(|endpoint, ctx| endpoint.crls_settled(*wait, ctx));
                 self.execute(action).await;
             }
+            Completion::Silence(spi, silence_ms) => self.endpoint.silence_known(spi, silence_ms),
             Completion::Radius { ticket, result } => {
                 let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
                 self.execute(action).await;
@@ -534,6 +552,7 @@ fn engine<T>(
         worker: &context.worker,
         is_congested: context.cluster.is_congested(),
         throttle: Some(&context.throttle),
+        quotas: Some(&context.quotas),
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })

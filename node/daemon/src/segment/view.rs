@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, View};
+use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, Quotas, View};
 use ipsec::policy::{GatewayId, Identity, ManagedUser, Pool, UserName};
 use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::throttle::Throttle;
@@ -89,6 +89,7 @@ pub struct SegmentView<'a> {
     pub worker: &'a DatapathHandle,
     pub is_congested: bool,
     pub throttle: Option<&'a Throttle>,
+    pub quotas: Option<&'a Quotas>,
     /// Only with `steering = "own"`.
     pub own: Option<&'a NodeContext>,
 }
@@ -186,14 +187,7 @@ impl View for SegmentView<'_> {
     }
 
     fn cookie_secrets(&self) -> CookieSecrets {
-        let cookies = self.state.cookies();
-        let numbered = |version: u32, secret: &Option<crypto::Secret>| {
-            secret.as_ref().map(|secret| (version as u8, secret.clone()))
-        };
-        CookieSecrets {
-            current: numbered(cookies.version, &cookies.current),
-            previous: numbered(cookies.version.wrapping_sub(1), &cookies.previous),
-        }
+        cookie_secrets(&self.state)
     }
 
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
@@ -203,6 +197,10 @@ impl View for SegmentView<'_> {
 
     fn throttle(&self) -> Option<&Throttle> {
         self.throttle
+    }
+
+    fn quotas(&self) -> Option<&Quotas> {
+        self.quotas
     }
 
     fn last_outbound(&self, child: ChildSpi) -> Option<Millis> {
@@ -220,6 +218,18 @@ impl View for SegmentView<'_> {
 
     fn is_newest(&self, revision: u64) -> bool {
         self.state.configuration().is_some_and(|newest| newest.revision == revision)
+    }
+}
+
+/// Returns the cluster's cookie secrets as the engine takes them.
+pub fn cookie_secrets(state: &State) -> CookieSecrets {
+    let cookies = state.cookies();
+    let numbered = |version: u32, secret: &Option<crypto::Secret>| {
+        secret.as_ref().map(|secret| (version as u8, secret.clone()))
+    };
+    CookieSecrets {
+        current: numbered(cookies.version, &cookies.current),
+        previous: numbered(cookies.version.wrapping_sub(1), &cookies.previous),
     }
 }
 

@@ -144,6 +144,7 @@ impl Gateway {
                 Action::Drop(reason) => {
                     return Err(format!("the gateway dropped the request: {}", reason.label()));
                 }
+                Action::QuerySilence(_) => return Err("the benchmark limits no logins".to_owned()),
                 Action::AwaitCrls(_) => return Err("the benchmark has no CRL server".to_owned()),
                 Action::QueryRadius(_) => return Err("the benchmark has no RADIUS server".to_owned()),
             }
@@ -166,6 +167,7 @@ impl EngineEnv {
             own: None,
             is_congested: false,
             throttle: None,
+            quotas: None,
         };
         let (now, utc) = (SystemClock.now(), SystemClock.utc());
         run(&mut Context { now, utc, rng: &mut OsRng, gateway: policy, view: &view })

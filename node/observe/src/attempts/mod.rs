@@ -7,19 +7,24 @@
 //! | failed | failures of peers that completed IKE_SA_INIT, and our own | `FAILED_KEPT` |
 //! | established | successes | `ESTABLISHED_KEPT` |
 //! | unverified | failures before that, whose source may be spoofed | `UNVERIFIED_KEPT`, at a limited rate |
+//!
+//! A full list of failures evicts from the source that has the most, and each source gets a share of the log lines (I13).
 
 mod remedy;
 mod report;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use ipsec::ike::Cause;
+use ipsec::rate::{Rate, RecentUse, source_prefix};
+use ipsec::types::Millis;
 use node_api::diagnose::{Attempt, Attempts, LISTED_MAX, UNVERIFIED_LISTED_MAX};
 pub use report::{
     Details, record_refused_traffic, record_success, report_failure, report_misdialled, report_unverified,
@@ -35,6 +40,11 @@ const UNVERIFIED_PER_WINDOW: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum time between two descriptions of the same unverified address and cause.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The events and log lines for the failures of verified addresses, in thousandths. A lone source gets 512 at once, and
+/// then 4 a second.
+const EVENTS: Rate = Rate { burst: 1_024_000, per_second: 8_000 };
+const EVENT_COST: u64 = 1_000;
 
 /// The facts of one attempt. The fields are those of `api::diagnose::Attempt`.
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
@@ -65,12 +75,16 @@ struct Lists {
     /// For each cause, the start of its window and the descriptions in it.
     windows: BTreeMap<Cause, (Instant, u32)>,
     unrecorded: u64,
+    /// The time of the first failure, and the events since.
+    events: Option<(Instant, RecentUse<IpAddr>)>,
 }
 
 #[derive(Debug, Default)]
 struct List {
     entries: BTreeMap<u64, Entry>,
     positions: BTreeMap<Key, u64>,
+    /// The positions of each source's entries. Only the list of failures tells sources apart.
+    by_source: BTreeMap<Option<IpAddr>, BTreeSet<u64>>,
 }
 
 /// Identifies repeats: the address, the cause and, unless the address is unverified, a hash of all other facts.
@@ -79,6 +93,7 @@ type Key = (Option<IpAddr>, Option<Cause>, u64);
 #[derive(Clone, Debug)]
 struct Entry {
     key: Key,
+    source: Option<IpAddr>,
     outcome: Outcome,
     first_at: SystemTime,
     at: SystemTime,
@@ -95,9 +110,19 @@ impl AttemptLog {
         let mut lists = lock(&self.0);
         let position = lists.advance();
         match outcome.cause {
-            Some(_) => lists.failed.put(position, key, outcome, FAILED_KEPT),
-            None => lists.established.put(position, key, outcome, ESTABLISHED_KEPT),
+            Some(_) => {
+                lists.failed.put(position, key, outcome.address.map(source_prefix), outcome, FAILED_KEPT)
+            }
+            None => lists.established.put(position, key, None, outcome, ESTABLISHED_KEPT),
         }
+    }
+
+    /// Returns true if a failure from a verified address is within its share of the events.
+    pub fn admit_event(&self, address: IpAddr, now: Instant) -> bool {
+        let mut lists = lock(&self.0);
+        let (since, events) = lists.events.get_or_insert_with(|| (now, RecentUse::new(EVENTS)));
+        let now = Millis(now.saturating_duration_since(*since).as_millis() as u64);
+        events.at(now).take(source_prefix(address), EVENT_COST)
     }
 
     /// Returns true if a failure from an unverified address is within the rate limit: the caller then describes it and
@@ -130,7 +155,7 @@ impl AttemptLog {
     pub fn record_unverified(&self, outcome: Outcome) {
         let mut lists = lock(&self.0);
         let position = lists.advance();
-        lists.unverified.put(position, (outcome.address, outcome.cause, 0), outcome, UNVERIFIED_KEPT);
+        lists.unverified.put(position, (outcome.address, outcome.cause, 0), None, outcome, UNVERIFIED_KEPT);
     }
 
     /// Returns the attempts of `peer`, or the failures of all peers, newest first. `node` is this node's name.
@@ -152,7 +177,7 @@ impl AttemptLog {
         }
         let unrecorded = lists.unrecorded;
         drop(lists);
-        found.sort_by_key(|(position, ..)| std::cmp::Reverse(*position));
+        found.sort_by_key(|(position, ..)| Reverse(*position));
         let attempts = found.into_iter().map(|(_, entry, verified)| entry.into_api(node, verified)).collect();
         Attempts { peer: peer.map(str::to_owned), attempts, omitted, unrecorded, ..Attempts::default() }
     }
@@ -166,17 +191,33 @@ impl Lists {
 }
 
 impl List {
-    /// Adds an entry or replaces its repeat, and evicts the oldest entry if there are more than `kept`.
-    fn put(&mut self, position: u64, key: Key, outcome: Outcome, kept: usize) {
+    /// Adds an entry or replaces its repeat. If there are more than `kept`, evicts the oldest of the source with the most.
+    fn put(&mut self, position: u64, key: Key, source: Option<IpAddr>, outcome: Outcome, kept: usize) {
         let at = SystemTime::now();
-        let earlier = self.positions.insert(key, position).and_then(|old| self.entries.remove(&old));
+        let earlier = self.positions.get(&key).copied().and_then(|old| self.remove(old));
         let (first_at, count) = earlier.map_or((at, 1), |it| (it.first_at, it.count + 1));
-        self.entries.insert(position, Entry { key, outcome, first_at, at, count, described: Instant::now() });
-        if self.entries.len() > kept
-            && let Some((_, oldest)) = self.entries.pop_first()
-        {
-            self.positions.remove(&oldest.key);
+        let entry = Entry { key, source, outcome, first_at, at, count, described: Instant::now() };
+        self.entries.insert(position, entry);
+        self.positions.insert(key, position);
+        self.by_source.entry(source).or_default().insert(position);
+        if self.entries.len() > kept {
+            let oldest =
+                self.by_source.values().filter_map(|all| Some((all.len(), Reverse(*all.first()?)))).max();
+            if let Some((_, Reverse(oldest))) = oldest {
+                self.remove(oldest);
+            }
         }
+    }
+
+    fn remove(&mut self, position: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&position)?;
+        self.positions.remove(&entry.key);
+        let of_source = self.by_source.get_mut(&entry.source)?;
+        of_source.remove(&position);
+        if of_source.is_empty() {
+            self.by_source.remove(&entry.source);
+        }
+        Some(entry)
     }
 }
 

@@ -175,6 +175,9 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         Cause::PeerRefused => "look up the time of this attempt in the peer's log: it has the reason".into(),
         Cause::Malformed => "update the peer's software; pontoon capture records its messages".into(),
         Cause::Reconfigured => "connect again: the configuration changed in the meantime".into(),
+        Cause::TunnelLimit => format!("none for an abandoned tunnel; otherwise raise {table}.max_tunnels"),
+        Cause::RequestRate => "find the fault in the peer, or close its tunnel with pontoon terminate".into(),
+        Cause::SourceLimit => "connect again; if it persists, find the host at this address that floods".into(),
         Cause::Overload => "connect again; if it persists, check pontoon status for a lost quorum, and \
                             pontoon_ike_half_open for a flood"
             .into(),

@@ -149,8 +149,11 @@ fn report(observe: &Observe, event: Event, outcome: Outcome) {
     if let Some(cause) = outcome.cause {
         observe.metrics().ike_refusals(cause, 1);
     }
+    let source = outcome.address.filter(|_| !outcome.ours);
     observe.attempts().record(outcome);
-    observe.emit(event);
+    if source.is_none_or(|address| observe.attempts().admit_event(address, Instant::now())) {
+        observe.emit(event);
+    }
 }
 
 fn report_start(observe: &Observe, connection: String, outcome: Outcome, again_ms: Option<u64>) {

@@ -95,3 +95,19 @@ fn remedy_puts_no_shell_syntax_from_a_peer_into_a_command() {
         assert!(fix.ends_with(&format!("pontoon user add {shown}")), "{fix}");
     }
 }
+
+#[test]
+fn flood_from_one_source_hides_no_failure_of_another() {
+    let (log, now) = (AttemptLog::default(), Instant::now());
+    let fail = |address: IpAddr, user: String| {
+        let (address, peer_id) = (Some(address), Some(user));
+        log.record(Outcome { address, peer_id, cause: Some(Cause::UserUnknown), ..Outcome::default() });
+    };
+    let flooder = |number: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number as u16]);
+    let bystander = IpAddr::from([198, 51, 100, 7]);
+    fail(bystander, "anna".into());
+    (0..2 * FAILED_KEPT).for_each(|number| fail(flooder(number), format!("user{number}")));
+    assert_eq!(log.list("a", Some("anna")).attempts.len(), 1);
+    assert_eq!((0..10_000).filter(|&number| log.admit_event(flooder(number), now)).count(), 512);
+    assert!(log.admit_event(bystander, now));
+}

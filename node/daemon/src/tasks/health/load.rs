@@ -3,23 +3,27 @@
 
 use std::time::{Duration, Instant};
 
+use ipsec::ike::Cause;
 use ipsec::limits::HALF_OPEN_BEFORE_COOKIE;
 use node_observe::{HealthCode, Observe, Queue};
 
 /// How long a code stays raised after its counter last grew. All outlast a scrape interval; the longer ones also
 /// outlast the delay of their alert, so that a single occurrence fires it.
 const QUEUE_DROPS_HOLD: Duration = Duration::from_secs(60);
+const SOURCE_LIMIT_HOLD: Duration = Duration::from_secs(60);
 const ACTOR_RESTART_HOLD: Duration = Duration::from_secs(600);
 const RADIUS_REJECTION_HOLD: Duration = Duration::from_secs(600);
 
-/// Minimum number of half-open IKE SAs that counts as a flood, however few segments this node owns.
+/// The bounds on the number of half-open IKE SAs that counts as a flood. Cookies cap a spoofed one at 1,024 on a node.
 const FLOOD_MIN: i64 = 64;
+const FLOOD_MAX: i64 = 768;
 
 #[derive(Default)]
 pub(super) struct Load {
     queue_drops: [Growth; Queue::ALL.len()],
     actor_restarts: Growth,
     radius_rejections: Growth,
+    source_limits: Growth,
     revision: u64,
 }
 
@@ -56,10 +60,18 @@ impl Load {
         );
 
         // Cookies cap a spoofed flood at HALF_OPEN_BEFORE_COOKIE per segment, so the threshold must be below that.
-        let threshold = (metrics.segments_owned.get() * HALF_OPEN_BEFORE_COOKIE as i64 / 2).max(FLOOD_MIN);
+        let threshold =
+            (metrics.segments_owned.get() * HALF_OPEN_BEFORE_COOKIE as i64 / 2).clamp(FLOOD_MIN, FLOOD_MAX);
         let half_open = metrics.ike_half_open.get();
-        observe.check(HealthCode::HalfOpenFlood, half_open >= threshold, || {
-            format!("{half_open} IKE SAs are half-open")
+        let is_limited =
+            self.source_limits.grew_within(SOURCE_LIMIT_HOLD, metrics.ike_refused(Cause::SourceLimit), now);
+        observe.check(HealthCode::HalfOpenFlood, half_open >= threshold || is_limited, || {
+            let source = if is_limited {
+                "; pontoon diagnose names an address that has used up its share"
+            } else {
+                ""
+            };
+            format!("{half_open} IKE SAs are half-open{source}")
         });
     }
 }
@@ -96,13 +108,15 @@ mod tests {
         metrics.esp_dropped(ipsec::esp::DropReason::Block.label(), 1);
         metrics.actor_restarts.inc();
         metrics.segments_owned.set(256);
-        metrics.ike_half_open.set(1_024);
+        metrics.ike_half_open.set(768);
         assert_eq!(codes_after(Duration::ZERO), ["queue-drops", "half-open-flood", "actor-restarted"]);
-        metrics.ike_half_open.set(1_023);
+        metrics.ike_half_open.set(767);
         assert_eq!(codes_after(QUEUE_DROPS_HOLD / 2), ["queue-drops", "actor-restarted"]);
         assert_eq!(codes_after(QUEUE_DROPS_HOLD), ["actor-restarted"]);
         assert!(codes_after(ACTOR_RESTART_HOLD).is_empty());
         metrics.esp_dropped(node_io::Drop::FairQueue.as_str(), 1);
         assert_eq!(codes_after(ACTOR_RESTART_HOLD), ["queue-drops"]);
+        metrics.ike_refusals(Cause::SourceLimit, 1);
+        assert_eq!(codes_after(2 * ACTOR_RESTART_HOLD), ["half-open-flood"]);
     }
 }

@@ -1,0 +1,114 @@
+//! Limits what one login can cause (I14). A login is an IKE SA and those that rekeys derive from it.
+//!
+//! | the login exceeds | effect |
+//! |---|---|
+//! | its rate of commits or of work | the peer's requests are dropped, and a new NAT port is committed later |
+//! | twice its burst | our rekeys wait too, because the peer's packets can trigger them |
+//! | `IKE_SAS_MAX` | the peer's rekeys of the IKE SA are refused |
+//!
+//! Responses, closing and expiry are never delayed. The counts are not replicated, so they start again at a new owner.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::limits::login::{CLOSING_COMMIT_WEIGHT, COMMITS, REPORT_INTERVAL_MS, WORK_US};
+use crate::rate::{Bucket, Rate};
+use crate::record::{CloseReason, IkeRecord, Phase, Step};
+use crate::types::{Millis, Spi};
+
+use super::diagnosis::{Cause, Failure};
+use super::idle::IdleTimer;
+use super::{Action, Context, DropReason, Endpoint};
+
+/// The use of one login. Each of its IKE SAs holds one clone.
+#[derive(Clone, Default)]
+pub(super) struct Login(Arc<Mutex<Use>>);
+
+#[derive(Default)]
+struct Use {
+    commits: Bucket,
+    work: Bucket,
+    next_report: Millis,
+}
+
+/// The IKE SA that a pending change creates by a rekey, and the idle time that it continues.
+pub(super) struct Successor {
+    spi: Spi,
+    idle: IdleTimer,
+}
+
+impl Login {
+    pub fn ike_sas(&self) -> usize {
+        Arc::strong_count(&self.0)
+    }
+
+    /// Returns the time from which the peer may cause another commit.
+    pub fn room_at(&self) -> Millis {
+        self.room_within(1)
+    }
+
+    /// Returns true if even our own rekeys must wait.
+    pub fn is_exhausted(&self, now: Millis) -> bool {
+        self.room_within(2) > now
+    }
+
+    /// Counts a commit, whose result is `record`.
+    pub fn charge_commit(&self, record: &IkeRecord, now: Millis) {
+        let is_closing = matches!(record.phase, Phase::Closing { why } if why != CloseReason::Rekeyed);
+        self.lock().commits.charge(COMMITS, if is_closing { CLOSING_COMMIT_WEIGHT } else { 1 }, now);
+    }
+
+    pub fn charge_work(&self, work_us: u64, now: Millis) {
+        self.lock().work.charge(WORK_US, work_us, now);
+    }
+
+    /// Drops a request for which there is no room. Now and then it reports the peer instead of counting the drop.
+    pub fn refuse(&self, record: &IkeRecord, now: Millis) -> Action {
+        let mut used = self.lock();
+        if now < used.next_report {
+            return Action::Drop(DropReason::RateLimit);
+        }
+        used.next_report = now.after(REPORT_INTERVAL_MS);
+        let failure = Failure::from(Cause::RequestRate.because("the peer sends too many requests"));
+        Action::Send {
+            datagrams: Vec::new(),
+            events: vec![failure.of_sa(record).abandoned(record.path.peer)],
+        }
+    }
+
+    fn room_within(&self, bursts: u64) -> Millis {
+        let scaled = |rate: Rate| Rate { burst: bursts * rate.burst, ..rate };
+        let used = self.lock();
+        used.commits.room_at(scaled(COMMITS)).max(used.work.room_at(scaled(WORK_US)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Use> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Successor {
+    /// Returns the IKE SA that `steps` create, if any.
+    pub fn of(steps: &[Step], idle: IdleTimer) -> Option<Box<Successor>> {
+        steps.iter().find_map(|step| match step {
+            Step::AddIke(new) => Some(Box::new(Successor { spi: new.spi, idle })),
+            _ => None,
+        })
+    }
+}
+
+impl Endpoint {
+    /// Adds the IKE SA that the committed change of `old` has created, if any, to the login of `old`.
+    pub(super) fn continue_login(&mut self, old: Spi, ctx: &mut Context<'_>) {
+        let Some(sa) = self.sas.get_mut(&old) else { return };
+        let Some(successor) = sa.successor.take().filter(|it| ctx.view.record(it.spi).is_some()) else {
+            return;
+        };
+        let login = sa.login.clone();
+        self.refresh(successor.spi, ctx);
+        if let Some((sa, record)) = self.sas.get_mut(&successor.spi).zip(ctx.view.record(successor.spi)) {
+            sa.login = login;
+            sa.timers.idle.continue_from(successor.idle);
+            sa.refresh(&record, ctx);
+        }
+    }
+}

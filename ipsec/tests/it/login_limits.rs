@@ -1,0 +1,298 @@
+//! What a logged-in peer can hold or cause is bounded, and it cannot move a deadline (I14).
+
+use crypto::cipher::{OpenKey, SealKey};
+use ipsec::client::{Client, ClientCommand};
+use ipsec::datagram::Datagram;
+use ipsec::ike::{Cause, DropReason, Event, SaCommand};
+use ipsec::limits::login::{COMMITS, IKE_SAS_MAX};
+use ipsec::limits::{CHOSEN_PREFIXES_MAX, CLOSING_MS, LEFTOVER_MS};
+use ipsec::policy::{Selector, Unique};
+use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Path, Phase};
+use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
+use ipsec::wire::{
+    ExchangeType, Header, Message, MessageIdSync, Nonce, Notify, NotifyType, Payload, Payloads, Proposal, Sa,
+    Ts,
+};
+
+use crate::common::crafted;
+use crate::common::lab::{Lab, client_config, connected, net, policy};
+
+/// Returns the causes that the gateway has reported.
+fn causes(lab: &Lab) -> Vec<Cause> {
+    let cause = |event: &Event| match event {
+        Event::Refused { diagnosis, .. } | Event::Abandoned { diagnosis, .. } => Some(diagnosis.cause),
+        _ => None,
+    };
+    lab.events.iter().filter_map(cause).collect()
+}
+
+fn established(lab: &Lab) -> Vec<Spi> {
+    lab.records.values().filter(|record| record.phase == Phase::Established).map(|it| it.spi).collect()
+}
+
+fn spi_of(client: &Client) -> Spi {
+    client.ike_keys().last().unwrap().1
+}
+
+fn edit(lab: &mut Lab, spi: Spi, change: impl FnOnce(&mut IkeRecord)) {
+    change(std::sync::Arc::make_mut(lab.records.get_mut(&spi).unwrap()));
+}
+
+/// Sends the peer's next request on an IKE SA that it has initiated. Returns true if it is answered.
+fn request_on(lab: &mut Lab, spi: Spi, exchange: ExchangeType, payloads: &Payloads) -> bool {
+    let record = lab.records[&spi].clone();
+    let ((spi_i, spi_r), (encr, integ)) = (record.spis(), record.keys.sent_by_initiator());
+    let key = SealKey::reference(record.suite.protection, encr.as_bytes(), integ.as_bytes(), 1, &mut lab.rng);
+    let header =
+        Header { spi_i, spi_r, exchange, initiator: true, response: false, message_id: record.expected };
+    let octets =
+        Message { header, payloads: payloads.clone(), encrypted: None }.seal(&mut key.unwrap()).unwrap();
+    !lab.deliver(&Datagram::new(record.path.peer, record.path.local, octets)).is_empty()
+}
+
+/// Returns the payloads with which the client would rekey its IKE SA.
+fn rekey_payloads(lab: &mut Lab, client: &mut Client) -> Payloads {
+    let octets = &lab.client_command(client, ClientCommand::RekeyIke)[0].octets;
+    let (_, _, suite, keys) = client.ike_keys().last().unwrap();
+    let (encr, integ) = keys.sent_by_initiator();
+    let key = OpenKey::reference(suite.protection, encr.as_bytes(), integ.as_bytes()).unwrap();
+    Message::parse(octets).unwrap().encrypted.unwrap().open(octets, &key).unwrap()
+}
+
+/// Sends an RFC 6311 request, which makes the gateway abandon its outstanding request.
+fn synchronise(lab: &mut Lab, client: &Client) {
+    let Some(record) = lab.records.get(&spi_of(client)).cloned() else { return };
+    edit(lab, record.spi, |record| record.peer_supports.message_id_sync = true);
+    let counts = MessageIdSync {
+        nonce: [1; 4],
+        next_request: MessageId(record.expected.0 + 1),
+        expected: MessageId(0),
+    };
+    let payloads = Payloads::default().with(Notify::from(counts));
+    let request = crafted::seal(lab, client, ExchangeType::INFORMATIONAL, (false, MessageId(0)), payloads);
+    lab.deliver(&request);
+}
+
+/// Reports a packet from another NAT port, which restarts the retransmissions.
+fn move_peer(lab: &mut Lab, spi: Spi) {
+    let Some(record) = lab.records.get(&spi).cloned() else { return };
+    let peer = (record.path.peer.ip(), 1_024 + record.path.peer.port() % 50_000).into();
+    let action =
+        lab.engine(|endpoint, ctx| endpoint.peer_moved(record.spi, Path { peer, ..record.path }, ctx));
+    action.into_iter().for_each(|action| drop(lab.execute(action)));
+}
+
+/// Requests a Child SA with these selectors on the gateway's side. Returns the error, if any.
+fn request_child(lab: &mut Lab, client: &Client, local_ts: Vec<Selector>) -> Option<NotifyType> {
+    let (record, esp) = (lab.only(), lab.gateway.connections[0].children[0].esp[0]);
+    let offer = Proposal::esp(1, ChildSpi(1_000 + record.expected.0), &esp, false);
+    let payloads = Payloads::default()
+        .with(Sa::new(vec![offer]))
+        .with(Nonce(vec![7; 32]))
+        .with(Payload::TsI(Ts::new(vec![Selector::network(net("0.0.0.0/0"))])))
+        .with(Payload::TsR(Ts::new(local_ts)));
+    let request =
+        crafted::seal(lab, client, ExchangeType::CREATE_CHILD_SA, (false, record.expected), payloads);
+    let before = lab.events.len();
+    assert!(!lab.deliver(&request).is_empty(), "{:?}", lab.drops);
+    lab.events[before..]
+        .iter()
+        .find_map(|it| if let Event::Refused { notify, .. } = it { Some(*notify) } else { None })
+}
+
+fn ports() -> Vec<Selector> {
+    let network = Selector::network(net("10.10.0.0/24"));
+    (1..=255)
+        .map(|port| Selector { protocol: 6, start_port: 2 * port, end_port: 2 * port, ..network })
+        .collect()
+}
+
+#[test]
+fn only_selectors_that_the_peer_chooses_are_limited() {
+    for (is_listed, accepted) in [(false, (CHOSEN_PREFIXES_MAX - 1) / 256), (true, 20)] {
+        let (mut lab, client) = connected();
+        if is_listed {
+            lab.gateway.connections[0].children[0].local_ts.extend(ports());
+        }
+        let errors: Vec<_> = (0..20).filter_map(|_| request_child(&mut lab, &client, ports())).collect();
+        assert_eq!(errors, vec![NotifyType::NO_ADDITIONAL_SAS; 20 - accepted]);
+        assert_eq!(causes(&lab), vec![Cause::SelectorLimit; 20 - accepted]);
+    }
+}
+
+#[test]
+fn stored_sa_with_too_many_selectors_is_closed() {
+    let (mut lab, mut client) = connected();
+    let range = Selector::addresses("10.10.0.1".parse().unwrap(), "10.10.0.254".parse().unwrap());
+    edit(&mut lab, spi_of(&client), |record| {
+        record.children[0].local_ts =
+            ports().iter().map(|it| Selector { start: range.start, end: range.end, ..*it }).collect();
+        let twin = ipsec::record::ChildRecord { spi_in: ChildSpi(999), ..record.children[0].clone() };
+        record.children.push(twin);
+    });
+    lab.take_over();
+    lab.pass(&mut client, 0);
+    assert_eq!(lab.downs(), [CloseReason::Unconfigured]);
+}
+
+#[test]
+fn peer_that_ignores_our_rekey_gets_one_more_ike_sa_for_a_while() {
+    let (mut lab, mut client) = connected();
+    let old = lab.only();
+    lab.command(SaCommand::RekeyIke(old.spi));
+    let rekey = rekey_payloads(&mut lab, &mut client);
+    for number in 0..20 {
+        let id = MessageId(old.expected.0 + number);
+        let response = crafted::request(&mut lab, &client, ExchangeType::CREATE_CHILD_SA, id, rekey.clone());
+        assert_eq!(response.has_notify(NotifyType::TEMPORARY_FAILURE), number > 0);
+    }
+    assert_eq!((established(&lab).len(), causes(&lab)[0]), (2, Cause::RequestRate));
+    // Without a liveness check, only the lost collision can end the new IKE SA.
+    lab.gateway.connections[0].dpd_ms = 0;
+    lab.sleep_seconds(80 + (LEFTOVER_MS + CLOSING_MS) / 1_000);
+    assert!(lab.records.is_empty());
+}
+
+#[test]
+fn rekeys_without_a_delete_do_not_accumulate() {
+    let (mut lab, mut client) = connected();
+    let rekey = rekey_payloads(&mut lab, &mut client);
+    for _ in 0..2 * IKE_SAS_MAX {
+        let newest = lab.only().spi;
+        assert!(request_on(&mut lab, newest, ExchangeType::CREATE_CHILD_SA, &rekey));
+    }
+    assert_eq!((lab.records.len(), established(&lab).len()), (IKE_SAS_MAX, 1));
+}
+
+#[test]
+fn requests_and_moves_of_a_login_share_one_rate_across_rekeys() {
+    let (mut lab, mut client) = connected();
+    let (old, rekey) = (lab.only().spi, rekey_payloads(&mut lab, &mut client));
+    request_on(&mut lab, old, ExchangeType::CREATE_CHILD_SA, &rekey);
+    let (both, empty) = ([old, lab.only().spi], Payloads::default());
+    let is_served = |spi: &Spi| request_on(&mut lab, *spi, ExchangeType::INFORMATIONAL, &empty);
+    let served = both.into_iter().cycle().take(2_000).filter(is_served).count() as u64;
+    assert_eq!(served, COMMITS.burst - 2, "the login and the rekey took one commit each");
+    assert!(lab.drops.contains(&DropReason::RateLimit));
+    assert_eq!(causes(&lab), [Cause::RequestRate]);
+
+    let before = lab.only();
+    (0..100).for_each(|_| move_peer(&mut lab, before.spi));
+    assert_eq!(lab.only().revision, before.revision);
+    lab.sleep(1_000);
+    assert_ne!(lab.only().path, before.path, "the move is committed late, not lost");
+}
+
+#[test]
+fn closing_ends_although_the_peer_restarts_the_delete() {
+    let (mut lab, client) = connected();
+    lab.command(SaCommand::Terminate(spi_of(&client)));
+    for _ in 0..CLOSING_MS / 10_000 {
+        assert_eq!(lab.records.len(), 1);
+        synchronise(&mut lab, &client);
+        lab.sleep_seconds(10);
+    }
+    assert_eq!((lab.records.len(), lab.downs()), (0, vec![CloseReason::Terminated]));
+}
+
+#[test]
+fn second_terminate_frees_the_address_at_once() {
+    let (mut lab, client) = connected();
+    for remaining in [1, 0] {
+        lab.command(SaCommand::Terminate(spi_of(&client)));
+        assert_eq!(lab.records.len(), remaining);
+    }
+}
+
+#[test]
+fn closing_sas_of_one_user_hold_no_further_addresses() {
+    let mut lab = Lab::new();
+    for _ in 0..100 {
+        let client = lab.connect(client_config("anna"));
+        lab.command(SaCommand::Terminate(spi_of(&client)));
+        assert_eq!(lab.records.values().flat_map(|record| &record.inner_addresses).count(), 1);
+    }
+    assert!(lab.records.len() < 25, "{} IKE SAs", lab.records.len());
+}
+
+#[test]
+fn unanswered_request_postpones_no_lifetime() {
+    let restarts: [fn(&mut Lab, &Client); 2] = [synchronise, |lab, client| move_peer(lab, spi_of(client))];
+    for (restart, (child_ms, ike_ms, idle_ms, why)) in restarts.into_iter().flat_map(|restart| {
+        [
+            (50_000, 0, 0, CloseReason::Expired),
+            (0, 50_000, 0, CloseReason::Expired),
+            (0, 0, 60_000, CloseReason::Idle),
+        ]
+        .map(|case| (restart, case))
+    }) {
+        let mut gateway = policy();
+        let connection = &mut gateway.connections[0];
+        (connection.children[0].rekey_after_ms, connection.rekey_ms) = (child_ms, ike_ms);
+        (connection.idle_ms, connection.dpd_ms) = (idle_ms, 1_000);
+        let mut lab = Lab::with(gateway);
+        let client = lab.connect(client_config("anna"));
+        for _ in 0..12 {
+            restart(&mut lab, &client);
+            lab.sleep_seconds(5);
+        }
+        let record = &lab.records[&spi_of(&client)];
+        let is_stopped = record.children.iter().all(|child| child.phase == ChildPhase::Closing { why });
+        assert!(
+            is_stopped && (child_ms > 0 || record.phase == Phase::Closing { why }),
+            "{child_ms} {ike_ms} {idle_ms}"
+        );
+    }
+}
+
+#[test]
+fn child_is_terminated_although_a_request_is_unanswered() {
+    let (mut lab, _) = connected();
+    lab.sleep_seconds(31);
+    let record = lab.only();
+    assert!(record.outstanding.is_some());
+    lab.command(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
+    assert!(!lab.only().children[0].phase.receives());
+}
+
+fn lab_with_max_tunnels(max_tunnels: usize) -> Lab {
+    let mut gateway = policy();
+    (gateway.connections[0].unique, gateway.connections[0].max_tunnels) = (Unique::Never, max_tunnels);
+    Lab::with(gateway)
+}
+
+#[test]
+fn login_beyond_max_tunnels_replaces_the_longest_silent() {
+    let mut lab = lab_with_max_tunnels(3);
+    let log_in = |lab: &mut Lab| {
+        lab.now += 1_000;
+        lab.connect(client_config("anna"))
+    };
+    let [mut oldest, silent, mut rekeyed] = [(); 3].map(|()| log_in(&mut lab));
+    lab.connect(client_config("bert"));
+    lab.run(&mut rekeyed, ClientCommand::RekeyIke);
+    assert_eq!(established(&lab).len(), 4, "neither a rekey nor another identity counts");
+    lab.last_inbound.insert(oldest.children()[0].spi_out, Millis(lab.now));
+
+    let newest = log_in(&mut lab);
+    assert_eq!(lab.records[&spi_of(&silent)].phase, Phase::Closing { why: CloseReason::Superseded });
+    assert!([&oldest, &rekeyed, &newest].iter().all(|it| established(&lab).contains(&spi_of(it))));
+    assert_eq!(causes(&lab), [Cause::TunnelLimit]);
+    lab.run(&mut oldest, ClientCommand::RekeyIke);
+}
+
+#[test]
+fn concurrent_logins_do_not_exceed_max_tunnels() {
+    for (max_tunnels, expected) in [(2, 2), (0, 5)] {
+        let mut lab = lab_with_max_tunnels(max_tunnels);
+        // Without a pool, the logins do not compete for an address.
+        lab.gateway.connections[0].pools.clear();
+        let requests: Vec<_> = (0..5).map(|_| lab.complete_init(client_config("anna")).1).collect();
+        lab.hold = true;
+        requests.iter().for_each(|request| drop(lab.deliver_all(request)));
+        lab.hold = false;
+        std::mem::take(&mut lab.held).into_iter().for_each(|decision| drop(lab.commit(decision).unwrap()));
+        lab.sleep(0);
+        assert_eq!(established(&lab).len(), expected);
+    }
+}
