@@ -12,8 +12,8 @@ use crate::types::{Millis, Spi};
 /// The number of most recent datagrams whose ports are certain to be known. At most twice as many are stored.
 const DATAGRAMS_MAX: usize = 2_048;
 
-/// The maximum number of held fragments. The oldest is dropped for a new one.
-const HELD_MAX: usize = 64;
+/// The maximum number of held fragments. A sender holds no more than are free, and then its own oldest is dropped.
+const HELD_MAX: usize = 128;
 
 /// The maximum time between the first fragment of a datagram and any other, in either order.
 const LIFETIME_MS: u64 = 2_000;
@@ -60,11 +60,14 @@ impl FragmentTracker {
 
     /// Keeps a copy of a fragment whose ports are not known yet.
     pub fn hold(&mut self, from: Option<Spi>, flow: &Flow, packet: &[u8], now: Millis) {
-        if self.held.len() == HELD_MAX {
-            self.held.pop_front();
+        let id = DatagramId::of(from, flow);
+        let is_own = |(other, ..): &(DatagramId, _, _)| other.has_sender_of(&id);
+        if self.held.iter().filter(|it| is_own(it)).count() >= HELD_MAX - self.held.len() {
+            let oldest = self.held.iter().position(is_own);
+            self.held.remove(oldest.unwrap_or(0));
             self.dropped += 1;
         }
-        self.held.push_back((DatagramId::of(from, flow), now, packet.into()));
+        self.held.push_back((id, now, packet.into()));
     }
 
     /// Removes and returns the oldest held fragment of the datagram of `flow`.
@@ -97,6 +100,11 @@ impl DatagramId {
     fn of(from: Option<Spi>, flow: &Flow) -> DatagramId {
         let Flow { source, destination, protocol, identification, .. } = *flow;
         DatagramId { from, source, destination, protocol, identification }
+    }
+
+    /// The sender of an inbound fragment is its IKE SA, and that of an outbound one its source address.
+    fn has_sender_of(&self, other: &DatagramId) -> bool {
+        self.from == other.from && (self.from.is_some() || self.source == other.source)
     }
 }
 
@@ -132,14 +140,16 @@ mod tests {
     #[test]
     fn state_is_bounded_and_every_drop_is_counted() {
         let mut tracker = FragmentTracker::default();
+        tracker.hold(Some(Spi(2)), &later(7), &[7], Millis(0));
         for id in 0..10_000 {
             tracker.resolve(None, &first(id), Millis(0));
             tracker.hold(Some(Spi(1)), &later(id), &[0], Millis(0));
         }
         assert!(tracker.recent.len() + tracker.older.len() <= 2 * DATAGRAMS_MAX);
         assert_eq!(tracker.resolve(None, &later(8_000), Millis(0)), first(8_000));
-        assert_eq!(tracker.expire(Millis(1)), 10_000 - HELD_MAX as u64);
-        assert_eq!(tracker.expire(Millis(LIFETIME_MS)), HELD_MAX as u64);
+        assert!(tracker.release(Some(Spi(2)), &first(7)).is_some(), "another sender's fragment stays");
+        assert_eq!(tracker.expire(Millis(1)), 10_000 - HELD_MAX as u64 / 2);
+        assert_eq!(tracker.expire(Millis(LIFETIME_MS)), HELD_MAX as u64 / 2);
         assert!(tracker.is_idle());
     }
 }

@@ -22,7 +22,7 @@ use super::worker::WorkerCore;
 /// Maximum packets per Child SA: the burst that a peer sends before it receives any reply.
 const PACKETS_MAX: usize = 64;
 
-/// Maximum buffered bytes per worker.
+/// Maximum buffered bytes per worker. A Child SA gets no more than stays free.
 const BYTES_MAX: usize = 1 << 20;
 
 /// Maximum buffering time. A commit takes milliseconds, and older packets are useless to their receiver.
@@ -65,7 +65,8 @@ impl EarlyPackets {
     /// Buffers a frame. Returns false if there is no room.
     fn push(&mut self, child: ChildSpi, now: Millis, frame: Box<[u8]>) -> bool {
         let Some(queue) = self.expected.get_mut(&child) else { return false };
-        let fits = queue.len() < PACKETS_MAX && self.bytes + frame.len() <= BYTES_MAX;
+        let own: usize = queue.iter().map(|(_, frame)| frame.len()).sum();
+        let fits = queue.len() < PACKETS_MAX && own + self.bytes + frame.len() <= BYTES_MAX;
         if fits {
             self.bytes += frame.len();
             self.packets += 1;
@@ -156,5 +157,20 @@ impl<C: Clock> WorkerCore<C> {
         if !self.early.push(child, now, header.frame(packet)) {
             self.stats.drops.count(DropReason::UnknownSpi);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_packets_of_one_peer_leave_room_for_another() {
+        let (mut early, children) = (EarlyPackets::default(), [ChildSpi(256), ChildSpi(257)]);
+        let mut fill = |child: ChildSpi, len| {
+            early.expect(Spi(child.0.into()), Some(child));
+            (0..1_000).filter(|_| early.push(child, Millis(0), vec![0; len].into())).count()
+        };
+        assert_eq!((fill(children[0], 32_768), fill(children[1], 1_500)), (16, PACKETS_MAX));
     }
 }

@@ -67,6 +67,7 @@ mod ports;
 mod progress;
 mod related;
 pub mod relay;
+mod replies;
 pub mod tap;
 pub mod traffic;
 pub mod transit;

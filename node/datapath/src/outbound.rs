@@ -33,12 +33,6 @@ use super::waiting::WaitQueues;
 use super::worker::{EventLoop, WorkerCore};
 use crate::lease::LeaseSnapshot;
 
-/// Maximum ICMP errors per loop iteration. Other senders get theirs when they retry.
-const REPLIES_PER_ITERATION: usize = 8;
-
-/// Maximum ICMP errors per second.
-const REPLIES_PER_SECOND: u64 = 200;
-
 impl<C: Clock> EventLoop<C> {
     /// Processes one batch from the TUN device. Returns false if the device was empty.
     pub fn process_outbound(&mut self, now: Millis) -> io::Result<bool> {
@@ -204,7 +198,7 @@ impl<C: Clock> WorkerCore<C> {
             match pmtu::too_long(flow, packets.longest()) {
                 TooLong::SendIcmp => {
                     if let Some(packet) = packets.next() {
-                        self.replies.too_big(now, packet, flow, mtu);
+                        self.replies.too_big(now, child, packet, flow, mtu);
                         sender.stats.drops.count(DropReason::TooBig);
                     }
                     return Err(DropReason::TooBig);
@@ -375,41 +369,6 @@ impl<C: Clock> FlowSender<'_, C> {
         } else {
             self.stats.drops.add(DropReason::NoLease, self.port.batch.len() as u64);
             self.port.batch.clear();
-        }
-    }
-}
-
-/// Packets for the TUN device that come from no tunnel. ICMP errors are rate-limited (RFC 1812, 4.3.2.8; RFC 4443, 2.4 f).
-#[derive(Debug, Default)]
-pub(super) struct Replies {
-    octets: Vec<u8>,
-    ranges: Vec<std::ops::Range<usize>>,
-    second: u64,
-    in_second: u64,
-    in_iteration: usize,
-}
-
-impl Replies {
-    fn push(&mut self, packet: &[u8]) {
-        self.ranges.push(self.octets.len()..self.octets.len() + packet.len());
-        self.octets.extend_from_slice(packet);
-    }
-
-    fn too_big(&mut self, now: Millis, packet: &[u8], flow: &Flow, mtu: usize) {
-        if self.second != now.0 / 1_000 {
-            (self.second, self.in_second) = (now.0 / 1_000, 0);
-        }
-        if self.in_iteration == REPLIES_PER_ITERATION || self.in_second == REPLIES_PER_SECOND {
-            return;
-        }
-        let start = self.octets.len();
-        self.octets.resize(start + pmtu::ICMP_LEN_MAX, 0);
-        let len = pmtu::too_big_reply(packet, flow, mtu, &mut self.octets[start..]);
-        self.octets.truncate(start + len.unwrap_or(0));
-        if let Some(len) = len {
-            self.ranges.push(start..start + len);
-            self.in_second += 1;
-            self.in_iteration += 1;
         }
     }
 }

@@ -38,7 +38,9 @@ impl<K: Copy + Eq + Hash> WaitQueues<K> {
     /// Queues a copy of `packet`. Returns false if there is no room.
     pub fn push(&mut self, key: K, now: Millis, packet: &[u8]) -> bool {
         let queue = self.queues.entry(key).or_default();
-        let fits = self.bytes + packet.len() <= BYTES_MAX && queue.len() < PACKETS_PER_QUEUE;
+        // A queue gets no more than stays free, so that one tunnel leaves room for the others.
+        let own = || queue.iter().map(|(_, packet)| packet.len()).sum::<usize>();
+        let fits = queue.len() < PACKETS_PER_QUEUE && own() + self.bytes + packet.len() <= BYTES_MAX;
         if fits {
             queue.push_back((now, packet.into()));
             self.bytes += packet.len();
