@@ -23,6 +23,7 @@ use ipsec::types::{Millis, Segment, Spi};
 
 use super::admitted::Admitted;
 use super::destinations::sends;
+use super::relay::budget::SharedKnown;
 use super::transit::TunnelRoutes;
 
 /// The most routes of a Child SA that a lookup compares one by one.
@@ -33,7 +34,10 @@ const ROUTES_PER_SLICE: usize = 1_024;
 
 /// A handle to the directory. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Directory(Arc<RwLock<Index>>);
+pub struct Directory {
+    index: Arc<RwLock<Index>>,
+    known: SharedKnown,
+}
 
 #[derive(Default)]
 pub(super) struct Index {
@@ -115,7 +119,7 @@ impl Directory {
         if slice.is_empty() {
             return;
         }
-        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let replaced: Vec<_> = slice.into_iter().map(|replacement| index.set(replacement)).collect();
         // The old entries are freed without the lock.
         drop(index);
@@ -124,12 +128,17 @@ impl Directory {
 
     /// Records the segments whose packets the filter of `shared-mac` passes from `now` on.
     pub fn set_admitted(&self, passes: impl Fn(Segment) -> bool, now: Millis) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).admitted.set(passes, now);
+        self.index.write().unwrap_or_else(PoisonError::into_inner).admitted.set(passes, now);
     }
 
     /// Sets the port blocks by which replies to translated connections find their client.
     pub fn set_snat(&self, snat: Snat) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).snat = snat;
+        self.index.write().unwrap_or_else(PoisonError::into_inner).snat = snat;
+    }
+
+    /// Returns the handle through which the relay's budget learns the replicated state.
+    pub fn known(&self) -> SharedKnown {
+        self.known.clone()
     }
 
     /// Returns the SPIs of all IKE SAs in the directory.
@@ -138,7 +147,7 @@ impl Directory {
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

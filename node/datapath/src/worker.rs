@@ -136,7 +136,7 @@ impl<C: Clock> EventLoop<C> {
         outlet: Outlet,
     ) -> std::io::Result<EventLoop<C>> {
         let Worker { mut ports, inside, shared_mac } = worker;
-        let relay = Relay::new(queues.index, queues.inlet.clone());
+        let relay = Relay::new(queues.index, queues.inlet.clone(), queues.directory.known());
         if Segment::all().any(|segment| relay.is_other_workers(segment)) {
             // Every raw socket receives a copy of each packet.
             let own = KeptSegments::of(Segment::all().filter(|segment| !relay.is_other_workers(*segment)));

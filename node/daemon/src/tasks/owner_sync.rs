@@ -1,14 +1,16 @@
 //! Keeps the packet workers' view of the log current: each segment's owner, and the directory of all IKE SAs. Workers
 //! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
-//! packet without an SA initiates a connection.
+//! packet without an SA initiates a connection, and the state by which the relay's budget recognises real peers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipsec::types::{Segment, Spi};
 use node_config::active::CurrentGateway;
 use node_datapath::destinations::ChildRoutes;
 use node_datapath::relay::Owner;
+use node_datapath::relay::budget::Known;
 use node_datapath::traps::Trap;
 use node_datapath::{DatapathHandle, Stopped, WorkerCommand};
 use raft::state::{NodeId, State, Touched};
@@ -18,6 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::failover::placement::running_owner;
 use crate::runtime::notifications::next_applied;
+use crate::segment::view::cookie_secrets;
 
 /// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
@@ -40,7 +43,11 @@ pub async fn run(
     let _ = filled.send(());
     // Treat the configuration already in force as a change.
     enforced.mark_changed();
+    let known = sync.worker.directory().known();
     while result.is_ok() {
+        let state = cluster.state();
+        let secrets = cookie_secrets(&state);
+        known.store(Some(Arc::new(Known { state, gateway: gateway.load().clone(), secrets })));
         result = tokio::select! {
             Ok(()) = enforced.changed() => {
                 if sync.routes.update(&gateway.load()) {
@@ -55,6 +62,13 @@ pub async fn run(
                 Err(RecvError::Closed) => return,
             },
         };
+    }
+}
+
+impl Drop for OwnerSync {
+    /// The state has the keys of all SAs, which a node must not keep after it has left (I12).
+    fn drop(&mut self) {
+        self.worker.directory().known().store(None);
     }
 }
 

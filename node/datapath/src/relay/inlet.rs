@@ -118,6 +118,10 @@ impl Inlet {
         Inlet { queues }
     }
 
+    pub(crate) fn worker_count(&self) -> usize {
+        self.queues.len()
+    }
+
     /// Returns the index of the worker that serves `segment`.
     pub(crate) fn worker_of(&self, segment: Segment) -> usize {
         worker_of(segment, self.queues.len())

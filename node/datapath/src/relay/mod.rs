@@ -13,6 +13,7 @@
 //! (`owner_sync`). A packet whose owner is unknown or whose hop limit is reached is dropped and counted, never queued.
 //! Relaying changes no SA state on this node, such as a replay window or peer address.
 
+pub mod budget;
 pub mod frame;
 pub(super) mod inlet;
 pub(super) mod receive;
@@ -22,18 +23,25 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::{fmt, io};
 
+use budget::{Budget, Screened, SharedKnown};
 use frame::{HANDED_OFF, Header, RelayPayload};
 pub use inlet::{Frames, Inlet};
+use ipsec::datagram::Datagram;
 use ipsec::esp::{DropReason, Flow};
 use ipsec::types::{Epoch, Millis, Segment, Spi};
+use ipsec::wire::Class;
 use node_io::clock::Clock;
 use node_io::{Drops, RecvBatch};
 use raft_state::NodeId;
 
+use super::ports;
 use super::worker::WorkerCore;
 
 /// The longest packet that is relayed: with its header and sealing, it still fits one UDP datagram.
 const PACKET_LEN_MAX: usize = 65_400;
+
+/// The ECN bits of the TOS byte.
+const ECN: u8 = 0b11;
 
 /// A segment's owner according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +92,8 @@ ipsec::labelled! {
         SeenByAll = "seen_by_all",
         /// The packet was held for a migration that was abandoned or timed out, or the buffer was full.
         Held = "held_in_vain",
+        /// The packet belongs to no known SA, and its sender has used up the `budget`.
+        Budget = "relay_budget",
     }
     /// Returns the metric label.
     pub fn label;
@@ -102,11 +112,13 @@ pub(super) struct Relay {
     /// The index of this worker.
     index: usize,
     workers: Inlet,
+    budget: Budget,
 }
 
 impl Relay {
-    pub fn new(index: usize, workers: Inlet) -> Relay {
+    pub fn new(index: usize, workers: Inlet, known: SharedKnown) -> Relay {
         Relay {
+            budget: Budget::new(known, workers.worker_count()),
             owners: [None; Segment::COUNT],
             senders: Vec::new(),
             keeps_initial: false,
@@ -230,11 +242,37 @@ impl<C: Clock> WorkerCore<C> {
             self.stats.handed_off += 1;
             return self.relay.workers.push_packet(&header, packet);
         }
+        let tos = match hops {
+            frame::HOPS_MAX => self.screen(payload, tos, packet),
+            // The first node has screened it.
+            _ => Some(tos),
+        };
+        let Some(tos) = tos else { return self.stats.count_relay(RelayDrop::Budget) };
         match self.queue_for_owner(segment, payload, tos, hops, packet) {
             Ok(()) => self.stats.relayed += 1,
             Err(RelayError::Owner(reason)) => self.stats.drops.count(reason),
             Err(RelayError::Relay(reason)) => self.stats.count_relay(reason),
         }
+    }
+
+    /// Returns the TOS with which to relay a packet, or `None` if it exceeds the budget. IKE is relayed as best effort.
+    fn screen(&mut self, payload: RelayPayload, tos: u8, packet: &[u8]) -> Option<u8> {
+        let RelayPayload::Outer { carries, peer, local } = payload else { return Some(tos) };
+        let budget = &mut self.relay.budget;
+        let (screened, tos) = match ports::classify(carries, packet) {
+            Class::Esp { spi } => (budget.esp(spi, peer.ip(), packet.len(), || self.clock.now()), tos),
+            Class::Ike { at } => (budget.ike(peer, &packet[at..], self.clock.now()), tos & ECN),
+            Class::Keepalive | Class::Drop(_) => (Screened::Relay, tos),
+        };
+        match screened {
+            Screened::Relay => return Some(tos),
+            Screened::Answer(response) => {
+                let response = Datagram::new((local, carries.number()).into(), peer, response);
+                self.send_ike(self.clock.now(), &response);
+            }
+            Screened::Drop => {}
+        }
+        None
     }
 
     fn queue_for_owner(

@@ -19,11 +19,17 @@ use node_io::{Drops, Outside, RecvBatch, Route, SendBatch, UdpSocket};
 use raft::state::NodeId;
 
 use super::bundle::{self, Class, Reassembler, Splitter};
+use super::thread::PROBE_TOS;
 use super::{Frame, HEADROOM, KeySource, Kind, Mesh, MeshDrop, OVERHEAD, PeerPath};
 
 /// Mask that keeps DSCP and clears ECN between nodes. The client path's ECN mark is in the frame header (RFC 6040,
 /// 4.1).
 const DSCP: u8 = 0xfc;
+
+/// Returns the DSCP of a relayed packet with this TOS. No peer may choose the probes' class, or a higher one.
+fn dscp_of(tos: u8) -> u8 {
+    if tos >= PROBE_TOS { 0 } else { tos & DSCP }
+}
 
 /// The queued bytes from which a link is full. They should stay in the processor's cache until they are sent.
 const QUEUED_BYTES_MAX: usize = 192 << 10;
@@ -105,7 +111,7 @@ struct Queue {
 impl RelayLink for Link {
     fn queue(&mut self, to: NodeId, header: &Header, packet: &[u8]) -> bool {
         let encrypted = !matches!(header.payload, RelayPayload::Outer { .. });
-        let class = Class { worker: self.worker, dscp: header.tos & DSCP, encrypted };
+        let class = Class { worker: self.worker, dscp: dscp_of(header.tos), encrypted };
         let index = match self.queues.iter().position(|queue| queue.to == to && queue.class == class) {
             Some(index) => index,
             None => {

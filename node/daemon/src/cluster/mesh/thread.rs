@@ -26,7 +26,7 @@ use super::relay::slot;
 use super::{MeshDrop, MeshState};
 
 /// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
-const PROBE_TOS: u8 = 0xc0;
+pub(super) const PROBE_TOS: u8 = 0xc0;
 
 /// The poller token of all sockets.
 const SOCKET: u32 = 0;

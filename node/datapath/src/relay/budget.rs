@@ -1,0 +1,174 @@
+//! Limits the outer packets that are relayed for senders without credentials, so that they cannot fill the nodes' link (I13).
+//!
+//! | packet | is relayed |
+//! |---|---|
+//! | IKE or ESP with the SPI of an SA; ESP from the address of a peer | without a limit |
+//! | IKE with a cookie, or with an SPI that we sent to its address | within the share of that address |
+//! | other IKE | within one allowance. Beyond it, this node answers IKE_SA_INIT with a cookie |
+//! | other ESP, as for an SA that this node's log does not show yet | within a second allowance |
+//!
+//! Screening an IKE message allocates, as handling it would. ESP reads the replicated state only when its SPI is not cached.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use ipsec::ike::CookieSecrets;
+use ipsec::ike::screening::{InitScreening, screen_init};
+use ipsec::policy::Gateway;
+use ipsec::rate::{Bucket, Rate, RecentUse, source_prefix};
+use ipsec::types::{ChildSpi, Millis};
+use ipsec::wire::Header;
+use raft_state::State;
+
+/// The bytes that a node relays in each allowance for unproven senders. That is over 1,000 IKE_SA_INIT a second.
+const UNPROVEN_BYTES: Rate = Rate { burst: 1 << 20, per_second: 512 << 10 };
+
+/// The bytes of the unfinished logins of all proven addresses.
+const PROVEN_BYTES: Rate = Rate { burst: 8 << 20, per_second: 2 << 20 };
+
+/// The bytes that a packet costs on the link besides its own.
+const OVERHEAD: u64 = 100;
+
+const CACHED_SPIS: usize = 4_096;
+
+/// What packets are screened against.
+#[derive(Debug)]
+pub struct Known {
+    pub state: Arc<State>,
+    pub gateway: Arc<Gateway>,
+    pub secrets: CookieSecrets,
+}
+
+/// The latest `Known`, shared by all workers. Without one, everything is relayed.
+pub type SharedKnown = Arc<ArcSwapOption<Known>>;
+
+/// The decision about one packet.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Screened {
+    Relay,
+    /// Send this IKE message back instead.
+    Answer(Vec<u8>),
+    Drop,
+}
+
+/// One worker's part of the node's budget.
+pub(crate) struct Budget {
+    known: SharedKnown,
+    /// A byte counts this many times, because each worker has buckets of the whole node's size.
+    workers: u64,
+    unproven_ike: Bucket,
+    unproven_esp: Bucket,
+    proven: RecentUse<IpAddr>,
+    /// SPIs of Child SAs, by their low bits.
+    cached: Box<[Option<ChildSpi>]>,
+}
+
+impl Budget {
+    pub fn new(known: SharedKnown, workers: usize) -> Budget {
+        Budget {
+            known,
+            workers: workers as u64,
+            unproven_ike: Bucket::default(),
+            unproven_esp: Bucket::default(),
+            proven: RecentUse::new(PROVEN_BYTES),
+            cached: vec![None; CACHED_SPIS].into(),
+        }
+    }
+
+    /// Screens an ESP packet of `len` bytes. `now` is read only for an unknown SPI.
+    pub fn esp(&mut self, spi: ChildSpi, peer: IpAddr, len: usize, now: impl FnOnce() -> Millis) -> Screened {
+        let slot = spi.0 as usize % CACHED_SPIS;
+        if self.cached[slot] == Some(spi) {
+            return Screened::Relay;
+        }
+        let guard = self.known.load();
+        let Some(sas) = guard.as_ref().map(|known| known.state.sas()) else { return Screened::Relay };
+        if sas.ike_of(spi).is_some() {
+            self.cached[slot] = Some(spi);
+            return Screened::Relay;
+        }
+        // A peer's rekeys must not cost it traffic while this node's log is behind, as with a stalled disk.
+        let is_peer = sas.of_peer_address(peer).next().is_some();
+        let cost = self.cost(len);
+        relay_if(is_peer || self.unproven_esp.take(UNPROVEN_BYTES, cost, now()))
+    }
+
+    /// Screens an IKE message.
+    pub fn ike(&mut self, peer: SocketAddr, message: &[u8], now: Millis) -> Screened {
+        let guard = self.known.load();
+        let Some((known, header)) = guard.as_ref().zip(Header::peek(message)) else { return Screened::Relay };
+        let (ours, cost) = (header.receiver_spi(), self.cost(message.len()));
+        if known.state.record(ours).is_some() {
+            return Screened::Relay;
+        }
+        let mut take_share = || relay_if(self.proven.at(now).take(source_prefix(peer.ip()), cost));
+        if !ours.is_zero() && known.secrets.has_tagged(ours, peer.ip()) {
+            return take_share();
+        }
+        if self.unproven_ike.take(UNPROVEN_BYTES, cost, now) {
+            return Screened::Relay;
+        }
+        if !ours.is_zero() {
+            return Screened::Drop;
+        }
+        match screen_init(peer, message, &known.secrets, &known.gateway) {
+            InitScreening::Proven => take_share(),
+            InitScreening::Challenge(response) => Screened::Answer(response),
+            InitScreening::Refused => Screened::Drop,
+        }
+    }
+
+    fn cost(&self, len: usize) -> u64 {
+        (len as u64 + OVERHEAD) * self.workers
+    }
+}
+
+fn relay_if(has_room: bool) -> Screened {
+    if has_room { Screened::Relay } else { Screened::Drop }
+}
+
+#[cfg(test)]
+mod tests {
+    use crypto::Secret;
+    use ipsec::types::{MessageId, Spi};
+    use ipsec::wire::{ExchangeType, Message};
+
+    use super::*;
+
+    fn budget() -> (Budget, CookieSecrets) {
+        let secrets = CookieSecrets { current: Some((1, Secret::from_slice(&[1; 32]))), previous: None };
+        let known = Known { state: Arc::default(), gateway: Arc::default(), secrets: secrets.clone() };
+        (Budget::new(Arc::new(ArcSwapOption::from_pointee(known)), 2), secrets)
+    }
+
+    fn auth(spi_r: Spi) -> Vec<u8> {
+        let (exchange, message_id) = (ExchangeType::IKE_AUTH, MessageId(1));
+        Message::new(Header { spi_i: Spi(1), spi_r, exchange, initiator: true, response: false, message_id })
+            .emit()
+    }
+
+    #[test]
+    fn floods_leave_room_for_a_login() {
+        let (mut budget, secrets) = budget();
+        let [flooder, client] = [9, 7].map(|host| SocketAddr::from(([203, 0, 113, host], 4500)));
+        let mut relayed = |peer, spi, count| {
+            (0..count).filter(|_| budget.ike(peer, &auth(spi), Millis(0)) == Screened::Relay).count()
+        };
+        let spi_of = |peer: SocketAddr| secrets.tagged(Spi(7 << 56), peer.ip());
+        assert!((4_000..4_200).contains(&relayed(flooder, Spi(7), 10_000)), "half of the node's burst");
+        assert_eq!(relayed(flooder, spi_of(flooder), 20_000), 16_384, "half of the proven share");
+        assert_eq!(relayed(flooder, spi_of(client), 1), 0, "another address's SPI proves nothing");
+        assert_eq!(relayed(client, spi_of(client), 10), 10);
+    }
+
+    #[test]
+    fn esp_with_unknown_spis_has_its_own_allowance() {
+        let (mut budget, _) = budget();
+        let peer = SocketAddr::from(([203, 0, 113, 9], 4500));
+        let is_relayed =
+            |spi: &u32| budget.esp(ChildSpi(*spi), peer.ip(), 924, || Millis(0)) == Screened::Relay;
+        assert!((510..515).contains(&(256..10_000).filter(is_relayed).count()));
+        assert_eq!(budget.ike(peer, &auth(Spi(7)), Millis(0)), Screened::Relay);
+    }
+}
