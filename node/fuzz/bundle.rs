@@ -22,6 +22,10 @@ impl KeySource for Keys {
         None
     }
 
+    fn incoming_ids(&self) -> Vec<u64> {
+        vec![self.0]
+    }
+
     fn incoming(&self, id: u64) -> Option<mesh::Session> {
         (id == self.0).then(|| mesh::Session { id, node: NodeId(2), secret: Secret::from([5; 32]) })
     }

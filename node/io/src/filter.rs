@@ -110,11 +110,23 @@ impl Steering {
     }
 
     /// Steers datagrams whose octet at `kind_at` is at least `first_kind` to one of the `others` sockets after the
-    /// first, by the following octet. All other datagrams go to the first socket.
-    pub fn by_kind(kind_at: u32, first_kind: u8, others: usize) -> Steering {
-        let mut code = Program::default();
+    /// first, by the following octet. Of the rest, those that start with one of the words in `known` go to the first
+    /// socket. All other datagrams go to a last socket, after the `others`.
+    pub fn by_kind(kind_at: u32, first_kind: u8, others: usize, known: &[u32]) -> Steering {
+        let (mut code, last) = (Program::default(), 1 + others as u32);
+        // A load beyond the end of a datagram would select the first socket.
+        code.op(LOAD_LENGTH, 0);
+        let is_long_enough = code.branch(JUMP_AT_LEAST, kind_at + 2, |code| code.op(RETURN, last));
+        code.resolve(is_long_enough);
         code.op(LOAD_BYTE, kind_at);
-        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| code.op(RETURN, 0));
+        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| {
+            code.op(LOAD_WORD, 0);
+            for &word in known {
+                code.0.push(SockFilter::new(JUMP_EQUAL, 0, 1, word));
+                code.op(RETURN, 0);
+            }
+            code.op(RETURN, last);
+        });
         code.resolve(matches);
         code.op(LOAD_BYTE, kind_at + 1);
         code.op(MODULO, others as u32);
@@ -246,6 +258,7 @@ pub(super) const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) a
 const LOAD_BYTE_X: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_IND) as u16;
 pub(super) const LOAD_HALF: u16 = (libc::BPF_LD | libc::BPF_H | libc::BPF_ABS) as u16;
 pub(super) const LOAD_WORD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+const LOAD_LENGTH: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_LEN) as u16;
 const LOAD_STORED: u16 = (libc::BPF_LD | libc::BPF_MEM) as u16;
 const LOAD_X: u16 = (libc::BPF_LDX | libc::BPF_IMM) as u16;
 const LOAD_X_IP_HEADER: u16 = (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16;

@@ -54,6 +54,14 @@ impl Bound {
         open_group(local, count, steering).map_err(|source| open_error(Kind::Udp, local, source))
     }
 
+    /// Replaces the steering of this socket's group.
+    pub fn steer(&self, steering: &Steering) -> io::Result<()> {
+        // `SockFilter` is a transparent wrapper of `sock_filter`.
+        let filter = steering.0.as_ptr().cast_mut().cast();
+        let program = libc::sock_fprog { len: steering.0.len() as u16, filter };
+        set(&self.socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, program)
+    }
+
     /// Wraps a socket that is already bound.
     pub fn of(kind: Kind, socket: Socket) -> Bound {
         Bound {
@@ -131,10 +139,7 @@ fn open_group(local: SocketAddr, count: usize, steering: &Steering) -> io::Resul
     for _ in 1..count {
         group.push(open(Kind::Udp, local, true)?);
     }
-    // `SockFilter` is a transparent wrapper of `sock_filter`.
-    let filter = steering.0.as_ptr().cast_mut().cast();
-    let program = libc::sock_fprog { len: steering.0.len() as u16, filter };
-    set(&group[0].socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, program)?;
+    group[0].steer(steering)?;
     Ok(group)
 }
 

@@ -32,6 +32,11 @@ impl UdpSocket {
         Ok(Bound::open_group(local, count, steering)?.into_iter().map(UdpSocket).collect())
     }
 
+    /// Replaces the steering of the group that `open_group` has returned with this socket.
+    pub fn steer(&self, steering: &Steering) -> io::Result<()> {
+        self.0.steer(steering)
+    }
+
     /// Binds a socket that is never read to any free port of `local`.
     pub fn open_sender(local: IpAddr) -> Result<UdpSocket, OpenError> {
         let socket = UdpSocket::open(SocketAddr::new(local, 0))?;

@@ -67,6 +67,11 @@ impl Sessions {
         self.table().from.get(&id).map(|(session, _)| session.clone())
     }
 
+    /// Returns the ids of all inbound sessions, by node and age.
+    pub fn inbound_ids(&self) -> Vec<u64> {
+        self.table().order.values().flatten().copied().collect()
+    }
+
     /// Sets the outbound session after this node has dialled `to`.
     pub fn set_outbound(&self, to: NodeId, session: Session) {
         self.table().to.insert(to, Arc::new(session));

@@ -216,6 +216,11 @@ impl TlsLinks {
         self.shared.sessions.from(id)
     }
 
+    /// Returns the ids that `session` may know.
+    pub fn session_ids(&self) -> Vec<u64> {
+        self.shared.sessions.inbound_ids()
+    }
+
     /// Sends an RPC to `node`. After `Unreachable`, nothing was sent; after any other error, the request may have
     /// arrived.
     pub async fn rpc(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, LinkError> {

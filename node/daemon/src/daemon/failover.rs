@@ -51,6 +51,11 @@ pub trait PeerLinks: Send + Sync {
     /// Returns the session with this ID, for opening datagrams.
     fn session(&self, id: u64) -> Option<Arc<transport::Session>>;
 
+    /// Returns the IDs of these sessions, for the kernel's steering. A substitute network needs none.
+    fn session_ids(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Sets the state of all paths to `node`, so that connections leave those that have failed.
     fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]);
 }
@@ -66,6 +71,10 @@ impl PeerLinks for TlsLinks {
 
     fn session(&self, id: u64) -> Option<Arc<transport::Session>> {
         TlsLinks::session(self, id)
+    }
+
+    fn session_ids(&self) -> Vec<u64> {
+        TlsLinks::session_ids(self)
     }
 
     fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
@@ -236,6 +245,10 @@ impl KeySource for ClusterKeys {
     fn outgoing(&self, node: NodeId) -> Option<Session> {
         let session = self.links.session_to(node)?;
         Some(Session { id: session.id, node, secret: session.key.clone() })
+    }
+
+    fn incoming_ids(&self) -> Vec<u64> {
+        self.links.session_ids()
     }
 
     fn incoming(&self, id: u64) -> Option<Session> {

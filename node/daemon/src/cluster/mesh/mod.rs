@@ -20,6 +20,7 @@
 //! | `peers` | the peers, with their addresses and sessions |
 //! | `paths` | the choice among a peer's addresses |
 //! | `thread` | the event loop |
+//! | `unknown` | the socket that takes floods |
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `relay` | sending and receiving the workers' relayed packets |
 
@@ -29,6 +30,7 @@ mod paths;
 mod peers;
 mod relay;
 mod thread;
+mod unknown;
 
 #[cfg(test)]
 mod tests;
@@ -41,13 +43,14 @@ use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 pub use frame::{HEADROOM, Kind, OVERHEAD, Outgoing, Sealing, TAILROOM};
-use node_io::{OpenError, Outside, Poller, Steering, UdpHandle, UdpSocket, Waker};
+use node_io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
 use peers::Peer;
 pub use peers::{KeySource, PeerPath, Session};
 use raft::state::NodeId;
 use relay::BundleSockets;
 use thread::Endpoint;
 pub use thread::{Frame, HeartbeatHandler, MeshLoop, Sink};
+use unknown::UnknownSessions;
 
 ipsec::labelled! {
     /// The reason why a mesh datagram was dropped.
@@ -155,8 +158,8 @@ impl MeshPort {
 
     /// Opens the same sockets on the address of a further path.
     pub fn add(&mut self, advertise: SocketAddr, workers: usize) -> Result<(), OpenError> {
-        let steering = Steering::by_kind(bundle::KIND_AT as u32, bundle::ENCRYPTED, workers);
-        let mut receivers = UdpSocket::open_group(advertise, 1 + workers, &steering)?;
+        let mut receivers = UdpSocket::open_group(advertise, 2 + workers, &unknown::steering(workers, &[]))?;
+        let unknown = receivers.pop().map(|socket| UnknownSessions::new(socket, workers));
         let socket = receivers.remove(0);
         let with_sender =
             |receiver| Ok(BundleSockets { receiver, sender: UdpSocket::open_sender(advertise.ip())? });
@@ -164,7 +167,7 @@ impl MeshPort {
         let offers = Some(UdpSocket::open_sender(advertise.ip())?);
         let failed = |source| OpenError { operation: "use the socket".into(), source, help: "" };
         let (local, sender) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
-        self.endpoints.push(Endpoint::new(local, Box::new(socket), offers));
+        self.endpoints.push(Endpoint::new(local, Box::new(socket), offers, unknown));
         self.senders.push(Arc::new(sender));
         self.bundle_sockets.push(bundle_sockets);
         Ok(())
@@ -177,7 +180,7 @@ impl MeshPort {
         sender: Arc<dyn MeshSender>,
         spawn: Spawner,
     ) -> MeshPort {
-        let endpoints = vec![Endpoint::new(local, socket, None)];
+        let endpoints = vec![Endpoint::new(local, socket, None, None)];
         MeshPort { endpoints, senders: vec![sender], bundle_sockets: Vec::new(), spawn }
     }
 

@@ -41,6 +41,9 @@ pub trait KeySource: Send + Sync {
 
     /// Returns the session of a connection that this node accepted, for opening.
     fn incoming(&self, id: u64) -> Option<Session>;
+
+    /// Returns the IDs for which `incoming` has a session, in an order that changes only with them.
+    fn incoming_ids(&self) -> Vec<u64>;
 }
 
 /// The current address and session for sending to a node.

@@ -61,6 +61,11 @@ impl KeySource for TestKeys {
         Some(Session { id, node, secret })
     }
 
+    fn incoming_ids(&self) -> Vec<u64> {
+        let sessions = self.links.sessions.lock().unwrap();
+        sessions.iter().filter(|((_, to), _)| *to == self.me).map(|(_, (id, _))| *id).collect()
+    }
+
     fn incoming(&self, id: u64) -> Option<Session> {
         let sessions = self.links.sessions.lock().unwrap();
         let (&(node, _), (_, secret)) =

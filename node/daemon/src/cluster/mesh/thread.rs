@@ -1,6 +1,7 @@
 //! The mesh thread's loop: receive, run timers, wait.
 //!
 //! Receiving comes first so that, after a local pause, queued frames are processed before any peer is declared silent.
+//! It ends when a probe round is overdue, so that no flood delays the probes.
 //!
 //! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
 //! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
@@ -23,10 +24,16 @@ use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
 use super::relay::slot;
+use super::unknown::UnknownSessions;
 use super::{MeshDrop, MeshState};
 
 /// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
 pub(super) const PROBE_TOS: u8 = 0xc0;
+
+/// The batches, and the time, for which the thread receives even if a probe round is due. They cover the frames that
+/// queue during a local pause.
+const RECEIVED_BATCHES_MIN: u32 = 8;
+const RECEIVE_MS_MIN: u64 = 3;
 
 /// The poller token of all sockets.
 const SOCKET: u32 = 0;
@@ -90,6 +97,8 @@ pub struct MeshLoop {
     probe_ms: u64,
     received: RecvBatch,
     incoming: HashMap<u64, Incoming>,
+    /// The sessions that the kernel steers to the main sockets.
+    steered: Vec<u64>,
     frames: [Vec<Frame>; Kind::ALL.len()],
     next_round: Millis,
     next_offer: Millis,
@@ -101,6 +110,8 @@ pub(super) struct Endpoint {
     socket: Box<dyn Outside>,
     /// The socket that sends offers, or `None` if this node has no sockets for bundles.
     pub offers: Option<UdpSocket>,
+    /// `None` on a substitute network.
+    unknown: Option<UnknownSessions>,
     sending: SendBatch,
 }
 
@@ -121,6 +132,7 @@ impl MeshLoop {
             probe_ms,
             received: RecvBatch::new(),
             incoming: HashMap::new(),
+            steered: Vec::new(),
             frames: Default::default(),
             next_round: SystemClock.now(),
             next_offer: Millis(0),
@@ -145,6 +157,7 @@ impl MeshLoop {
             let ready = poller.wait(Some(wait))?;
             if ready.woken {
                 self.refresh_peers();
+                self.receive_unknown()?;
             }
             wait = self.run_once()?;
         }
@@ -154,9 +167,14 @@ impl MeshLoop {
     /// Processes received datagrams and expired timers. Returns the longest time to wait for input before the next
     /// call, in milliseconds.
     pub fn run_once(&mut self) -> io::Result<u32> {
-        while self.receive()? {}
-        let now = SystemClock.now();
-        if now >= self.next_round {
+        let deadline = self.next_round.max(SystemClock.now().after(RECEIVE_MS_MIN));
+        let mut batches = 0;
+        while self.receive()? && (batches < RECEIVED_BATCHES_MIN || SystemClock.now() < deadline) {
+            batches += 1;
+        }
+        if SystemClock.now() >= self.next_round {
+            self.receive_unknown()?;
+            let now = SystemClock.now();
             self.probe(now);
             // Missed rounds are skipped.
             self.next_round = Millis(self.next_round.0 + self.probe_ms).max(now);
@@ -176,6 +194,27 @@ impl MeshLoop {
             }
         }
         Ok(any)
+    }
+
+    /// Steers new sessions to the main sockets, and processes what has arrived before. A batch without a valid frame ends
+    /// that, so a flood costs one batch in each round.
+    fn receive_unknown(&mut self) -> io::Result<()> {
+        let sessions = self.keys.incoming_ids();
+        if sessions != self.steered {
+            self.endpoints.iter().flat_map(|it| &it.unknown).try_for_each(|it| it.set_known(&sessions))?;
+            self.steered = sessions;
+        }
+        for index in 0..self.endpoints.len() {
+            while let Some(unknown) = &mut self.endpoints[index].unknown
+                && unknown.receive(&mut self.received)? > 0
+            {
+                self.shared.count(MeshDrop::Session, unknown.take_overflow());
+                if !self.process_received(index) {
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Picks up new members, addresses and sessions, and drops sessions whose connection has closed.
@@ -280,12 +319,14 @@ impl MeshLoop {
     }
 
     /// Opens the frames received at the local address `source`, responds to probes and dispatches the other frames.
-    fn process_received(&mut self, source: usize) {
+    /// Returns whether any frame was valid.
+    fn process_received(&mut self, source: usize) -> bool {
         let takes_bundles = self.takes_bundles();
         let peers = self.shared.peers.load_full();
         let now = SystemClock.now();
         let (datagrams, arena) = self.received.parts();
         let mut answers = Vec::new();
+        let mut has_valid = false;
         for datagram in datagrams {
             let range = datagram.range();
             let opened = open(&mut self.incoming, &*self.keys, &mut arena[range.clone()]);
@@ -297,6 +338,7 @@ impl MeshLoop {
                 }
             };
             let text = range.start + text.start..range.start + text.end;
+            has_valid = true;
             self.heartbeat.on_frame(from, now);
             match kind {
                 Kind::Probe => match self.heartbeat.on_probe(from, &arena[text], now) {
@@ -333,6 +375,7 @@ impl MeshLoop {
         }
         self.flush();
         self.dispatch();
+        has_valid
     }
 
     fn dispatch(&mut self) {
@@ -373,8 +416,13 @@ impl MeshLoop {
 }
 
 impl Endpoint {
-    pub fn new(local: SocketAddr, socket: Box<dyn Outside>, offers: Option<UdpSocket>) -> Endpoint {
-        Endpoint { local, socket, offers, sending: SendBatch::new() }
+    pub fn new(
+        local: SocketAddr,
+        socket: Box<dyn Outside>,
+        offers: Option<UdpSocket>,
+        unknown: Option<UnknownSessions>,
+    ) -> Endpoint {
+        Endpoint { local, socket, offers, unknown, sending: SendBatch::new() }
     }
 }
 
