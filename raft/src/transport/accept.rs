@@ -6,20 +6,18 @@
 //!                 └─ anything else   refused
 //! ```
 //!
-//! An unauthenticated peer costs at most one handshake, and handshakes are limited in number and duration. A valid
+//! An unauthenticated peer costs at most one handshake, and handshakes are limited in number (`slots`) and duration. A valid
 //! certificate is not enough: the node must be a current member and use its recorded key. Each refusal is
 //! counted, logged, and reported to the peer if it speaks this protocol.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rustls::server::Acceptor;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
@@ -28,6 +26,7 @@ use super::counters::LinkRefusal;
 use super::descriptor::raise_stream;
 use super::frame::{self, FrameError, GREETING_LEN_MAX};
 use super::message::{Body, Frame, Hello, Welcome};
+use super::slots::{Slot, Slots};
 use super::tls::{ALPN_JOIN, ALPN_MEMBER, Authenticated, LinksContext, VERSION, tls_reason};
 use super::wire::NO_REQUEST;
 use super::{BoxFuture, Lane, dial, notice, serve};
@@ -35,13 +34,7 @@ use crate::pki;
 use crate::pki::Subject;
 use crate::state::addresses;
 
-/// Limits on concurrent handshakes, in total and per host, so that one host cannot lock out the members. Excess
-/// connections are closed. A starting member dials four lanes at once.
-const HANDSHAKES_MAX: usize = 128;
-const HANDSHAKES_PER_HOST_MAX: usize = 32;
-
-/// Limits on concurrent joins, and on the duration of each.
-const JOINS_MAX: usize = 8;
+/// The longest duration of a join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The pause after a failed `accept`, for example when no descriptor is available.
@@ -79,17 +72,11 @@ impl Refusal {
 
 /// Accepts connections until the task is aborted.
 pub async fn listen(shared: Arc<LinksContext>, listeners: Vec<TcpListener>) {
-    let handshakes = Arc::new(Handshakes::default());
-    let joins = Arc::new(Semaphore::new(JOINS_MAX));
-    join_all(listeners.iter().map(|listener| accept_all(&shared, listener, &handshakes, &joins))).await;
+    let slots = Slots::new();
+    join_all(listeners.iter().map(|listener| accept_all(&shared, listener, &slots))).await;
 }
 
-async fn accept_all(
-    shared: &Arc<LinksContext>,
-    listener: &TcpListener,
-    handshakes: &Arc<Handshakes>,
-    joins: &Arc<Semaphore>,
-) {
+async fn accept_all(shared: &Arc<LinksContext>, listener: &TcpListener, slots: &Slots) {
     loop {
         let accepted = listener.accept().await.and_then(|(tcp, from)| Ok((raise_stream(tcp)?, from)));
         let (tcp, from) = match accepted {
@@ -101,49 +88,11 @@ async fn accept_all(
                 continue;
             }
         };
-        match handshakes.try_acquire(from.ip()) {
-            Some(handshake) => {
-                let inbound = Inbound { shared: shared.clone(), from, joins: joins.clone() };
-                crate::task::spawn(inbound.receive(tcp, handshake));
+        match slots.acquire(from.ip(), shared.is_member_address(from.ip())) {
+            Some(slot) => {
+                drop(crate::task::spawn(Inbound { shared: shared.clone(), from }.receive(tcp, slot)))
             }
-            None => shared.refuse(LinkRefusal::Busy, from, "too many concurrent connections"),
-        }
-    }
-}
-
-/// The number of handshakes in progress for each host.
-#[derive(Default)]
-struct Handshakes(Mutex<HashMap<IpAddr, usize>>);
-
-/// A permit for one handshake, released on drop.
-struct HandshakePermit {
-    all: Arc<Handshakes>,
-    host: IpAddr,
-}
-
-impl Handshakes {
-    fn try_acquire(self: &Arc<Self>, host: IpAddr) -> Option<HandshakePermit> {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if hosts.values().sum::<usize>() >= HANDSHAKES_MAX {
-            return None;
-        }
-        let count = hosts.entry(host).or_default();
-        if *count >= HANDSHAKES_PER_HOST_MAX {
-            return None;
-        }
-        *count += 1;
-        Some(HandshakePermit { all: self.clone(), host })
-    }
-}
-
-impl Drop for HandshakePermit {
-    fn drop(&mut self) {
-        let mut hosts = self.all.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = hosts.get_mut(&self.host) {
-            *count -= 1;
-            if *count == 0 {
-                hosts.remove(&self.host);
-            }
+            None => shared.refuse(LinkRefusal::Busy, from, "too many connections a second"),
         }
     }
 }
@@ -151,20 +100,19 @@ impl Drop for HandshakePermit {
 struct Inbound {
     shared: Arc<LinksContext>,
     from: SocketAddr,
-    joins: Arc<Semaphore>,
 }
 
 impl Inbound {
-    async fn receive(self, tcp: TcpStream, handshake: HandshakePermit) {
-        match tokio::time::timeout(self.shared.timing.handshake, self.admit(tcp)).await {
+    async fn receive(self, tcp: TcpStream, mut slot: Slot) {
+        let evicted = || self.refuse(&Refusal::new(LinkRefusal::Busy, "too many concurrent connections"));
+        let handshake = tokio::time::timeout(self.shared.timing.handshake, self.admit(tcp));
+        let Some(admitted) = slot.hold(handshake).await else { return evicted() };
+        match admitted {
             Ok(Ok(Admitted::Member(stream, member, lane, announced))) => {
-                drop(handshake);
+                drop(slot);
                 serve::serve(&self.shared, stream, member, lane, announced).await;
             }
-            Ok(Ok(Admitted::Joiner(stream))) => {
-                drop(handshake);
-                self.join(stream).await;
-            }
+            Ok(Ok(Admitted::Joiner(stream))) => slot.hold(self.join(stream)).await.unwrap_or_else(evicted),
             Ok(Err(refusal)) => self.refuse(&refusal),
             Err(_) => self.refuse(&Refusal {
                 is_routine: true,
@@ -304,10 +252,6 @@ impl Inbound {
             self.refuse(&Refusal::new(LinkRefusal::Uninitialized, "this node does not accept joins"));
             return;
         };
-        let Ok(_permit) = self.joins.try_acquire() else {
-            self.refuse(&Refusal::new(LinkRefusal::Busy, "too many concurrent joins"));
-            return;
-        };
         if tokio::time::timeout(JOIN_TIMEOUT, handler.join(stream, self.from)).await.is_err() {
             self.refuse(&Refusal::new(LinkRefusal::Handshake, "the join timed out"));
         }
@@ -331,25 +275,4 @@ enum Admitted {
 /// Returns the first of the peer's protocols that this node supports.
 fn offered_alpn(start: &StartHandshake<TcpStream>) -> Option<&'static [u8]> {
     start.client_hello().alpn()?.find_map(|name| [ALPN_MEMBER, ALPN_JOIN].into_iter().find(|it| *it == name))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_host_cannot_exhaust_handshake_slots() {
-        let all = Arc::new(Handshakes::default());
-        let host = |number: u8| IpAddr::from([10, 0, 0, number]);
-        let begin =
-            |number, count| (0..count).map_while(|_| all.try_acquire(host(number))).collect::<Vec<_>>();
-        let first = begin(1, 1000);
-        assert_eq!(first.len(), HANDSHAKES_PER_HOST_MAX);
-        let others: usize = (2..100).map(|number| begin(number, 1).len()).sum();
-        assert_eq!(others, 98, "each permit is released before the next is acquired");
-        let many: Vec<_> = (2..=255).flat_map(|number| begin(number, 1)).collect();
-        assert_eq!(first.len() + many.len(), HANDSHAKES_MAX);
-        drop((first, many));
-        assert!(all.0.lock().unwrap().is_empty());
-    }
 }

@@ -34,6 +34,7 @@ mod paths;
 mod peers;
 mod serve;
 mod session;
+mod slots;
 mod snapshot;
 #[cfg(test)]
 mod tests;

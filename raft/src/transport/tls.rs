@@ -14,7 +14,7 @@
 //! records them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io};
@@ -390,6 +390,14 @@ impl LinksContext {
         let lanes = self.lanes(node).filter(|lanes| lanes.open_wire(Lane::Urgent).is_some())?;
         let overlaps = addresses::parse(&lanes.peer.address).iter().any(|known| announced.contains(known));
         (!announced.is_empty() && !overlaps).then(|| lanes.peer.address.clone())
+    }
+
+    /// Returns whether another member advertises this address.
+    pub fn is_member_address(&self, host: IpAddr) -> bool {
+        let has_host = |dialled: &Dialled| {
+            addresses::parse(&dialled.lanes.peer.address).iter().any(|it| it.ip() == host)
+        };
+        self.member_state().peers.values().any(has_host)
     }
 
     fn lanes(&self, node: NodeId) -> Option<Arc<Lanes>> {
