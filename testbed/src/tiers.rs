@@ -1,6 +1,6 @@
-//! Which tests belong to the quick tier, and which need the whole machine.
+//! Which tests belong to which tier, and which need the whole machine.
 //!
-//! Unless a list names it, a test belongs to both tiers, a scenario to the full tier, and either runs beside others.
+//! Unless a list names it, a test belongs to all tiers, a scenario to all but the quick one, and either runs beside others.
 
 use testbed_support::ensure;
 use testbed_support::outcome::Result;
@@ -36,7 +36,18 @@ const EXCLUSIVE: &[&str] = &[
     "witness::distant",
 ];
 
-/// Tests whose result depends on the speed of the host. Only the full tier runs them, one at a time.
+/// Name prefixes of the scenarios that need a virtual machine or an earlier release. The extended tier leaves them out.
+const FULL_ONLY: &[&str] = &[
+    "interop::",
+    "radius::beside_first_release",
+    "restore::beside_first_release",
+    "upgrade::certificate_rules",
+    "upgrade::from_",
+    "upgrade::killed_leader",
+    "upgrade::unit_user",
+];
+
+/// Tests whose result depends on the speed of the host. The longer tiers run them one at a time.
 const REAL_TIME: &[&str] = &[
     "lookup_in_large_crl_is_fast",
     "cut_connection_is_detected_and_redialled",
@@ -60,6 +71,10 @@ pub fn is_quick(test: &Test) -> bool {
     }
 }
 
+pub fn is_full_only(test: &Test) -> bool {
+    test.is_scenario() && FULL_ONLY.iter().any(|prefix| test.name.starts_with(prefix))
+}
+
 pub fn is_exclusive(test: &Test) -> bool {
     match test.is_scenario() {
         true => EXCLUSIVE.iter().any(|prefix| test.name.starts_with(prefix)),
@@ -69,7 +84,7 @@ pub fn is_exclusive(test: &Test) -> bool {
 
 /// Fails if an entry of a list matches none of `tests`, as after a rename.
 pub fn check_lists(tests: &[Test]) -> Result {
-    for prefix in QUICK.iter().chain(EXCLUSIVE) {
+    for prefix in QUICK.iter().chain(EXCLUSIVE).chain(FULL_ONLY) {
         ensure!(
             tests.iter().any(|test| test.is_scenario() && test.name.starts_with(prefix)),
             "no scenario starts with {prefix}"

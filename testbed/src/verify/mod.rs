@@ -1,11 +1,12 @@
-//! `cargo verify`: the steps of the two test tiers.
+//! `cargo verify`: the steps of the three test tiers.
 //!
 //! ```text
 //!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests, VMs, demo]
 //!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
 //! ```
 //!
-//! Only `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. No result
+//! `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. Of these,
+//! `--extended` runs the simulation, and the tests and scenarios that need no VM, release or package. No result
 //! of the quick tier depends on the speed of the host. A step that fails does not stop later ones. The last line is
 //! `N passed, N failed, N skipped`.
 
@@ -32,6 +33,9 @@ pub struct Options {
     /// Run the full tier: also mutants, real-time tests and all scenarios
     #[arg(long)]
     full: bool,
+    /// Run the extended tier: all tests and scenarios, without virtual machines, earlier releases, packages and the demo
+    #[arg(long, conflicts_with = "full")]
+    extended: bool,
     /// Skip the scenarios
     #[arg(long)]
     without_scenarios: bool,
@@ -41,6 +45,12 @@ pub struct Options {
     /// Run only what failed in earlier runs of this tier and has not passed since
     #[arg(long)]
     failed: bool,
+}
+
+impl Options {
+    fn is_quick(self) -> bool {
+        !self.full && !self.extended
+    }
 }
 
 /// Runs the steps of a tier. Returns true if nothing failed.
@@ -56,6 +66,7 @@ pub fn verify(options: Options) -> Result<bool> {
     let Some(suite) = suite else { return run.finish() };
     let with = |variables: &'static [_]| Mode { variables, ..PARALLEL };
     let is_quick_scenario = |test: &Test| test.is_scenario() && is_quick(test);
+    let is_in_tier = |test: &Test| options.full || !tiers::is_full_only(test);
     let release = std::thread::scope(|scope| {
         let background = scope.spawn(|| in_background(&run, options));
         run.tests("tests", &suite, PARALLEL, |test| !test.is_scenario() && is_quick(test));
@@ -67,9 +78,12 @@ pub fn verify(options: Options) -> Result<bool> {
             run.step("mutants", || mutants::run(&suite));
             run.tests("with one worker", &suite, with(&[("PONTOON_WORKERS", "1")]), is_quick_scenario);
             run.tests("with four workers", &suite, with(&[("PONTOON_WORKERS", "4")]), is_quick_scenario);
-            run.tests("scenarios", &suite, PARALLEL, |test| !is_quick(test) && !is_exclusive(test));
-        } else {
+        }
+        if options.is_quick() {
             run.step("compose", || compose::check(Some(cargo::target_dir()?.join("debug/pontoon"))));
+        } else {
+            let is_parallel = |test: &Test| is_in_tier(test) && !is_quick(test) && !is_exclusive(test);
+            run.tests("scenarios", &suite, PARALLEL, is_parallel);
         }
         background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
@@ -77,7 +91,8 @@ pub fn verify(options: Options) -> Result<bool> {
         run.step("compose", || compose::check(None));
         // The bounds on outages and loss apply to the binary that users run.
         let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
-        run.tests("real-time tests", &suite, Mode { jobs: 1, variables, verbose: false }, is_exclusive);
+        let alone = Mode { jobs: 1, variables, verbose: false };
+        run.tests("real-time tests", &suite, alone, |test| is_in_tier(test) && is_exclusive(test));
     }
     if options.full && !options.without_scenarios {
         for distribution in distributions::ALL {
@@ -98,8 +113,9 @@ pub fn fix() -> Result {
 }
 
 /// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused. Returns the release
-/// binary, which only the full tier builds.
-fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) -> Option<PathBuf> {
+/// binary, which the quick tier does not build.
+fn in_background(run: &Run, options: Options) -> Option<PathBuf> {
+    let Options { full, without_scenarios, .. } = options;
     // On Linux the priority belongs to the calling thread, and its child processes inherit it.
     if let Err(error) = rustix::process::nice(19) {
         println!("   the background steps run at normal priority: {error}");
@@ -118,7 +134,7 @@ fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) ->
     let doc = ["--no-deps", "--document-private-items", "--quiet"];
     run.step("docs", || quietly(cargo::workspace("doc", &doc).env("RUSTDOCFLAGS", "-D warnings")));
     run.step("doc tests", || quietly(&mut cargo::workspace("test", &["--doc", "--quiet"])));
-    run.step("simulation", || simulate(full));
+    run.step("simulation", || simulate(!options.is_quick()));
     if full && !without_scenarios {
         run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
         run.step("disk images", || {
@@ -126,7 +142,7 @@ fn in_background(run: &Run, Options { full, without_scenarios, .. }: Options) ->
             package::cargo_deb().map(drop)
         });
     }
-    full.then(|| run.prepare("release build", package::release_program))?
+    (!options.is_quick()).then(|| run.prepare("release build", package::release_program))?
 }
 
 /// Runs the README's `cargo demo`, whose build is less optimised than that of the tests. Skipped without namespaces.
@@ -158,15 +174,15 @@ fn cover() -> Result {
     Ok(())
 }
 
-/// Runs a slice of `cargo sim`. The full tier adds seeds, an injected violation of each invariant, and the mutants.
-fn simulate(full: bool) -> Result {
+/// Runs a slice of `cargo sim`. The longer one adds seeds, an injected violation of each invariant, and the mutants.
+fn simulate(is_long: bool) -> Result {
     let program = exec::own_program()?.with_file_name("sim");
-    if full {
+    if is_long {
         print!("{}", exec::run(Command::new(&program).arg("--witness"))?);
     }
     let mut command = Command::new(program);
     command.args(["--storm", "6", "--twice", "1"]);
-    command.args(if full { &["--seeds", "50", "--planted", "--mutants"][..] } else { &["--seeds", "12"] });
+    command.args(if is_long { &["--seeds", "50", "--planted", "--mutants"][..] } else { &["--seeds", "12"] });
     // In memory, its files do not delay the fsync calls of the scenarios that run beside it.
     if let Ok(memory) = tempfile::tempdir_in("/dev/shm") {
         return exec::run(command.env("TMPDIR", memory.path())).map(|output| print!("{output}"));

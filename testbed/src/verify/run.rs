@@ -33,8 +33,12 @@ pub struct Shard {
 
 impl Run {
     pub fn new(options: Options) -> Result<Run> {
-        let failed_file =
-            cargo::target_dir()?.join(if options.full { "failed-full.txt" } else { "failed-quick.txt" });
+        let tier = match options {
+            Options { full: true, .. } => "full",
+            Options { extended: true, .. } => "extended",
+            _ => "quick",
+        };
+        let failed_file = cargo::target_dir()?.join(format!("failed-{tier}.txt"));
         let text = fs::read_to_string(&failed_file);
         let text = if options.failed {
             text.context("no earlier run of this tier")?
@@ -92,8 +96,10 @@ impl Run {
             items.extend(results);
         }
         println!("   {:<20} {:>7.1} s", "total", process_age().unwrap_or_default().as_secs_f64());
-        if !self.options.full {
-            println!("this was the quick tier; `cargo verify --full` runs everything");
+        if self.options.is_quick() {
+            println!(
+                "this was the quick tier; `cargo verify --extended` runs all scenarios, and `--full` everything"
+            );
         }
         self.failed.retain(|name| !items.iter().any(|item| item.name == *name && item.result.is_ok()));
         self.failed.extend(items.iter().filter(|item| item.failed()).map(|item| item.name.clone()));
