@@ -16,6 +16,7 @@
 //!   alarms      three nodes: handovers and elections without a failure
 //!   ha          each placement and steering mode against one node; `replication` adds set-ups, commits and the log
 //!   packets     CPU time per packet by kind of peer; a quiet tunnel beside a flood
+//!   floods      a bystander's loss and login time under floods without credentials, and with strongSwan
 //!   workers     one packet worker against several
 //!   balance     three nodes: the load of each after it has become uneven
 //!   scale       three nodes: cost and outages by the number of tunnels
@@ -48,6 +49,7 @@ mod bgp;
 mod churn;
 mod commit;
 mod download;
+mod floods;
 mod gap;
 mod ha;
 mod handover;
@@ -206,6 +208,13 @@ pub const ALL: &[Benchmark] = &[
         flags: &["--rounds", "--seconds", "--workers", "--baseline"],
         cases: packets::cases,
         run: packets::run,
+    },
+    Benchmark {
+        name: "floods",
+        what: "a bystander's loss and login time under floods without credentials",
+        flags: &["--rounds", "--seconds", "--baseline"],
+        cases: floods::cases,
+        run: floods::run,
     },
     Benchmark {
         name: "workers",

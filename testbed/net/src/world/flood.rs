@@ -1,16 +1,41 @@
-//! Sends IKE_SA_INIT requests from spoofed addresses at a steady rate.
+//! Sends traffic that needs no credentials at a steady rate, from the client's namespace.
 //!
-//! Every request is well formed (RFC 7296, 1.2: SA, KE, Nonce), to maximize the receiver's work.
+//! A `Flood` sends spoofed IKE_SA_INIT requests for a fixed time. A `Flooder` sends any kind of `Traffic` in the
+//! background, while a test observes the gateway. Replies to spoofed addresses end at the client, which does not forward.
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+mod packets;
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ipsec::spec::{NON_ESP_MARKER, PORT_IKE, PORT_NAT_T};
+use node_io::{Outside, Route, SendBatch};
+pub use packets::KeyExchange;
 use socket2::{Domain, Protocol, Socket, Type};
+use testbed_support::exec::{self, Daemon};
+use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
+use super::cluster::CLUSTER_PORT;
 use super::content::Content;
+use super::lock;
+use super::test_client::TestClient;
 
-/// The parameters of a flood.
+/// The source of floods from one host: a second address of the client's machine.
+const HOST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 66);
+/// The /16 prefix of a `Flooder`'s spoofed addresses.
+const SPOOFED: [u8; 2] = [203, 0];
+const SEED: u64 = 0xf100d;
+/// The pause of a sender that is ahead of its schedule.
+const PAUSE: Duration = Duration::from_millis(1);
+/// The junk datagrams that are sent as one aggregate. A sender of single datagrams is slower than their receiver.
+const JUNK_BURST: u32 = 64;
+/// The join connections that `Traffic::IdleJoins` tries to hold.
+pub const IDLE_JOINS: u64 = 16;
+
+/// The parameters of a flood of spoofed IKE_SA_INIT requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Flood {
     pub to: Ipv4Addr,
@@ -23,61 +48,204 @@ pub struct Flood {
 impl Flood {
     /// Sends from the calling thread's namespace. Returns the number of packets sent.
     pub fn run(self) -> Result<u64> {
-        let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).context("raw socket")?;
-        let to = SocketAddr::V4(SocketAddrV4::new(self.to, 0)).into();
-        let (start, mut sent) = (Instant::now(), 0u64);
-        let mut random = Content::new(0xf100d);
+        let mut send = spoofing(self.from, self.to, packets::spoofed_init)?;
+        let (start, mut counts) = (Instant::now(), FloodCounts::default());
         while start.elapsed() < self.duration {
-            let due = (start.elapsed().as_secs_f64() * f64::from(self.per_second)) as u64;
-            for _ in sent..due {
-                // A full queue drops the packet, as a network would.
-                let _ = socket.send_to(&request(self.from, self.to, &mut random), &to);
+            for _ in counts.packets..due(start, self.per_second) {
+                send(&mut counts);
             }
-            sent = sent.max(due);
-            std::thread::sleep(Duration::from_millis(1));
+            std::thread::sleep(PAUSE);
         }
-        Ok(sent)
+        Ok(counts.packets)
     }
 }
 
-/// Builds an IPv4/UDP packet with an IKE_SA_INIT request with random source, SPI, public value and nonce.
-pub fn request(from: [u8; 2], to: Ipv4Addr, random: &mut Content) -> Vec<u8> {
-    let mut noise = [0; 12];
-    random.fill(&mut noise);
-    let ike = ike_sa_init(random);
-    let udp_length = 8 + ike.len();
-    let mut packet = Vec::with_capacity(20 + udp_length);
-    packet.extend([0x45, 0]);
-    packet.extend(((20 + udp_length) as u16).to_be_bytes());
-    packet.extend([noise[0], noise[1], 0, 0, 64, 17, 0, 0, from[0], from[1], noise[2], noise[3]]);
-    packet.extend(to.octets());
-    // The kernel fills the IPv4 checksum in; a UDP checksum of zero means none.
-    packet.extend(u16::from_be_bytes([noise[4] | 4, noise[5]]).to_be_bytes());
-    packet.extend(500u16.to_be_bytes());
-    packet.extend((udp_length as u16).to_be_bytes());
-    packet.extend([0, 0]);
-    packet.extend(ike);
-    packet
+/// What a `Flooder` sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traffic {
+    /// IKE_SA_INIT requests from spoofed addresses.
+    SpoofedInit,
+    /// IKE_SA_INIT requests from one host, which returns cookies and never sends IKE_AUTH.
+    Init(KeyExchange),
+    /// The header of an established IKE SA's latest request, from another address than its peer's.
+    BareHeader,
+    /// Large IKE_AUTH requests with random SPIs and DSCP CS6, from spoofed addresses.
+    UnknownSpi,
+    /// Random datagrams of several sizes and kinds, to a node's cluster port.
+    Junk,
+    /// TLS connections for joins that send no request, to a node's cluster port. Closed ones are replaced.
+    IdleJoins,
 }
 
-/// SA { aes128gcm16, prfsha256, curve25519 }, KE, Nonce.
-fn ike_sa_init(random: &mut Content) -> Vec<u8> {
-    let mut fresh = [0; 8 + 32 + 32];
-    random.fill(&mut fresh);
-    let transforms: [&[u8]; 3] = [
-        &[3, 0, 0, 12, 1, 0, 0, 20, 0x80, 14, 0, 128],
-        &[3, 0, 0, 8, 2, 0, 0, 5],
-        &[0, 0, 0, 8, 4, 0, 0, 31],
-    ];
-    let transforms = transforms.concat();
-    let proposal = [&[0, 0, 0, 8 + transforms.len() as u8, 1, 1, 0, 3], transforms.as_slice()].concat();
-    let sa = [&[34, 0, 0, 4 + proposal.len() as u8], proposal.as_slice()].concat();
-    let ke = [&[40, 0, 0, 40, 0, 31, 0, 0], &fresh[8..40]].concat();
-    let nonce = [&[0, 0, 0, 36], &fresh[40..72]].concat();
-    let length = (28 + sa.len() + ke.len() + nonce.len()) as u32;
-    let mut message = fresh[..8].to_vec();
-    message.extend([0; 8]);
-    message.extend([33, 0x20, 34, 0x08, 0, 0, 0, 0]);
-    message.extend(length.to_be_bytes());
-    [message, sa, ke, nonce].concat()
+impl Traffic {
+    /// Returns the highest rate of calls to the `Sender`.
+    fn per_second(self) -> u32 {
+        match self {
+            Traffic::IdleJoins => 10,
+            Traffic::Init(KeyExchange::InvalidModp4096 | KeyExchange::Modp4096) | Traffic::BareHeader => {
+                1_000
+            }
+            Traffic::Init(KeyExchange::X25519) => 2_000,
+            Traffic::SpoofedInit => 10_000,
+            Traffic::UnknownSpi => 20_000,
+            Traffic::Junk => 4_000_000 / JUNK_BURST,
+        }
+    }
+
+    /// Opens the sockets in the calling thread's namespace.
+    fn sender(self, to: Ipv4Addr) -> Result<Sender> {
+        match self {
+            Traffic::SpoofedInit => spoofing(SPOOFED, to, packets::spoofed_init),
+            Traffic::Init(key) => returning_cookies(to, key),
+            Traffic::BareHeader => bare_headers(to),
+            Traffic::UnknownSpi => spoofing(SPOOFED, to, packets::spoofed_unknown_spi),
+            Traffic::Junk => junk(to),
+            Traffic::IdleJoins => idle_joins(to),
+        }
+    }
+}
+
+/// The totals of a flood.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FloodCounts {
+    /// The packets sent, or the connections opened.
+    pub packets: u64,
+    /// The UDP payload sent and received, in bytes. Counted only for IKE from one host.
+    pub bytes_sent: u64,
+    pub bytes_returned: u64,
+}
+
+/// A flood in the background, which ends on drop.
+#[derive(Debug)]
+pub struct Flooder {
+    counts: Arc<Mutex<FloodCounts>>,
+    _thread: Repeater,
+}
+
+impl Flooder {
+    /// Starts sending from the namespace `client`, for at most `limit`. `to` is the service address, or for `Junk` and
+    /// `IdleJoins` a node's address on the link network; see `Cluster::start_exposed`.
+    pub fn start(client: &Netns, traffic: Traffic, to: Ipv4Addr, limit: Duration) -> Result<Flooder> {
+        client.ip(&format!("address replace {HOST}/24 dev eth0"))?;
+        let mut send = client.within(move || traffic.sender(to))??;
+        let published = Arc::<Mutex<FloodCounts>>::default();
+        let (shared, mut counts) = (published.clone(), FloodCounts::default());
+        let (start, mut calls) = (Instant::now(), 0);
+        let _thread = Repeater::start(client, move || {
+            if start.elapsed() >= limit || calls >= due(start, traffic.per_second()) {
+                return std::thread::sleep(PAUSE);
+            }
+            send(&mut counts);
+            calls += 1;
+            *lock(&shared) = counts;
+        })?;
+        Ok(Flooder { counts: published, _thread })
+    }
+
+    pub fn counts(&self) -> FloodCounts {
+        *lock(&self.counts)
+    }
+}
+
+/// Sends the next part of a flood and counts it. It ignores errors: a full queue drops packets, as a network would.
+type Sender = Box<dyn FnMut(&mut FloodCounts) + Send>;
+
+fn due(start: Instant, per_second: u32) -> u64 {
+    (start.elapsed().as_secs_f64() * f64::from(per_second)) as u64
+}
+
+fn spoofing(
+    from: [u8; 2],
+    to: Ipv4Addr,
+    build: fn([u8; 2], Ipv4Addr, &mut Content) -> Vec<u8>,
+) -> Result<Sender> {
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).context("raw socket")?;
+    let (address, mut random) = (SocketAddr::from((to, 0)).into(), Content::new(SEED));
+    Ok(Box::new(move |counts| {
+        let _ = socket.send_to(&build(from, to, &mut random), &address);
+        counts.packets += 1;
+    }))
+}
+
+fn returning_cookies(to: Ipv4Addr, key: KeyExchange) -> Result<Sender> {
+    let (host, mut random) = (HostSocket::open(to, PORT_IKE)?, Content::new(SEED));
+    Ok(Box::new(move |counts| {
+        host.send(&packets::ike_sa_init(packets::random_spi(&mut random), key, None), counts);
+        while let Some(response) = host.receive(counts) {
+            if let Some((spi, cookie)) = packets::requested_cookie(&response) {
+                host.send(&packets::ike_sa_init(spi, key, Some(&cookie)), counts);
+            }
+        }
+    }))
+}
+
+/// Establishes an IKE SA from the client's first address, and repeats the header of its IKE_AUTH request.
+fn bare_headers(to: Ipv4Addr) -> Result<Sender> {
+    let victim = TestClient::log_in("observed", Duration::from_secs(20))?.context("the login failed")?;
+    let (spi_i, spi_r, ..) = victim.client().ike_keys().next().context("the client has no IKE SA")?;
+    let datagram = [&NON_ESP_MARKER[..], &packets::ike_auth(spi_i, spi_r, &[])].concat();
+    let host = HostSocket::open(to, PORT_NAT_T)?;
+    Ok(Box::new(move |counts| {
+        host.send(&datagram, counts);
+        while host.receive(counts).is_some() {}
+    }))
+}
+
+fn junk(to: Ipv4Addr) -> Result<Sender> {
+    let mut socket = node_io::UdpSocket::open_sender(Ipv4Addr::UNSPECIFIED.into()).context("socket")?;
+    let route = Route { peer: (to, CLUSTER_PORT).into(), tos: 0 };
+    let (mut batch, mut random) = (SendBatch::new(), Content::new(SEED));
+    Ok(Box::new(move |counts| {
+        let datagram = packets::junk(&mut random);
+        for _ in 0..JUNK_BURST {
+            batch.push(route, &datagram);
+        }
+        counts.packets += socket.send(&mut batch) as u64;
+    }))
+}
+
+fn idle_joins(to: Ipv4Addr) -> Result<Sender> {
+    exec::require("openssl")?;
+    let mut clients: Vec<Daemon> = Vec::new();
+    Ok(Box::new(move |counts| {
+        clients.retain(|client| !client.has_exited());
+        if clients.len() as u64 >= IDLE_JOINS {
+            return;
+        }
+        // The process inherits this thread's namespace. With `-quiet`, it stays connected at the end of its input.
+        let mut command = Command::new("openssl");
+        command.args(["s_client", "-quiet", "-alpn", "pontoon-join/1"]);
+        // Loading the system's CAs would take most of its CPU time.
+        command.args(["-no-CAfile", "-connect"]);
+        if let Ok(client) = Daemon::start(command.arg(format!("{to}:{CLUSTER_PORT}")), "/dev/null".as_ref()) {
+            clients.push(client);
+            counts.packets += 1;
+        }
+    }))
+}
+
+/// A non-blocking socket at `HOST` that counts its traffic.
+struct HostSocket(UdpSocket);
+
+impl HostSocket {
+    fn open(to: Ipv4Addr, port: u16) -> Result<HostSocket> {
+        let socket = UdpSocket::bind((HOST, 0)).context(HOST)?;
+        socket.connect((to, port))?;
+        socket.set_nonblocking(true)?;
+        Ok(HostSocket(socket))
+    }
+
+    fn send(&self, datagram: &[u8], counts: &mut FloodCounts) {
+        if let Ok(len) = self.0.send(datagram) {
+            counts.packets += 1;
+            counts.bytes_sent += len as u64;
+        }
+    }
+
+    fn receive(&self, counts: &mut FloodCounts) -> Option<Vec<u8>> {
+        let mut buffer = [0; 2_048];
+        let len = self.0.recv(&mut buffer).ok()?;
+        counts.bytes_returned += len as u64;
+        Some(buffer[..len].to_vec())
+    }
 }

@@ -24,6 +24,7 @@ use node_io::clock::{Clock, SystemClock};
 use testbed_support::outcome::{Context, Result};
 
 use super::CLIENT;
+use super::pontoon::PSK;
 use crate::client::config;
 
 /// Retransmit quickly and for a long time, so that a client timeout does not decide a test of the gateway.
@@ -65,7 +66,16 @@ pub struct TestClient {
 impl TestClient {
     /// Starts connecting.
     pub fn connect(name: &str, secret: &str, faults: SendFaults, rng: SeededRng) -> Result<TestClient> {
-        TestClient::start(name, secret, Certificates::default(), faults, rng)
+        TestClient::start(name, secret, Certificates::default(), RETRANSMIT, faults, rng)
+    }
+
+    /// Logs in with the pre-shared key and a real client's retransmission schedule. Returns `None` if the gateway refuses
+    /// or `limit` elapses.
+    pub fn log_in(name: &str, limit: Duration) -> Result<Option<TestClient>> {
+        let (faults, rng) = (SendFaults::default(), SeededRng::new(0));
+        let mut started =
+            TestClient::start(name, PSK, Certificates::default(), Retransmit::default(), faults, rng)?;
+        Ok(started.run_until(limit, |started| started.client.is_up())?.then_some(started))
     }
 
     /// Starts connecting with EAP to a gateway whose certificate is from `ca`, in PEM.
@@ -74,8 +84,14 @@ impl TestClient {
         trust_store.add(ca.as_bytes()).ok().context("cannot read the CA")?;
         let epoch_s = SystemClock.utc().since(SystemClock.now()) / 1_000;
         let certificates = Certificates { own: None, trust_store: Some(Arc::new(trust_store)), epoch_s };
-        let mut started =
-            TestClient::start("device", "", certificates, SendFaults::default(), SeededRng::new(0))?;
+        let mut started = TestClient::start(
+            "device",
+            "",
+            certificates,
+            RETRANSMIT,
+            SendFaults::default(),
+            SeededRng::new(0),
+        )?;
         started.client.log_in_through(supplicant);
         Ok(started)
     }
@@ -84,6 +100,7 @@ impl TestClient {
         name: &str,
         secret: &str,
         certificates: Certificates,
+        retransmit: Retransmit,
         faults: SendFaults,
         rng: SeededRng,
     ) -> Result<TestClient> {
@@ -93,7 +110,7 @@ impl TestClient {
             local,
             local_nat_t: local,
             psk: Secret::from_slice(secret.as_bytes()),
-            retransmit: RETRANSMIT,
+            retransmit,
             ..config(name)?
         };
         let (client, output) = Client::with_certificates(wanted, certificates, SystemClock.now(), &mut OsRng);

@@ -12,6 +12,7 @@
 //!
 //! A node that a fault has made absent is not queried until the fault ends. Fault injection is in `faults`.
 
+mod exposed;
 mod faults;
 mod forwarding;
 pub mod hang;
@@ -48,6 +49,8 @@ const TUNNEL_DEVICE: &str = "ipsec0";
 
 /// A node's third device, for the cluster link.
 pub const LINK_DEVICE: &str = "eth2";
+/// The TCP and UDP port on which nodes reach each other.
+pub const CLUSTER_PORT: u16 = 7400;
 /// Time allowed for a cluster to settle after a fault. A debug build on a busy machine is slow.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -159,7 +162,7 @@ impl Edge {
 
     /// Returns the address at which other nodes reach this one.
     pub fn advertised(self) -> String {
-        format!("{}:7400", self.link())
+        format!("{}:{CLUSTER_PORT}", self.link())
     }
 }
 
