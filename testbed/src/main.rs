@@ -40,6 +40,8 @@ enum Command {
     Model(Forwarded),
     /// Simulate whole clusters under faults
     Sim(Forwarded),
+    /// Run a generated, misbehaving peer against the engine and the packet tables
+    Peer(Forwarded),
     /// Inject seeded network and node faults into a cluster under load
     Chaos(Forwarded),
     /// Disable each protocol rule in turn and check that a test fails
@@ -118,6 +120,7 @@ fn run(command: Command) -> Result<bool> {
         }
         Command::Model(forwarded) => forwarded.build_and_exec(&["model"]),
         Command::Sim(forwarded) => forwarded.build_and_exec(&["sim"]),
+        Command::Peer(forwarded) => forwarded.build_and_exec(&["peer"]),
         Command::Chaos(forwarded) => forwarded.build_and_exec(&["chaos", "pontoon"]),
         Command::Mutate => mutants::run(&Suite::build(&["--tests"])?).map(|()| true),
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),

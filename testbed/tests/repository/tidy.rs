@@ -160,11 +160,12 @@ fn node_does_not_parse_ike(source: &Source) -> Vec<String> {
     forbidden(source, source.is_in("node/"), &names)
 }
 
-/// The only `unsafe` code outside `node_io`: the simulation's libc overrides, which are not part of the product.
-const SIMULATED_LIBC: &str = "testbed/sim/src/libc.rs";
+/// The only `unsafe` code outside `node_io`: the libc overrides and allocators of test programs.
+const UNSAFE_IN_TESTBED: [&str; 2] = ["testbed/sim/src/libc.rs", "testbed/peer/src/work.rs"];
 
 fn unsafe_only_in_io(source: &Source) -> Vec<String> {
-    forbidden(source, !source.is_in("node/io/") && source.path != SIMULATED_LIBC, &["unsafe"])
+    let allowed = source.is_in("node/io/") || UNSAFE_IN_TESTBED.contains(&source.path.as_str());
+    forbidden(source, !allowed, &["unsafe"])
 }
 
 /// Other modules, and the daemon's background tasks, receive only the handles that they use.

@@ -1,0 +1,117 @@
+//! Checks what the gateway spends on IKE messages that prove no credentials (I11, I13).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crypto::kex::Group;
+use ipsec::datagram::Datagram;
+use ipsec::ike::{Action, Event, ExchangeResult};
+use ipsec::types::{Millis, Spi};
+use ipsec::wire::{ExchangeType, Message, NotifyType};
+use raft_state::State;
+
+use super::Bucket;
+use crate::config::is_spoofed;
+use crate::report::require;
+
+/// Each rate is (at once, a second). The repeats of a stored response, for one SA and kind of address.
+const REPEATS: (f64, f64) = (16.5, 4.0);
+/// Milliseconds of key exchanges for one proven source, and for all unproven ones together.
+const PROVEN_MS: (f64, f64) = (1_100.0, 275.0);
+const UNPROVEN_MS: (f64, f64) = (250.0, 70.0);
+const HALF_OPEN_PER_SOURCE: usize = 2_048;
+
+/// What the author of a message has. A replay has the author of the original.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// Credentials, or the keys of a committed IKE SA.
+    Keyed,
+    Anonymous,
+}
+
+#[derive(Default)]
+pub struct Inputs {
+    /// By IKE SA, and by whether the address is that of the SA.
+    repeats: BTreeMap<(Spi, bool), Bucket>,
+    /// By proven source. `None` stands for all unproven ones.
+    key_exchanges: BTreeMap<Option<IpAddr>, Bucket>,
+    /// The half-open SAs that each source has created.
+    opened: BTreeMap<IpAddr, usize>,
+}
+
+impl Inputs {
+    pub fn on_input(
+        &mut self,
+        state: &State,
+        (datagram, sender): (&Datagram, Sender),
+        (action, has_made_key): (&Action, bool),
+        now: Millis,
+    ) {
+        let Ok(message) = Message::parse(&datagram.octets) else { return };
+        let (spi, from) = (message.header.receiver_spi(), datagram.peer);
+        let is_init = message.header.exchange == ExchangeType::IKE_SA_INIT && !message.header.response;
+        if is_init && has_made_key {
+            self.on_key_exchange(datagram, &message, now);
+        }
+        let is_anonymous = is_init || sender == Sender::Anonymous;
+        let commits = is_anonymous && matches!(action, Action::Commit(_));
+        require(!commits, "I11: unauthenticated input commits nothing", format_args!("{:?}", message.header));
+        let Action::Send { datagrams, events } = action else { return };
+        let is_repeat =
+            |it: &Event| matches!(it, Event::Exchange { result: ExchangeResult::Retransmitted, .. });
+        let is_committed = state.record(spi).is_some() || state.tombstone(spi).is_some();
+        if is_init {
+            require(
+                datagrams.len() <= 1,
+                "I13: IKE_SA_INIT draws one response",
+                format_args!("{datagrams:?}"),
+            );
+        } else if is_committed && events.iter().any(is_repeat) {
+            require(
+                !is_anonymous,
+                "I13: only an authentic request is answered again",
+                format_args!("{datagram:?}"),
+            );
+            let is_own =
+                state.record(spi).is_some_and(|it| [it.path.peer, it.ike_path().peer].contains(&from));
+            let repeats = self.repeats.entry((spi, is_own)).or_default().add(1.0, REPEATS.1, now);
+            require(
+                repeats <= REPEATS.0,
+                "I13: repeats have a bounded rate",
+                format_args!("{spi} to {from}"),
+            );
+        } else if is_spoofed(from) {
+            let sent = datagram.octets.len();
+            let drawn: usize = datagrams.iter().map(|reply| reply.octets.len()).sum();
+            require(drawn <= sent, "I13: no amplification", format_args!("{sent} bytes drew {drawn}"));
+        }
+    }
+
+    fn on_key_exchange(&mut self, datagram: &Datagram, request: &Message, now: Millis) {
+        let Some(ke) = request.payloads.ke() else { return };
+        let is_valid = ke.data.iter().any(|octet| *octet != 0);
+        require(is_valid, "I13: an invalid public value costs no key", format_args!("{:?}", ke.group));
+        let source = datagram.peer.ip();
+        *self.opened.entry(source).or_default() += 1;
+        let is_proven = request.payloads.has_notify(NotifyType::COOKIE) && !is_spoofed(datagram.peer);
+        let (at_once, per_second) = if is_proven { PROVEN_MS } else { UNPROVEN_MS };
+        let cost_ms = if ke.group.group() == Some(Group::Modp4096) { 16.0 } else { 0.1 };
+        let bucket = self.key_exchanges.entry(is_proven.then_some(source)).or_default();
+        let ms = bucket.add(cost_ms, per_second, now);
+        require(
+            ms <= at_once,
+            "I13: key exchanges have a bounded rate",
+            format_args!("{ms:.0} ms, last for {source}"),
+        );
+    }
+
+    /// Checks the node's number of half-open SAs. No source can hold more than it has created, or than its quota.
+    pub fn check_half_open(&self, half_open: usize) {
+        let allowed: usize = self.opened.values().map(|opened| HALF_OPEN_PER_SOURCE.min(*opened)).sum();
+        require(
+            half_open <= allowed,
+            "I13: a source has a quota of half-open SAs",
+            format_args!("{half_open}"),
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! The real packet table and directory, kept in sync with the records as the daemon does it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crypto::rng::Rng;
+use ipsec::admission;
+use ipsec::esp::{Arrival, Event, Flow, Install, Origin, Table};
+use ipsec::record::IkeRecord;
+use ipsec::types::{ChildSpi, Millis, Segment, Spi};
+use node_datapath::DatapathHandle;
+use node_datapath::destinations::ChildRoutes;
+use raft_state::State;
+
+use crate::config::GATEWAY_NAT_T;
+use crate::work;
+
+pub struct Tables {
+    /// A handle without workers. It has the directory, and the counters that the engines read.
+    pub worker: DatapathHandle,
+    table: Table,
+    installed: BTreeMap<Spi, Arc<IkeRecord>>,
+}
+
+impl Default for Tables {
+    fn default() -> Tables {
+        let (worker, ..) = node_datapath::prepare(Vec::new()).expect("no worker needs a socket");
+        Tables { worker, table: Table::new(), installed: BTreeMap::new() }
+    }
+}
+
+impl Tables {
+    pub fn serve_all(&mut self, state: &State) {
+        for segment in Segment::all() {
+            self.table.serve(segment, state.segment(segment).epoch).expect("the table is new");
+        }
+    }
+
+    /// Follows a change to the record `spi`.
+    pub fn sync(&mut self, state: &State, spi: Spi, rng: &mut dyn Rng) {
+        work::bounded("the packet table", || self.install(state, spi, rng));
+        let entry = || ChildRoutes::default().entry(state, spi);
+        work::bounded("the directory", || self.worker.directory().update([entry()]));
+    }
+
+    fn install(&mut self, state: &State, spi: Spi, rng: &mut dyn Rng) {
+        let before = self.installed.remove(&spi);
+        if let Some(record) = state.record(spi) {
+            let known =
+                before.as_ref().filter(|before| (before.path, before.phase) == (record.path, record.phase));
+            for child in
+                record.children.iter().filter(|it| known.is_none_or(|old| !old.children.contains(it)))
+            {
+                let install = Install {
+                    routing: admission::routing(None, record),
+                    stats: self.worker.stats(child.spi_in),
+                    ..Install::new(spi, child.clone(), record.path)
+                };
+                self.table.install(install, rng).expect("a committed Child SA is valid");
+            }
+            self.installed.insert(spi, record.clone());
+        }
+        let children = before.iter().flat_map(|before| &before.children);
+        for gone in children.filter(|child| state.sas().ike_of(child.spi_in).is_none()) {
+            self.table.remove(gone.spi_in).expect("the Child SA was installed");
+        }
+    }
+
+    /// Returns the inner packets that an ESP packet delivers or releases, and the table's events.
+    pub fn open(&mut self, mut packet: Vec<u8>, peer: SocketAddr, now: Millis) -> (Vec<Vec<u8>>, Vec<Event>) {
+        let origin = Origin { local: GATEWAY_NAT_T, udp: true };
+        let arrivals = [Arrival { range: 0..packet.len(), peer, tos: 0 }];
+        let mut delivered = Vec::new();
+        self.table.fragments().expire(now);
+        self.table.open(now, origin, &mut packet, &arrivals, &mut |arena, range| {
+            delivered.push(arena[range].to_vec());
+        });
+        delivered.extend(self.table.take_released().into_iter().map(|(_, fragment)| fragment.into_vec()));
+        (delivered, self.table.events().collect())
+    }
+
+    /// Returns the inbound SPI of the Child SA that carries `inner`, and the ESP packet.
+    pub fn seal(&mut self, inner: &[u8], now: Millis) -> Option<(ChildSpi, Vec<u8>)> {
+        let index = self.table.select(&Flow::of(inner).ok()?).ok()?;
+        let mut sealer = self.table.sealer(index, now).ok()?;
+        let mut packet = vec![0; sealer.sealed_len(inner.len())];
+        sealer.seal(inner, &mut packet).ok()?;
+        Some((sealer.child().spi_in(), packet))
+    }
+}
