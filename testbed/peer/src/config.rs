@@ -74,7 +74,12 @@ pub fn gateway(dials: bool, random: &mut Random) -> Gateway {
         // With ports in the selector, a fragment has to wait for the first one of its datagram.
         ("bystander", "bystander.test", "pool = 'shared'".into(), format!("local_ts = '{SERVER}[udp/7]'")),
         ("replace", "replace.test", format!("pool = 'shared'\n{replace}"), local_ts.clone()),
-        ("never", "never.test", format!("pool = 'devices'\nunique = 'never'\n{never}"), local_ts.clone()),
+        (
+            "never",
+            "never.test",
+            format!("pool = 'devices'\nunique = 'never'\nmax_tunnels = {MAX_TUNNELS}\n{never}"),
+            local_ts.clone(),
+        ),
         ("sites", "*.sites.test", sites, format!("{local_ts}\nremote_ts = {SITES_TS:?}")),
         ("dialled", "dialled.test", dialled, format!("{local_ts}\nremote_ts = {DIALLED_TS:?}")),
     ] {

@@ -89,13 +89,15 @@ impl Inputs {
 
     fn on_key_exchange(&mut self, datagram: &Datagram, request: &Message, now: Millis) {
         let Some(ke) = request.payloads.ke() else { return };
-        let is_valid = ke.data.iter().any(|octet| *octet != 0);
-        require(is_valid, "I13: an invalid public value costs no key", format_args!("{:?}", ke.group));
+        let is_modp = ke.group.group() == Some(Group::Modp4096);
+        // Only the exchange itself recognises an invalid value of Curve25519, so that one counts as work below.
+        let is_invalid = is_modp && ke.data.iter().all(|octet| *octet == 0);
+        require(!is_invalid, "I13: an invalid MODP value costs no key", format_args!("{:?}", ke.group));
         let source = datagram.peer.ip();
         *self.opened.entry(source).or_default() += 1;
         let is_proven = request.payloads.has_notify(NotifyType::COOKIE) && !is_spoofed(datagram.peer);
         let (at_once, per_second) = if is_proven { PROVEN_MS } else { UNPROVEN_MS };
-        let cost_ms = if ke.group.group() == Some(Group::Modp4096) { 16.0 } else { 0.1 };
+        let cost_ms = if is_modp { 18.0 } else { 0.2 };
         let bucket = self.key_exchanges.entry(is_proven.then_some(source)).or_default();
         let ms = bucket.add(cost_ms, per_second, now);
         require(

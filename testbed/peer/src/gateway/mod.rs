@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use ipsec::datagram::Datagram;
 use ipsec::esp;
-use ipsec::ike::{self, Action, Context, Decision, Endpoint, SaCommand};
+use ipsec::ike::{self, Action, Context, Decision, Endpoint, Quotas, SaCommand, SilenceQuery};
 use ipsec::policy::{self, Identity};
 use ipsec::record::{self, Path};
 use ipsec::types::{Millis, Segment, Spi};
@@ -49,6 +49,9 @@ struct Owner {
     deadlines: BTreeMap<Segment, Millis>,
     /// In log order, each with the earliest time of its outcome.
     proposals: VecDeque<(Millis, Decision)>,
+    /// The answers to each `SilenceQuery`, by their time of arrival and the IKE SA that has asked.
+    silences: BTreeMap<(Millis, Spi), BTreeMap<Spi, u64>>,
+    quotas: Quotas,
     tables: Tables,
 }
 
@@ -88,7 +91,7 @@ impl Gateway {
         self.owner.tables.serve_all(&self.state);
         let spis: Vec<Spi> = self.state.records().map(|record| record.spi).collect();
         for &spi in &spis {
-            self.owner.tables.sync(&self.state, spi, &mut self.random);
+            self.owner.tables.sync(&self.state, spi, (&self.policy, utc(self.now)), &mut self.random);
         }
         for segment in spis.into_iter().map(Spi::segment).chain([Segment::of_connection("dialled")]) {
             self.engine(segment, |_, _| ());
@@ -97,7 +100,8 @@ impl Gateway {
 
     pub fn next_timeout(&self) -> Option<Millis> {
         let commit = self.owner.proposals.front().map(|(at, _)| at);
-        self.owner.deadlines.values().chain(commit).min().copied()
+        let silence = self.owner.silences.keys().next().map(|(at, _)| at);
+        self.owner.deadlines.values().chain(commit).chain(silence).min().copied()
     }
 
     /// Sets the time, and runs the commits and timers that are due.
@@ -105,6 +109,10 @@ impl Gateway {
         self.now = now;
         while let Some((_, decision)) = self.owner.proposals.pop_front_if(|(at, _)| *at <= now) {
             self.commit(decision);
+        }
+        while let Some(answer) = self.owner.silences.first_entry().filter(|it| it.key().0 <= now) {
+            let ((_, spi), silence_ms) = answer.remove_entry();
+            self.engine(spi.segment(), |engine, _| engine.silence_known(spi, silence_ms));
         }
         let due = self.owner.deadlines.iter().filter(|(_, at)| **at <= now);
         for segment in due.map(|(segment, _)| *segment).collect::<Vec<_>>() {
@@ -190,10 +198,24 @@ impl Gateway {
             Action::Notice(notice) => {
                 self.engine(notice.segment(), |engine, ctx| engine.notice(*notice, ctx))
             }
+            Action::QuerySilence(query) => self.query_silence(query),
             Action::Resolve(_) | Action::QueryRadius(_) | Action::AwaitCrls(_) => {
                 unreachable!("the configuration has no host names, RADIUS servers or certificates")
             }
         }
+    }
+
+    /// Asks the owners. Some do not answer, and the daemon waits up to a second for those.
+    fn query_silence(&mut self, SilenceQuery { spi, mut others }: SilenceQuery) {
+        if self.random.one_in(4) {
+            others.retain(|_| self.random.one_in(2));
+        }
+        let ask = |other: Spi| {
+            Some((other, self.engine(other.segment(), |engine, ctx| engine.silence_ms(other, ctx))?))
+        };
+        let silence_ms = others.into_iter().filter_map(ask).collect();
+        let at = self.now.after(self.random.pick(&[1, 1, 30, 1_000]));
+        self.owner.silences.insert((at, spi), silence_ms);
     }
 
     fn commit(&mut self, Decision { change, replies, events }: Decision) {
@@ -240,7 +262,7 @@ impl Gateway {
         let mut spis = Vec::new();
         for touched in outcome.touched {
             if let Touched::Ike(spi) = touched {
-                self.owner.tables.sync(state, spi, &mut self.random);
+                self.owner.tables.sync(state, spi, (&self.policy, utc(self.now)), &mut self.random);
                 spis.push(spi);
             }
         }
@@ -248,7 +270,7 @@ impl Gateway {
     }
 
     fn engine<T>(&mut self, segment: Segment, run: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> T) -> T {
-        let Owner { engines, deadlines, tables, .. } = &mut self.owner;
+        let Owner { engines, deadlines, quotas, tables, .. } = &mut self.owner;
         let view = SegmentView {
             state: self.state.clone(),
             segment,
@@ -257,6 +279,7 @@ impl Gateway {
             worker: &tables.worker,
             is_congested: false,
             throttle: None,
+            quotas: Some(quotas),
             own: None,
         };
         let now = self.now;

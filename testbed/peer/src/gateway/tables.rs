@@ -1,4 +1,6 @@
 //! The real packet table and directory, kept in sync with the records as the daemon does it.
+//!
+//! The daemon also suspends expired Child SAs while it cannot commit. Here every commit has an outcome in time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,7 +9,8 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 use ipsec::admission;
 use ipsec::esp::{Arrival, Event, Flow, Install, Origin, Table};
-use ipsec::record::IkeRecord;
+use ipsec::policy::Gateway;
+use ipsec::record::{ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
 use node_datapath::destinations::ChildRoutes;
@@ -37,14 +40,14 @@ impl Tables {
         }
     }
 
-    /// Follows a change to the record `spi`.
-    pub fn sync(&mut self, state: &State, spi: Spi, rng: &mut dyn Rng) {
-        work::bounded("the packet table", || self.install(state, spi, rng));
+    /// Follows a change to the record `spi`. `policy` is the configuration, and the UTC time at which it is applied.
+    pub fn sync(&mut self, state: &State, spi: Spi, policy: (&Gateway, Millis), rng: &mut dyn Rng) {
+        work::bounded("the packet table", || self.install(state, spi, policy, rng));
         let entry = || ChildRoutes::default().entry(state, spi);
         work::bounded("the directory", || self.worker.directory().update([entry()]));
     }
 
-    fn install(&mut self, state: &State, spi: Spi, rng: &mut dyn Rng) {
+    fn install(&mut self, state: &State, spi: Spi, policy: (&Gateway, Millis), rng: &mut dyn Rng) {
         let before = self.installed.remove(&spi);
         if let Some(record) = state.record(spi) {
             let known =
@@ -55,7 +58,7 @@ impl Tables {
                 let install = Install {
                     routing: admission::routing(None, record),
                     stats: self.worker.stats(child.spi_in),
-                    ..Install::new(spi, child.clone(), record.path)
+                    ..Install::new(spi, admitted(record, child, policy), record.path)
                 };
                 self.table.install(install, rng).expect("a committed Child SA is valid");
             }
@@ -88,4 +91,14 @@ impl Tables {
         sealer.seal(inner, &mut packet).ok()?;
         Some((sealer.child().spi_in(), packet))
     }
+}
+
+/// Returns `child` with only the selectors that the configuration admits.
+fn admitted(record: &IkeRecord, child: &ChildRecord, (gateway, utc): (&Gateway, Millis)) -> ChildRecord {
+    let restricted = match admission::admit(gateway, record, utc) {
+        Ok(connection) => admission::restricted(connection, record, child),
+        Err(_) => Some(Default::default()),
+    };
+    let Some((local_ts, remote_ts)) = restricted else { return child.clone() };
+    ChildRecord { local_ts, remote_ts, ..child.clone() }
 }
