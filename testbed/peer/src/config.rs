@@ -32,6 +32,13 @@ pub const fn ip(a: u8, b: u8, c: u8, d: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(a, b, c, d))
 }
 
+pub fn number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
 /// Returns a source address at which no host of the run receives.
 pub fn spoofed(random: &mut Random) -> SocketAddr {
     SocketAddr::new(ip(100, 64, random.below(256) as u8, random.below(256) as u8), 4_500)

@@ -13,6 +13,7 @@
 mod bystander;
 mod checker;
 mod config;
+mod fault;
 mod gateway;
 mod packet;
 mod peer;
@@ -40,9 +41,12 @@ struct Arguments {
     /// Start new runs for this long, whatever their number
     #[arg(long, conflicts_with_all = ["seed", "seeds"])]
     seconds: Option<u64>,
-    /// Print only the findings and the totals of the seed
+    /// Print only the findings of the seed
     #[arg(long, requires = "seed")]
     quiet: bool,
+    /// Plant a fault that a checker must find
+    #[arg(long, requires = "seed")]
+    fault: Option<fault::Fault>,
 }
 
 fn main() -> ExitCode {
@@ -50,6 +54,7 @@ fn main() -> ExitCode {
     let passed = match arguments.seed {
         Some(seed) => {
             report::start(seed, !arguments.quiet);
+            arguments.fault.into_iter().for_each(fault::Fault::plant);
             run::run(seed);
             report::is_clean()
         }

@@ -7,10 +7,11 @@ use ipsec::types::Millis;
 
 use crate::bystander::Bystander;
 use crate::config::{self, BYSTANDER};
+use crate::fault::Fault;
 use crate::gateway::Gateway;
 use crate::peer::Peer;
 use crate::random::Random;
-use crate::{report, work};
+use crate::report;
 
 /// Long enough for an SA to expire and then to exceed the time for closing.
 const END: Millis = Millis(300_000);
@@ -61,13 +62,12 @@ pub fn run(seed: u64) {
         }
     }
     report::require(rounds < ROUNDS_MAX, "I14: no timer stays due", format_args!("{rounds} rounds"));
-    // Not on standard output, which replays exactly: the allocations of a hash table depend on its random keys.
-    eprintln!("seed {seed}: {} log entries, largest step {:?}", gateway.state.applied(), work::peak());
 }
 
 /// Terminates one tunnel of the peer through its engine, or all of one identity through the log.
 fn terminate(gateway: &mut Gateway, random: &mut Random) {
-    let records = gateway.state.records().filter(|it| it.connection != "bystander");
+    let hits_bystander = Fault::TerminatedBystander.is_planted();
+    let records = gateway.state.records().filter(|it| (it.connection == "bystander") == hits_bystander);
     let tunnels: Vec<_> =
         records.filter(|it| it.phase == Phase::Established && !it.children.is_empty()).cloned().collect();
     let Some(record) = random.any(&tunnels) else { return };

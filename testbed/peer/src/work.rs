@@ -12,36 +12,23 @@ use crate::report;
 /// Enough for the largest IKE SA: about 25 allocations and 8 KiB for each of its 4,096 prefixes.
 const BUDGET: Work = Work { allocations: 100_000, bytes: 32 << 20 };
 
-#[derive(Clone, Copy, Debug)]
-pub struct Work {
-    pub allocations: usize,
-    pub bytes: usize,
-}
-
-impl Work {
-    const NONE: Work = Work { allocations: 0, bytes: 0 };
+#[derive(Clone, Copy, Debug, Default)]
+struct Work {
+    allocations: usize,
+    bytes: usize,
 }
 
 thread_local! {
     /// The name of the running step, and its work so far.
     static STEP: Cell<Option<(&'static str, Work)>> = const { Cell::new(None) };
-    static PEAK: Cell<Work> = const { Cell::new(Work::NONE) };
 }
 
 /// Runs one step of the gateway within the budget. Steps do not nest.
 pub fn bounded<T>(name: &'static str, step: impl FnOnce() -> T) -> T {
-    STEP.set(Some((name, Work::NONE)));
+    STEP.set(Some((name, Work::default())));
     let result = step();
-    if let Some((_, work)) = STEP.take() {
-        let Work { allocations, bytes } = PEAK.get();
-        PEAK.set(Work { allocations: allocations.max(work.allocations), bytes: bytes.max(work.bytes) });
-    }
+    STEP.set(None);
     result
-}
-
-/// Returns the most that any step has needed.
-pub fn peak() -> Work {
-    PEAK.get()
 }
 
 fn count(size: usize) {

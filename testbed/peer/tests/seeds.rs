@@ -18,3 +18,22 @@ fn seed_replays_exactly() {
     assert!(!first.is_empty());
     assert!(first == second, "two runs of one seed printed different events");
 }
+
+#[test]
+fn checkers_find_planted_faults() {
+    for (fault, rule) in [
+        ("any-source", "I8: packets match their selectors"),
+        ("any-source", "I8: a leased address uses its holder's SA"),
+        ("shared-address", "I9: an address has one holder"),
+        ("no-reauth", "I14: a login ends at `reauth`"),
+        ("lost-packets", "the bystander is served"),
+        ("terminated-bystander", "the bystander keeps its tunnel"),
+    ] {
+        // Not every seed has the moves or the configuration that a fault needs.
+        let is_found = (5..25).any(|seed| {
+            let output = peer(&[&seed.to_string(), "--quiet", "--fault", fault]);
+            String::from_utf8_lossy(&output.stdout).contains(rule)
+        });
+        assert!(is_found, "no seed with the fault {fault} violates \"{rule}\"");
+    }
+}

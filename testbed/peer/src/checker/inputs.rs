@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crypto::kex::Group;
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Action, Event, ExchangeResult};
-use ipsec::types::{Millis, Spi};
+use ipsec::types::{Millis, Segment, Spi};
 use ipsec::wire::{ExchangeType, Message, NotifyType};
 use raft_state::State;
 
@@ -16,10 +16,13 @@ use crate::report::require;
 
 /// Each rate is (at once, a second). The repeats of a stored response, for one SA and kind of address.
 const REPEATS: (f64, f64) = (16.5, 4.0);
+/// The same for all deleted SAs of a segment.
+const REPEATS_OF_DELETED: (f64, f64) = (64.5, 16.0);
 /// Milliseconds of key exchanges for one proven source, and for all unproven ones together.
 const PROVEN_MS: (f64, f64) = (1_100.0, 275.0);
 const UNPROVEN_MS: (f64, f64) = (250.0, 70.0);
-const HALF_OPEN_PER_SOURCE: usize = 2_048;
+const PROVEN_HALF_OPEN: usize = 2_048;
+const UNPROVEN_HALF_OPEN: usize = 1_024;
 
 /// What the author of a message has. A replay has the author of the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,10 +36,11 @@ pub enum Sender {
 pub struct Inputs {
     /// By IKE SA, and by whether the address is that of the SA.
     repeats: BTreeMap<(Spi, bool), Bucket>,
+    repeats_of_deleted: BTreeMap<Segment, Bucket>,
     /// By proven source. `None` stands for all unproven ones.
     key_exchanges: BTreeMap<Option<IpAddr>, Bucket>,
     /// The half-open SAs that each source has created.
-    opened: BTreeMap<IpAddr, usize>,
+    opened: BTreeMap<Option<IpAddr>, usize>,
 }
 
 impl Inputs {
@@ -72,11 +76,15 @@ impl Inputs {
                 "I13: only an authentic request is answered again",
                 format_args!("{datagram:?}"),
             );
-            let is_own =
-                state.record(spi).is_some_and(|it| [it.path.peer, it.ike_path().peer].contains(&from));
-            let repeats = self.repeats.entry((spi, is_own)).or_default().add(1.0, REPEATS.1, now);
+            let (bucket, (at_once, per_second)) = match state.record(spi) {
+                Some(record) => {
+                    let is_own = [record.path.peer, record.ike_path().peer].contains(&from);
+                    (self.repeats.entry((spi, is_own)).or_default(), REPEATS)
+                }
+                None => (self.repeats_of_deleted.entry(spi.segment()).or_default(), REPEATS_OF_DELETED),
+            };
             require(
-                repeats <= REPEATS.0,
+                bucket.add(1.0, per_second, now) <= at_once,
                 "I13: repeats have a bounded rate",
                 format_args!("{spi} to {from}"),
             );
@@ -94,8 +102,8 @@ impl Inputs {
         let is_invalid = is_modp && ke.data.iter().all(|octet| *octet == 0);
         require(!is_invalid, "I13: an invalid MODP value costs no key", format_args!("{:?}", ke.group));
         let source = datagram.peer.ip();
-        *self.opened.entry(source).or_default() += 1;
         let is_proven = request.payloads.has_notify(NotifyType::COOKIE) && !is_spoofed(datagram.peer);
+        *self.opened.entry(is_proven.then_some(source)).or_default() += 1;
         let (at_once, per_second) = if is_proven { PROVEN_MS } else { UNPROVEN_MS };
         let cost_ms = if is_modp { 18.0 } else { 0.2 };
         let bucket = self.key_exchanges.entry(is_proven.then_some(source)).or_default();
@@ -109,7 +117,9 @@ impl Inputs {
 
     /// Checks the node's number of half-open SAs. No source can hold more than it has created, or than its quota.
     pub fn check_half_open(&self, half_open: usize) {
-        let allowed: usize = self.opened.values().map(|opened| HALF_OPEN_PER_SOURCE.min(*opened)).sum();
+        let quota =
+            |source: &Option<IpAddr>| if source.is_some() { PROVEN_HALF_OPEN } else { UNPROVEN_HALF_OPEN };
+        let allowed: usize = self.opened.iter().map(|(source, opened)| quota(source).min(*opened)).sum();
         require(
             half_open <= allowed,
             "I13: a source has a quota of half-open SAs",

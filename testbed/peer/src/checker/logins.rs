@@ -3,15 +3,15 @@
 //! A login is an IKE SA from IKE_AUTH and all that descend from it by rekeys. Its first SPI names it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use ipsec::policy::{Gateway, Identity, Selector, Unique};
-use ipsec::record::{Change, ChildRecord, IkeRecord, Phase, Step};
+use ipsec::record::{Change, ChildRecord, IkeRecord, Phase, Purpose, Step};
 use ipsec::types::{Millis, Spi};
 use raft_state::State;
 
 use super::Bucket;
-use crate::config::MAX_TUNNELS;
+use crate::config::{MAX_TUNNELS, number};
+use crate::fault::Fault;
 use crate::gateway::utc;
 use crate::report::require;
 
@@ -21,7 +21,6 @@ const CLOSING_MS: u64 = 80_000;
 const REPLACED_MS: u64 = 110_000;
 /// Twice as many are allowed for `REPLACED_MS` after a takeover.
 const IKE_SAS: usize = 6;
-const ESTABLISHED: usize = 2;
 /// (At once, a second), including the gateway's own requests.
 const COMMITS: (f64, f64) = (1_200.0, 22.0);
 /// The peer chooses 4,096. Each of 64 children may also have the four networks of the configuration.
@@ -46,7 +45,7 @@ struct Login {
     authenticated_at: Option<Millis>,
     terminated_at: Option<Millis>,
     traffic_at: Millis,
-    /// The last check at which it had no more than `ESTABLISHED` established IKE SAs.
+    /// The last check at which it had one established IKE SA, apart from that of an undecided rekey collision.
     settled_at: Millis,
     was_behind_nat: bool,
     commits: Bucket,
@@ -173,10 +172,13 @@ impl Logins {
     pub fn check(&mut self, state: &State, now: Millis) {
         let mut addresses = BTreeSet::new();
         let mut established: BTreeMap<Spi, usize> = BTreeMap::new();
-        for record in state.records() {
+        let undecided: BTreeSet<Spi> = state.records().filter_map(|it| colliding_ike_sa(it)).collect();
+        let duplicate = state.records().find(|_| Fault::SharedAddress.is_planted());
+        for record in state.records().chain(duplicate) {
             self.check_removal(record, now);
-            *established.entry(self.login_of[&record.spi]).or_default() +=
-                usize::from(record.phase == Phase::Established);
+            if record.phase == Phase::Established && !undecided.contains(&record.spi) {
+                *established.entry(self.login_of[&record.spi]).or_default() += 1;
+            }
             for address in &record.inner_addresses {
                 let is_only =
                     addresses.insert(*address) && state.leases().holder(*address) == Some(record.spi);
@@ -185,11 +187,11 @@ impl Logins {
         }
         for (spi, count) in established {
             let login = self.login(spi);
-            if count <= ESTABLISHED {
+            if count == 1 {
                 login.settled_at = now;
             }
             let is_brief = now.since(login.settled_at) <= GRACE_MS;
-            require(is_brief, "I14: a login has two established IKE SAs", format_args!("{count} of {spi}"));
+            require(is_brief, "I14: a login has one established IKE SA", format_args!("{count} of {spi}"));
         }
         for (identity, &(at, is_concurrent)) in &self.latest {
             if now.since(at.max(self.takeover_at)) > GRACE_MS {
@@ -257,12 +259,14 @@ impl Logins {
     }
 }
 
+/// Returns the IKE SA that the peer has created while the gateway's rekey of `record` is outstanding.
+fn colliding_ike_sa(record: &IkeRecord) -> Option<Spi> {
+    let Purpose::RekeyIke(rekey) = &record.outstanding.as_ref()?.purpose else { return None };
+    rekey.collision.as_ref().map(|(_, spi)| *spi)
+}
+
 /// Returns the number of prefixes into which the addresses of a selector split.
 fn prefixes(selector: &Selector) -> usize {
-    let number = |address| match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()),
-        IpAddr::V6(address) => address.to_bits(),
-    };
     let (mut first, last) = (number(selector.start), number(selector.end));
     let mut count = 0;
     // No network of the configuration includes the highest address, so the sums do not overflow.

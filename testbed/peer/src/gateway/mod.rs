@@ -21,6 +21,7 @@ use raft_state::{Command, Refusal, Selection, State, Terminate, Touched};
 
 use self::tables::Tables;
 use crate::checker::{Checker, Sender};
+use crate::fault::Fault;
 use crate::random::Random;
 use crate::{report, work};
 
@@ -61,11 +62,15 @@ pub fn utc(now: Millis) -> Millis {
 }
 
 impl Gateway {
-    pub fn new(policy: policy::Gateway, mut random: Random) -> Gateway {
+    pub fn new(mut policy: policy::Gateway, mut random: Random) -> Gateway {
+        let checker = Checker::new(policy.clone());
+        if Fault::NoReauth.is_planted() {
+            policy.connections.iter_mut().for_each(|connection| connection.reauth_ms = 0);
+        }
         let mut gateway = Gateway {
             now: Millis(1),
             state: Arc::default(),
-            checker: Checker::new(policy.clone()),
+            checker,
             sent: VecDeque::new(),
             takeovers: 0,
             policy,
@@ -164,7 +169,7 @@ impl Gateway {
     pub fn send_inner(&mut self, inner: &[u8]) -> Option<Vec<u8>> {
         let (spi_in, packet) = self.owner.tables.seal(inner, self.now)?;
         self.checker.on_outbound(&self.state, spi_in, inner, self.now);
-        Some(packet)
+        (!Fault::LostPackets.is_planted()).then_some(packet)
     }
 
     /// Passes an administrator's command to the engine of the IKE SA `spi`.

@@ -9,14 +9,15 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 use ipsec::admission;
 use ipsec::esp::{Arrival, Event, Flow, Install, Origin, Table};
-use ipsec::policy::Gateway;
+use ipsec::policy::{Gateway, Selector};
 use ipsec::record::{ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
 use node_datapath::destinations::ChildRoutes;
 use raft_state::State;
 
-use crate::config::GATEWAY_NAT_T;
+use crate::config::{self, GATEWAY_NAT_T};
+use crate::fault::Fault;
 use crate::work;
 
 pub struct Tables {
@@ -95,6 +96,12 @@ impl Tables {
 
 /// Returns `child` with only the selectors that the configuration admits.
 fn admitted(record: &IkeRecord, child: &ChildRecord, (gateway, utc): (&Gateway, Millis)) -> ChildRecord {
+    if Fault::AnySource.is_planted() && record.connection != "bystander" {
+        return ChildRecord {
+            remote_ts: vec![Selector::network(config::network("0.0.0.0/0"))],
+            ..child.clone()
+        };
+    }
     let restricted = match admission::admit(gateway, record, utc) {
         Ok(connection) => admission::restricted(connection, record, child),
         Err(_) => Some(Default::default()),

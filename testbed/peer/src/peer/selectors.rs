@@ -6,7 +6,7 @@ use crypto::rng::Rng;
 use ipsec::policy::Selector;
 
 use super::script::Role;
-use crate::config::{self, DIALLED_TS, LOCAL_TS, SITES_TS};
+use crate::config::{self, DIALLED_TS, LOCAL_TS, SITES_TS, number};
 use crate::packet::UDP;
 use crate::random::Random;
 
@@ -80,12 +80,5 @@ impl Shape {
             }
         };
         (1..=count).map(selector).collect()
-    }
-}
-
-fn number(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(address) => address.to_bits().into(),
-        IpAddr::V6(address) => address.to_bits(),
     }
 }
