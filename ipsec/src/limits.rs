@@ -78,7 +78,12 @@ pub mod unauthenticated {
     use super::Rate;
 
     /// The microseconds of CPU time spent on attempts that have not succeeded, or not yet.
-    pub const WORK_US: Rate = Rate { burst: 2_000_000, per_second: 500_000 };
+    pub const WORK_US: Rate = Rate { burst: 2_500_000, per_second: 625_000 };
+    /// The part of that burst which is not shared, but kept for sources that have used at most `LIGHT_USE_US`.
+    pub const LIGHT_RESERVE_US: u64 = 500_000;
+    pub const LIGHT_USE_US: u64 = 1_000;
+    /// The bytes of half-open IKE SAs that are sent to the standby.
+    pub const MIRRORED_BYTES: Rate = Rate { burst: 4 << 20, per_second: 1 << 20 };
     /// Half-open IKE SAs. Beyond this, only an address with fewer than `HALF_OPEN_ASSURED` gets another.
     pub const HALF_OPEN: u64 = 4_096;
     pub const HALF_OPEN_ASSURED: u64 = 8;
@@ -94,6 +99,8 @@ pub mod work {
     pub const MESSAGE_US: u64 = 100;
     /// The verification of a peer's certificate.
     pub const CERTIFICATE_US: u64 = 500;
+    /// The commits of a login and of the removal of the IKE SA that it replaces, on all nodes.
+    pub const LOGIN_US: u64 = 10_000;
 
     /// Returns the cost of a message. A long one has many proposals or selectors to compare.
     pub fn of_message(len: usize) -> u64 {

@@ -44,13 +44,16 @@ impl Endpoint {
         Secret::from(pb::Handover { half_open }.encode_to_vec())
     }
 
-    /// Exports the half-open SAs created or changed since the last call, if any.
+    /// Exports the half-open SAs created or changed since the last call, as far as the shares of their sources allow.
     pub fn export_changed(&mut self, ctx: &Context<'_>) -> Option<Secret> {
         let fresh = self.half_open.take_unsynced();
         let half_open: Vec<_> = fresh
             .into_iter()
             .filter_map(|spi| self.half_open.get(spi))
-            .map(|it| encode_half_open(it, ctx))
+            .map(|it| (it, encode_half_open(it, ctx)))
+            .filter_map(|(it, encoded)| {
+                it.permit.may_mirror(encoded.encoded_len(), ctx.now).then_some(encoded)
+            })
             .collect();
         let any = !half_open.is_empty();
         any.then(|| Secret::from(pb::Handover { half_open }.encode_to_vec()))
@@ -123,8 +126,7 @@ impl Endpoint {
             progress,
             trace: Default::default(),
             guess: Default::default(),
-            // The previous owner has admitted it.
-            permit: Default::default(),
+            permit: ctx.view.quotas().map(|quotas| quotas.adopt(ctx.now)).unwrap_or_default(),
             resent: Default::default(),
             resent_to_unproven: 0,
         };

@@ -7,17 +7,24 @@
 //! ```
 //!
 //! Only failed and unfinished attempts count, so many users behind one address do not limit each other. An unproven
-//! attempt is never charged to the address that it claims, or a spoofed flood could lock that address out.
+//! attempt is never charged to the address that it claims, or a spoofed flood could lock that address out. But an
+//! identity that keeps replacing its own logins gets refunds only at the rate of one login's work.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::limits::unauthenticated::{
-    CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE,
-    WORK_US,
+    CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_RESERVE_US, LIGHT_USE_US, MIRRORED_BYTES,
+    UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE, WORK_US,
 };
-use crate::rate::{RecentUse, Shares, source_prefix};
+use crate::limits::{login, work};
+use crate::policy::Identity;
+use crate::rate::{Bucket, RecentUse, Shares, source_prefix};
 use crate::types::Millis;
+
+/// The buckets among which identities are hashed.
+const IDENTITY_BUCKETS: usize = 4_096;
 
 /// The quotas of one node, which all its segments share. Clones share their state.
 #[derive(Clone, Debug)]
@@ -27,6 +34,8 @@ pub struct Quotas(Arc<Mutex<Tables>>);
 struct Tables {
     work_us: RecentUse<Source>,
     half_open: Shares<Source>,
+    mirrored_bytes: RecentUse<Source>,
+    refunds: Vec<Bucket>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,36 +56,58 @@ pub(super) struct Permit {
 
 impl Default for Quotas {
     fn default() -> Quotas {
-        let tables = Tables { work_us: RecentUse::new(WORK_US), half_open: Shares::new(HALF_OPEN) };
+        let tables = Tables {
+            work_us: RecentUse::new(WORK_US),
+            half_open: Shares::new(HALF_OPEN),
+            mirrored_bytes: RecentUse::new(MIRRORED_BYTES),
+            refunds: vec![Bucket::default(); IDENTITY_BUCKETS],
+        };
         Quotas(Arc::new(Mutex::new(tables)))
     }
 }
 
 impl Quotas {
-    /// Admits a new attempt, unless `source` has its share.
-    pub(super) fn admit(&self, source: Source, now: Millis) -> Option<Permit> {
-        let Tables { work_us, half_open } = &mut *self.lock();
+    /// Admits a new attempt whose first request may cost `cost_us`, unless `source` has its share.
+    pub(super) fn admit(&self, source: Source, cost_us: u64, now: Millis) -> Option<Permit> {
+        let Tables { work_us, half_open, .. } = &mut *self.lock();
         let work_us = work_us.at(now);
+        let (held_us, shared_us) = (work_us.held(source), shared_free(work_us));
         let has_room = match source {
             Source::Unproven => {
-                work_us.held(source) * UNPROVEN_WORK_RESERVE < work_us.free()
+                held_us * UNPROVEN_WORK_RESERVE < shared_us
                     && half_open.held(source) * UNPROVEN_HALF_OPEN_RESERVE < half_open.free()
             }
             Source::Proven(_) => {
-                work_us.held(source) < work_us.free()
+                (held_us < shared_us || held_us <= LIGHT_USE_US)
                     && half_open.held(source) < half_open.free().max(HALF_OPEN_ASSURED)
             }
         };
-        if !has_room {
+        if !has_room || !fits(work_us, cost_us) {
             return None;
         }
         half_open.add(source, 1);
         Some(Permit { quotas: Some(self.clone()), source, charged_us: 0, admitted_at: now })
     }
 
+    /// Takes on an attempt that an earlier owner has admitted.
+    pub(super) fn adopt(&self, now: Millis) -> Permit {
+        self.lock().half_open.add(Source::Unproven, 1);
+        Permit { quotas: Some(self.clone()), source: Source::Unproven, charged_us: 0, admitted_at: now }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Tables> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the free work without the reserve for light sources.
+fn shared_free(work_us: &Shares<Source>) -> u64 {
+    work_us.free().saturating_sub(LIGHT_RESERVE_US)
+}
+
+/// Returns true if a request leaves as much work free as it costs. Costly ones thus yield first when all shares are small.
+fn fits(work_us: &Shares<Source>, cost_us: u64) -> bool {
+    2 * cost_us <= work_us.free()
 }
 
 impl Source {
@@ -108,7 +139,10 @@ impl Permit {
             shares.add(proven, self.charged_us);
         }
         let shares = tables.work_us.at(now);
-        let has_room = shares.held(proven) < CONTINUATION_FACTOR * shares.free();
+        let held_us = shares.held(proven);
+        let is_light = held_us.saturating_sub(self.charged_us) <= LIGHT_USE_US;
+        let has_room =
+            (is_light || held_us < CONTINUATION_FACTOR * shared_free(shares)) && fits(shares, work_us);
         if has_room {
             shares.add(proven, work_us);
             self.charged_us += work_us;
@@ -116,10 +150,27 @@ impl Permit {
         has_room
     }
 
-    /// Ends an attempt that has succeeded.
-    pub fn refund(self, now: Millis) {
-        if let Some(quotas) = &self.quotas {
-            quotas.lock().work_us.at(now).release(self.source, self.charged_us);
+    /// Returns true if `len` more bytes of the attempt may be sent to the standby.
+    pub fn may_mirror(&self, len: usize, now: Millis) -> bool {
+        self.quotas.as_ref().is_none_or(|it| it.lock().mirrored_bytes.at(now).take(self.source, len as u64))
+    }
+
+    /// Ends an attempt that has succeeded. `limited` is its identity, if the logins of that identity are limited.
+    pub fn refund(self, limited: Option<&Identity>, now: Millis) {
+        let Some(quotas) = &self.quotas else { return };
+        let Tables { work_us, refunds, .. } = &mut *quotas.lock();
+        let is_refunded = limited.is_none_or(|identity| {
+            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(identity);
+            refunds[hash as usize % IDENTITY_BUCKETS].take(
+                login::WORK_US,
+                self.charged_us + work::LOGIN_US,
+                now,
+            )
+        });
+        if is_refunded {
+            work_us.at(now).release(self.source, self.charged_us);
+        } else {
+            work_us.at(now).add(self.source, work::LOGIN_US);
         }
     }
 }
@@ -143,7 +194,7 @@ mod tests {
     /// Starts attempts of this cost until one is refused.
     fn flood(quotas: &Quotas, source: Source, work_us: u64) -> Vec<Permit> {
         let attempt = |_| {
-            let mut permit = quotas.admit(source, Millis(0))?;
+            let mut permit = quotas.admit(source, work_us, Millis(0))?;
             permit.charge(work_us);
             Some(permit)
         };
@@ -157,21 +208,42 @@ mod tests {
             let spoofed = flood(&quotas, Source::Unproven, work_us);
             let heavy = flood(&quotas, Source::proven(host(1)), work_us);
             assert_eq!((spoofed.len(), heavy.len()), (unproven, proven), "{work_us} µs each");
-            assert!(quotas.admit(Source::Unproven, Millis(0)).is_none());
-            assert!(quotas.admit(Source::proven(host(2)), Millis(0)).is_some());
+            assert!(quotas.admit(Source::Unproven, 200, Millis(0)).is_none());
+            assert!(quotas.admit(Source::proven(host(2)), 200, Millis(0)).is_some());
         }
     }
 
     #[test]
-    fn successful_logins_from_one_address_are_not_limited() {
+    fn many_sources_stay_within_the_total_and_leave_room_for_a_cheap_login() {
         let quotas = Quotas::default();
-        for _ in 0..10_000 {
-            let mut permit = quotas.admit(Source::Unproven, Millis(0)).unwrap();
-            permit.charge(18_000);
-            assert!(permit.continue_with(host(1), 5_000, Millis(0)));
-            permit.refund(Millis(0));
+        let admitted: usize =
+            (0..250).map(|last| flood(&quotas, Source::proven(host(last)), 18_000).len()).sum();
+        assert!(18_000 * admitted as u64 <= WORK_US.burst, "{admitted} attempts");
+        let mut permit = quotas.admit(Source::proven(host(255)), 200, Millis(0)).unwrap();
+        permit.charge(200);
+        assert!(permit.continue_with(host(255), 2_000, Millis(0)));
+    }
+
+    #[test]
+    fn successful_logins_from_one_address_are_limited_only_if_they_replace_each_other() {
+        let anna = Identity::parse("anna");
+        for (limited, expected) in [(None, 10_000..10_001), (Some(&anna), 100..200)] {
+            let quotas = Quotas::default();
+            let log_in = |_| {
+                let mut permit = quotas.admit(Source::proven(host(1)), 18_000, Millis(0))?;
+                permit.charge(18_000);
+                permit.continue_with(host(1), 5_000, Millis(0)).then(|| permit.refund(limited, Millis(0)))
+            };
+            let logins = (0..10_000).map_while(log_in).count();
+            assert!(expected.contains(&logins), "{logins} logins");
+            assert_eq!(quotas.lock().half_open.free(), HALF_OPEN);
         }
-        assert_eq!(quotas.lock().half_open.free(), HALF_OPEN);
+    }
+
+    #[test]
+    fn one_source_mirrors_half_of_the_bytes() {
+        let permit = Quotas::default().adopt(Millis(0));
+        assert_eq!((0..10_000).filter(|_| permit.may_mirror(4_096, Millis(0))).count(), 512);
     }
 
     #[test]
@@ -180,6 +252,6 @@ mod tests {
         let mut collected = flood(&quotas, Source::proven(host(1)), 100);
         let continued = collected.iter_mut().map(|it| it.continue_with(host(1), 10_000, Millis(0)));
         assert_eq!(continued.filter(|is_admitted| *is_admitted).count(), 130);
-        assert!(quotas.admit(Source::proven(host(2)), Millis(0)).is_some());
+        assert!(quotas.admit(Source::proven(host(2)), 200, Millis(0)).is_some());
     }
 }

@@ -125,6 +125,11 @@ impl Ended {
     }
 }
 
+/// Returns the identity of `record` if its logins are limited.
+pub(super) fn limited_identity<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a Identity> {
+    logins_max(ctx.gateway.connection(&record.connection)?, &record.peer_id).map(|_| &record.peer_id)
+}
+
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {
     let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
     let implied = (connection.unique == Unique::Replace).then_some(REPLACING_LOGINS_MAX);

@@ -14,10 +14,11 @@
 use std::ops::ControlFlow;
 
 use crypto::certificate::{AlternativeName, Certificate, name_text};
+use crypto::signature::VerifyingKey;
 use crypto::tls::{Established, FlightOutput, Server};
 
 use crate::datagram::Datagram;
-use crate::limits::{CERTIFICATES_MAX, EAP_TLS_FRAGMENT_LEN, EAP_TLS_LEN_MAX};
+use crate::limits::{CERTIFICATES_MAX, EAP_TLS_FRAGMENT_LEN, EAP_TLS_LEN_MAX, work};
 use crate::policy::{Auth, Connection, IdKind, Identity, LoginName};
 use crate::wire::eap_tls::Fragment;
 use crate::wire::{self, EapCode, EapType, Header, Payloads};
@@ -165,6 +166,12 @@ impl Endpoint {
         let flight = std::mem::take(&mut session.received);
         if flight.is_empty() {
             return Err(Cause::EapTls.because("empty EAP-TLS message").into());
+        }
+        if session.server.is_none()
+            && let Some(half_open) = self.half_open.get_mut(header.spi_r)
+        {
+            let key = credential.chain.first().and_then(|own| VerifyingKey::from_spki(&own.spki));
+            half_open.permit.charge(work::of_signature(key.map_or(0, |key| usize::from(key.bits()) / 8)));
         }
         let server = session.server.get_or_insert_with(|| Server::new(ctx.rng));
         let heard = server.process(flight, credential, authorities);

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use crypto::hash::sha256;
+use crypto::kex::Group;
 
 use crate::datagram::Datagram;
 use crate::limits::{self, work};
@@ -76,7 +77,9 @@ impl Endpoint {
         //= IK-22
         let secrets = ctx.view.cookie_secrets();
         let is_proven = secrets.is_returned(datagram.peer, header.spi_i, payloads);
-        let Some(mut permit) = self.admit_init(is_proven.then_some(datagram.peer.ip()), ctx) else {
+        let (offered, message_us) = (ke.group.group(), work::of_message(datagram.octets.len()));
+        let cost_us = message_us + offered.map_or(0, Group::cost_us);
+        let Some(mut permit) = self.admit_init(is_proven.then_some(datagram.peer.ip()), cost_us, ctx) else {
             if is_proven {
                 return Err(DropReason::Quota);
             }
@@ -84,11 +87,10 @@ impl Endpoint {
             let notify = Notify::new(NotifyType::COOKIE, cookie);
             return Ok(refusal(header, datagram, notify, ExchangeResult::Cookie, None));
         };
-        permit.charge(work::of_message(datagram.octets.len()));
+        permit.charge(message_us);
         if !self.half_open.has_room(datagram.peer, ctx.now) {
             return Err(DropReason::Overload);
         }
-        let offered = ke.group.group();
         let known = (offered, payloads.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED));
         let ends = (datagram.local.ip(), datagram.peer.ip());
         let Some((chosen, answer)) = negotiate::ike(ctx.gateway, ends, offer, known) else {
@@ -119,12 +121,12 @@ impl Endpoint {
     }
 
     /// Admits a request, with its address if a cookie has proven it. Returns `None` if its source has no room.
-    fn admit_init(&self, proven: Option<IpAddr>, ctx: &Context<'_>) -> Option<Permit> {
+    fn admit_init(&self, proven: Option<IpAddr>, cost_us: u64, ctx: &Context<'_>) -> Option<Permit> {
         if proven.is_none() && self.half_open.under_load() {
             return None;
         }
         let source = proven.map_or(Source::Unproven, Source::proven);
-        ctx.view.quotas().map_or(Some(Permit::default()), |quotas| quotas.admit(source, ctx.now))
+        ctx.view.quotas().map_or(Some(Permit::default()), |quotas| quotas.admit(source, cost_us, ctx.now))
     }
 
     /// Performs the key exchange, stores the half-open SA and replies.
