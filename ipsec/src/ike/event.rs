@@ -33,7 +33,7 @@ labelled! {
         Quota = "ike_quota",
         /// An authentic request exceeds the rate of its login, or that of repeated responses.
         RateLimit = "ike_rate_limit",
-        /// A request from a responder that has not authenticated.
+        /// A request on a closing IKE SA whose responder may never have authenticated.
         NotAuthenticated = "ike_not_authenticated",
         /// A retransmitted password that still has to wait because of earlier wrong ones.
         Throttled = "ike_throttled",

@@ -3,7 +3,7 @@
 //! | the response belongs to | the request must | rate |
 //! |---|---|---|
 //! | an IKE SA | be authentic | for each SA; the peer's known address has an allowance of its own |
-//! | a half-open SA | be authentic, or in IKE_INTERMEDIATE come from the proven address | for each SA |
+//! | a half-open SA | be authentic, or in IKE_INTERMEDIATE come from the proven address or be half as long as the response | for each SA |
 //! | a deleted IKE SA, whose keys are gone | be at least as long as the response | for the segment |
 //!
 //! Of a fragmented request only the first fragment counts; otherwise each would draw the whole response (RFC 7383, 2.6.1).
@@ -77,7 +77,8 @@ impl HalfOpen {
         let is_proven = datagram.peer.ip() == self.path.peer.ip();
         let follows_new_keys =
             Header::peek(response).is_some_and(|it| it.exchange == ExchangeType::IKE_INTERMEDIATE);
-        if is_proven && follows_new_keys {
+        // The keys of such a request are gone.
+        if follows_new_keys && (is_proven || 2 * datagram.octets.len() >= response.len()) {
             first_part(datagram)?;
         } else {
             verify(datagram, &self.open)?;

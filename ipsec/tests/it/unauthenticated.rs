@@ -4,7 +4,7 @@ use crypto::kex::Group;
 use ipsec::client::ClientCommand;
 use ipsec::datagram::Datagram;
 use ipsec::ike::screening::{InitScreening, screen_init};
-use ipsec::ike::{DropReason, ExchangeResult};
+use ipsec::ike::{DropReason, Event, ExchangeResult};
 use ipsec::limits::{RESENDS, RESENDS_TO_UNPROVEN_MAX};
 use ipsec::types::MessageId;
 use ipsec::wire::{ExchangeType, Header, Ke, Message, Notify, NotifyType, Payload, Payloads};
@@ -50,6 +50,17 @@ fn half_open_sa_repeats_little_to_an_unproven_address() {
     assert_eq!(answered(&mut lab, &auth[0]), u64::from(RESENDS_TO_UNPROVEN_MAX));
     lab.outside = None;
     assert!(answered(&mut lab, &auth[0]) > 0);
+}
+
+#[test]
+fn failure_is_reported_with_the_proven_address() {
+    let mut lab = Lab::new();
+    let (_, auth) = lab.complete_init(client_config("anna"));
+    lab.gateway.secrets.clear();
+    lab.outside = Some(ELSEWHERE.into());
+    lab.deliver(&auth[0]);
+    let Some(Event::Refused { address, .. }) = lab.events.last() else { panic!("{:?}", lab.events) };
+    assert_eq!(address.ip(), auth[0].local.ip());
 }
 
 #[test]

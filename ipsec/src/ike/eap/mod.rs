@@ -306,7 +306,7 @@ impl Endpoint {
                 );
                 let (eap, notify) =
                     (Eap { stage: Stage::ResultAck(None), ..eap }, NotifyType::AUTHENTICATION_FAILED);
-                let refused = half_open.describe(refused).refused(datagram.peer, notify);
+                let refused = half_open.describe(refused).refused(half_open.reported_peer(datagram), notify);
                 let message = Request::Failure { id, text: text.into_bytes() };
                 (message, eap, ExchangeResult::AuthenticationFailed, Some(refused))
             }

@@ -340,7 +340,7 @@ impl Endpoint {
     ) -> Result<Action, DropReason> {
         let notify = answer.error().map_or(NotifyType::AUTHENTICATION_FAILED, |notify| notify.kind);
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
-        let refused = half_open.describe(failure.into()).refused(datagram.peer, notify);
+        let refused = half_open.describe(failure.into()).refused(half_open.reported_peer(datagram), notify);
         Ok(self.end_attempt(header, datagram, answer)?.with_event(Some(refused)))
     }
 

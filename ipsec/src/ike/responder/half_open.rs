@@ -97,6 +97,11 @@ impl HalfOpen {
         self.suite.additional.groups().nth(usize::try_from(done).ok()?)
     }
 
+    /// Returns the sender to report for `request`. Only the address of IKE_SA_INIT is proven; any other may be forged.
+    pub fn reported_peer(&self, request: &Datagram) -> SocketAddr {
+        if request.peer.ip() == self.path.peer.ip() { request.peer } else { self.path.peer }
+    }
+
     fn expiry(&self) -> Millis {
         self.created.after(lifetime_ms(self.extension_ms))
     }
