@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 
 use crate::policy::Gateway;
+use crate::types::Spi;
 use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType};
 
 use super::{CookieSecrets, negotiate};
@@ -19,6 +20,11 @@ pub enum InitScreening {
     Challenge(Vec<u8>),
     /// It is malformed, or no connection accepts its address.
     Refused,
+}
+
+/// Returns our SPI in a message, which is zero in an initial request. Returns `None` if there is no IKE header.
+pub fn receiver_spi(message: &[u8]) -> Option<Spi> {
+    Header::peek(message).map(|header| header.receiver_spi())
 }
 
 /// Screens a message that has no SPI of ours.

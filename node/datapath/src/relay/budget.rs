@@ -2,23 +2,25 @@
 //!
 //! | packet | is relayed |
 //! |---|---|
-//! | IKE or ESP with the SPI of an SA; ESP from the address of a peer | without a limit |
+//! | IKE or ESP with the SPI of an established SA | without a limit |
 //! | IKE with a cookie, or with an SPI that we sent to its address | within the share of that address |
 //! | other IKE | within one allowance. Beyond it, this node answers IKE_SA_INIT with a cookie |
-//! | other ESP, as for an SA that this node's log does not show yet | within a second allowance |
+//! | ESP from the address of a peer, as for an SA that this node's log does not show yet | within the share of that address |
+//! | other ESP | within a second allowance |
 //!
-//! Screening an IKE message allocates, as handling it would. ESP reads the replicated state only when its SPI is not cached.
+//! Screening an IKE message allocates, as handling it would. ESP reads the replicated state only when its SPI is not
+//! cached or is verified again, and allocates only to add an address to the shares.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use ipsec::ike::CookieSecrets;
-use ipsec::ike::screening::{InitScreening, screen_init};
+use ipsec::ike::screening::{InitScreening, receiver_spi, screen_init};
 use ipsec::policy::Gateway;
 use ipsec::rate::{Bucket, Rate, RecentUse, source_prefix};
+use ipsec::record::Phase;
 use ipsec::types::{ChildSpi, Millis};
-use ipsec::wire::Header;
 use raft_state::State;
 
 /// The bytes that a node relays in each allowance for unproven senders. That is over 1,000 IKE_SA_INIT a second.
@@ -26,6 +28,9 @@ const UNPROVEN_BYTES: Rate = Rate { burst: 1 << 20, per_second: 512 << 10 };
 
 /// The bytes of the unfinished logins of all proven addresses.
 const PROVEN_BYTES: Rate = Rate { burst: 8 << 20, per_second: 2 << 20 };
+
+/// The bytes of ESP with unknown SPIs from the addresses of all peers.
+const PEER_ESP_BYTES: Rate = Rate { burst: 16 << 20, per_second: 4 << 20 };
 
 /// The bytes that a packet costs on the link besides its own.
 const OVERHEAD: u64 = 100;
@@ -47,6 +52,8 @@ pub type SharedKnown = Arc<ArcSwapOption<Known>>;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Screened {
     Relay,
+    /// Relay it without its DSCP.
+    BestEffort,
     /// Send this IKE message back instead.
     Answer(Vec<u8>),
     Drop,
@@ -60,8 +67,11 @@ pub(crate) struct Budget {
     unproven_ike: Bucket,
     unproven_esp: Bucket,
     proven: RecentUse<IpAddr>,
+    peer_esp: RecentUse<IpAddr>,
     /// SPIs of Child SAs, by their low bits.
     cached: Box<[Option<ChildSpi>]>,
+    /// Whenever this wraps, a cached SPI is verified again, so that a flood soon evicts that of a deleted SA.
+    packets: u8,
 }
 
 impl Budget {
@@ -72,14 +82,17 @@ impl Budget {
             unproven_ike: Bucket::default(),
             unproven_esp: Bucket::default(),
             proven: RecentUse::new(PROVEN_BYTES),
+            peer_esp: RecentUse::new(PEER_ESP_BYTES),
             cached: vec![None; CACHED_SPIS].into(),
+            packets: 0,
         }
     }
 
     /// Screens an ESP packet of `len` bytes. `now` is read only for an unknown SPI.
     pub fn esp(&mut self, spi: ChildSpi, peer: IpAddr, len: usize, now: impl FnOnce() -> Millis) -> Screened {
         let slot = spi.0 as usize % CACHED_SPIS;
-        if self.cached[slot] == Some(spi) {
+        self.packets = self.packets.wrapping_add(1);
+        if self.cached[slot] == Some(spi) && self.packets != 0 {
             return Screened::Relay;
         }
         let guard = self.known.load();
@@ -88,26 +101,30 @@ impl Budget {
             self.cached[slot] = Some(spi);
             return Screened::Relay;
         }
-        // A peer's rekeys must not cost it traffic while this node's log is behind, as with a stalled disk.
+        self.cached[slot].take_if(|cached| *cached == spi);
+        // A peer's rekeys should not cost it traffic while this node's log is behind, as with a stalled disk.
         let is_peer = sas.of_peer_address(peer).next().is_some();
-        let cost = self.cost(len);
-        relay_if(is_peer || self.unproven_esp.take(UNPROVEN_BYTES, cost, now()))
+        let (cost, now) = (self.cost(len), now());
+        let is_in_share = is_peer && self.peer_esp.at(now).take(source_prefix(peer), cost);
+        relay_if(is_in_share || self.unproven_esp.take(UNPROVEN_BYTES, cost, now))
     }
 
     /// Screens an IKE message.
     pub fn ike(&mut self, peer: SocketAddr, message: &[u8], now: Millis) -> Screened {
         let guard = self.known.load();
-        let Some((known, header)) = guard.as_ref().zip(Header::peek(message)) else { return Screened::Relay };
-        let (ours, cost) = (header.receiver_spi(), self.cost(message.len()));
-        if known.state.record(ours).is_some() {
-            return Screened::Relay;
+        let Some((known, ours)) = guard.as_ref().zip(receiver_spi(message)) else {
+            return Screened::BestEffort;
+        };
+        if known.state.record(ours).is_some_and(|record| record.phase == Phase::Established) {
+            return Screened::BestEffort;
         }
+        let cost = self.cost(message.len());
         let mut take_share = || relay_if(self.proven.at(now).take(source_prefix(peer.ip()), cost));
         if !ours.is_zero() && known.secrets.has_tagged(ours, peer.ip()) {
             return take_share();
         }
         if self.unproven_ike.take(UNPROVEN_BYTES, cost, now) {
-            return Screened::Relay;
+            return Screened::BestEffort;
         }
         if !ours.is_zero() {
             return Screened::Drop;
@@ -125,14 +142,14 @@ impl Budget {
 }
 
 fn relay_if(has_room: bool) -> Screened {
-    if has_room { Screened::Relay } else { Screened::Drop }
+    if has_room { Screened::BestEffort } else { Screened::Drop }
 }
 
 #[cfg(test)]
 mod tests {
     use crypto::Secret;
     use ipsec::types::{MessageId, Spi};
-    use ipsec::wire::{ExchangeType, Message};
+    use ipsec::wire::{ExchangeType, Header, Message};
 
     use super::*;
 
@@ -153,7 +170,7 @@ mod tests {
         let (mut budget, secrets) = budget();
         let [flooder, client] = [9, 7].map(|host| SocketAddr::from(([203, 0, 113, host], 4500)));
         let mut relayed = |peer, spi, count| {
-            (0..count).filter(|_| budget.ike(peer, &auth(spi), Millis(0)) == Screened::Relay).count()
+            (0..count).filter(|_| budget.ike(peer, &auth(spi), Millis(0)) == Screened::BestEffort).count()
         };
         let spi_of = |peer: SocketAddr| secrets.tagged(Spi(7 << 56), peer.ip());
         assert!((4_000..4_200).contains(&relayed(flooder, Spi(7), 10_000)), "half of the node's burst");
@@ -163,12 +180,22 @@ mod tests {
     }
 
     #[test]
+    fn spi_of_a_deleted_sa_leaves_the_cache() {
+        let (mut budget, _) = budget();
+        budget.cached[300] = Some(ChildSpi(300));
+        let is_unlimited = |_: &u32| {
+            budget.esp(ChildSpi(300), [203, 0, 113, 9].into(), 924, || Millis(0)) == Screened::Relay
+        };
+        assert_eq!((0..10_000).filter(is_unlimited).count(), 255);
+    }
+
+    #[test]
     fn esp_with_unknown_spis_has_its_own_allowance() {
         let (mut budget, _) = budget();
         let peer = SocketAddr::from(([203, 0, 113, 9], 4500));
         let is_relayed =
-            |spi: &u32| budget.esp(ChildSpi(*spi), peer.ip(), 924, || Millis(0)) == Screened::Relay;
+            |spi: &u32| budget.esp(ChildSpi(*spi), peer.ip(), 924, || Millis(0)) == Screened::BestEffort;
         assert!((510..515).contains(&(256..10_000).filter(is_relayed).count()));
-        assert_eq!(budget.ike(peer, &auth(Spi(7)), Millis(0)), Screened::Relay);
+        assert_eq!(budget.ike(peer, &auth(Spi(7)), Millis(0)), Screened::BestEffort);
     }
 }

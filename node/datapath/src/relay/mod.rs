@@ -255,17 +255,18 @@ impl<C: Clock> WorkerCore<C> {
         }
     }
 
-    /// Returns the TOS with which to relay a packet, or `None` if it exceeds the budget. IKE is relayed as best effort.
+    /// Returns the TOS with which to relay a packet, or `None` if it exceeds the budget.
     fn screen(&mut self, payload: RelayPayload, tos: u8, packet: &[u8]) -> Option<u8> {
         let RelayPayload::Outer { carries, peer, local } = payload else { return Some(tos) };
         let budget = &mut self.relay.budget;
-        let (screened, tos) = match ports::classify(carries, packet) {
-            Class::Esp { spi } => (budget.esp(spi, peer.ip(), packet.len(), || self.clock.now()), tos),
-            Class::Ike { at } => (budget.ike(peer, &packet[at..], self.clock.now()), tos & ECN),
-            Class::Keepalive | Class::Drop(_) => (Screened::Relay, tos),
+        let screened = match ports::classify(carries, packet) {
+            Class::Esp { spi } => budget.esp(spi, peer.ip(), packet.len(), || self.clock.now()),
+            Class::Ike { at } => budget.ike(peer, &packet[at..], self.clock.now()),
+            Class::Keepalive | Class::Drop(_) => Screened::BestEffort,
         };
         match screened {
             Screened::Relay => return Some(tos),
+            Screened::BestEffort => return Some(tos & ECN),
             Screened::Answer(response) => {
                 let response = Datagram::new((local, carries.number()).into(), peer, response);
                 self.send_ike(self.clock.now(), &response);
