@@ -109,24 +109,23 @@ impl Steering {
         Steering(code.0)
     }
 
-    /// Steers datagrams whose octet at `kind_at` is at least `first_kind` to one of the `others` sockets after the
-    /// first, by the following octet. Of the rest, those that start with one of the words in `known` go to the first
-    /// socket. All other datagrams go to a last socket, after the `others`.
+    /// Steers a datagram that starts with one of the words in `known` to the first socket or, if its octet at `kind_at` is
+    /// at least `first_kind`, to one of the next `others` by the following octet. All other datagrams go to a last socket.
     pub fn by_kind(kind_at: u32, first_kind: u8, others: usize, known: &[u32]) -> Steering {
         let (mut code, last) = (Program::default(), 1 + others as u32);
         // A load beyond the end of a datagram would select the first socket.
         code.op(LOAD_LENGTH, 0);
         let is_long_enough = code.branch(JUMP_AT_LEAST, kind_at + 2, |code| code.op(RETURN, last));
         code.resolve(is_long_enough);
+        code.op(LOAD_WORD, 0);
+        let mut found = Vec::new();
+        for &word in known {
+            found.push(code.branch(JUMP_EQUAL, word, |_| {}));
+        }
+        code.op(RETURN, last);
+        found.into_iter().for_each(|jump| code.resolve(jump));
         code.op(LOAD_BYTE, kind_at);
-        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| {
-            code.op(LOAD_WORD, 0);
-            for &word in known {
-                code.0.push(SockFilter::new(JUMP_EQUAL, 0, 1, word));
-                code.op(RETURN, 0);
-            }
-            code.op(RETURN, last);
-        });
+        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| code.op(RETURN, 0));
         code.resolve(matches);
         code.op(LOAD_BYTE, kind_at + 1);
         code.op(MODULO, others as u32);
@@ -148,7 +147,7 @@ impl Program {
     }
 
     /// Emits a branch. If the comparison is true, execution continues at `resolve`; otherwise it runs the code emitted
-    /// by `otherwise`, which must end the program.
+    /// by `otherwise`, and continues after it unless that ends the program.
     fn branch(&mut self, comparison: u16, k: u32, otherwise: impl FnOnce(&mut Program)) -> PendingJump {
         // Conditional jumps reach 255 instructions; unconditional jumps have no limit.
         self.0.push(SockFilter::new(comparison, 0, 1, k));

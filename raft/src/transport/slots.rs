@@ -18,8 +18,8 @@ const PER_HOST_MAX: usize = 32;
 const OF_OTHERS_MAX: usize = 128;
 
 /// The handshakes with addresses that are no member's, in thousandths. They run on the threads of Raft. A lone address
-/// gets 200 at once, and then 50 a second.
-const HANDSHAKES: Rate = Rate { burst: 400_000, per_second: 100_000 };
+/// gets a third: 200 at once, and then 50 a second. Its IPv6 /64 gets half, so that a node can join beside it.
+const HANDSHAKES: Rate = Rate { burst: 600_000, per_second: 150_000 };
 const HANDSHAKE_COST: u64 = 1_000;
 
 /// The slots of all listeners. Clones share their state.
@@ -30,7 +30,8 @@ struct Table {
     /// By a number that rises with each connection.
     open: BTreeMap<u64, Connection>,
     next: u64,
-    handshakes: RecentUse<IpAddr>,
+    handshakes_by_source: RecentUse<IpAddr>,
+    handshakes_by_host: RecentUse<IpAddr>,
     started: Instant,
 }
 
@@ -50,11 +51,11 @@ pub(super) struct Slot {
 
 impl Slots {
     pub fn new() -> Slots {
-        let handshakes = RecentUse::new(HANDSHAKES);
         Slots(Arc::new(Mutex::new(Table {
             open: BTreeMap::new(),
             next: 0,
-            handshakes,
+            handshakes_by_source: RecentUse::new(HANDSHAKES),
+            handshakes_by_host: RecentUse::new(HANDSHAKES),
             started: Instant::now(),
         })))
     }
@@ -63,7 +64,7 @@ impl Slots {
     pub fn acquire(&self, host: IpAddr, is_member: bool) -> Option<Slot> {
         let mut table = self.lock();
         let now = Millis(table.started.elapsed().as_millis() as u64);
-        if !is_member && !table.handshakes.at(now).take(host, HANDSHAKE_COST) {
+        if !is_member && !table.take_handshake(host, now) {
             return None;
         }
         if let Some(evicted) = table.eviction_for(host, is_member) {
@@ -81,6 +82,16 @@ impl Slots {
 }
 
 impl Table {
+    fn take_handshake(&mut self, host: IpAddr, now: Millis) -> bool {
+        let (sources, hosts) = (self.handshakes_by_source.at(now), self.handshakes_by_host.at(now));
+        let has_room =
+            2 * hosts.held(host) < sources.free() && sources.take(source_prefix(host), HANDSHAKE_COST);
+        if has_room {
+            hosts.add(host, HANDSHAKE_COST);
+        }
+        has_room
+    }
+
     /// Returns the connection that must make room: the host's own oldest, or the oldest of the heaviest host within the
     /// heaviest source. The nodes of a cluster often share one IPv6 /64.
     fn eviction_for(&self, host: IpAddr, is_member: bool) -> Option<u64> {
@@ -148,6 +159,17 @@ mod tests {
         }
         drop((members, joiner, late, idle));
         assert!(slots.lock().open.is_empty());
+    }
+
+    #[test]
+    fn neither_an_address_nor_a_network_uses_all_handshakes() {
+        let slots = Slots::new();
+        let connects = |network, host| {
+            slots.lock().take_handshake([0x2001, 0xdb8, network, 0, 0, 0, 0, host].into(), Millis(0))
+        };
+        assert_eq!((0..1_000).filter(|_| connects(1, 1)).count(), 200);
+        assert_eq!((2..1_000).filter(|host| connects(1, *host)).count(), 100);
+        assert!(connects(2, 1));
     }
 
     #[tokio::test]

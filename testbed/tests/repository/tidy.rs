@@ -138,7 +138,7 @@ fn raft_uses_only_ipsec_data(source: &Source) -> Vec<String> {
     if !source.is_in("raft/") {
         return Vec::new();
     }
-    let allowed = ["record", "types", "policy", "limits", "mutants", "tiny"];
+    let allowed = ["record", "types", "policy", "limits", "rate", "mutants", "tiny"];
     let violations = source.code().flat_map(|(at, line)| {
         line.match_indices("ipsec::")
             .filter(|(start, _)| !line[..*start].ends_with(|c| is_in_name(c) || c == ':'))

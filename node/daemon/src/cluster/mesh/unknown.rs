@@ -1,4 +1,4 @@
-//! Keeps datagrams of unknown sessions out of the socket on which probes arrive, so that a flood displaces none (I13).
+//! Keeps datagrams of unknown sessions out of the sockets for probes and bundles, so that a flood displaces neither (I13).
 //!
 //! The kernel steers a datagram by the start of its session ID, which only a party on the nodes' path knows. The first
 //! datagrams of a new session can arrive before the steering has it, so those of unknown sessions are not discarded. They
@@ -25,7 +25,7 @@ impl UnknownSessions {
         UnknownSessions { socket, workers, overflow: 0 }
     }
 
-    /// Steers the datagrams of `sessions` to the mesh thread's main socket from now on.
+    /// Steers the datagrams of `sessions` to the mesh thread's main socket and to the workers from now on.
     pub fn set_known(&self, sessions: &[u64]) -> io::Result<()> {
         self.socket.steer(&steering(self.workers, sessions))
     }
