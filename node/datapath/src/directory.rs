@@ -85,8 +85,21 @@ struct Replacement {
 
 impl Directory {
     /// Replaces the Child SAs of distinct IKE SAs. Only one thread may call this. The changes are entered in slices,
-    /// between which the workers continue.
+    /// between which the workers continue. Removals come last: after a rekey of the IKE SA, a packet would otherwise
+    /// match a shorter route of another peer for a moment (I8).
     pub fn update<'a>(&self, sas: impl IntoIterator<Item = Entry<'a>>) {
+        let mut removed = Vec::new();
+        self.update_in_order(sas.into_iter().filter_map(|entry| {
+            if entry.children.is_empty() {
+                removed.push(entry);
+                return None;
+            }
+            Some(entry)
+        }));
+        self.update_in_order(removed);
+    }
+
+    fn update_in_order<'a>(&self, sas: impl IntoIterator<Item = Entry<'a>>) {
         let (mut slice, mut routes) = (Vec::new(), 0);
         for replacement in sas.into_iter().filter_map(|entry| self.prepare(entry)) {
             routes += replacement.old_routes.len() + replacement.new_routes.len();

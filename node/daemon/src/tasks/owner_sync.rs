@@ -144,6 +144,10 @@ impl OwnerSync {
     }
 
     async fn sync_sas(&self, state: &State, spis: &[Spi]) {
+        // Removals come last across batches too; see `Directory::update`.
+        let has_children = |spi: &&Spi| state.record(**spi).is_some_and(|record| !record.children.is_empty());
+        let (mut spis, removed): (Vec<Spi>, Vec<Spi>) = spis.iter().partition(has_children);
+        spis.extend(removed);
         for batch in spis.chunks(SAS_PER_BATCH) {
             self.worker.directory().update(batch.iter().map(|&spi| self.routes.entry(state, spi)));
             if batch.len() == SAS_PER_BATCH {

@@ -104,3 +104,22 @@ fn packet_whose_replies_take_another_nodes_tunnel_is_reported() {
     env.enter(HIGH, vec![preferred]);
     assert_eq!(report(&mut env), Some(CLIENT.into()));
 }
+
+#[test]
+fn rekeyed_ike_sa_keeps_its_route_between_slices() {
+    let env = TestWorker::new();
+    let moved = site("10.3.0.0", 16, "0.0.0.0", 0);
+    env.enter(LOW, moved.clone());
+    let mut large = site("10.4.0.0", 16, "0.0.0.0", 0);
+    let host =
+        |at: u16| ipsec::policy::Selector::host([10, 4, (at / 100) as u8, 2 * (at % 100) as u8].into());
+    large[0].remote_ts = (0..2_000).map(host).collect();
+    let entries = [(LOW, &moved[..0]), (IKE, &large[..]), (HIGH, &moved[..])].map(|(spi, children)| Entry {
+        spi,
+        is_client: false,
+        children: children.iter().map(|child| (child, Routing::default())).collect(),
+    });
+    let routed = || Vec::from_iter(env.directory.read().routed([10, 3, 0, 1].into()));
+    env.directory.update(entries.into_iter().inspect(|_| assert!(routed().contains(&LOW))));
+    assert!(routed().contains(&HIGH) && !routed().contains(&LOW));
+}
