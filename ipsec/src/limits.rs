@@ -144,10 +144,10 @@ pub const AUTH_RETRIES_MAX: u32 = 16;
 /// Traffic selectors per side of a Child SA. The count in a TS payload is one octet (RFC 7296, 3.13).
 pub const SELECTORS_PER_SIDE: usize = 255;
 
-/// The prefixes into which the selectors that a peer has chosen may split, over all Child SAs of an IKE SA; and the same
-/// with those that rekeys add. Selectors that the configuration lists do not count.
+/// The prefixes into which the selectors that a peer has chosen may split, over the live Child SAs of an IKE SA; and the
+/// most that rekeys and ended Child SAs can make of it. Selectors that the configuration lists do not count.
 pub const CHOSEN_PREFIXES_MAX: usize = 2_048;
-pub const CHOSEN_PREFIXES_WITH_REKEYS_MAX: usize = 2 * CHOSEN_PREFIXES_MAX;
+pub const CHOSEN_PREFIXES_WITH_REKEYS_MAX: usize = 5 * CHOSEN_PREFIXES_MAX;
 
 /// Pairs of a requested and an allowed selector that overlap in part, on one side of a request.
 pub const SELECTOR_OVERLAPS_MAX: usize = 2_048;

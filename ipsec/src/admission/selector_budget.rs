@@ -2,51 +2,84 @@
 //!
 //! Every node enters each selector into its tables as prefixes, and one address range splits into as many as 254. A
 //! selector therefore weighs as much as it has prefixes. One that the configuration lists weighs nothing.
+//!
+//! Each remote selector also repeats the routes within it. Selectors that overlap more than a peer needs for its rekeys
+//! therefore weigh by the number of those routes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::esp::Prefix;
 use crate::limits::{CHOSEN_PREFIXES_MAX, CHOSEN_PREFIXES_WITH_REKEYS_MAX};
 use crate::policy::{Child, Connection, Selector};
-use crate::record::{ChildRecord, IkeRecord};
+use crate::record::{ChildPhase, ChildRecord, IkeRecord};
 
-/// Selectors that overlap make the tables repeat every route within them. This many such routes weigh one prefix.
+/// This many repeated routes weigh one prefix.
 const ROUTES_PER_PREFIX: usize = 16;
 
-/// Returns true if `record` has room for the Child SA `new`. A rekey may exceed the limit, because both Child SAs exist
-/// for a while.
+/// How many selectors of one child may contain an address without weight, besides twice the configured ones.
+const FREE_DEPTH: usize = 8;
+
+/// Rekeys may raise the weight of the live Child SAs to this, because a rekey collision keeps two successors for a while.
+const LIVE_MAX: usize = 2 * CHOSEN_PREFIXES_MAX;
+
+/// Returns true if `record` has room for the Child SA `new`. The Child SAs that have ended have a limit of their own.
 pub(crate) fn has_room(connection: &Connection, record: &IkeRecord, new: &ChildRecord) -> bool {
-    let limit = if new.replaces.is_some() { CHOSEN_PREFIXES_WITH_REKEYS_MAX } else { CHOSEN_PREFIXES_MAX };
-    is_within(limit, connection, record.children.iter().chain([new]))
+    let limit = if new.replaces.is_some() { LIVE_MAX } else { CHOSEN_PREFIXES_MAX };
+    let staying = record.children.iter().filter(|it| is_live(it) && new.replaces != Some(it.spi_in));
+    weight(connection, staying.chain([new])) <= limit
+        && weight(connection, record.children.iter().filter(|it| !is_live(it))) <= CHOSEN_PREFIXES_MAX
 }
 
 /// Returns true if the Child SAs of `record` could not have been negotiated under the limit.
 pub(super) fn is_exceeded(connection: &Connection, record: &IkeRecord) -> bool {
-    !is_within(CHOSEN_PREFIXES_WITH_REKEYS_MAX, connection, record.children.iter())
+    let prefixes = by_policy(connection, record.children.iter()).map(|(policy, all)| prefixes(policy, &all));
+    prefixes.sum::<usize>() > CHOSEN_PREFIXES_WITH_REKEYS_MAX
+        || weight(connection, record.children.iter().filter(|it| is_live(it))) > LIVE_MAX
 }
 
-fn is_within<'a>(
-    limit: usize,
-    connection: &Connection,
-    mut children: impl Iterator<Item = &'a ChildRecord>,
-) -> bool {
-    let mut sum = 0;
-    children.all(|child| {
-        sum += weight(child, connection.children.iter().find(|policy| policy.name == child.name));
-        sum <= limit
-    })
+/// Returns the microseconds that a node spends on the routes of `record` when it changes.
+pub(crate) fn routing_work_us(connection: &Connection, record: &IkeRecord) -> u64 {
+    let of_policy = |(policy, children): (&Child, Vec<&ChildRecord>)| {
+        routes_max(policy) * children.iter().map(|child| 1 + child.remote_ts.len() / 64).sum::<usize>()
+    };
+    by_policy(connection, record.children.iter()).map(of_policy).sum::<usize>() as u64
 }
 
-fn weight(child: &ChildRecord, policy: Option<&Child>) -> usize {
-    // The configuration no longer admits such a Child SA, so it is about to be deleted.
-    let Some(policy) = policy else { return 0 };
-    let prefixes =
-        chosen(&child.local_ts, &policy.local_ts).chain(chosen(&child.remote_ts, &policy.remote_ts));
-    let prefixes = prefixes.flat_map(Prefix::of).count();
-    match routes_max(policy) / ROUTES_PER_PREFIX {
-        0 => prefixes,
-        each => prefixes + each * overlapping(chosen(&child.remote_ts, &policy.remote_ts)),
-    }
+fn is_live(child: &ChildRecord) -> bool {
+    child.phase == ChildPhase::Live
+}
+
+/// Groups Child SAs by their policy. One that the configuration no longer has is left out, because it is being deleted.
+fn by_policy<'a>(
+    connection: &'a Connection,
+    children: impl Iterator<Item = &'a ChildRecord>,
+) -> impl Iterator<Item = (&'a Child, Vec<&'a ChildRecord>)> {
+    let mut groups: BTreeMap<&str, Vec<&ChildRecord>> = BTreeMap::new();
+    children.for_each(|child| groups.entry(&child.name).or_default().push(child));
+    let policy = |name| connection.children.iter().find(move |policy| policy.name == name);
+    groups.into_iter().filter_map(move |(name, children)| Some((policy(name)?, children)))
+}
+
+fn weight<'a>(connection: &'a Connection, children: impl Iterator<Item = &'a ChildRecord>) -> usize {
+    let of_policy = |(policy, children): (&Child, Vec<&ChildRecord>)| {
+        let repeated = match routes_max(policy) / ROUTES_PER_PREFIX {
+            0 => 0,
+            each => {
+                let free = FREE_DEPTH + 2 * depth(policy.remote_ts.iter());
+                each * depth(children.iter().flat_map(|child| &child.remote_ts)).saturating_sub(free)
+            }
+        };
+        prefixes(policy, &children) + repeated
+    };
+    by_policy(connection, children).map(of_policy).sum()
+}
+
+/// Counts the prefixes of the chosen selectors, and stops just beyond the highest limit.
+fn prefixes(policy: &Child, children: &[&ChildRecord]) -> usize {
+    let selectors = children.iter().flat_map(|child| {
+        chosen(&child.local_ts, &policy.local_ts).chain(chosen(&child.remote_ts, &policy.remote_ts))
+    });
+    selectors.flat_map(Prefix::of).take(CHOSEN_PREFIXES_WITH_REKEYS_MAX + 1).count()
 }
 
 /// Returns the selectors of `used` that `listed` lacks.
@@ -63,14 +96,13 @@ fn routes_max(policy: &Child) -> usize {
     policy.routing.routes.as_ref().map_or(0, Vec::len) + learned
 }
 
-/// Counts the selectors whose addresses overlap those of a lower one.
-fn overlapping<'a>(selectors: impl Iterator<Item = &'a Selector>) -> usize {
-    let mut ranges: Vec<_> = selectors.map(|it| (it.start, it.end)).collect();
-    ranges.sort_unstable();
-    let (mut highest, mut count) = (None, 0);
-    for (start, end) in ranges {
-        count += usize::from(highest >= Some(start));
-        highest = highest.max(Some(end));
-    }
-    count
+/// Returns the most selectors that contain one address.
+fn depth<'a>(selectors: impl Iterator<Item = &'a Selector>) -> usize {
+    let mut bounds: Vec<_> = selectors.flat_map(|it| [(it.start, false), (it.end, true)]).collect();
+    bounds.sort_unstable();
+    let open = bounds.into_iter().scan(0usize, |open, (_, is_end)| {
+        *open = if is_end { open.saturating_sub(1) } else { *open + 1 };
+        Some(*open)
+    });
+    open.max().unwrap_or(0)
 }

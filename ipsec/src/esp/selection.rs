@@ -21,7 +21,8 @@ use crate::policy::Selector;
 /// The most SAs of one prefix that are tested one by one.
 const SCANNED_MAX: usize = 4;
 
-/// An SA with more routes and more sources than this is entered with a covering source.
+/// An SA is entered with a covering source if its pairs exceed both this number and this multiple of its prefixes.
+const PAIRS_MAX: usize = 1_024;
 const FACTOR_MAX: usize = 4;
 
 /// An index of SAs by their routes. `T` identifies an SA, and `R` ranks the SAs of one prefix.
@@ -47,7 +48,10 @@ impl<R> Sources<R> {
         local: impl IntoIterator<Item = &'a Selector>,
     ) -> Sources<R> {
         let prefixes = Prefix::distinct(local);
-        let is_large = prefixes.len() > FACTOR_MAX && Prefix::distinct(routes).len() > FACTOR_MAX;
+        let is_large = prefixes.len() > FACTOR_MAX && {
+            let (sources, routes) = (prefixes.len(), Prefix::distinct(routes).len());
+            sources * routes > PAIRS_MAX.max(FACTOR_MAX * (sources + routes))
+        };
         Sources { rank, prefixes: if is_large { Prefix::covering(&prefixes) } else { prefixes } }
     }
 }
@@ -149,10 +153,12 @@ mod tests {
 
     #[test]
     fn one_of_1000_sas_with_the_same_route_is_tested() {
-        let route = [Selector::addresses(ip(0), ip(255))];
-        // Each SA has a source of its own, or all have the same one.
+        let route = Vec::from_iter((0..6).map(|at| Selector::addresses(ip(512 * at), ip(512 * at + 255))));
+        // Each SA has sources of its own, or all have the same ones.
         for (sources, expected) in [(1_000, 7), (1, 999)] {
-            let describe = |sa: u32| Some(Sources::new(sa, &route, &[Selector::host(ip(sa % sources))]));
+            let local =
+                |sa: u32| Vec::from_iter((0..6).map(|at| Selector::host(ip(2_000 * at + sa % sources))));
+            let describe = |sa: u32| Some(Sources::new(sa, &route, &local(sa)));
             let (mut selection, mut tested) = (Selection::default(), Vec::new());
             (0..1_000).for_each(|sa| selection.insert(&Prefix::distinct(&route), sa, describe));
             selection.select(&flow(7 % sources, 9), |sa| {
@@ -189,12 +195,12 @@ mod tests {
         ) {
             let last = |sa: usize| (1 << sas[sa].0) - 1;
             let sources = |sa: usize| sas[sa].1..=sas[sa].1 + sas[sa].2;
-            // Every second SA has enough further routes to be entered with a covering source.
-            let further = |sa: usize| (0..8 * (sa as u32 % 2)).map(|at| Selector::host(ip(1_000 + at)));
-            let routes = |sa: usize| Vec::from_iter(further(sa).chain([Selector::addresses(ip(0), ip(last(sa)))]));
+            let routes = |sa: usize| [Selector::addresses(ip(0), ip(last(sa)))];
             let describe = |sa: usize| {
                 let local: Vec<Selector> = sources(sa).map(|at| Selector::host(ip(at))).collect();
-                Some(Sources::new(sas[sa].3, &routes(sa), &local))
+                let exact = Sources::new(sas[sa].3, &routes(sa), &local);
+                // Every second SA is entered with a covering source.
+                Some(if sa.is_multiple_of(2) { exact } else { Sources { prefixes: Prefix::covering(&exact.prefixes), ..exact } })
             };
             let admit = |sa: usize| Some(sas[sa].4?.min(sas[sa].3)).filter(|_| sources(sa).contains(&source));
             let (mut selection, mut present) = (Selection::default(), std::collections::BTreeSet::new());

@@ -10,6 +10,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::admission::selector_budget;
 use crate::limits::login::{CLOSING_COMMIT_WEIGHT, COMMITS, REPORT_INTERVAL_MS, WORK_US};
 use crate::rate::{Bucket, Rate};
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
@@ -97,6 +98,15 @@ impl Successor {
 }
 
 impl Endpoint {
+    /// Charges the work that a committed change causes in the routing tables of each node.
+    pub(super) fn charge_routes(&self, spi: Spi, ctx: &Context<'_>) {
+        if let Some((sa, record)) = self.sas.get(&spi).zip(ctx.view.record(spi))
+            && let Some(connection) = ctx.gateway.connection(&record.connection)
+        {
+            sa.login.charge_work(selector_budget::routing_work_us(connection, &record), ctx.now);
+        }
+    }
+
     /// Adds the IKE SA that the committed change of `old` has created, if any, to the login of `old`.
     pub(super) fn continue_login(&mut self, old: Spi, ctx: &mut Context<'_>) {
         let Some(sa) = self.sas.get_mut(&old) else { return };

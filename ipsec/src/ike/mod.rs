@@ -284,6 +284,7 @@ impl Endpoint {
     pub fn committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         self.continue_login(spi, ctx);
         self.refresh(spi, ctx);
+        self.charge_routes(spi, ctx);
         self.end_commit(spi, ctx.view.record(spi), ctx);
     }
 

@@ -265,12 +265,12 @@ pub(super) fn child<'a>(
     }
     for policy in policies {
         let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
-        let (local_ts, remote_ts) = (narrow(ts_ours, &local), narrow(ts_peer, &remote));
-        if local_ts.is_empty() || remote_ts.is_empty() {
+        if !overlaps(ts_ours, &local) || !overlaps(ts_peer, &remote) {
             continue;
         }
         selectors_matched = true;
         if let Some((suite, answer)) = esp(&policy.esp, offer, with_group) {
+            let (local_ts, remote_ts) = (narrow(ts_ours, &local), narrow(ts_peer, &remote));
             return Ok(ChildChoice { policy, suite, answer, local_ts, remote_ts });
         }
     }
@@ -298,8 +298,16 @@ pub(super) fn esp(ours: &[EspProposal], offer: &Sa, with_group: bool) -> Option<
         .find_map(|suite| offer.proposals.iter().find_map(|proposal| match_esp(proposal, suite, with_group)))
 }
 
-/// Narrows the requested selectors to the allowed ones, keeping the peer's order (RFC 7296, 2.9). Returns none if there
-/// are more than `SELECTOR_OVERLAPS_MAX` overlaps, because each is compared with the whole result.
+/// Returns true if `narrow` leaves a selector.
+pub(super) fn overlaps(requested: &Ts, allowed: &[Selector]) -> bool {
+    requested
+        .selectors
+        .iter()
+        .any(|requested| allowed.iter().any(|allowed| requested.intersect(allowed).is_some()))
+}
+
+/// Narrows the requested selectors to the allowed ones, keeping the peer's order (RFC 7296, 2.9). It narrows them to
+/// the first `SELECTOR_OVERLAPS_MAX` overlaps, because each is compared with the whole result.
 //= IK-64
 //= IK-66
 pub(super) fn narrow(requested: &Ts, allowed: &[Selector]) -> Vec<Selector> {
@@ -310,7 +318,7 @@ pub(super) fn narrow(requested: &Ts, allowed: &[Selector]) -> Vec<Selector> {
         for common in allowed.iter().filter_map(|allowed| requested.intersect(allowed)) {
             overlaps += 1;
             if overlaps > limits::SELECTOR_OVERLAPS_MAX {
-                return Vec::new();
+                return result;
             }
             if result.len() < limits::SELECTORS_PER_SIDE && !result.iter().any(|known| known.covers(&common))
             {

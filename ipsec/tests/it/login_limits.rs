@@ -121,6 +121,16 @@ fn only_selectors_that_the_peer_chooses_are_limited() {
 }
 
 #[test]
+fn copies_of_a_child_weigh_by_the_routes_that_they_repeat() {
+    let (mut lab, client) = connected();
+    let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0x0a00_0000 + at)));
+    lab.gateway.connections[0].children[0].routing.routes = Some((0..4_096).map(host).collect());
+    let network = || vec![Selector::network(net("10.10.0.0/24"))];
+    let accepted = (0..30).filter(|_| request_child(&mut lab, &client, network()).is_none()).count();
+    assert!((12..20).contains(&accepted), "{accepted} copies");
+}
+
+#[test]
 fn stored_sa_with_too_many_selectors_is_closed() {
     let (mut lab, mut client) = connected();
     let range = Selector::addresses("10.10.0.1".parse().unwrap(), "10.10.0.254".parse().unwrap());

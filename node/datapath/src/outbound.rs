@@ -198,7 +198,7 @@ impl<C: Clock> WorkerCore<C> {
             match pmtu::too_long(flow, packets.longest()) {
                 TooLong::SendIcmp => {
                     if let Some(packet) = packets.next() {
-                        self.replies.too_big(now, child, packet, flow, mtu);
+                        self.replies.too_big(now, sender.route.peer, packet, flow, mtu);
                         sender.stats.drops.count(DropReason::TooBig);
                     }
                     return Err(DropReason::TooBig);

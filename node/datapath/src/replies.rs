@@ -4,11 +4,12 @@
 //! second's errors than remain, so a flood of long packets does not stop the path MTU discovery of the others.
 
 use std::hash::{BuildHasher, Hash};
+use std::net::SocketAddr;
 use std::ops::Range;
 
 use ipsec::esp::hash::NumberHasher;
 use ipsec::esp::{Flow, pmtu};
-use ipsec::types::{ChildSpi, Millis};
+use ipsec::types::Millis;
 
 /// Maximum ICMP errors per loop iteration. Other senders get theirs when they retry.
 const ERRORS_PER_ITERATION: usize = 8;
@@ -50,15 +51,15 @@ impl Replies {
         self.octets.extend_from_slice(packet);
     }
 
-    /// Reports to the sender of `packet` that it exceeds the `mtu` of the Child SA, unless a limit is reached.
-    pub fn too_big(&mut self, now: Millis, child: ChildSpi, packet: &[u8], flow: &Flow, mtu: usize) {
+    /// Reports to the sender of `packet` that it exceeds the `mtu` of the tunnel to `peer`, unless a limit is reached.
+    pub fn too_big(&mut self, now: Millis, peer: SocketAddr, packet: &[u8], flow: &Flow, mtu: usize) {
         if self.second != now.0 / 1_000 {
             self.second = now.0 / 1_000;
             self.in_second = 0;
             self.by_sender.fill(0);
             self.by_tunnel.fill(0);
         }
-        let (sender, tunnel) = (self.counter_of(flow.source), self.counter_of(child));
+        let (sender, tunnel) = (self.counter_of(flow.source), self.counter_of(peer));
         let used = self.by_sender[sender].max(self.by_tunnel[tunnel]);
         if self.in_iteration == ERRORS_PER_ITERATION || used >= ERRORS_PER_SECOND - self.in_second {
             return;
@@ -88,13 +89,19 @@ mod tests {
 
     #[test]
     fn one_sender_or_tunnel_gets_half_of_the_errors() {
-        let errors = |replies: &mut Replies, sender: u8, child: u32| {
+        let errors = |replies: &mut Replies, sender: u8, port: u32| {
             let mut packet =
                 vec![0x45, 0, 0x05, 0xdc, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 0, 0, sender, 10, 9, 0, 1];
             packet.resize(1_500, 0);
             let before = replies.ranges.len();
             replies.in_iteration = 0;
-            replies.too_big(Millis(0), ChildSpi(child), &packet, &Flow::of(&packet).unwrap(), 1_400);
+            replies.too_big(
+                Millis(0),
+                ([203, 0, 113, 9], port as u16).into(),
+                &packet,
+                &Flow::of(&packet).unwrap(),
+                1_400,
+            );
             replies.ranges.len() - before
         };
         let floods: [fn(u32) -> (u8, u32); 2] =

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::{Cause, Failure, format};
 use crate::ike::create_child::{dynamic_addresses, with_leases};
-use crate::ike::negotiate::narrow;
+use crate::ike::negotiate::overlaps;
 use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::{Child, Childless, Connection, Gateway, Pool};
 use crate::record::{ChildRecord, IkeRecord};
@@ -98,8 +98,8 @@ fn nearest_child<'a>(
     let (leases, peer) = addresses(record, connection, requested, gateway);
     let (ts_i, ts_r) = (with_leases(payloads.ts_i()?, leases), payloads.ts_r()?);
     connection.children.iter().find(|child| {
-        !narrow(ts_r, &child.local_selectors(&[record.path.local.ip()])).is_empty()
-            && !narrow(&ts_i, &child.remote_selectors(&peer)).is_empty()
+        overlaps(ts_r, &child.local_selectors(&[record.path.local.ip()]))
+            && overlaps(&ts_i, &child.remote_selectors(&peer))
     })
 }
 

@@ -23,8 +23,8 @@ const REPLACED_MS: u64 = 110_000;
 const IKE_SAS: usize = 6;
 /// (At once, a second), including the gateway's own requests.
 const COMMITS: (f64, f64) = (1_200.0, 22.0);
-/// The peer chooses 4,096. Each of 64 children may also have the four networks of the configuration.
-const PREFIXES: usize = 4_096 + 64 * 4;
+/// The peer chooses 10,240, with ended children. Each of 64 children may also have the four networks of the configuration.
+const PREFIXES: usize = 10_240 + 64 * 4;
 /// With `unique = "replace"`: the addresses after logins that followed each other within `CONCURRENT_MS`.
 const CONCURRENT_ADDRESSES: usize = 5;
 const CONCURRENT_MS: u64 = 1_000;
