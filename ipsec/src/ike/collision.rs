@@ -30,7 +30,9 @@ impl Collisions {
     /// Notes the steps that are now pending for `old`: none after a refusal.
     pub fn note_pending(&mut self, old: Spi, steps: &[Step]) {
         if let Some(collision) = self.0.get_mut(&old) {
-            collision.inherits = steps.iter().any(|step| matches!(step, Step::Inherit { .. }));
+            let theirs = collision.theirs;
+            collision.inherits =
+                steps.iter().any(|step| matches!(step, Step::Inherit { by } if *by == theirs));
         }
     }
 }

@@ -83,9 +83,10 @@ impl Endpoint {
             let others = others.iter().map(|other| other.spi).collect();
             return Some(Action::QuerySilence(SilenceQuery { spi: record.spi, others }));
         };
-        // Without an answer, only the record's own age shows when its peer was there.
-        let silence_ms =
-            |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or(ctx.utc.since(it.established_at));
+        // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
+        let dpd_ms = ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
+        let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
+        let silence_ms = |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
         others.sort_by_key(|other| (Reverse(silence_ms(other)), other.established_at));
         others.truncate(excess);
         let reason =

@@ -306,3 +306,28 @@ fn concurrent_logins_do_not_exceed_max_tunnels() {
         assert_eq!(established(&lab).len(), expected);
     }
 }
+
+#[test]
+fn loser_of_a_collision_that_we_win_is_removed() {
+    let (mut lab, mut client) = connected();
+    lab.gateway.connections[0].dpd_ms = 0;
+    let old = lab.only().spi;
+    let ours = lab.command(SaCommand::RekeyIke(old));
+    let (mut other_lab, mut other) = connected();
+    let lowest_nonce =
+        |it: &Payload| if let Payload::Nonce(_) = it { Nonce(vec![0; 32]).into() } else { it.clone() };
+    let rekey: Payloads = rekey_payloads(&mut other_lab, &mut other).iter().map(lowest_nonce).collect();
+    assert!(request_on(&mut lab, old, ExchangeType::CREATE_CHILD_SA, &rekey));
+    lab.continue_with(&mut client, &ours);
+    lab.sleep_seconds(1 + (LEFTOVER_MS + CLOSING_MS) / 1_000);
+    assert_eq!((lab.records.len(), lab.only().children.len()), (1, 1));
+}
+
+#[test]
+fn login_replaces_a_client_that_we_have_just_rekeyed() {
+    let (mut lab, mut client) = connected();
+    let rekey = lab.command(SaCommand::RekeyIke(spi_of(&client)));
+    lab.continue_with(&mut client, &rekey);
+    let again = lab.connect(client_config("anna"));
+    assert_eq!(established(&lab), [spi_of(&again)]);
+}

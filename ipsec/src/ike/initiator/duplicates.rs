@@ -47,10 +47,12 @@ impl Duplicates {
 }
 
 /// Returns true if we initiated this IKE SA so recently that the peer may not have known of it. A new IKE SA does not
-/// replace it.
+/// replace it. That of a client is only our rekey.
 //= CL-46
 pub(in crate::ike) fn may_be_simultaneous(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    record.initiator == Side::Us && ctx.utc.since(record.established_at) < SIMULTANEOUS_START_MS
+    record.initiator == Side::Us
+        && record.inner_addresses.is_empty()
+        && ctx.utc.since(record.established_at) < SIMULTANEOUS_START_MS
 }
 
 /// Removes the IKE SAs from `older` that stay beside `new`, because the peer would open them again. An inner address has

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipsec::policy::{Gateway, Identity, Selector, Unique};
-use ipsec::record::{Change, ChildRecord, IkeRecord, Phase, Purpose, Step};
+use ipsec::record::{Change, ChildRecord, IkeRecord, Phase, Purpose, Side, Step};
 use ipsec::types::{Millis, Spi};
 use raft_state::State;
 
@@ -91,7 +91,10 @@ impl Logins {
                 }
                 Step::AddIke(record) => {
                     self.login_of.insert(record.spi, self.login_of[&spi]);
-                    self.check_ike_sas(state, self.login_of[&spi], now);
+                    // The gateway's own rekeys are not limited, or the IKE SA could expire.
+                    if record.initiator == Side::Peer {
+                        self.check_ike_sas(state, self.login_of[&spi], now);
+                    }
                 }
                 Step::Responded { .. } | Step::Synchronised { .. } => {
                     let is_authenticated = self.login(spi).authenticated_at.is_some();
