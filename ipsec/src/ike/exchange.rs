@@ -223,7 +223,11 @@ impl Endpoint {
     ) -> Result<Action, DropReason> {
         answered_request(record, header)?;
         let Some(decrypted) = self.open(record, header, datagram, ctx)? else { return Ok(Action::Wait) };
-        self.sas.get(&record.spi).ok_or(DropReason::Busy)?.login.charge_work(decrypted.work_us(), ctx.now);
+        let login = &self.sas.get(&record.spi).ok_or(DropReason::Busy)?.login;
+        if login.is_exhausted(ctx.now) {
+            return Ok(login.refuse(record, ctx.now));
+        }
+        login.charge_work(decrypted.work_us(), ctx.now);
         let payloads = decrypted.payloads;
         if let (Phase::Connecting, Ok(payloads)) = (record.phase, &payloads)
             && let Some(held) = self.await_signer_crls(payloads.id_r(), (header, datagram, payloads), ctx)
@@ -246,6 +250,10 @@ impl Endpoint {
         let malformed = payloads.is_none();
         let conclusion = match payloads {
             Some(payloads) => self.conclude(record, outstanding, payloads, ctx),
+            // Closing the IKE SA again would only draw another Delete.
+            None if outstanding.purpose == Purpose::DeleteIke => {
+                self.conclude_informational(record, &outstanding.purpose)
+            }
             //= IK-88
             None => Conclusion::protocol_violation(),
         };

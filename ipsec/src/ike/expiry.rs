@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::Connection;
 use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{ChildSpi, Millis, Spi};
@@ -46,9 +47,12 @@ impl Endpoint {
             return None;
         }
         for old in expired {
-            let lifetime = self.sas.get_mut(&record.spi)?.timers.children.get_mut(&old.spi_in)?;
-            let needs_successor =
-                std::mem::take(&mut lifetime.needs_successor) || old.phase == ChildPhase::Live;
+            let lifetime = self.sas.get(&record.spi)?.timers.children.get(&old.spi_in)?;
+            // It may be closing already, because it has expired while a request was outstanding.
+            let is_replaced = record.children.iter().any(|it| it.replaces == Some(old.spi_in));
+            let needs_successor = (old.phase == ChildPhase::Live
+                || !is_replaced && !lifetime.is_successor_requested)
+                && record.children.len() < CHILDREN_PER_IKE_SA;
             if needs_successor && let Some(request) = self.child_rekey_request(record, old, ctx) {
                 self.sas.get_mut(&record.spi)?.timers.expired_child = Some(old.spi_in);
                 let close = Step::SetChildPhase { spi_in: old.spi_in, phase: ChildPhase::Closing { why } };

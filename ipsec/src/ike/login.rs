@@ -2,11 +2,12 @@
 //!
 //! | the login exceeds | effect |
 //! |---|---|
-//! | its rate of commits or of work | the peer's requests are dropped, and a new NAT port is committed later |
-//! | twice its burst | our rekeys wait too, because the peer's packets can trigger them |
+//! | half its burst of commits or of work | a new NAT port is committed later, so that moves leave room for requests |
+//! | its burst | the peer's requests are dropped |
+//! | twice its burst | its responses are dropped and our rekeys wait, because the peer's packets can trigger them |
 //! | `IKE_SAS_MAX` | the peer's rekeys of the IKE SA are refused |
 //!
-//! Responses, closing and expiry are never delayed. The counts are not replicated, so they start again at a new owner.
+//! A refused change counts as a commit. Closing and expiry are never delayed. The counts are not replicated, so they start again at a new owner.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -44,12 +45,17 @@ impl Login {
 
     /// Returns the time from which the peer may cause another commit.
     pub fn room_at(&self) -> Millis {
-        self.room_within(1)
+        self.room_within(100)
+    }
+
+    /// Like `room_at`, for a new NAT port.
+    pub fn room_to_move_at(&self) -> Millis {
+        self.room_within(50)
     }
 
     /// Returns true if even our own rekeys must wait.
     pub fn is_exhausted(&self, now: Millis) -> bool {
-        self.room_within(2) > now
+        self.room_within(200) > now
     }
 
     /// Counts a commit, whose result is `record`.
@@ -62,7 +68,7 @@ impl Login {
         self.lock().work.charge(WORK_US, work_us, now);
     }
 
-    /// Drops a request for which there is no room. Now and then it reports the peer instead of counting the drop.
+    /// Drops a message for which there is no room. Now and then it reports the peer instead of counting the drop.
     pub fn refuse(&self, record: &IkeRecord, now: Millis) -> Action {
         let mut used = self.lock();
         if now < used.next_report {
@@ -76,8 +82,8 @@ impl Login {
         }
     }
 
-    fn room_within(&self, bursts: u64) -> Millis {
-        let scaled = |rate: Rate| Rate { burst: bursts * rate.burst, ..rate };
+    fn room_within(&self, percent_of_burst: u64) -> Millis {
+        let scaled = |rate: Rate| Rate { burst: rate.burst * percent_of_burst / 100, ..rate };
         let used = self.lock();
         used.commits.room_at(scaled(COMMITS)).max(used.work.room_at(scaled(WORK_US)))
     }

@@ -313,6 +313,9 @@ impl Endpoint {
 
     /// Reports that the change for `spi` was rejected. Its replies are dropped, and the next input may retry.
     pub fn refused(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        if let Some((sa, record)) = self.sas.get(&spi).zip(ctx.view.record(spi)) {
+            sa.login.charge_commit(&record, ctx.now);
+        }
         self.refuse(spi, ctx);
     }
 
@@ -467,7 +470,7 @@ impl Endpoint {
         if sa.stale || record.path.we_behind_nat {
             return None;
         }
-        if sa.busy || sa.login.room_at() > ctx.now {
+        if sa.busy || sa.login.room_to_move_at() > ctx.now {
             // The datapath reports a move only once, so remember it.
             sa.moved = Some(path);
             sa.wake();

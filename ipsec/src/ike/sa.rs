@@ -103,7 +103,7 @@ impl Sa {
         self.next =
             self.timers.next(record.phase, ctx.gateway.connection(&record.connection), ctx.view.log_load());
         if self.moved.is_some() {
-            self.next = self.next.min(self.login.room_at());
+            self.next = self.next.min(self.login.room_to_move_at());
         }
         if !self.waiting.is_empty() || self.count.is_due() {
             self.wake();

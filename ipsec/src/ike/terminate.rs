@@ -33,7 +33,7 @@ impl Endpoint {
         let sa = self.sas.get_mut(&record.spi)?;
         let (mut steps, mut events) = (Vec::new(), Vec::new());
         for child in &record.children {
-            let Some(why) = stop_reason(&mut sa.timers, child, ctx) else { continue };
+            let Some(why) = stop_reason(&sa.timers, child, ctx) else { continue };
             match child.phase {
                 // A rekeyed Child SA receives while its Delete is outstanding, so only its removal stops it.
                 ChildPhase::Closing { why } => {
@@ -52,15 +52,12 @@ impl Endpoint {
     }
 }
 
-/// Returns why `child` must stop now, and notes whether it needs a successor.
-fn stop_reason(timers: &mut Timers, child: &ChildRecord, ctx: &Context<'_>) -> Option<CloseReason> {
+/// Returns why `child` must stop now.
+fn stop_reason(timers: &Timers, child: &ChildRecord, ctx: &Context<'_>) -> Option<CloseReason> {
     if timers.terminates(child.spi_in) {
         return Some(CloseReason::Terminated);
     }
-    let lifetime = timers.children.get_mut(&child.spi_in)?;
-    lifetime.expiry.filter(|at| *at <= ctx.now)?;
-    lifetime.needs_successor = child.phase == ChildPhase::Live;
-    Some(CloseReason::Expired)
+    (timers.children.get(&child.spi_in)?.expiry? <= ctx.now).then_some(CloseReason::Expired)
 }
 
 /// Returns the steps that remove all Child SAs and put the IKE SA into `Closing`.

@@ -62,7 +62,18 @@ impl Endpoint {
         if record.outstanding.is_none() {
             return self.next_request(record, ctx);
         }
-        self.close_while_outstanding(record, ctx).or_else(|| self.retransmit(record, ctx))
+        self.close_while_outstanding(record, ctx)
+            .or_else(|| self.set_session_end(record, ctx))
+            .or_else(|| self.retransmit(record, ctx))
+    }
+
+    /// Executes a pending `SetSessionEnd`, which needs no request.
+    fn set_session_end(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
+        let timers =
+            &mut self.sas.get_mut(&record.spi).filter(|_| record.phase == Phase::Established)?.timers;
+        let position = timers.pending_session_end()?;
+        let command = timers.commands.remove(position);
+        self.execute(record, command, ctx)
     }
 
     /// Removes an IKE SA without the peer's response.
@@ -218,7 +229,9 @@ impl Endpoint {
         let is_provisional = self.is_provisional(record.spi);
         let sa = self.sas.get_mut(&record.spi)?;
         // With `follow_up`, the peer is in the additional key exchanges for an SA of its own.
-        if creates_sa && (record.follow_up.is_some() || is_provisional || sa.login.is_exhausted(ctx.now)) {
+        let must_wait = record.follow_up.is_some() || is_provisional || sa.login.is_exhausted(ctx.now);
+        let is_full = record.children.len() >= limits::CHILDREN_PER_IKE_SA;
+        if creates_sa && must_wait || is_full && matches!(command, SaCommand::RekeyChild(..)) {
             sa.timers.postpone(command, ctx.now);
             return None;
         }

@@ -27,6 +27,7 @@ use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
 use super::idle::IdleTimer;
+use super::rekey_child::outstanding_child_rekey;
 use super::{Context, LogLoad, SaCommand, mobike, reauth};
 
 pub(super) struct Timers {
@@ -75,8 +76,8 @@ pub(super) struct Lifetime {
     pub leftover: Option<Millis>,
     /// A Child SA that is closing, and accepts no packets.
     is_stopped: bool,
-    /// A Child SA that has expired while a request was outstanding, and whose replacement is not requested yet.
-    pub needs_successor: bool,
+    /// An expired Child SA for whose replacement this owner has committed a request.
+    pub is_successor_requested: bool,
 }
 
 impl Lifetime {
@@ -167,6 +168,8 @@ impl Timers {
                 .or_insert_with(|| Box::new(child_lifetime(record, child, ctx)));
             if child.phase != ChildPhase::Live {
                 lifetime.rekey = None;
+                lifetime.is_successor_requested |= self.expired_child == Some(child.spi_in)
+                    && outstanding_child_rekey(record, child.spi_in).is_some();
                 lifetime.is_stopped = !child.phase.receives();
                 lifetime.expiry = lifetime.expiry.filter(|_| !lifetime.is_stopped);
                 lifetime.leftover.get_or_insert(ctx.now.after(match child.phase {
@@ -274,13 +277,18 @@ impl Timers {
             && self.children.get(&child).is_some_and(|lifetime| !lifetime.is_stopped)
     }
 
+    /// Returns the position of the first `SetSessionEnd` in `commands`.
+    pub fn pending_session_end(&self) -> Option<usize> {
+        self.commands.iter().position(|command| matches!(command, SaCommand::SetSessionEnd(..)))
+    }
+
     /// Returns the earliest deadline that nothing may delay: neither an outstanding request nor the peer's messages.
     pub fn hard_deadline(&self, phase: Phase) -> Option<Millis> {
         if phase != Phase::Established {
             return self.removal;
         }
         let is_terminated = self.children.keys().any(|&child| self.terminates(child));
-        if self.close.is_some() || self.has_lost || is_terminated {
+        if self.close.is_some() || self.has_lost || is_terminated || self.pending_session_end().is_some() {
             return Some(Millis(0));
         }
         let of_ike = [self.end.map(|(at, _)| at), self.ike.expiry, self.idle.deadline()];

@@ -189,7 +189,7 @@ fn requests_and_moves_of_a_login_share_one_rate_across_rekeys() {
     let before = lab.only();
     (0..100).for_each(|_| move_peer(&mut lab, before.spi));
     assert_eq!(lab.only().revision, before.revision);
-    lab.sleep(1_000);
+    lab.sleep(1_000 + 500 * COMMITS.burst / COMMITS.per_second);
     assert_ne!(lab.only().path, before.path, "the move is committed late, not lost");
 }
 
@@ -330,4 +330,60 @@ fn login_replaces_a_client_that_we_have_just_rekeyed() {
     lab.continue_with(&mut client, &rekey);
     let again = lab.connect(client_config("anna"));
     assert_eq!(established(&lab), [spi_of(&again)]);
+}
+
+#[test]
+fn malformed_response_to_a_delete_removes_the_sa() {
+    let (mut lab, client) = connected();
+    lab.command(SaCommand::Terminate(spi_of(&client)));
+    let id = lab.records[&spi_of(&client)].outstanding.as_ref().unwrap().message_id;
+    let malformed = Payloads::default().with(Nonce(vec![1]));
+    let response = crafted::seal(&mut lab, &client, ExchangeType::INFORMATIONAL, (true, id), malformed);
+    lab.deliver(&response);
+    assert_eq!((lab.records.len(), lab.downs()), (0, vec![CloseReason::Terminated]));
+}
+
+#[test]
+fn refused_changes_count_as_commits() {
+    let (mut lab, mut client) = connected();
+    let first = lab.only().children[0].spi_in;
+    let add_child = |lab: &mut Lab, client: &Client| {
+        assert_eq!(request_child(lab, client, vec![Selector::network(net("10.10.0.0/24"))]), None);
+    };
+    (0..62).for_each(|_| add_child(&mut lab, &client));
+    let ours = lab.command(SaCommand::RekeyChild(spi_of(&client), first));
+    let response = lab.client_handle(&mut client, &ours);
+    // The log now refuses the Child SA of that response.
+    add_child(&mut lab, &client);
+    lab.hold = true;
+    let mut refused = 0;
+    for _ in 0..3 * COMMITS.burst {
+        lab.deliver_all(&response);
+        for decision in std::mem::take(&mut lab.held) {
+            refused += u64::from(lab.commit(decision).is_err());
+        }
+    }
+    assert!((1..2 * COMMITS.burst).contains(&refused), "{refused} refused changes");
+}
+
+#[test]
+fn moves_leave_room_for_requests() {
+    let (mut lab, client) = connected();
+    (0..COMMITS.burst).for_each(|_| move_peer(&mut lab, spi_of(&client)));
+    assert!(request_on(&mut lab, spi_of(&client), ExchangeType::INFORMATIONAL, &Payloads::default()));
+}
+
+#[test]
+fn new_owner_replaces_a_child_that_expired_during_a_request() {
+    let mut gateway = policy();
+    let connection = &mut gateway.connections[0];
+    (connection.children[0].rekey_after_ms, connection.dpd_ms) = (50_000, 40_000);
+    let mut lab = Lab::with(gateway);
+    let mut client = lab.connect(client_config("anna"));
+    let check = lab.sleep_seconds(41);
+    lab.sleep_seconds(25);
+    assert!(!lab.only().children[0].phase.receives());
+    lab.take_over();
+    lab.continue_with(&mut client, &check[..1]);
+    assert!(client.is_up(), "{:?}", lab.downs());
 }
