@@ -27,11 +27,16 @@ impl Handle<call::Terminate> for Daemon {
             // The command is lost if the owner fails or migrates the segment; it is then sent again.
             let epoch = cluster.state().segment(record.segment()).epoch;
             let mut state = cluster.state();
-            while !is_terminating(&state, sa) && state.segment(record.segment()).epoch == epoch {
+            // Terminating an IKE SA that is closing already removes it.
+            let removes = matches!((sa, record.phase), (SaRef::Ike(_), Phase::Closing { .. }));
+            let is_done = |state: &State| {
+                if removes { state.record(record.spi).is_none() } else { is_terminating(state, sa) }
+            };
+            while !is_done(&state) && state.segment(record.segment()).epoch == epoch {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 state = cluster.state();
             }
-            if is_terminating(&state, sa) {
+            if is_done(&state) {
                 return Ok(sa_result(sa, &record, &state, state.applied()));
             }
         }

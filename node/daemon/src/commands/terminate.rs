@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::{Segment, Spi};
 use node_api::error::{Exit, UserError};
@@ -51,11 +52,14 @@ impl Handle<call::TerminateAll> for Daemon {
             let count = if let Effect::Closed(count) = committed.effect { count } else { 0 };
             (closed, index) = (closed + count, committed.index);
         }
-        for spi in holders {
-            match self.handle(call::Terminate { sa: SaRef::Ike(spi) }).await {
-                Ok(_) => closed += 1,
-                Err(error) if error.exit == Exit::NotFound => {}
-                Err(error) => return Err(error),
+        for batch in holders.chunks(BATCH_SAS) {
+            let calls = batch.iter().map(|&spi| self.handle(call::Terminate { sa: SaRef::Ike(spi) }));
+            for result in join_all(calls).await {
+                match result {
+                    Ok(removed) => (closed, index) = (closed + 1, index.max(removed.index)),
+                    Err(error) if error.exit == Exit::NotFound => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
         if closed == 0 {
