@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::limits::unauthenticated::{
-    CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_RESERVE_US, LIGHT_USE_US, MIRRORED_BYTES,
-    UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE, WORK_US,
+    CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_ATTEMPT_US, LIGHT_RESERVE_US, LIGHT_USE_US,
+    MIRRORED_BYTES, UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE, WORK_US,
 };
 use crate::limits::{login, work};
 use crate::policy::Identity;
@@ -140,7 +140,8 @@ impl Permit {
         }
         let shares = tables.work_us.at(now);
         let held_us = shares.held(proven);
-        let is_light = held_us.saturating_sub(self.charged_us) <= LIGHT_USE_US;
+        let is_light = held_us.saturating_sub(self.charged_us) <= LIGHT_USE_US
+            && self.charged_us + work_us <= LIGHT_ATTEMPT_US;
         let has_room =
             (is_light || held_us < CONTINUATION_FACTOR * shared_free(shares)) && fits(shares, work_us);
         if has_room {
@@ -155,7 +156,7 @@ impl Permit {
         self.quotas.as_ref().is_none_or(|it| it.lock().mirrored_bytes.at(now).take(self.source, len as u64))
     }
 
-    /// Ends an attempt that has succeeded. `limited` is its identity, if the logins of that identity are limited.
+    /// Ends an attempt that has succeeded. `limited` is its identity, if its logins replace each other.
     pub fn refund(self, limited: Option<&Identity>, now: Millis) {
         let Some(quotas) = &self.quotas else { return };
         let Tables { work_us, refunds, .. } = &mut *quotas.lock();
@@ -238,6 +239,14 @@ mod tests {
             assert!(expected.contains(&logins), "{logins} logins");
             assert_eq!(quotas.lock().half_open.free(), HALF_OPEN);
         }
+    }
+
+    #[test]
+    fn one_long_attempt_stays_within_the_share_of_its_source() {
+        let quotas = Quotas::default();
+        let mut permit = quotas.admit(Source::proven(host(1)), 200, Millis(0)).unwrap();
+        (100..15_000).rev().for_each(|work_us| _ = permit.continue_with(host(1), work_us, Millis(0)));
+        assert!(quotas.admit(Source::proven(host(2)), 18_000, Millis(0)).is_some());
     }
 
     #[test]

@@ -126,9 +126,12 @@ impl Ended {
     }
 }
 
-/// Returns the identity of `record` if its logins are limited.
-pub(super) fn limited_identity<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a Identity> {
-    logins_max(ctx.gateway.connection(&record.connection)?, &record.peer_id).map(|_| &record.peer_id)
+/// Returns the identity of `record` if a further login of it replaces one.
+pub(super) fn replacing_identity<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a Identity> {
+    let (connection, peer) = (ctx.gateway.connection(&record.connection)?, &record.peer_id);
+    let limit = logins_max(connection, peer)?;
+    (connection.unique == Unique::Replace || ctx.view.of_peer(&connection.name, peer).len() >= limit)
+        .then_some(peer)
 }
 
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {

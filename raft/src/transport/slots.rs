@@ -18,7 +18,7 @@ const PER_HOST_MAX: usize = 32;
 const OF_OTHERS_MAX: usize = 128;
 
 /// The handshakes with addresses that are no member's, in thousandths. They run on the threads of Raft. A lone address
-/// gets a third: 200 at once, and then 50 a second. Its IPv6 /64 gets half, so that a node can join beside it.
+/// gets a third: 200 at once, and then 50 a second. Its IPv6 /64 gets half, so that a node can join beside one such address.
 const HANDSHAKES: Rate = Rate { burst: 600_000, per_second: 150_000 };
 const HANDSHAKE_COST: u64 = 1_000;
 

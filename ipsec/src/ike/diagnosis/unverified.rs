@@ -86,9 +86,8 @@ fn dropped(reason: DropReason, datagram: &Datagram) -> Option<Reason> {
     };
     Some(match reason {
         DropReason::Version if is_version_1() => Cause::Ikev1.because("the peer uses IKEv1"),
-        DropReason::Quota => {
-            Cause::SourceLimit.because("too many unfinished or failed logins from this address")
-        }
+        DropReason::Quota => Cause::SourceLimit
+            .because("too many unfinished or failed logins from this address, or from all together"),
         DropReason::RateLimit => Cause::RequestRate.because("too many requests or retransmissions"),
         DropReason::NotAuthenticated => {
             Cause::Malformed.because("request from a responder that failed to authenticate")
