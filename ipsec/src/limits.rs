@@ -82,6 +82,8 @@ pub mod unauthenticated {
     /// The part of that burst which is not shared, but kept for sources that have used at most `LIGHT_USE_US`.
     pub const LIGHT_RESERVE_US: u64 = 500_000;
     pub const LIGHT_USE_US: u64 = 1_000;
+    /// What the one attempt of such a source may cost: MODP-4096, two RSA-4096 signatures and a TLS handshake.
+    pub const LIGHT_ATTEMPT_US: u64 = 64_000;
     /// The bytes of half-open IKE SAs that are sent to the standby.
     pub const MIRRORED_BYTES: Rate = Rate { burst: 4 << 20, per_second: 1 << 20 };
     /// Half-open IKE SAs. Beyond this, only an address with fewer than `HALF_OPEN_ASSURED` gets another.
@@ -147,7 +149,7 @@ pub const SELECTORS_PER_SIDE: usize = 255;
 /// The prefixes into which the selectors that a peer has chosen may split, over the live Child SAs of an IKE SA; and the
 /// most that rekeys and ended Child SAs can make of it. Selectors that the configuration lists do not count.
 pub const CHOSEN_PREFIXES_MAX: usize = 2_048;
-pub const CHOSEN_PREFIXES_WITH_REKEYS_MAX: usize = 5 * CHOSEN_PREFIXES_MAX;
+pub const CHOSEN_PREFIXES_WITH_REKEYS_MAX: usize = 6 * CHOSEN_PREFIXES_MAX;
 
 /// Pairs of a requested and an allowed selector that overlap in part, on one side of a request.
 pub const SELECTOR_OVERLAPS_MAX: usize = 2_048;

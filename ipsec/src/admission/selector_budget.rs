@@ -16,18 +16,21 @@ use crate::record::{ChildPhase, ChildRecord, IkeRecord};
 /// This many repeated routes weigh one prefix.
 const ROUTES_PER_PREFIX: usize = 16;
 
+/// The most configured routes for which one change is charged. A login with that many still gets five commits a second.
+const CHARGED_ROUTES_MAX: usize = 10_000;
+
 /// How many selectors of one child may contain an address without weight, besides twice the configured ones.
 const FREE_DEPTH: usize = 8;
 
 /// Rekeys may raise the weight of the live Child SAs to this, because a rekey collision keeps two successors for a while.
 const LIVE_MAX: usize = 2 * CHOSEN_PREFIXES_MAX;
 
-/// Returns true if `record` has room for the Child SA `new`. The Child SAs that have ended have a limit of their own.
+/// Returns true if `record` has room for the Child SA `new`. The Child SAs that have ended have the same limit for themselves.
 pub(crate) fn has_room(connection: &Connection, record: &IkeRecord, new: &ChildRecord) -> bool {
     let limit = if new.replaces.is_some() { LIVE_MAX } else { CHOSEN_PREFIXES_MAX };
     let staying = record.children.iter().filter(|it| is_live(it) && new.replaces != Some(it.spi_in));
     weight(connection, staying.chain([new])) <= limit
-        && weight(connection, record.children.iter().filter(|it| !is_live(it))) <= CHOSEN_PREFIXES_MAX
+        && weight(connection, record.children.iter().filter(|it| !is_live(it))) <= limit
 }
 
 /// Returns true if the Child SAs of `record` could not have been negotiated under the limit.
@@ -37,12 +40,15 @@ pub(super) fn is_exceeded(connection: &Connection, record: &IkeRecord) -> bool {
         || weight(connection, record.children.iter().filter(|it| is_live(it))) > LIVE_MAX
 }
 
-/// Returns the microseconds that a node spends on the routes of `record` when it changes.
+/// Returns the microseconds to charge for the routes of `record` when it changes. Only repeated routes count in full, so
+/// that a large site can create and rekey all that the configuration lists.
 pub(crate) fn routing_work_us(connection: &Connection, record: &IkeRecord) -> u64 {
-    let of_policy = |(policy, children): (&Child, Vec<&ChildRecord>)| {
-        routes_max(policy) * children.iter().map(|child| 1 + child.remote_ts.len() / 64).sum::<usize>()
-    };
-    by_policy(connection, record.children.iter()).map(of_policy).sum::<usize>() as u64
+    let (mut listed, mut repeated) = (0, 0);
+    for (policy, children) in by_policy(connection, record.children.iter()) {
+        listed += routes_max(policy);
+        repeated += repeated_routes(policy, &children);
+    }
+    (listed.min(CHARGED_ROUTES_MAX) + repeated) as u64
 }
 
 fn is_live(child: &ChildRecord) -> bool {
@@ -62,16 +68,23 @@ fn by_policy<'a>(
 
 fn weight<'a>(connection: &'a Connection, children: impl Iterator<Item = &'a ChildRecord>) -> usize {
     let of_policy = |(policy, children): (&Child, Vec<&ChildRecord>)| {
-        let repeated = match routes_max(policy) / ROUTES_PER_PREFIX {
-            0 => 0,
-            each => {
-                let free = FREE_DEPTH + 2 * depth(policy.remote_ts.iter());
-                each * depth(children.iter().flat_map(|child| &child.remote_ts)).saturating_sub(free)
-            }
-        };
-        prefixes(policy, &children) + repeated
+        prefixes(policy, &children) + repeated_routes(policy, &children) / ROUTES_PER_PREFIX
     };
     by_policy(connection, children).map(of_policy).sum()
+}
+
+/// Returns the routes that overlapping selectors repeat. A peer may open a Child SA for each listed pair of selectors, and
+/// rekey it, without repeating any.
+fn repeated_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
+    match routes_max(policy) {
+        0 => 0,
+        routes => {
+            let listed = depth(policy.remote_ts.iter()).max(1) * policy.local_ts.len().max(1);
+            routes
+                * depth(children.iter().flat_map(|child| &child.remote_ts))
+                    .saturating_sub(FREE_DEPTH + 2 * listed)
+        }
+    }
 }
 
 /// Counts the prefixes of the chosen selectors, and stops just beyond the highest limit.

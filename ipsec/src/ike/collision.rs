@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The peer must delete the IKE SA that has lost. If that SA stayed established, a peer that does not would have a second
-//! login, outside `unique` and its RADIUS session.
+//! login, outside `unique` and its RADIUS session. The loser is marked by a commit of its own, which a takeover can
+//! prevent. It then counts as a further login of its identity.
 
 use std::collections::BTreeMap;
 

@@ -221,10 +221,10 @@ impl Endpoint {
         datagram: &Datagram,
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
-        answered_request(record, header)?;
+        let is_last = answered_request(record, header)?.purpose == Purpose::DeleteIke;
         let Some(decrypted) = self.open(record, header, datagram, ctx)? else { return Ok(Action::Wait) };
         let login = &self.sas.get(&record.spi).ok_or(DropReason::Busy)?.login;
-        if login.is_exhausted(ctx.now) {
+        if login.is_exhausted(ctx.now) && !is_last {
             return Ok(login.refuse(record, ctx.now));
         }
         login.charge_work(decrypted.work_us(), ctx.now);

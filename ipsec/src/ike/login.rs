@@ -7,7 +7,7 @@
 //! | twice its burst | its responses are dropped and our rekeys wait, because the peer's packets can trigger them |
 //! | `IKE_SAS_MAX` | the peer's rekeys of the IKE SA are refused |
 //!
-//! A refused change counts as a commit. Closing and expiry are never delayed. The counts are not replicated, so they start again at a new owner.
+//! A refused change counts as a commit. Traffic stops at its deadlines regardless. The counts are not replicated, so they start again at a new owner.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -7,7 +7,7 @@ use ipsec::ike::{Cause, DropReason, Event, SaCommand};
 use ipsec::limits::login::{COMMITS, IKE_SAS_MAX};
 use ipsec::limits::{CHOSEN_PREFIXES_MAX, CLOSING_MS, LEFTOVER_MS};
 use ipsec::policy::{Selector, Unique};
-use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Path, Phase};
+use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Path, Phase, Purpose};
 use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
 use ipsec::wire::{
     ExchangeType, Header, Message, MessageIdSync, Nonce, Notify, NotifyType, Payload, Payloads, Proposal, Sa,
@@ -121,13 +121,19 @@ fn only_selectors_that_the_peer_chooses_are_limited() {
 }
 
 #[test]
-fn copies_of_a_child_weigh_by_the_routes_that_they_repeat() {
-    let (mut lab, client) = connected();
+fn only_copies_of_a_child_weigh_by_the_routes_that_they_repeat() {
+    let network = |third: u32| Selector::network(net(&format!("10.20.{third}.0/24")));
     let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0x0a00_0000 + at)));
-    lab.gateway.connections[0].children[0].routing.routes = Some((0..4_096).map(host).collect());
-    let network = || vec![Selector::network(net("10.10.0.0/24"))];
-    let accepted = (0..30).filter(|_| request_child(&mut lab, &client, network()).is_none()).count();
-    assert!((12..20).contains(&accepted), "{accepted} copies");
+    for (listed, expected) in [(1, 12..20), (60, 60..61)] {
+        let (mut lab, client) = connected();
+        let policy = &mut lab.gateway.connections[0].children[0];
+        policy.routing.routes = Some((0..10_000).map(host).collect());
+        policy.local_ts.extend((0..listed).map(network));
+        let is_accepted = |at: &u32| request_child(&mut lab, &client, vec![network(at % listed)]).is_none();
+        let accepted = (0..60).filter(is_accepted).count();
+        assert!(expected.contains(&accepted), "{accepted} children for {listed} networks");
+        assert!(request_on(&mut lab, spi_of(&client), ExchangeType::INFORMATIONAL, &Payloads::default()));
+    }
 }
 
 #[test]
@@ -384,6 +390,8 @@ fn new_owner_replaces_a_child_that_expired_during_a_request() {
     lab.sleep_seconds(25);
     assert!(!lab.only().children[0].phase.receives());
     lab.take_over();
-    lab.continue_with(&mut client, &check[..1]);
-    assert!(client.is_up(), "{:?}", lab.downs());
+    let response = lab.client_handle(&mut client, &check[..1]);
+    lab.deliver_all(&response);
+    lab.sleep(0);
+    assert!(matches!(lab.only().outstanding.as_ref().unwrap().purpose, Purpose::RekeyChild(_)));
 }
