@@ -17,14 +17,15 @@ use crate::report::require;
 
 /// The time for the few commits that enforce a deadline, some of which may be refused.
 const GRACE_MS: u64 = 3_000;
+const COMMIT_MS: u64 = 500;
 const CLOSING_MS: u64 = 80_000;
 const REPLACED_MS: u64 = 110_000;
 /// Twice as many are allowed for `REPLACED_MS` after a takeover.
 const IKE_SAS: usize = 6;
 /// (At once, a second), including the gateway's own requests.
 const COMMITS: (f64, f64) = (1_200.0, 22.0);
-/// The peer chooses 10,240, with ended children. Each of 64 children may also have the four networks of the configuration.
-const PREFIXES: usize = 10_240 + 64 * 4;
+/// The peer chooses 12,288, with ended children. Each of 64 children may also have the four networks of the configuration.
+const PREFIXES: usize = 12_288 + 64 * 4;
 /// With `unique = "replace"`: the addresses after logins that followed each other within `CONCURRENT_MS`.
 const CONCURRENT_ADDRESSES: usize = 5;
 const CONCURRENT_MS: u64 = 1_000;
@@ -47,6 +48,11 @@ struct Login {
     traffic_at: Millis,
     /// The last check at which it had one established IKE SA, apart from that of an undecided rekey collision.
     settled_at: Millis,
+    /// Its rekey collision is decided, but the IKE SA that the peer has created may not be marked as the loser yet.
+    decided_at: Option<Millis>,
+    has_collision: bool,
+    /// A takeover at that moment leaves the loser established, as a further login of the identity.
+    may_keep_loser: bool,
     was_behind_nat: bool,
     commits: Bucket,
 }
@@ -63,6 +69,7 @@ impl Logins {
         for login in self.logins.values_mut() {
             login.commits = Bucket::default();
             login.traffic_at = now;
+            login.may_keep_loser |= login.decided_at.is_some_and(|at| now.since(at) <= COMMIT_MS);
         }
     }
 
@@ -94,6 +101,13 @@ impl Logins {
                     // The gateway's own rekeys are not limited, or the IKE SA could expire.
                     if record.initiator == Side::Peer {
                         self.check_ike_sas(state, self.login_of[&spi], now);
+                    }
+                }
+                Step::RekeyCollision { .. } => self.login(spi).has_collision = true,
+                Step::Concluded { .. } => {
+                    let login = self.login(spi);
+                    if std::mem::take(&mut login.has_collision) {
+                        login.decided_at = Some(now);
                     }
                 }
                 Step::Responded { .. } | Step::Synchronised { .. } => {
@@ -190,7 +204,7 @@ impl Logins {
         }
         for (spi, count) in established {
             let login = self.login(spi);
-            if count == 1 {
+            if count <= 1 + usize::from(login.may_keep_loser) {
                 login.settled_at = now;
             }
             let is_brief = now.since(login.settled_at) <= GRACE_MS;
@@ -204,7 +218,8 @@ impl Logins {
     }
 
     fn check_ike_sas(&self, state: &State, login: Spi, now: Millis) {
-        let count = state.records_of(login.segment()).filter(|it| self.login_of[&it.spi] == login).count();
+        let of_peer = state.records_of(login.segment()).filter(|it| it.initiator == Side::Peer);
+        let count = of_peer.filter(|it| self.login_of[&it.spi] == login).count();
         let is_inherited = self.logins[&login].authenticated_at <= Some(self.takeover_at);
         let allowed =
             if is_inherited && now.since(self.takeover_at) <= REPLACED_MS { 2 * IKE_SAS } else { IKE_SAS };
