@@ -51,7 +51,6 @@ pub struct ActivityRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ActivityResponse {
-    /// The milliseconds of silence of those IKE SAs that the node serves, by SPI.
     #[prost(btree_map = "fixed64, uint64", tag = "1")]
     pub silence_ms: ::prost::alloc::collections::BTreeMap<u64, u64>,
 }
