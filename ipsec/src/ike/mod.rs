@@ -502,7 +502,7 @@ impl Endpoint {
         let busy = self.half_open.get(record.spi).is_some_and(|half_open| half_open.busy);
         // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
         let half_open = self.half_open.remove(record.spi).map(|half_open| {
-            half_open.permit.refund(tunnel_limit::replacing_identity(record, ctx), ctx.now);
+            half_open.permit.refund(tunnel_limit::limited_identity(record, ctx), ctx.now);
             (half_open.seal, half_open.open)
         });
         let count = if half_open.is_some() { Count::of_new(record, ctx) } else { Count::Done };

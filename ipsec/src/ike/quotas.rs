@@ -8,7 +8,7 @@
 //!
 //! Only failed and unfinished attempts count, so many users behind one address do not limit each other. An unproven
 //! attempt is never charged to the address that it claims, or a spoofed flood could lock that address out. But an
-//! identity that keeps replacing its own logins gets refunds only at the rate of one login's work.
+//! identity with a limit on its logins gets refunds for that many at once, and then at the rate of one login's work.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::limits::unauthenticated::{
 };
 use crate::limits::{login, work};
 use crate::policy::Identity;
-use crate::rate::{Bucket, RecentUse, Shares, source_prefix};
+use crate::rate::{Bucket, Rate, RecentUse, Shares, source_prefix};
 use crate::types::Millis;
 
 /// The buckets among which identities are hashed.
@@ -156,17 +156,15 @@ impl Permit {
         self.quotas.as_ref().is_none_or(|it| it.lock().mirrored_bytes.at(now).take(self.source, len as u64))
     }
 
-    /// Ends an attempt that has succeeded. `limited` is its identity, if its logins replace each other.
-    pub fn refund(self, limited: Option<&Identity>, now: Millis) {
+    /// Ends an attempt that has succeeded. `limited` is its identity with the most logins that it may have.
+    pub fn refund(self, limited: Option<(&Identity, usize)>, now: Millis) {
         let Some(quotas) = &self.quotas else { return };
         let Tables { work_us, refunds, .. } = &mut *quotas.lock();
-        let is_refunded = limited.is_none_or(|identity| {
+        let is_refunded = limited.is_none_or(|(identity, logins_max)| {
+            let all_at_once = (logins_max as u64).saturating_mul(LIGHT_ATTEMPT_US + work::LOGIN_US);
+            let rate = Rate { burst: login::WORK_US.burst.max(all_at_once), ..login::WORK_US };
             let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(identity);
-            refunds[hash as usize % IDENTITY_BUCKETS].take(
-                login::WORK_US,
-                self.charged_us + work::LOGIN_US,
-                now,
-            )
+            refunds[hash as usize % IDENTITY_BUCKETS].take(rate, self.charged_us + work::LOGIN_US, now)
         });
         if is_refunded {
             work_us.at(now).release(self.source, self.charged_us);
@@ -226,9 +224,11 @@ mod tests {
     }
 
     #[test]
-    fn successful_logins_from_one_address_are_limited_only_if_they_replace_each_other() {
+    fn successful_logins_from_one_address_are_limited_only_beyond_those_of_their_identity() {
         let anna = Identity::parse("anna");
-        for (limited, expected) in [(None, 10_000..10_001), (Some(&anna), 100..200)] {
+        for (limited, expected) in
+            [(None, 10_000..10_001), (Some((&anna, 10_000)), 10_000..10_001), (Some((&anna, 10)), 100..200)]
+        {
             let quotas = Quotas::default();
             let log_in = |_| {
                 let mut permit = quotas.admit(Source::proven(host(1)), 18_000, Millis(0))?;

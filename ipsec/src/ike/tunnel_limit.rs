@@ -126,12 +126,12 @@ impl Ended {
     }
 }
 
-/// Returns the identity of `record` if a further login of it replaces one.
-pub(super) fn replacing_identity<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a Identity> {
-    let (connection, peer) = (ctx.gateway.connection(&record.connection)?, &record.peer_id);
-    let limit = logins_max(connection, peer)?;
-    (connection.unique == Unique::Replace || ctx.view.of_peer(&connection.name, peer).len() >= limit)
-        .then_some(peer)
+/// Returns the identity of `record` and the most logins that it may have, if they are limited.
+pub(super) fn limited_identity<'a>(
+    record: &'a IkeRecord,
+    ctx: &Context<'_>,
+) -> Option<(&'a Identity, usize)> {
+    Some((&record.peer_id, logins_max(ctx.gateway.connection(&record.connection)?, &record.peer_id)?))
 }
 
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {

@@ -9,8 +9,8 @@ use std::cell::Cell;
 
 use crate::report;
 
-/// Enough for the largest IKE SA: about 25 allocations and 8 KiB for each of its 4,096 prefixes.
-const BUDGET: Work = Work { allocations: 100_000, bytes: 32 << 20 };
+/// Enough for the largest IKE SA: about 25 allocations and 8 KiB for each of its 12,288 prefixes.
+const BUDGET: Work = Work { allocations: 300_000, bytes: 96 << 20 };
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Work {
