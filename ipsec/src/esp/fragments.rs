@@ -61,13 +61,25 @@ impl FragmentTracker {
     /// Keeps a copy of a fragment whose ports are not known yet.
     pub fn hold(&mut self, from: Option<Spi>, flow: &Flow, packet: &[u8], now: Millis) {
         let id = DatagramId::of(from, flow);
-        let is_own = |(other, ..): &(DatagramId, _, _)| other.has_sender_of(&id);
-        if self.held.iter().filter(|it| is_own(it)).count() >= HELD_MAX - self.held.len() {
-            let oldest = self.held.iter().position(is_own);
+        let own = self.of_sender(&id).count();
+        if own >= HELD_MAX - self.held.len() {
+            let sender = if own > 0 { id } else { self.heavy_sender() };
+            let oldest = self.of_sender(&sender).next();
             self.held.remove(oldest.unwrap_or(0));
             self.dropped += 1;
         }
         self.held.push_back((id, now, packet.into()));
+    }
+
+    /// Returns the positions of the fragments that the sender of `id` holds.
+    fn of_sender(&self, id: &DatagramId) -> impl Iterator<Item = usize> {
+        (0..self.held.len()).filter(move |&at| self.held[at].0.has_sender_of(id))
+    }
+
+    /// Returns a datagram of the sender that holds the most in a full table. A sample keeps the cost linear.
+    fn heavy_sender(&self) -> DatagramId {
+        let sample = (0..HELD_MAX).step_by(HELD_MAX / 4).rev().map(|at| self.held[at].0);
+        sample.max_by_key(|id| self.of_sender(id).count()).unwrap_or(self.held[0].0)
     }
 
     /// Removes and returns the oldest held fragment of the datagram of `flow`.
@@ -135,6 +147,16 @@ mod tests {
         ] {
             assert_eq!(tracker.resolve(from, &later(id), Millis(now)), expected, "{from:?} at {now}");
         }
+    }
+
+    #[test]
+    fn full_table_drops_a_fragment_of_a_heavy_sender() {
+        let mut tracker = FragmentTracker::default();
+        tracker.hold(Some(Spi(1)), &later(7), &[7], Millis(0));
+        for (sender, id) in (2..40).flat_map(|sender| (0..100).map(move |id| (sender, id))) {
+            tracker.hold(Some(Spi(sender)), &later(id), &[0], Millis(0));
+        }
+        assert!(tracker.release(Some(Spi(1)), &first(7)).is_some());
     }
 
     #[test]
