@@ -59,8 +59,10 @@ impl<T: Copy + Ord> Routes<T> {
     pub(super) fn remove_prefix(&mut self, prefix: Prefix, sa: T) {
         let family = self.family(prefix);
         let level = family.level(prefix.length);
-        if let Some(sas) = level.get_mut(&prefix.address) {
-            *sas = sas.iter().copied().filter(|other| *other != sa).collect();
+        if let Some(sas) = level.get_mut(&prefix.address)
+            && let Ok(at) = sas.binary_search(&sa)
+        {
+            *sas = [&sas[..at], &sas[at + 1..]].concat().into();
             if sas.is_empty() {
                 level.remove(&prefix.address);
             }
