@@ -79,9 +79,8 @@ fn repeated_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
     match routes_max(policy) {
         0 => 0,
         routes => {
-            let first_local: BTreeSet<_> =
-                children.iter().filter_map(|child| child.local_ts.first()).collect();
-            let pairs = policy.local_ts.iter().filter(|listed| first_local.contains(listed)).count();
+            let local: BTreeSet<_> = children.iter().map(|child| &child.local_ts).collect();
+            let pairs = local.len().min(policy.local_ts.len());
             let listed = depth(policy.remote_ts.iter()).max(1) * pairs.max(1);
             routes
                 * depth(children.iter().flat_map(|child| &child.remote_ts))

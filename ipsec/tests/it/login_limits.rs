@@ -124,12 +124,13 @@ fn only_selectors_that_the_peer_chooses_are_limited() {
 fn only_copies_of_a_child_weigh_by_the_routes_that_they_repeat() {
     let network = |third: u32| Selector::network(net(&format!("10.20.{third}.0/24")));
     let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0x0a00_0000 + at)));
-    for (used, expected) in [(1, 12..20), (60, 60..61)] {
+    for (shared, used, expected) in [(None, 1, 12..20), (None, 60, 60..61), (Some(network(0)), 60, 60..61)] {
         let (mut lab, client) = connected();
         let policy = &mut lab.gateway.connections[0].children[0];
         policy.routing.routes = Some((0..10_000).map(host).collect());
         policy.local_ts.extend((0..60).map(network));
-        let is_accepted = |at: &u32| request_child(&mut lab, &client, vec![network(at % used)]).is_none();
+        let local_ts = |at: u32| shared.into_iter().chain([network(at % used)]).collect();
+        let is_accepted = |at: &u32| request_child(&mut lab, &client, local_ts(*at)).is_none();
         let accepted = (0..60).filter(is_accepted).count();
         assert!(expected.contains(&accepted), "{accepted} children for {used} networks");
         assert!(request_on(&mut lab, spi_of(&client), ExchangeType::INFORMATIONAL, &Payloads::default()));
