@@ -63,7 +63,7 @@ impl FragmentTracker {
         let id = DatagramId::of(from, flow);
         let own = self.of_sender(&id).count();
         if own >= HELD_MAX - self.held.len() {
-            let sender = if own > 0 { id } else { self.heavy_sender() };
+            let sender = if self.held.len() < HELD_MAX { id } else { self.heavy_sender(id) };
             let oldest = self.of_sender(&sender).next();
             self.held.remove(oldest.unwrap_or(0));
             self.dropped += 1;
@@ -76,10 +76,11 @@ impl FragmentTracker {
         (0..self.held.len()).filter(move |&at| self.held[at].0.has_sender_of(id))
     }
 
-    /// Returns a datagram of the sender that holds the most in a full table. A sample keeps the cost linear.
-    fn heavy_sender(&self) -> DatagramId {
-        let sample = (0..HELD_MAX).step_by(HELD_MAX / 4).rev().map(|at| self.held[at].0);
-        sample.max_by_key(|id| self.of_sender(id).count()).unwrap_or(self.held[0].0)
+    /// Returns a datagram of the heaviest among the sender of `new` and eight senders of a full table. The sample keeps
+    /// the cost linear.
+    fn heavy_sender(&self, new: DatagramId) -> DatagramId {
+        let sample = (0..HELD_MAX).step_by(HELD_MAX / 8).rev().map(|at| self.held[at].0);
+        sample.chain([new]).max_by_key(|id| self.of_sender(id).count()).unwrap_or(new)
     }
 
     /// Removes and returns the oldest held fragment of the datagram of `flow`.
@@ -156,7 +157,8 @@ mod tests {
         for (sender, id) in (2..40).flat_map(|sender| (0..100).map(move |id| (sender, id))) {
             tracker.hold(Some(Spi(sender)), &later(id), &[0], Millis(0));
         }
-        assert!(tracker.release(Some(Spi(1)), &first(7)).is_some());
+        tracker.hold(Some(Spi(1)), &later(7), &[8], Millis(0));
+        assert_eq!(std::iter::from_fn(|| tracker.release(Some(Spi(1)), &first(7))).count(), 2);
     }
 
     #[test]
