@@ -104,6 +104,10 @@ impl Inputs {
         let source = datagram.peer.ip();
         let is_proven = request.payloads.has_notify(NotifyType::COOKIE) && !is_spoofed(datagram.peer);
         *self.opened.entry(is_proven.then_some(source)).or_default() += 1;
+        // An authentic request can prove the address later.
+        if !is_proven && !is_spoofed(datagram.peer) {
+            *self.opened.entry(Some(source)).or_default() += 1;
+        }
         let (at_once, per_second) = if is_proven { PROVEN_MS } else { UNPROVEN_MS };
         let cost_ms = if is_modp { 18.0 } else { 0.2 };
         let bucket = self.key_exchanges.entry(is_proven.then_some(source)).or_default();
