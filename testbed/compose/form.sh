@@ -39,5 +39,7 @@ if [ ! -s /run/secrets/alice.psk ]; then
 fi
 cp /etc/pontoon/gateway.toml /tmp/gateway.toml
 cp /run/secrets/alice.psk /tmp/alice.psk
-on "$host" config apply /tmp/gateway.toml
+# On a busy host, an election can interrupt the change. Applying the same file again is safe.
+apply() { on "$host" wait --for quorum --timeout 60s && on "$host" config apply /tmp/gateway.toml; }
+apply || apply
 on "$host" status
