@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crypto::hash::sha256;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::policy::UserName;
 use crate::types::Millis;
@@ -126,7 +126,7 @@ impl Throttle {
     }
 
     fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

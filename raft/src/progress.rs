@@ -1,7 +1,9 @@
 //! Tracks whether this node has started, and the snapshot that it is receiving.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 /// The state of an incoming snapshot, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +38,14 @@ impl Progress {
     }
 
     pub fn snapshot(&self) -> Option<SnapshotProgress> {
-        let transfer = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
+        let transfer = self.snapshot.lock().upgrade()?;
         Some(SnapshotProgress { received: transfer.received.load(Ordering::Relaxed), total: transfer.total })
     }
 
     /// Reports a snapshot of `total` bytes as incoming until the result is dropped.
     pub fn begin_snapshot(&self, total: Option<u64>) -> Arc<Transfer> {
         let transfer = Arc::new(Transfer { received: AtomicU64::new(0), total });
-        *self.snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&transfer);
+        *self.snapshot.lock() = Arc::downgrade(&transfer);
         transfer
     }
 }

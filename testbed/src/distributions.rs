@@ -4,8 +4,8 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::released::Release;
 use testbed_support::summary::{Item, summarise};
@@ -53,7 +53,7 @@ pub fn run(name: Option<&str>, cases: &[String]) -> Result<bool> {
 /// Returns the package of the last release and the current one, which the first call builds.
 fn packages() -> Result<[PathBuf; 2]> {
     static BUILT: Mutex<Option<[PathBuf; 2]>> = Mutex::new(None);
-    match &mut *BUILT.lock().unwrap_or_else(PoisonError::into_inner) {
+    match &mut *BUILT.lock() {
         Some(built) => Ok(built.clone()),
         missing => Ok(missing.insert([package::released_deb(Release::LAST)?, package::deb()?]).clone()),
     }

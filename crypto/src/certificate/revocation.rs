@@ -17,8 +17,9 @@ mod unchecked;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
 use webpki::BorrowedCertRevocationList;
@@ -237,43 +238,43 @@ pub(super) enum RevocationStatus {
 impl Revocations {
     /// Records that this CA must always have a CRL.
     pub fn expect(&self, ca: IssuerId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).expected.insert(ca);
+        self.0.write().expected.insert(ca);
     }
 
     /// Records that `revoke` is told of every revocation of this CA, so that its certificates need no CRL.
     pub fn mark_complete(&self, ca: IssuerId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).complete.insert(ca);
+        self.0.write().complete.insert(ca);
     }
 
     /// Revokes a certificate without a CRL. Returns false if this was done before.
     pub fn revoke(&self, ca: IssuerId, serial: &[u8]) -> bool {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         let is_new = known.revoked.entry(ca).or_default().insert(serial.into());
         known.changes += u64::from(is_new);
         is_new
     }
 
     pub fn set_sources(&self, sources: RevocationSources) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).sources = Arc::new(sources);
+        self.0.write().sources = Arc::new(sources);
     }
 
     pub fn sources(&self) -> Arc<RevocationSources> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).sources.clone()
+        self.0.read().sources.clone()
     }
 
     /// Uses these OCSP statuses, which outlive a configuration.
     pub fn set_statuses(&self, statuses: Statuses) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).statuses = statuses;
+        self.0.write().statuses = statuses;
     }
 
     pub(super) fn statuses(&self) -> Statuses {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).statuses.clone()
+        self.0.read().statuses.clone()
     }
 
     /// Stores a CRL. Returns false if the stored one is at least as new.
     //= RV-3
     pub fn put(&self, list: Arc<RevocationList>) -> bool {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.add_ca(&list.signer);
         let is_new = delta::insert(known.lists.entry(list.issuer()).or_default(), &list);
         known.changes += u64::from(is_new);
@@ -282,24 +283,24 @@ impl Revocations {
 
     /// Returns a number that grows whenever a certificate may have been revoked, or an OCSP status is due early.
     pub fn generation(&self) -> u64 {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         known.changes + known.statuses.changes()
     }
 
     pub fn lists_of(&self, ca: IssuerId) -> Vec<Arc<RevocationList>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         known.lists.get(&ca).cloned().unwrap_or_default()
     }
 
     /// Returns whether any CRL names delta CRLs or is one.
     pub fn has_deltas(&self) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         known.lists.values().flatten().any(|list| list.delta_urls.is_some() || list.is_delta())
     }
 
     /// Returns whether a CRL lists this certificate. Expired CRLs count, because revocation is permanent.
     pub(super) fn is_revoked(&self, issuer: IssuerId, serial: &[u8]) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         known.revoked.get(&issuer).is_some_and(|serials| serials.contains(serial))
             || known.lists.get(&issuer).is_some_and(|lists| delta::is_listed(lists, serial))
     }
@@ -331,7 +332,7 @@ impl Revocations {
             Coverage::NoDelta | Coverage::OutdatedBase => return RevocationStatus::BaseOnly,
             Coverage::NoBase => {}
         }
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         let expected = known.expected.contains(&issuer) || certificate.crl_urls.is_some() || has_responder;
         if !expected && known.complete.contains(&issuer) {
             return RevocationStatus::Good;
@@ -359,7 +360,7 @@ impl fmt::Debug for RevocationList {
 
 impl fmt::Debug for Revocations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         f.debug_set().entries(known.lists.values().flatten()).finish()
     }
 }

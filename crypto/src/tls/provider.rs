@@ -6,8 +6,9 @@
 
 use std::cell::RefCell;
 use std::fmt;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use rustls::crypto::{
     ActiveKeyExchange, CryptoProvider, GetRandomFailed, SecureRandom, SharedSecret, SupportedKxGroup,
     aws_lc_rs,
@@ -126,7 +127,7 @@ impl ActiveKeyExchange for KeyShare {
 pub(super) type SignatureCache = Arc<Mutex<Option<Vec<u8>>>>;
 
 pub(super) fn cached_signature(signature: &SignatureCache) -> Option<Vec<u8>> {
-    signature.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    signature.lock().clone()
 }
 
 /// Returns a rustls resolver for the local certificate chain and key.
@@ -172,7 +173,7 @@ struct CachingSigner {
 
 impl Signer for CachingSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let mut signature = self.signature.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut signature = self.signature.lock();
         if signature.is_none() {
             *signature = self.credential.key.sign(self.ours, message);
         }

@@ -1,7 +1,8 @@
 //! The EAP-TLS server, stored as the plain data from which a handshake can be replayed.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::server::NoServerSessionStorage;
 use rustls::{DistinguishedName, ServerConfig, ServerConnection};
 

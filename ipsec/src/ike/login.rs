@@ -9,7 +9,9 @@
 //!
 //! A refused change counts as a commit. Traffic stops at its deadlines regardless. The counts are not replicated, so they start again at a new owner.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::admission::selector_budget;
 use crate::limits::login::{CLOSING_COMMIT_WEIGHT, COMMITS, REPORT_INTERVAL_MS, WORK_US};
@@ -89,7 +91,7 @@ impl Login {
     }
 
     fn lock(&self) -> MutexGuard<'_, Use> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

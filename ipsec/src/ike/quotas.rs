@@ -12,7 +12,9 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::limits::unauthenticated::{
     CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_ATTEMPT_US, LIGHT_RESERVE_US, LIGHT_USE_US,
@@ -96,7 +98,7 @@ impl Quotas {
     }
 
     fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

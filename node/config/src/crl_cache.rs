@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::certificate::{Certificate, CrlError, IssuerId, MissingCrl, RevocationList, Statuses};
 use crypto::hash::sha256;
 use ipsec::policy::{CrlSource, Gateway};
 use node_io::clock::{Clock, SystemClock};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -374,7 +375,7 @@ impl CrlCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Vec<CachedCrl>>> {
-        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.entries.lock()
     }
 }
 

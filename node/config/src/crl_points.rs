@@ -2,11 +2,12 @@
 //! the requests of segment actors that wait for them. Also finds the distribution points of delta CRLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::certificate::{Certificate, IssuerId, MissingCrl, name_text};
 use ipsec::policy::{CrlSource, Gateway};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::proto::DistributionPoint;
@@ -53,7 +54,7 @@ impl LearnedPoints {
         let mut waits = Vec::new();
         for missing in missing.iter().cloned() {
             let (settled, wait) = oneshot::channel();
-            lock(&self.requests).push(Request { missing, settled });
+            self.requests.lock().push(Request { missing, settled });
             waits.push(wait);
         }
         self.requested.notify_one();
@@ -69,13 +70,13 @@ impl LearnedPoints {
     /// Waits for requests and takes them. Intended for a single waiter.
     pub async fn requests(&self) -> Vec<Request> {
         self.requested.notified().await;
-        std::mem::take(&mut *lock(&self.requests))
+        std::mem::take(&mut *self.requests.lock())
     }
 
     /// Records that `issuer`, which has a valid path to `anchor`, publishes its CRL at `url`. Returns false if a limit
     /// is reached.
     pub fn learn(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
-        let mut points = lock(&self.points);
+        let mut points = self.points.lock();
         let mut certificates = match points.get(url) {
             Some(point) => point.source.certificates.clone(),
             None if points.len() >= POINTS_MAX => return false,
@@ -105,7 +106,7 @@ impl LearnedPoints {
     }
 
     pub fn export(&self, url: &str) -> Option<DistributionPoint> {
-        lock(&self.points).get(url).map(|point| DistributionPoint {
+        self.points.lock().get(url).map(|point| DistributionPoint {
             url: url.to_owned(),
             issuers: point.source.certificates.iter().map(|it| it.as_der().to_vec()).collect(),
             anchor: point.anchor.0.to_vec(),
@@ -113,14 +114,14 @@ impl LearnedPoints {
     }
 
     pub fn export_all(&self) -> Vec<DistributionPoint> {
-        let urls: Vec<String> = lock(&self.points).keys().cloned().collect();
+        let urls: Vec<String> = self.points.lock().keys().cloned().collect();
         urls.iter().filter_map(|url| self.export(url)).collect()
     }
 
     /// Returns the learned sources that apply under `gateway`, without the URLs that it configures itself.
     pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
         let is_configured = |url: &String| gateway.crl_sources.iter().any(|source| source.urls.contains(url));
-        let points = lock(&self.points);
+        let points = self.points.lock();
         let applying =
             points.iter().filter(|(url, point)| self.follows(gateway, point.anchor) && !is_configured(url));
         applying.map(|(_, point)| point.source.clone()).collect()
@@ -128,12 +129,12 @@ impl LearnedPoints {
 
     /// Makes the CAs of all points known to `gateway`, for the paths of CRL signers.
     pub fn add_cas_to(&self, gateway: &Gateway) {
-        lock(&self.points).values().for_each(|point| gateway.revocations.add_cas(&point.source.certificates));
+        self.points.lock().values().for_each(|point| gateway.revocations.add_cas(&point.source.certificates));
     }
 
     /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects.
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
-        lock(&self.points).retain(|_, point| self.follows(gateway, point.anchor) && keep(&point.source));
+        self.points.lock().retain(|_, point| self.follows(gateway, point.anchor) && keep(&point.source));
     }
 
     /// Returns whether `gateway` follows such URLs below this CA.
@@ -173,8 +174,4 @@ pub fn delta_sources(gateway: &Gateway, named: &[Arc<CrlSource>]) -> Vec<Arc<Crl
         }
     }
     found.into_values().take(POINTS_MAX).map(Arc::new).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,12 +15,13 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ipsec::esp::Flow;
 use ipsec::types::{Millis, Segment};
 use node_io::Coalescer;
 use node_io::clock::Clock;
+use parking_lot::Mutex;
 
 use super::directory::Directory;
 use super::relay::frame::RelayPayload;
@@ -61,7 +62,7 @@ impl TunnelRoutes {
 
 impl AsymmetricFlow {
     pub fn take(&self) -> Option<(IpAddr, IpAddr)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 
@@ -113,8 +114,7 @@ impl<C: Clock> WorkerCore<C> {
             let back = directory.segment(&flow.reversed(), true);
             if back.is_some_and(|back| back != from && self.relay.is_other_nodes(back)) {
                 // At most once for each sample, so the lock is not taken per packet.
-                *asymmetric.0.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some((flow.source, flow.destination));
+                *asymmetric.0.lock() = Some((flow.source, flow.destination));
             }
         }
         drop(directory);

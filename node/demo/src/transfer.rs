@@ -4,10 +4,10 @@
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng, SeededRng};
+use parking_lot::{Condvar, Mutex};
 use sha2::{Digest, Sha256};
 
 /// Bytes generated, sent or read at a time.
@@ -37,17 +37,14 @@ pub struct Gate {
 
 impl Gate {
     pub fn open(&self) {
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.open.lock() = true;
         self.opened.notify_all();
     }
 
     fn wait(&self) -> io::Result<()> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.opened.wait_timeout_while(open, STALL_MAX, |open| !*open);
-        match waited {
-            Ok((_, result)) if result.timed_out() => Err(io::ErrorKind::TimedOut.into()),
-            _ => Ok(()),
-        }
+        let mut open = self.open.lock();
+        self.opened.wait_while_for(&mut open, |open| !*open, STALL_MAX);
+        if *open { Ok(()) } else { Err(io::ErrorKind::TimedOut.into()) }
     }
 }
 

@@ -6,7 +6,9 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::batch::SlotMeta;
 use super::{
@@ -30,10 +32,6 @@ impl<I, O> Default for Queues<I, O> {
 }
 
 type SharedQueues<I, O> = Arc<Mutex<Queues<I, O>>>;
-
-fn lock<I, O>(shared: &SharedQueues<I, O>) -> MutexGuard<'_, Queues<I, O>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Equal-sized datagrams from one sender. The last may be shorter.
 #[derive(Debug)]
@@ -71,19 +69,19 @@ impl OutsideHandle {
 
     /// Queues datagrams of `stride` bytes as one aggregate.
     pub fn deliver_aggregate(&self, from: Route, octets: &[u8], stride: usize) {
-        lock(&self.shared).to_code.push_back(Aggregate { from, octets: octets.to_vec(), stride });
+        self.shared.lock().to_code.push_back(Aggregate { from, octets: octets.to_vec(), stride });
     }
 
     /// Returns the datagrams sent since the last call.
     pub fn take(&self) -> Vec<Sent> {
-        std::mem::take(&mut lock(&self.shared).from_code)
+        std::mem::take(&mut self.shared.lock().from_code)
     }
 }
 
 impl Outside for FakeOutside {
     fn receive(&mut self, batch: &mut RecvBatch) -> io::Result<usize> {
         batch.clear();
-        let mut queues = lock(&self.shared);
+        let mut queues = self.shared.lock();
         for slot in 0..super::batch::RECV_SLOTS {
             let Some(Aggregate { from, octets, stride }) = queues.to_code.pop_front() else { break };
             let len = octets.len();
@@ -99,7 +97,7 @@ impl Outside for FakeOutside {
 
     fn send(&mut self, batch: &mut SendBatch) -> usize {
         let sent = batch.len();
-        lock(&self.shared).from_code.extend(batch.iter().map(|(route, datagram)| (route, datagram.to_vec())));
+        self.shared.lock().from_code.extend(batch.iter().map(|(route, datagram)| (route, datagram.to_vec())));
         batch.clear();
         sent
     }
@@ -144,7 +142,7 @@ impl InsideHandle {
 
     /// Queues a (super-)packet with its offload header.
     pub fn deliver_super(&self, header: VirtioNetHdr, packet: &[u8]) {
-        lock(&self.0).to_code.push_back((header, packet.to_vec()));
+        self.0.lock().to_code.push_back((header, packet.to_vec()));
     }
 
     /// Returns the packets written since the last call, with super-packets split.
@@ -153,7 +151,7 @@ impl InsideHandle {
     /// If the code wrote a super-packet that cannot be split.
     pub fn take(&self) -> Vec<Vec<u8>> {
         let mut packets = Vec::new();
-        for (header, mut packet) in std::mem::take(&mut lock(&self.0).from_code) {
+        for (header, mut packet) in std::mem::take(&mut self.0.lock().from_code) {
             let mut segments =
                 super::Segments::new(header, &mut packet).expect("the coalescer builds valid super-packets");
             while let Some(segment) = segments.next() {
@@ -167,7 +165,7 @@ impl InsideHandle {
 impl Inside for FakeInside {
     fn receive(&mut self, batch: &mut InnerBatch) -> io::Result<usize> {
         batch.clear();
-        let mut queues = lock(&self.shared);
+        let mut queues = self.shared.lock();
         while let Some((header, packet)) = queues.to_code.front() {
             if batch.slot().is_none() {
                 break;
@@ -182,7 +180,7 @@ impl Inside for FakeInside {
 
     fn send(&mut self, arena: &mut [u8], packets: &mut Coalescer) -> usize {
         let taken = packets.len();
-        let mut queues = lock(&self.shared);
+        let mut queues = self.shared.lock();
         while let Some(write) = packets.next_write(arena) {
             let octets = write.pieces.iter().flat_map(|piece| arena[piece.clone()].iter().copied()).collect();
             queues.from_code.push((write.header, octets));

@@ -15,9 +15,10 @@
 use std::ffi::CString;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 use tun::AbstractDevice;
 
@@ -236,7 +237,7 @@ fn attach(fd: libc::c_int, name: &str, multi_queue: Option<&MultiQueue>) -> io::
     let Some(multi_queue) = multi_queue else {
         return create_or_join(fd, name, 0, None).map(|()| true);
     };
-    let mut ours = multi_queue.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut ours = multi_queue.lock();
     create_or_join(fd, name, libc::IFF_MULTI_QUEUE, *ours)?;
     // Without an owner, any local user could attach a further queue and read the cleartext.
     let owner = libc::c_ulong::from(rustix::process::geteuid().as_raw());

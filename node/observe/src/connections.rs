@@ -2,15 +2,15 @@
 //! memory only, with one entry for each configured connection.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use ipsec::policy::{Connection, Gateway};
 use ipsec::record::CloseReason;
 use node_api::connections::{ConnectionError, ConnectionState, ConnectionStatus};
+use parking_lot::Mutex;
 
 use crate::ike_events::close_reason_text;
-use crate::{Event, lock, rfc3339};
+use crate::{Event, rfc3339};
 
 /// The time for which a connection may be down before it is reported, so that it can be established first.
 const DOWN_GRACE: Duration = Duration::from_secs(3);
@@ -60,7 +60,7 @@ impl ConnectionLog {
     /// Takes in whether each connection of `gateway` is up. Returns the names of those that have been down for some
     /// seconds.
     pub fn update(&self, gateway: &Gateway, up: &[bool], now: Instant) -> Vec<String> {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         let before = entries.revision.replace(gateway.revision);
         if before != Some(gateway.revision) {
             entries.by_name.retain(|name, _| gateway.connection(name).is_some());
@@ -84,7 +84,7 @@ impl ConnectionLog {
 
     /// Returns a connection as of the last update, without its numbers of SAs.
     pub fn status(&self, name: &str) -> Option<ConnectionStatus> {
-        let entries = lock(&self.0);
+        let entries = self.0.lock();
         let entry = entries.by_name.get(name)?;
         entry.change.map(|change| ConnectionStatus {
             name: name.to_owned(),
@@ -99,7 +99,7 @@ impl ConnectionLog {
     /// Keeps the event as its connection's last error, if it is one.
     pub(crate) fn record(&self, event: &Event) {
         let Some((name, why)) = error_of(event) else { return };
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         let entry = entries.by_name.entry(name.clone()).or_default();
         entry.error = Some(ConnectionError { at: rfc3339(SystemTime::now()), why });
         if matches!(event, Event::IkeStartFailed { .. }) {

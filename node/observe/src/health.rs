@@ -5,12 +5,10 @@
 //! `docs/reference/health.md`; `node/tests/it/alerts.rs` checks both.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use node_api as api;
 use node_api::Severity;
-
-use crate::lock;
+use parking_lot::Mutex;
 
 macro_rules! health_codes {
     ($($variant:ident, $name:literal, $severity:ident, $fix:literal;)+) => {
@@ -137,17 +135,17 @@ pub struct HealthSet {
 impl HealthSet {
     /// Raises a code. Returns true if it was not already raised.
     pub fn raise(&self, code: HealthCode, text: String) -> bool {
-        lock(&self.raised).insert(code, text).is_none()
+        self.raised.lock().insert(code, text).is_none()
     }
 
     /// Clears a code. Returns true if it was raised.
     pub fn clear(&self, code: HealthCode) -> bool {
-        lock(&self.raised).remove(&code).is_some()
+        self.raised.lock().remove(&code).is_some()
     }
 
     /// Returns the raised codes, most severe first.
     pub fn list(&self) -> Vec<api::Health> {
-        let raised = lock(&self.raised);
+        let raised = self.raised.lock();
         let mut list: Vec<_> = raised.iter().collect();
         list.sort_by_key(|(code, _)| (code.severity(), **code));
         list.into_iter()
@@ -162,7 +160,7 @@ impl HealthSet {
 
     /// Returns the first raised code that blocks readiness, with its text.
     pub fn unready(&self) -> Option<String> {
-        let raised = lock(&self.raised);
+        let raised = self.raised.lock();
         let (code, text) = raised.iter().find(|(code, _)| code.blocks_readiness())?;
         Some(format!("{}: {text}", code.name()))
     }

@@ -29,8 +29,10 @@ pub mod systemd;
 mod transient;
 pub mod usage;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 pub use admin_event::AdminEvent;
 pub use event::{Cause, Event, TimestampedEvent, format_event_line, rfc3339};
@@ -104,7 +106,7 @@ impl Observe {
     pub fn raise(&self, code: HealthCode, text: impl Into<String>) {
         let text = text.into();
         if self.shared.health.raise(code, text.clone()) {
-            lock(&self.shared.transients).raise(code, Instant::now());
+            self.shared.transients.lock().raise(code, Instant::now());
             self.emit(Event::HealthRaised { code, text });
         }
     }
@@ -112,7 +114,7 @@ impl Observe {
     /// Clears a health code, if it is raised.
     pub fn clear(&self, code: HealthCode) {
         if self.shared.health.clear(code) {
-            lock(&self.shared.transients).clear(code);
+            self.shared.transients.lock().clear(code);
             self.emit(Event::HealthCleared { code });
         }
     }
@@ -120,7 +122,7 @@ impl Observe {
     /// Logs the transient codes that have lasted too long. `is_planned` is true while a node starts, joins or is stopped
     /// on request. Call it periodically.
     pub fn log_lasting_health(&self, is_planned: bool) {
-        let lasting = lock(&self.shared.transients).take_lasting(is_planned, Instant::now());
+        let lasting = self.shared.transients.lock().take_lasting(is_planned, Instant::now());
         for code in lasting {
             if let Some(api::Health { code, severity, text, .. }) =
                 self.health().iter().find(|it| it.code == code.name())
@@ -138,8 +140,4 @@ impl Observe {
             self.clear(code);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

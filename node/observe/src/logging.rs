@@ -3,17 +3,18 @@
 //! A level is a list of directives as in `RUST_LOG`. It does not apply to the libraries unless it names them: their
 //! logs rarely help operators, openraft writes thousands of lines a second, and pontoon logs their fatal errors itself.
 
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::time::Instant;
 
 use node_api::error::UserError;
+use parking_lot::Mutex;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
 use crate::repeats::RepeatLimit;
-use crate::{journal, lock, stderr};
+use crate::{journal, stderr};
 
 pub const LIBRARIES: [&str; 6] = ["openraft", "sled", "netlink_proto", "hyper", "mio", "tun"];
 
@@ -95,11 +96,11 @@ impl Log {
     }
 
     pub fn current(&self) -> String {
-        lock(&self.current).clone()
+        self.current.lock().clone()
     }
 
     pub fn set(&self, level: &str) -> Result<(), UserError> {
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         let changed = self.filter.reload(filter(level)?);
         changed.map_err(|error| UserError::failed("cannot change the log level").why(error))?;
         level.clone_into(&mut current);

@@ -4,13 +4,14 @@
 //! step to this node, but every node applies all of them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ipsec::types::Millis;
 use node_api::Share;
+use parking_lot::Mutex;
 
-use crate::{Cause, Event, Events, TimestampedEvent, lock};
+use crate::{Cause, Event, Events, TimestampedEvent};
 
 /// After a longer pause, the next assignment starts another handover.
 const PAUSE_MS_MAX: u64 = 5_000;
@@ -29,7 +30,7 @@ struct Handover {
 impl MoveLog {
     /// Counts segments that were assigned to another node at the cluster time `at`.
     pub fn record(&self, from: String, to: String, segments: u32, cause: Cause, at: Millis) {
-        let mut handovers = lock(&self.0);
+        let mut handovers = self.0.lock();
         for (_, handover) in handovers.iter_mut().filter(|((source, _), _)| *source == to) {
             handover.continued_at = None;
         }
@@ -42,7 +43,7 @@ impl MoveLog {
 
     /// Returns what each node has received in the last such handover, if `to` is one of them.
     pub fn shares(&self, from: &str, to: &str, cause: Cause) -> Option<Vec<Share>> {
-        let handovers = lock(&self.0);
+        let handovers = self.0.lock();
         let received = &handovers.get(&(from.to_owned(), cause))?.received;
         let shares = received.iter().map(|(node, &segments)| Share { node: node.clone(), segments });
         received.contains_key(to).then(|| shares.collect())

@@ -2,15 +2,14 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
-
-use crate::lock;
 
 /// The lines of one kind that are logged in one window.
 const LINES_MAX: u64 = 10;
@@ -37,7 +36,7 @@ struct Window {
 impl RepeatLimit {
     /// Ends the windows that are over, and logs how many lines each has suppressed.
     pub fn end_windows(&self, now: Instant) {
-        let ended: Vec<_> = lock(&self.0).extract_if(|_, window| now >= window.start + WINDOW).collect();
+        let ended: Vec<_> = self.0.lock().extract_if(|_, window| now >= window.start + WINDOW).collect();
         for (_, Window { lines, last, .. }) in ended.into_iter().filter(|(_, it)| it.lines > LINES_MAX) {
             tracing::warn!(lines = lines - LINES_MAX, last, "repeated log lines suppressed");
         }
@@ -57,7 +56,7 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
             }
         });
         let mut kind = (metadata.callsite(), message.split(' ').take(KIND_WORDS).collect::<String>());
-        let mut windows = lock(&self.0);
+        let mut windows = self.0.lock();
         if windows.len() >= KINDS_MAX && !windows.contains_key(&kind) {
             kind.1.clear();
         }

@@ -4,14 +4,14 @@
 //! no event of another. A slow follower never slows the node: it loses the oldest events and learns how many.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::event::{Event, TimestampedEvent};
-use super::lock;
 
 /// Number of past events that a node keeps of each class.
 pub const EVENTS_KEPT: usize = 1024;
@@ -57,7 +57,7 @@ impl Events {
 
     pub fn push(&self, stamped: TimestampedEvent) {
         let stamped = Arc::new(stamped);
-        let mut rings = lock(&self.rings);
+        let mut rings = self.rings.lock();
         rings.count += 1;
         let number = rings.count;
         let ring = &mut rings.by_class[class_of(&stamped.event)];
@@ -76,7 +76,7 @@ impl Events {
 
     /// Returns the stored events whose number is above `number`, oldest first.
     pub fn after(&self, number: u64) -> Vec<(u64, Arc<TimestampedEvent>)> {
-        lock(&self.rings).after(number)
+        self.rings.lock().after(number)
     }
 
     /// Returns a non-zero value that differs after a restart, when event numbers start again.
@@ -85,7 +85,7 @@ impl Events {
     }
 
     pub fn follow(&self) -> Follower {
-        let rings = lock(&self.rings);
+        let rings = self.rings.lock();
         let past = rings.after(0).into_iter().map(|(_, stamped)| stamped).collect();
         Follower { past, live: self.live.subscribe() }
     }

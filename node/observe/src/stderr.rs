@@ -9,15 +9,16 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use node_api::error::Exit;
+use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 pub use tracing::Level;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::{journal, lock};
+use crate::journal;
 
 /// The size of the queue from which further lines are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
@@ -141,7 +142,7 @@ impl LineQueue {
                 self.dropped.inc();
                 continue;
             }
-            let has_caught_up = lock(&self.pending).lines.is_empty();
+            let has_caught_up = self.pending.lock().lines.is_empty();
             let dropped = self.dropped.get();
             if has_caught_up && dropped > reported {
                 report(dropped - reported);
@@ -151,7 +152,7 @@ impl LineQueue {
     }
 
     fn push(&self, line: &[u8]) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         if pending.bytes >= QUEUED_BYTES_MAX {
             self.dropped.inc();
             return;
@@ -163,7 +164,7 @@ impl LineQueue {
 
     /// Ends the previous write, and waits for the next line.
     fn pop(&self) -> Vec<u8> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         loop {
             if let Some(line) = pending.lines.pop_front() {
                 pending.bytes -= line.len();
@@ -172,15 +173,15 @@ impl LineQueue {
             }
             pending.writing_since = None;
             self.emptied.notify_all();
-            pending = self.added.wait(pending).unwrap_or_else(PoisonError::into_inner);
+            self.added.wait(&mut pending);
         }
     }
 
     fn flush(&self, timeout: Duration) {
-        let pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         let blocked = pending.writing_since.map_or(Duration::ZERO, |since| since.elapsed());
         let is_busy = |pending: &mut Pending| pending.writing_since.is_some() || !pending.lines.is_empty();
-        drop(self.emptied.wait_timeout_while(pending, timeout.saturating_sub(blocked), is_busy));
+        self.emptied.wait_while_for(&mut pending, is_busy, timeout.saturating_sub(blocked));
     }
 }
 

@@ -11,11 +11,12 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use node_io::packet::{FRAME_LEN_MAX, Frames, PacketSocket};
+use parking_lot::{Mutex, MutexGuard};
 use socket2::{Domain, Socket, Type};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -67,7 +68,7 @@ struct ResponderCounters {
 
 impl ResponderCounters {
     fn claims(&self) -> MutexGuard<'_, Conflicts> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+        self.claims.lock()
     }
 }
 

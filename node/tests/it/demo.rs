@@ -7,9 +7,9 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 /// Each demo uses all available CPUs.
@@ -19,7 +19,7 @@ const LONG: &str = "--nodes 1 --size 1GiB";
 
 /// Runs the demo and returns its summary. Prints a skip message and returns `None` if the machine does not allow it.
 fn demo(test: &str, arguments: &str) -> Option<Value> {
-    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = ONE_AT_A_TIME.lock();
     let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
     let output =
         command.args(["demo", "-o", "json"]).args(arguments.split(' ')).output().expect("the program starts");
@@ -143,7 +143,7 @@ fn demo_cleans_up_when_stdout_is_closed() {
 /// Follows the instructions that `--keep` prints.
 #[test]
 fn kept_demo_serves_its_console_and_its_commands_work() {
-    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = ONE_AT_A_TIME.lock();
     let test = "kept_demo_serves_its_console_and_its_commands_work";
     // `--drain` selects the relaxed timing, under which a busy machine causes no failover.
     let Some((demo, stdout, dir)) = start_demo(test, "--size 1MiB --drain --keep", 1) else { return };

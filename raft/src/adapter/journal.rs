@@ -3,10 +3,11 @@
 //! It exists before the log is replayed, so the reader also gets the entries that were applied during the start. Applying
 //! never waits for the reader: entries that do not fit are dropped and counted.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use ipsec::types::Millis;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::state::Transition;
@@ -58,7 +59,7 @@ impl Default for JournalWriter {
 impl JournalWriter {
     /// Returns the reading end to the first caller.
     pub fn take_reader(&self) -> Option<Journal> {
-        self.reader.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.reader.lock().take()
     }
 
     /// Returns false once the reading end has been dropped.

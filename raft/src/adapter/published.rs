@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use ipsec::types::{Incarnation, Spi};
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, oneshot, watch};
 
 use super::journal::JournalWriter;
@@ -136,7 +137,7 @@ impl Published {
     /// applied. The sender is dropped if the index is skipped.
     pub fn state_at(&self, index: u64) -> Option<oneshot::Receiver<Arc<State>>> {
         let (sender, receiver) = oneshot::channel();
-        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.state_waiters.requests.lock();
         requests.push((index, sender));
         self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
         (*self.reached.borrow() < index).then_some(receiver)
@@ -147,7 +148,7 @@ impl Published {
         if self.state_waiters.waiting.load(Ordering::SeqCst) == 0 {
             return;
         }
-        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.state_waiters.requests.lock();
         for (at, sender) in requests.extract_if(.., |(at, _)| *at <= index) {
             if at == index {
                 // The receiver may have stopped waiting.
@@ -167,7 +168,7 @@ impl Published {
         if self.awaited.waiting.load(Ordering::SeqCst) == 0 {
             return;
         }
-        let mut kept = self.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.awaited.outcomes.lock();
         kept.extend(outcomes.cloned());
         let surplus = kept.len().saturating_sub(AWAITED_MAX);
         kept.drain(..surplus);
@@ -175,11 +176,11 @@ impl Published {
 
     /// Has the next change to this IKE SA reported, even if it is a `Touched::Request`.
     pub fn report_next_change(&self, spi: Spi) {
-        self.unresolved.lock().unwrap_or_else(PoisonError::into_inner).insert(spi);
+        self.unresolved.lock().insert(spi);
     }
 
     pub(super) fn notification(&self, outcome: &Outcome) -> Option<Applied> {
-        let mut unresolved = self.unresolved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresolved = self.unresolved.lock();
         let is_reported = |touched: &Touched| match touched {
             Touched::Request(spi) => unresolved.remove(spi),
             Touched::Ike(spi) => {
@@ -220,7 +221,7 @@ impl Published {
 impl OutcomeGuard {
     /// Returns the outcome of the applied command at `index`, or `None` if it arrived in a snapshot or was evicted.
     pub fn outcome(&self, index: u64) -> Option<Outcome> {
-        let kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.0.awaited.outcomes.lock();
         let position = kept.binary_search_by_key(&index, |outcome| outcome.index).ok()?;
         Some(kept[position].clone())
     }
@@ -228,7 +229,7 @@ impl OutcomeGuard {
 
 impl Drop for OutcomeGuard {
     fn drop(&mut self) {
-        let mut kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.awaited.outcomes.lock();
         if self.0.awaited.waiting.fetch_sub(1, Ordering::SeqCst) == 1 {
             kept.clear();
         }

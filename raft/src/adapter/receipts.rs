@@ -2,9 +2,9 @@
 //! cancelled. A change that reaches this node inside a snapshot is not reported.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipsec::record::Change;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Receives the log index of a change once it has taken effect. Closes without a value if the change is refused.
@@ -39,7 +39,7 @@ impl Receipts {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Key, watch::Sender<Option<u64>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

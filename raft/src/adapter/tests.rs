@@ -1,10 +1,11 @@
 //! Tests with three nodes in one process, linked by function calls that a test can cut.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crypto::Secret;
+use parking_lot::Mutex;
 
 use super::{Proposal, Published, RaftNode};
 use crate::continuity::{Continuity, Origin};
@@ -41,7 +42,7 @@ struct TestLink {
 
 impl TestNetwork {
     fn passes(&self, from: u64, to: u64) -> bool {
-        let cut = self.cut.lock().unwrap();
+        let cut = self.cut.lock();
         !cut.contains(&from) && !cut.contains(&to) && self.send_only.get() != Some(&to)
     }
 }
@@ -121,11 +122,11 @@ impl TestCluster {
     }
 
     fn cut(&self, id: u64) {
-        self.wire.cut.lock().unwrap().insert(id);
+        self.wire.cut.lock().insert(id);
     }
 
     fn heal(&self) {
-        self.wire.cut.lock().unwrap().clear();
+        self.wire.cut.lock().clear();
     }
 
     async fn propose(&self, id: u64, command: Command) -> Result<u64, ProposeError> {

@@ -9,13 +9,14 @@
 //! the same IKE SA, so the states before and after the entry show what each of them did.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::Secret;
 use ipsec::limits::LIVENESS_TICK_MS;
 use ipsec::record::{Change, Purpose, Step};
 use ipsec::types::Spi;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -203,7 +204,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.lock()
     }
 }
 

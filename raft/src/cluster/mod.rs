@@ -124,7 +124,7 @@ pub(crate) struct Inner {
     batcher: batch::Batcher,
     /// The background tasks. Each keeps the node open while it is at work, so `shutdown` must end them.
     tasks: Mutex<JoinSet<()>>,
-    ca_fingerprint: std::sync::Mutex<[u8; 32]>,
+    ca_fingerprint: parking_lot::Mutex<[u8; 32]>,
     /// The newest generation of the storage key, if this process began it. Held while the key or the credentials change.
     generation: Mutex<Option<maintenance::Generation>>,
     pub(crate) keyring: Arc<Keyring>,
@@ -210,7 +210,7 @@ impl Cluster {
 
     /// Returns the fingerprint of the CA that this node trusts.
     pub fn ca_fingerprint(&self) -> [u8; 32] {
-        *self.inner.ca_fingerprint.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        *self.inner.ca_fingerprint.lock()
     }
 
     pub fn node(&self) -> NodeId {

@@ -8,7 +8,6 @@
 //! replayed phase from being enforced again. Every step can be repeated, so a crash or a new leader needs no special case.
 
 use std::error::Error;
-use std::sync::PoisonError;
 
 use crypto::Secret;
 use crypto::rng::{OsRng, Rng};
@@ -123,8 +122,7 @@ async fn enforce(cluster: &Cluster, done: &mut Done) -> Result<()> {
     let stored =
         run_blocking(move || update_file(&inner, &state)).await.map_err(|error| error.to_string())??;
     install(&*cluster.inner.links, &stored)?;
-    *cluster.inner.ca_fingerprint.lock().unwrap_or_else(PoisonError::into_inner) =
-        pki::fingerprint(&stored.credentials.ca_certificate);
+    *cluster.inner.ca_fingerprint.lock() = pki::fingerprint(&stored.credentials.ca_certificate);
     done.next_key =
         stored.next_key.as_ref().map(NodeKey::from_pkcs8).transpose()?.map(|key| key.public().hash());
     (done.round, done.is_pinned) = (Some(round), stored.trust.is_pinned());

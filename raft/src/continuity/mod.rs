@@ -22,9 +22,10 @@ pub use rules::era;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use ipsec::mutants::Mutant;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -241,7 +242,7 @@ impl Continuity {
     }
 
     fn acks(&self) -> MutexGuard<'_, AckState> {
-        self.acks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.acks.lock()
     }
 }
 

@@ -12,9 +12,11 @@
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::disk::{Disk, RealDisk};
 use super::engine::{Engine, EngineReader, Opened};
@@ -34,7 +36,7 @@ pub struct StopReason(Arc<Mutex<Tail>>);
 
 impl StopReason {
     pub fn cause(&self) -> Option<StoreError> {
-        lock(&self.0).failed.as_deref().cloned()
+        self.0.lock().failed.as_deref().cloned()
     }
 }
 
@@ -116,7 +118,7 @@ impl DiskLog {
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
-        lock(&self.tail)
+        self.tail.lock()
     }
 
     /// Applies an operation to the tail and queues it for the writer, under one lock so that both see the same order.
@@ -128,7 +130,7 @@ impl DiskLog {
             return;
         }
         change(&mut tail);
-        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let queue = self.queue.lock();
         let refused = match queue.as_ref() {
             Some(queue) => queue.send(op).err().map(|refused| refused.0),
             None => Some(op),
@@ -267,16 +269,11 @@ impl LogEngine for LogOptions {
 impl Drop for DiskLog {
     /// Waits until all queued operations are on disk.
     fn drop(&mut self) {
-        drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.queue.lock().take());
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
             tracing::error!("the log writer panicked");
         }
     }
-}
-
-/// Locks the tail, ignoring poisoning: a panicking thread cannot leave it partly updated.
-pub(super) fn lock(tail: &Mutex<Tail>) -> MutexGuard<'_, Tail> {
-    tail.lock().unwrap_or_else(PoisonError::into_inner)
 }

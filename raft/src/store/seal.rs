@@ -14,11 +14,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use crypto::Secret;
 use crypto::rng::OsRng;
 use crypto::sealing::{self, StorageKey};
+use parking_lot::RwLock;
 
 use super::error::StoreError;
 
@@ -86,7 +87,7 @@ impl Keyring {
     }
 
     pub fn keys(&self) -> Keys {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 
     pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
@@ -113,7 +114,7 @@ impl Keyring {
 
     fn replace(&self, keys: Arc<[StorageKey]>) -> Result<(), StoreError> {
         write(&self.file, &keys)?;
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Keys(keys);
+        *self.keys.write() = Keys(keys);
         Ok(())
     }
 }

@@ -10,13 +10,14 @@
 //! disk are unknown until a restart.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::engine::{EngineWriter, HardState};
 use super::error::StoreError;
 use super::high_water::{HighWaterFile, HighWaterMark};
-use super::log::lock;
 use super::tail::Tail;
 use super::{Bounds, Completion, Entry, LogId, Vote};
 
@@ -139,7 +140,7 @@ impl Writer {
 
     /// Runs `work` unless the store has failed. An error or a panic in `work` stops the store.
     fn guarded(&mut self, work: impl FnOnce(&mut Self) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        lock(&self.tail).check().inspect_err(|_| self.needs_maintenance = false)?;
+        self.tail.lock().check().inspect_err(|_| self.needs_maintenance = false)?;
         let outcome = catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| {
             let why = panic
                 .downcast_ref::<String>()
@@ -150,7 +151,7 @@ impl Writer {
         });
         if let Err(error) = &outcome {
             tracing::error!(%error, "stopping the log store");
-            lock(&self.tail).failed = Some(Arc::new(error.clone()));
+            self.tail.lock().failed = Some(Arc::new(error.clone()));
             self.needs_maintenance = false;
         }
         outcome
@@ -179,7 +180,7 @@ impl Writer {
         self.last = entries.last().map(|entry| entry.id).or(self.last);
         self.high_water.write(self.current_mark())?;
         if let Some(last) = self.last {
-            lock(&self.tail).mark_written(last.index);
+            self.tail.lock().mark_written(last.index);
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 
@@ -31,11 +31,11 @@ impl Activity {
 
     /// Restarts the idle time.
     pub fn touch(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 
     pub fn idle(&self) -> Duration {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.0.lock().elapsed()
     }
 
     /// Resolves when nothing was read for `limit`.
@@ -71,7 +71,7 @@ mod tests {
     async fn partial_frame_restarts_idle_time() {
         let (mut sender, receiver) = tokio::io::duplex(16);
         let activity = Activity::start();
-        let last_read = || *activity.0.lock().unwrap();
+        let last_read = || *activity.0.lock();
         let mut reader = activity.track(receiver);
         let limit = Duration::from_millis(5);
         activity.idle_for(limit).await;

@@ -1,8 +1,9 @@
 //! Counts refused connections by reason, for metrics and tests, and rate-limits their log lines.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub use raft_base::LinkRefusal;
 
@@ -24,7 +25,7 @@ impl LinkCounters {
     /// Counts a refusal and returns whether it should be logged.
     pub(super) fn count(&self, why: LinkRefusal) -> bool {
         self.refused[why as usize].fetch_add(1, Ordering::Relaxed);
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         let last = &mut last_logged[why as usize];
         let due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if due {

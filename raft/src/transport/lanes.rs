@@ -1,8 +1,9 @@
 //! The connections that this node has dialled to one member, one for each lane.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -43,7 +44,7 @@ impl Lanes {
 
     /// Records that a connection is about to leave a failed path.
     pub fn begin_switch(&self) {
-        *self.switched_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.switched_at.lock() = Some(Instant::now());
     }
 
     /// Returns the open connection of `lane`. Waits for it until `limit` after the start of a switch to another path.
@@ -53,7 +54,7 @@ impl Lanes {
             if let Some(wire) = self.open_wire(lane) {
                 return Some(wire);
             }
-            let switched_at = *self.switched_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let switched_at = *self.switched_at.lock();
             tokio::time::timeout_at(switched_at? + limit, connected).await.ok()?;
         }
     }
@@ -77,6 +78,6 @@ impl Lanes {
     }
 
     fn slot(&self, lane: Lane) -> MutexGuard<'_, Option<Arc<Wire>>> {
-        self.wires[lane as usize].lock().unwrap_or_else(PoisonError::into_inner)
+        self.wires[lane as usize].lock()
     }
 }

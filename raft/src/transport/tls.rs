@@ -15,10 +15,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::{AlertDescription, CertificateError, ConnectionCommon, SideData};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -329,7 +330,7 @@ async fn listen_again(shared: Arc<LinksContext>) {
 impl LinksContext {
     fn member_state(&self) -> MutexGuard<'_, MemberState> {
         // No code under this lock can panic partway through a change.
-        self.member_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.member_state.lock()
     }
 
     fn reconcile(self: &Arc<Self>, membership: &MemberMap) {

@@ -11,8 +11,9 @@
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, mpsc};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft::store::disk::{Disk, DiskFile};
 use raft::store::identity::{DataDir, Phase};
 use raft::store::{DiskLog, Engine, LogId, LogStore, StoreError, Vote};
@@ -78,7 +79,7 @@ impl SimulatedDisk {
     }
 
     fn shared(&self) -> MutexGuard<'_, DiskState> {
-        self.shared.lock().unwrap()
+        self.shared.lock()
     }
 
     fn power(&self) -> MemoryDisk {
@@ -167,11 +168,11 @@ struct SimulatedFile {
 
 impl DiskFile for SimulatedFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.shared.lock().unwrap().power.contents(self.inode).unwrap().len() as u64)
+        Ok(self.shared.lock().power.contents(self.inode).unwrap().len() as u64)
     }
 
     fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
-        let shared = self.shared.lock().unwrap();
+        let shared = self.shared.lock();
         let content = shared.power.contents(self.inode).unwrap();
         let wanted = content.get(at as usize..at as usize + bytes.len());
         bytes.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -179,14 +180,14 @@ impl DiskFile for SimulatedFile {
     }
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let mut shared = self.shared.lock().unwrap();
+        let mut shared = self.shared.lock();
         shared.record_moment(|| format!("write {} bytes at {at} of {}", bytes.len(), self.inode));
         shared.power.execute(Op::Write { file: self.inode, at: at as usize, bytes: bytes.to_vec() });
         Ok(())
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
-        let mut shared = self.shared.lock().unwrap();
+        let mut shared = self.shared.lock();
         shared.record_moment(|| format!("truncate {} to {size}", self.inode));
         shared.power.execute(Op::SetSize { file: self.inode, size: size as usize });
         Ok(())
@@ -197,7 +198,7 @@ impl DiskFile for SimulatedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.shared.lock().unwrap().sync(self.inode)
+        self.shared.lock().sync(self.inode)
     }
 }
 

@@ -10,9 +10,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ipsec::mutants::Mutant;
+use parking_lot::{Mutex, MutexGuard};
 use raft::metrics::Timings;
 use raft::store::identity::{DataDir, Identity, Phase};
 use raft::store::seal::Keyring;
@@ -98,7 +99,7 @@ impl Disk {
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Stops reporting to the checker, whose work would be counted as the node's.

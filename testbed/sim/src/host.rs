@@ -11,7 +11,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::types::Millis;
@@ -27,6 +27,7 @@ use node_io::fake::{FakeInside, FakeOutside, InsideHandle, OutsideHandle};
 use node_io::{Offload, Outside, Route};
 use node_observe::Observe;
 use node_steering::filter_handle::FilterHandle;
+use parking_lot::Mutex;
 use raft::Cluster;
 use raft::state::NodeId;
 use raft::transport::Links;
@@ -321,7 +322,7 @@ impl Host {
         let rounds = RoundsSlot::default();
         let spawned = rounds.clone();
         let spawner: mesh::Spawner = Box::new(move |rounds, _| {
-            *spawned.lock().unwrap_or_else(PoisonError::into_inner) = Some(rounds);
+            *spawned.lock() = Some(rounds);
             Ok(())
         });
         let port =
@@ -401,7 +402,7 @@ impl Parts {
         }
         self.disk.poll(now);
         if (frames || now >= self.rounds_due)
-            && let Some(rounds) = self.rounds.lock().unwrap_or_else(PoisonError::into_inner).as_mut()
+            && let Some(rounds) = self.rounds.lock().as_mut()
         {
             let wait = rounds.run_once().expect("an in-memory socket does not fail");
             self.rounds_due = now + u64::from(wait).max(1);
@@ -440,7 +441,7 @@ struct MeshSender {
 
 impl MeshSender {
     fn collect(&self) {
-        for sender in self.senders.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for sender in self.senders.lock().iter() {
             for (route, octets) in sender.take() {
                 self.network.lock().frame(self.host, route.peer, octets);
             }
@@ -456,7 +457,7 @@ impl mesh::MeshSender for MeshSender {
 
     fn sender(&self) -> std::io::Result<Box<dyn Outside>> {
         let (socket, control) = FakeOutside::new();
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner).push(control);
+        self.senders.lock().push(control);
         Ok(Box::new(socket))
     }
 }

@@ -8,10 +8,11 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use node_daemon::commands::membership::{JOIN_REQUEST_TIMEOUT, JOIN_RETRY_INTERVAL, TOKEN_TTL_MAX};
 use node_io::clock::{Clock, SystemClock};
+use parking_lot::{Mutex, MutexGuard};
 use raft::join::{Applicant, JoinToken, request_admission_over};
 use raft::state::{Command, CreateToken, NewMember, Suffrage};
 use raft::{Admission, Cluster, Uninitialized};
@@ -37,7 +38,7 @@ struct JoinState {
 
 impl Joins {
     fn lock(&self) -> MutexGuard<'_, JoinState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Creates the join token. Call it on the bootstrapping node.

@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use node_daemon::cluster::rpc::RpcTransport;
 use node_daemon::daemon::failover;
+use parking_lot::{Mutex, MutexGuard};
 use raft::pki::{Credentials, PkiError, Subject, Trust};
 use raft::state::{NodeId, addresses};
 use raft::store::snapshot::SnapshotFile;
@@ -78,7 +79,7 @@ impl SimLinks {
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.0.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.calls.lock()
     }
 
     async fn send_request(
@@ -184,7 +185,7 @@ impl SimLinks {
     }
 
     fn attachment(&self) -> MutexGuard<'_, Option<Attachment>> {
-        self.0.attachment.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.attachment.lock()
     }
 }
 

@@ -10,9 +10,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crypto::Secret;
+use parking_lot::{Mutex, MutexGuard};
 use raft::pki::Subject;
 use raft::state::{ClusterId, NodeId, addresses};
 use raft::transport::{Attachment, LinkState, PathState, Session, recovery_notice};
@@ -186,7 +187,7 @@ impl SharedNetwork {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Network> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

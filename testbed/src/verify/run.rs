@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use testbed_support::cargo;
 use testbed_support::host_stall::StallMonitor;
 use testbed_support::outcome::{Context, Result, Stop};
@@ -91,7 +91,7 @@ impl Run {
     pub fn finish(mut self) -> Result<bool> {
         println!("\nduration of each step (some overlap):");
         let mut items = Vec::new();
-        for (name, took, results) in self.steps.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        for (name, took, results) in self.steps.into_inner() {
             println!("   {name:<20} {:>7.1} s", took.as_secs_f64());
             items.extend(results);
         }
@@ -127,7 +127,7 @@ impl Run {
             (false, false) => "ok",
         };
         println!("   {name} {label} after {:.1} s", start.elapsed().as_secs_f64());
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner).push((name, start.elapsed(), items));
+        self.steps.lock().push((name, start.elapsed(), items));
     }
 }
 

@@ -1,6 +1,6 @@
 //! The keys that sign CRLs, by the name of their CA. `trust::status` decides whether two keys belong to the same CA.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::{CrlTable, IssuerId, RevocationList, Revocations};
 use crate::certificate::Certificate;
@@ -9,7 +9,7 @@ use crate::certificate::name::NameId;
 impl Revocations {
     /// Makes these certificates available for the paths of CRL signers. They gain no trust.
     pub fn add_cas(&self, cas: &[Certificate]) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         cas.iter().for_each(|ca| known.add_ca(ca));
     }
 
@@ -17,24 +17,24 @@ impl Revocations {
     pub fn put_from(&self, url: &str, list: Arc<RevocationList>) {
         let signer = list.signer.clone();
         self.put(list);
-        self.0.write().unwrap_or_else(PoisonError::into_inner).publishers.insert(url.to_owned(), signer);
+        self.0.write().publishers.insert(url.to_owned(), signer);
     }
 
     /// Returns the keys that sign for the name of `ca` at these URLs, or else the key of `ca`.
     pub fn signers_at(&self, urls: &[String], ca: &Certificate) -> Vec<IssuerId> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         let all = urls.iter().filter_map(|url| known.publishers.get(url));
         let named: Vec<IssuerId> = all.filter(|it| it.subject_id == ca.subject_id).map(|it| it.id).collect();
         if named.is_empty() { vec![ca.id] } else { named }
     }
 
     pub(in crate::certificate) fn cas(&self) -> Arc<Vec<Certificate>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).cas.clone()
+        self.0.read().cas.clone()
     }
 
     /// Returns the keys other than `own` that have signed a CRL under this name, each with the date of its last one.
     pub(in crate::certificate) fn namesakes(&self, name: NameId, own: IssuerId) -> Vec<(IssuerId, i64)> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         let last = known.lists.values().filter_map(|lists| lists.last());
         let named = last.filter(|it| it.signer.subject_id == name && it.issuer() != own);
         named.map(|it| (it.issuer(), it.this_update)).collect()

@@ -1,7 +1,7 @@
 //! Records the certificates that were accepted although their CRLs and OCSP responders gave no status, or only under the
 //! lenient rules.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::{IssuerId, RevocationStatus, Revocations};
 use crate::certificate::{Certificate, PathRules, Tolerated};
@@ -24,13 +24,13 @@ pub struct Unchecked {
 impl Revocations {
     /// Returns the accepted certificates that still have no status, and forgets the others. `now` is in Unix seconds.
     pub fn unchecked(&self, now: i64) -> Vec<Arc<Unchecked>> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner).unchecked.clone();
+        let all = self.0.read().unchecked.clone();
         let (current, ended): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| {
             now.saturating_sub(it.accepted_at) < MEMORY_S
                 && self.failed_sources(it.issuer, &it.certificate, now).is_some()
         });
         for record in &ended {
-            let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.0.write();
             known.unchecked.retain(|it| !Arc::ptr_eq(it, record));
         }
         current
@@ -45,7 +45,7 @@ impl Revocations {
     ) {
         let Some(sources) = self.failed_sources(issuer, certificate, now) else { return };
         let record = Unchecked { certificate: certificate.clone(), sources, issuer, accepted_at: now };
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.unchecked.retain(|it| it.issuer != issuer || it.sources != record.sources);
         known.unchecked.insert(0, Arc::new(record));
         known.unchecked.truncate(UNCHECKED_MAX);
@@ -53,11 +53,11 @@ impl Revocations {
 
     /// Returns the latest peer that only the lenient rules have admitted, for each CA and reason.
     pub fn tolerated(&self) -> Vec<Tolerated> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).tolerated.clone()
+        self.0.read().tolerated.clone()
     }
 
     pub fn note_tolerated(&self, peer: Tolerated) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.tolerated.retain(|it| it.issuer != peer.issuer || it.why != peer.why);
         known.tolerated.insert(0, peer);
         known.tolerated.truncate(UNCHECKED_MAX);

@@ -16,7 +16,7 @@ pub mod host;
 mod offer;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
 use conflicts::Advertised;
@@ -24,6 +24,7 @@ use crypto::certificate::IssuerId;
 use host::Host;
 use ipsec::policy::Gateway;
 use offer::{Offer, OfferSlot};
+use parking_lot::Mutex;
 use raft_base::blocking::run_blocking;
 use raft_state::{Configuration, State};
 use tokio::sync::watch;
@@ -166,7 +167,7 @@ impl CurrentGateway {
     /// and checks it and a skipped one again once the host or the members have changed.
     pub fn follow(&self, state: &State) {
         let Some(revision) = state.configuration().map(|newest| newest.revision) else { return };
-        let mut selected_for = self.0.selected_for.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut selected_for = self.0.selected_for.lock();
         let Selection { revision: seen, mut gateway, reasons: known, .. } = self.0.selection.borrow().clone();
         let environment = (self.0.host.load_full(), conflicts::members(state));
         if revision < seen || revision == seen && environment == *selected_for {
@@ -272,7 +273,7 @@ impl CurrentGateway {
     /// Like `is_up_to_date`, but allows for the activation of a revision that replaces another. Otherwise all nodes
     /// would stop being ready together, and a router or load balancer would drop the service address.
     pub fn is_recent(&self, state: &State) -> bool {
-        let mut at = self.0.up_to_date_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut at = self.0.up_to_date_at.lock();
         if self.is_up_to_date(state) {
             *at = (self.load().revision > 0).then(Instant::now);
             return true;

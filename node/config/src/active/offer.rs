@@ -1,9 +1,10 @@
 //! Passes the policy that `config apply` has compiled for validation to the selection of the committed revision.
 //! Compiling a large configuration again would take seconds and hundreds of megabytes.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use ipsec::policy::Gateway;
+use parking_lot::Mutex;
 
 use crate::GatewaySource;
 
@@ -21,15 +22,15 @@ pub(super) struct OfferSlot(Mutex<Weak<Offer>>);
 impl OfferSlot {
     pub fn offer(&self, source: GatewaySource, gateway: Gateway) -> Arc<Offer> {
         let offer = Arc::new(Offer { source, gateway: Mutex::new(Some(gateway)) });
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&offer);
+        *self.0.lock() = Arc::downgrade(&offer);
         offer
     }
 
     /// Returns the offered policy once, if it was compiled from `source`.
     pub fn take(&self, source: &GatewaySource) -> Option<Gateway> {
-        let offer = self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        let offer = self.0.lock().upgrade();
         let offer = offer.filter(|offer| offer.source == *source)?;
-        offer.gateway.lock().unwrap_or_else(PoisonError::into_inner).take()
+        offer.gateway.lock().take()
     }
 }
 

@@ -1,10 +1,10 @@
 //! The last hour of the charts, in memory.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use node_api as api;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time between samples. Rates are means over five seconds, so the samples miss no burst.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
@@ -27,6 +27,6 @@ impl History {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<api::Sample>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

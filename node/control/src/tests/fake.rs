@@ -1,5 +1,7 @@
 //! The backend for tests of the control server, the HTTP server and the CLI.
 
+use parking_lot::Mutex;
+
 use super::*;
 use crate::config::{ConfigSource, ConfigStore};
 use crate::route::route;
@@ -16,7 +18,7 @@ pub struct Fake {
 
 impl Fake {
     pub fn set_ready(&self, ready: Ready) {
-        *self.ready.lock().unwrap() = Some(ready);
+        *self.ready.lock() = Some(ready);
     }
 }
 
@@ -51,8 +53,7 @@ impl Backend for Fake {
                 route(self, call::ConfigApply { source, comment, if_revision })
             }
             Call::ConfigHistory => {
-                let revisions =
-                    self.revisions.lock().unwrap().iter().rev().map(|it| it.about.clone()).collect();
+                let revisions = self.revisions.lock().iter().rev().map(|it| it.about.clone()).collect();
                 reply(Ok(api::ConfigHistory { revisions }))
             }
             // Any other call fails with its own description, which shows what has arrived.
@@ -102,7 +103,7 @@ impl Backend for Fake {
     }
 
     fn ready(&self) -> BoxFuture<'_, Ready> {
-        Box::pin(async move { self.ready.lock().unwrap().clone().unwrap_or(Ready::Yes) })
+        Box::pin(async move { self.ready.lock().clone().unwrap_or(Ready::Yes) })
     }
 
     fn fingerprint_key(&self) -> Secret {
@@ -120,7 +121,7 @@ impl ConfigStore for Fake {
     }
 
     fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource> {
-        let revisions = self.revisions.lock().unwrap();
+        let revisions = self.revisions.lock();
         let found = match revision {
             None => revisions.last(),
             Some(wanted) => revisions.iter().find(|known| known.about.revision == wanted),
@@ -139,7 +140,7 @@ impl ConfigStore for Fake {
         comment: Option<String>,
         _if_revision: Option<u64>,
     ) -> ControlResult<api::ConfigRevision> {
-        let mut revisions = self.revisions.lock().unwrap();
+        let mut revisions = self.revisions.lock();
         let about = api::ConfigRevision {
             revision: revisions.len() as u64 + 1,
             applied_at: "2026-01-02T03:04:05.000Z".into(),

@@ -4,9 +4,9 @@ mod backlog;
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raft::Cluster;
 use raft::state::{AuditRecord, Command};
 
@@ -27,13 +27,13 @@ impl Auditor {
     }
 
     pub fn is_recorded(&self, capture: &str) -> bool {
-        let mut captures = self.captures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut captures = self.captures.lock();
         captures.retain(|_, polled| polled.elapsed() < CAPTURE_PAUSE_MAX);
         captures.contains_key(capture)
     }
 
     pub fn on_poll(&self, capture: String) {
-        self.captures.lock().unwrap_or_else(PoisonError::into_inner).insert(capture, Instant::now());
+        self.captures.lock().insert(capture, Instant::now());
     }
 }
 

@@ -192,8 +192,9 @@ impl fmt::Debug for Rpc {
 #[cfg(test)]
 pub mod tests {
     use std::collections::HashMap;
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicU32, Ordering};
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -211,18 +212,18 @@ pub mod tests {
         pub fn connect(&self, me: NodeId) -> Rpc {
             let rpc = Rpc::new(Arc::new(TestTransport { network: self.clone(), me }));
             rpc.set_node_id(me);
-            self.0.lock().unwrap().insert(me, rpc.handler());
+            self.0.lock().insert(me, rpc.handler());
             rpc
         }
 
         pub fn disconnect(&self, node: NodeId) {
-            self.0.lock().unwrap().remove(&node);
+            self.0.lock().remove(&node);
         }
     }
 
     impl RpcTransport for TestTransport {
         fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_> {
-            let handler = self.network.0.lock().unwrap().get(&to).cloned();
+            let handler = self.network.0.lock().get(&to).cloned();
             let me = self.me;
             Box::pin(async move {
                 let handler = handler.ok_or_else(|| LinkError::Unreachable("cut".into()))?;
@@ -267,7 +268,7 @@ pub mod tests {
                 let fails = calls.fetch_add(1, Ordering::Relaxed) < failures;
                 handler(from, if fails { Vec::new() } else { request })
             });
-            network.0.lock().unwrap().insert(NodeId(2), flaky);
+            network.0.lock().insert(NodeId(2), flaky);
             let responses = local.call_all([NodeId(2)], method::APPLIED, 7, Duration::from_secs(3_600)).await;
             assert_eq!(responses.get(&NodeId(2)).copied(), expected);
         }

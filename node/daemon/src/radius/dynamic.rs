@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -27,6 +27,7 @@ use node_api::error::Exit;
 use node_config::active::CurrentGateway;
 use node_control::ControlResult;
 use node_observe::Observe;
+use parking_lot::{Mutex, MutexGuard};
 use raft::task::SpawnBoxed;
 use tokio::net::UdpSocket;
 use tokio::task::{AbortHandle, JoinSet};
@@ -91,7 +92,7 @@ pub async fn serve<S: Sessions>(
         let own = own_addresses(&current).await;
         let nas = current.addresses.first().filter(|_| !own.is_empty());
         let wanted: BTreeSet<IpAddr> = own.values().chain(nas).copied().collect();
-        *handler.own.lock().unwrap_or_else(PoisonError::into_inner) = own;
+        *handler.own.lock() = own;
         open.retain(|address, listener| {
             let stays = wanted.contains(address) && !listener.is_finished();
             if !stays {
@@ -194,7 +195,7 @@ enum Disposition {
 impl<S: Sessions> RequestHandler<S> {
     /// If all nodes executed a request, the slower ones would find no session and send a NAK.
     fn is_for_another_node(&self, server: IpAddr, local: IpAddr) -> bool {
-        let own = self.own.lock().unwrap_or_else(PoisonError::into_inner).get(&server).copied();
+        let own = self.own.lock().get(&server).copied();
         self.gateway.load().addresses.contains(&local)
             && own.is_some_and(|own| own != local && self.sessions.another_node_answers(own))
     }
@@ -312,7 +313,7 @@ impl<S: Sessions> RequestHandler<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<[u8; AUTHENTICATOR_LEN], SeenRequest>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 }
 
@@ -370,7 +371,7 @@ mod tests {
         }
 
         async fn set_session_end(&self, _: Spi, until: Millis) -> ControlResult<()> {
-            self.limited.lock().unwrap().push(until);
+            self.limited.lock().push(until);
             Ok(())
         }
     }
@@ -498,7 +499,7 @@ mod tests {
         let handler = new_handler(true);
         let [server, own, service] =
             ["10.10.0.5", LOCAL, "192.0.2.1"].map(|ip| ip.parse::<IpAddr>().unwrap());
-        handler.own.lock().unwrap().insert(server, own);
+        handler.own.lock().insert(server, own);
         assert!(handler.is_for_another_node(server, service) && !handler.is_for_another_node(server, own));
     }
 
@@ -527,7 +528,7 @@ mod tests {
                 Ok(answered),
                 "{attributes:?}"
             );
-            let limited = handler.sessions.limited.lock().unwrap().clone();
+            let limited = handler.sessions.limited.lock().clone();
             assert_eq!(limited.len(), usize::from(answered.0 == 44));
             assert!(limited.iter().all(|until| until.since(SystemClock.utc()) / 1_000 >= 58));
             assert_eq!(handler.sessions.ended.load(Ordering::Relaxed), 0);

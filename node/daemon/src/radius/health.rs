@@ -1,7 +1,7 @@
 //! Raises `radius-unavailable` for the servers that did not respond to this node's last request.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::policy::Radius;
@@ -17,7 +17,7 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 impl RadiusClient {
     /// Updates the health code. Only the servers that are still `configured` count.
     pub fn check_health(&self, configured: &[Arc<Radius>], now: Instant) {
-        let silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let silent = self.0.silent.lock().clone();
         let mut failed = Vec::new();
         for radius in configured {
             for server in &radius.servers {
@@ -47,7 +47,7 @@ mod tests {
     fn failure_counts_while_it_is_recent_and_the_server_is_configured() {
         let (observe, start) = (Observe::new(), Instant::now());
         let client = RadiusClient::new(observe.clone());
-        client.0.silent.lock().unwrap().insert("192.0.2.5:1813".parse().unwrap(), start);
+        client.0.silent.lock().insert("192.0.2.5:1813".parse().unwrap(), start);
         for (server, accounting, elapsed, is_raised) in [
             ("192.0.2.5:1813", false, Duration::ZERO, true),
             ("192.0.2.5:1812", false, Duration::ZERO, false),

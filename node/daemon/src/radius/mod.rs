@@ -18,7 +18,7 @@ mod health;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::rng::{OsRng, Rng};
@@ -28,6 +28,7 @@ use ipsec::policy::Radius;
 use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
 use ipsec::rate::Shares;
 use node_observe::Observe;
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -67,14 +68,14 @@ struct AccessPermit<'a>(&'a Mutex<Shares<IpAddr>>, IpAddr);
 
 impl<'a> AccessPermit<'a> {
     fn acquire(pending: &'a Mutex<Shares<IpAddr>>, source: IpAddr) -> Option<AccessPermit<'a>> {
-        let has_room = pending.lock().unwrap_or_else(PoisonError::into_inner).take(source, 1);
+        let has_room = pending.lock().take(source, 1);
         has_room.then(|| AccessPermit(pending, source))
     }
 }
 
 impl Drop for AccessPermit<'_> {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).release(self.1, 1);
+        self.0.lock().release(self.1, 1);
     }
 }
 
@@ -147,7 +148,7 @@ impl RadiusClient {
 
     /// Returns the servers in configured order, with recently silent ones last.
     fn in_order(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        let silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.0.silent.lock();
         servers.sort_by_key(|server| silent.get(server).is_some_and(|since| since.elapsed() < DEAD_TIME));
         servers
     }
@@ -166,7 +167,7 @@ impl RadiusClient {
             Err(error) => error.to_string(),
         };
         let answer = answer.ok().flatten();
-        let mut silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.0.silent.lock();
         if answer.is_some() {
             if silent.remove(&server).is_some() {
                 tracing::info!(%server, "RADIUS server is responding again");

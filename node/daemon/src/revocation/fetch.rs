@@ -175,8 +175,9 @@ async fn read_body(mut body: Incoming, ends_with_tls: bool, len_max: usize) -> R
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
+    use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
@@ -201,7 +202,7 @@ pub(super) mod tests {
                 tokio::spawn(async move {
                     let mut request = vec![0; 4_096];
                     let len = stream.read(&mut request).await.unwrap();
-                    recorded.lock().unwrap().push(String::from_utf8_lossy(&request[..len]).into_owned());
+                    recorded.lock().push(String::from_utf8_lossy(&request[..len]).into_owned());
                     let mut sent = stream.write_all(&response).await;
                     while tail && sent.is_ok() {
                         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -257,7 +258,7 @@ pub(super) mod tests {
         let (address, requests) = server(b"HTTP/1.1 304 Not Modified\r\n\r\n".to_vec(), false).await;
         let address = HttpUrl::parse(&address).unwrap();
         assert_eq!(fetch(&address, &version, LIMITS).await.unwrap(), Fetched::NotModified);
-        let requests = requests.lock().unwrap()[0].to_lowercase();
+        let requests = requests.lock()[0].to_lowercase();
         assert!(
             requests.starts_with("get /corp.crl?x=1 http/1.1\r\n")
                 && requests.contains("if-none-match: \"7\"\r\n"),

@@ -9,7 +9,7 @@
 //! distribution points: with them, a new owner can ask about a certificate that it has never seen.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::certificate::{Certificate, IssuerId, MissingCrl, OcspError, OcspStatus, PathLink, name_text};
@@ -20,6 +20,7 @@ use node_config::crl_cache::CrlCache;
 use node_config::crl_points::{POINTS_MAX, Request};
 use node_config::url::HttpUrl;
 use node_observe::{Event, Observe};
+use parking_lot::{Mutex, MutexGuard};
 use raft::task::SpawnBoxed;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -62,7 +63,7 @@ impl Failures {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Failure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

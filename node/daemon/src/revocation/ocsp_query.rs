@@ -83,7 +83,7 @@ mod tests {
         ] {
             let (url, requests) = server(response, false).await;
             assert_eq!(is_revoked(&url).await, expected);
-            assert_eq!(requests.lock().unwrap().len(), count, "{expected:?}");
+            assert_eq!(requests.lock().len(), count, "{expected:?}");
         }
     }
 }

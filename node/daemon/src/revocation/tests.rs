@@ -163,7 +163,7 @@ async fn one_node_fetches_crl_for_cluster() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert_eq!(requests.lock().unwrap().len(), 1);
+    assert_eq!(requests.lock().len(), 1);
     for (place, (_, observe)) in nodes.iter().enumerate() {
         let mut emitted = events(observe);
         emitted.retain(|event| event.starts_with("config "));
@@ -217,7 +217,7 @@ async fn named_crl_is_in_force_when_the_wait_ends() {
     assert!(!has_crl(&last));
     tokio::join!(learned.fetch(&mirrored), learned.fetch(&mirrored));
     assert!(has_crl(&last));
-    assert_eq!((requests.lock().unwrap().len(), attempts.lock().unwrap().len()), (1, 1));
+    assert_eq!((requests.lock().len(), attempts.lock().len()), (1, 1));
     let copied = async {
         while !has_crl(&leader) {
             tokio::time::sleep(Duration::from_millis(20)).await;

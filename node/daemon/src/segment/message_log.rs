@@ -1,6 +1,6 @@
 //! Logs one line for each IKE message at debug level. Any host can send messages, so the lines are rate-limited.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use ipsec::datagram::Datagram;
 use ipsec::ike::Outline;
@@ -38,7 +38,7 @@ fn log(cluster: &Cluster, datagram: &Datagram, sender: Side) {
         return;
     }
     let Some(outline) = Outline::of(&datagram.octets, sender) else { return };
-    let rank = LIMITER.lock().unwrap_or_else(PoisonError::into_inner).count(SystemClock.now().0 / 1_000);
+    let rank = LIMITER.lock().count(SystemClock.now().0 / 1_000);
     if rank <= LINES_PER_SECOND {
         let peer_id = cluster.state().record(outline.local_spi()).map(|record| record.peer_id.to_string());
         let (peer, bytes) = (datagram.peer, datagram.octets.len());

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, Quotas, View};
 use ipsec::policy::{GatewayId, Identity, ManagedUser, Pool, UserName};
@@ -11,6 +11,7 @@ use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::throttle::Throttle;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
+use parking_lot::{Mutex, MutexGuard};
 use raft::state::State;
 use tokio::sync::Notify;
 
@@ -57,7 +58,7 @@ impl AddressReservations {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<IpAddr>> {
-        self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reserved.lock()
     }
 }
 

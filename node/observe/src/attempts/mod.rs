@@ -19,18 +19,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use ipsec::ike::Cause;
 use ipsec::rate::{Rate, RecentUse, source_prefix};
 use ipsec::types::Millis;
 use node_api::diagnose::{Attempt, Attempts, LISTED_MAX, UNVERIFIED_LISTED_MAX};
+use parking_lot::Mutex;
 pub use report::{
     Details, record_refused_traffic, record_success, report_failure, report_misdialled, report_unverified,
 };
 
-use super::{lock, rfc3339};
+use super::rfc3339;
 
 const FAILED_KEPT: usize = 2_048;
 const ESTABLISHED_KEPT: usize = 4_096;
@@ -107,7 +107,7 @@ impl AttemptLog {
         let mut hasher = DefaultHasher::new();
         outcome.hash(&mut hasher);
         let key = (outcome.address, outcome.cause, hasher.finish());
-        let mut lists = lock(&self.0);
+        let mut lists = self.0.lock();
         let position = lists.advance();
         match outcome.cause {
             Some(_) => {
@@ -119,7 +119,7 @@ impl AttemptLog {
 
     /// Returns true if a failure from a verified address is within its share of the events.
     pub fn admit_event(&self, address: IpAddr, now: Instant) -> bool {
-        let mut lists = lock(&self.0);
+        let mut lists = self.0.lock();
         let (since, events) = lists.events.get_or_insert_with(|| (now, RecentUse::new(EVENTS)));
         let now = Millis(now.saturating_duration_since(*since).as_millis() as u64);
         events.at(now).take(source_prefix(address), EVENT_COST)
@@ -130,7 +130,7 @@ impl AttemptLog {
     ///
     /// This runs for each refused packet, on a segment's actor. It takes one short lock and allocates nothing.
     pub fn admit_unverified(&self, address: IpAddr, cause: Cause, now: Instant) -> bool {
-        let mut lists = lock(&self.0);
+        let mut lists = self.0.lock();
         let Lists { unverified, windows, unrecorded, .. } = &mut *lists;
         let position = unverified.positions.get(&(Some(address), Some(cause), 0));
         let known = position.and_then(|position| unverified.entries.get_mut(position));
@@ -153,7 +153,7 @@ impl AttemptLog {
 
     /// Stores a failure that `admit_unverified` has admitted.
     pub fn record_unverified(&self, outcome: Outcome) {
-        let mut lists = lock(&self.0);
+        let mut lists = self.0.lock();
         let position = lists.advance();
         lists.unverified.put(position, (outcome.address, outcome.cause, 0), None, outcome, UNVERIFIED_KEPT);
     }
@@ -166,7 +166,7 @@ impl AttemptLog {
             None => outcome.cause.is_some(),
         };
         let (mut found, mut omitted) = (Vec::new(), 0);
-        let lists = lock(&self.0);
+        let lists = self.0.lock();
         for (list, verified) in
             [(&lists.failed, true), (&lists.established, true), (&lists.unverified, false)]
         {

@@ -55,7 +55,7 @@ fn floods_and_logins_evict_no_failure_of_a_real_peer() {
     assert_eq!(all.attempts.len() + all.omitted as usize, UNVERIFIED_KEPT + 1);
     assert!(all.attempts.iter().any(|it| it.peer_id.as_deref() == Some("anna")));
     assert!(refuse(&log, address(0), Cause::IkeProposal, start), "each cause has its own limit");
-    let lists = lock(&log.0);
+    let lists = log.0.lock();
     assert_eq!(
         (lists.established.entries.len(), lists.unverified.positions.len()),
         (ESTABLISHED_KEPT, UNVERIFIED_KEPT)

@@ -11,12 +11,12 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use raft_state::{PoolCount, SaCount};
 
-use super::{LABELLED_MAX, Levels, OVERFLOW_LABEL, UsageMeter, lock};
+use super::{LABELLED_MAX, Levels, OVERFLOW_LABEL, UsageMeter};
 use crate::proto::ConnectionTotals;
 
 impl Collector for UsageMeter {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let levels = lock(&self.levels);
+        let levels = self.levels.lock();
         encode_connections(&mut encoder, &self.connection_rows(&levels))?;
         encode_pools(&mut encoder, &pool_rows(&levels))?;
         let gateway = &levels.gateway;
@@ -37,7 +37,7 @@ impl UsageMeter {
             .iter()
             .map(|connection| levels.owned.get(&connection.name))
             .reduce(|sum, sas| SaCount { ike: sum.ike + sas.ike, children: sum.children + sas.children });
-        let counters = lock(&self.counters);
+        let counters = self.counters.lock();
         let names = labelled.iter().map(|connection| connection.name.as_str());
         let rows = names.map(|name| (name, levels.owned.get(name), counters.series(name)));
         rows.chain(rest_sas.map(|sas| (OVERFLOW_LABEL, sas, counters.overflow()))).collect()

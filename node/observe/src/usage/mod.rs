@@ -9,14 +9,14 @@ mod export;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use ipsec::esp::GroupCounters;
 use ipsec::policy::Gateway;
+use parking_lot::Mutex;
 use raft_state::{LeaseCounter, NodeId, PoolCount, SaCount, SaCounter, State};
 
 use self::counters::Counters;
-use crate::lock;
 use crate::proto::ConnectionTotals;
 
 /// The number of connections, and of pools, that have a label of their own: the first ones in the configuration.
@@ -52,13 +52,13 @@ pub struct WorkerCounters {
 impl UsageMeter {
     /// Takes in the changes to the active configuration and to the state of the node `me` since the last call.
     pub fn follow(&self, gateway: &Arc<Gateway>, state: &State, me: NodeId) {
-        let mut levels = lock(&self.levels);
+        let mut levels = self.levels.lock();
         if gateway.revision > levels.gateway.revision {
             levels.gateway = gateway.clone();
             let labelled = gateway.connections.iter().take(LABELLED_MAX).map(|it| it.name.clone()).collect();
-            lock(&self.counters).relabel(labelled, gateway);
+            self.counters.lock().relabel(labelled, gateway);
         }
-        lock(&self.counters).drop_removed();
+        self.counters.lock().drop_removed();
         let is_owned = |segment| state.segment(segment).owner.is_some_and(|owner| owner.node == me);
         levels.owned.follow(state.sas(), is_owned);
         levels.cluster.follow(state.sas(), |_| true);
@@ -68,7 +68,7 @@ impl UsageMeter {
 
     /// Counts an IKE SA that this node has established.
     pub fn count_setup(&self, connection: &str) {
-        lock(&self.counters).count_setup(connection);
+        self.counters.lock().count_setup(connection);
     }
 
     pub fn worker_counters(&self, worker: usize) -> WorkerCounters {
@@ -77,23 +77,23 @@ impl UsageMeter {
 
     /// Returns what this node has counted since its start, by connection.
     pub fn totals(&self) -> BTreeMap<String, ConnectionTotals> {
-        lock(&self.counters).totals()
+        self.counters.lock().totals()
     }
 
     /// Returns the SAs in the whole cluster for each connection of `gateway`.
     pub fn cluster_sas(&self, gateway: &Gateway) -> Vec<SaCount> {
-        let levels = lock(&self.levels);
+        let levels = self.levels.lock();
         gateway.connections.iter().map(|connection| levels.cluster.get(&connection.name)).collect()
     }
 
     pub fn pools(&self) -> Vec<PoolCount> {
-        lock(&self.levels).leases.pools().to_vec()
+        self.levels.lock().leases.pools().to_vec()
     }
 }
 
 impl WorkerCounters {
     /// Returns the worker's counters for the packets of `connection`.
     pub fn of(&self, connection: &str) -> Arc<GroupCounters> {
-        lock(&self.meter.counters).group_counters(connection, self.worker)
+        self.meter.counters.lock().group_counters(connection, self.worker)
     }
 }

@@ -27,7 +27,9 @@ mod writer;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
+
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Entry;
 use super::disk::DiskFile;
@@ -69,13 +71,13 @@ struct Content {
 }
 
 impl WalState {
-    /// Ignores poisoning: a panic during a change stops the log, so partial state is never used.
+    /// A panic during a change stops the log, so partial state is never used.
     fn content(&self) -> RwLockReadGuard<'_, Content> {
-        self.content.read().unwrap_or_else(PoisonError::into_inner)
+        self.content.read()
     }
 
     fn content_mut(&self) -> RwLockWriteGuard<'_, Content> {
-        self.content.write().unwrap_or_else(PoisonError::into_inner)
+        self.content.write()
     }
 
     fn read_one(&self, location: &Location, file: &dyn DiskFile) -> Result<Entry, StoreError> {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use super::frame::{Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, SegmentHeader, VERSION, changes};
 use super::index::Index;

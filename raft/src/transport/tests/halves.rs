@@ -8,9 +8,10 @@
 //!
 //! Nodes use the real join protocol here, because Raft's voters follow the replicated members (`cluster::membership`).
 
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 
 use ipsec::types::Incarnation;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
@@ -47,7 +48,7 @@ struct Armed {
 impl Trap {
     fn arm(&self, crash_point: CrashPoint, end: u64, living: BTreeSet<u64>) {
         self.victim.send_replace(None);
-        *self.set.lock().unwrap() = Some(Armed { crash_point, end, living, target: None });
+        *self.set.lock() = Some(Armed { crash_point, end, living, target: None });
     }
 
     async fn victim(&self) -> u64 {
@@ -58,7 +59,7 @@ impl Trap {
     /// Returns the crash point if `request` carries a new joint entry. On a slow machine, leadership may change before
     /// the crash; the new leader then becomes the target.
     fn intercept(&self, node: u64, request: &Request) -> Option<CrashPoint> {
-        let mut set = self.set.lock().unwrap();
+        let mut set = self.set.lock();
         let Armed { crash_point, end, living, target } = set.as_mut()?;
         if joint_entry_index(request).is_none_or(|index| index <= *end) {
             return None;
@@ -72,7 +73,7 @@ impl Trap {
 
     /// Records that `by` received the joint entry from `from`, and returns whether it was the last node to do so.
     fn record_receipt(&self, from: u64, by: u64) -> bool {
-        let mut set = self.set.lock().unwrap();
+        let mut set = self.set.lock();
         let target = set.as_mut().and_then(|set| set.target.as_mut());
         target.is_some_and(|(node, left)| *node == from && left.remove(&by) && left.is_empty())
     }
@@ -97,7 +98,7 @@ struct TrappedLink {
 impl TrappedLinks {
     /// Closes all links, which looks like a process exit to the peers.
     fn crash(&self, node: u64) {
-        *self.trap.set.lock().unwrap() = None;
+        *self.trap.set.lock() = None;
         self.links.detach();
         self.trap.victim.send_replace(Some(node));
     }

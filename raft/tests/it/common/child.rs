@@ -13,10 +13,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Mutex};
 
 use crypto::rng::{Rng, SeededRng};
+use parking_lot::Mutex;
 use raft::store::identity::DataDir;
 use raft::store::{Bounds, DiskLog, Engine, LogId, LogStore, StoreError, Vote};
 
@@ -113,7 +114,7 @@ fn work(dir: &Path, seed: u64) -> ! {
     let mut rng = SeededRng::new(seed);
     // One unbuffered write per line, so that a line is never partial or lost.
     let out = Arc::new(Mutex::new(duplicate_stdout()));
-    let report = |line: String| out.lock().unwrap().write_all((line + "\n").as_bytes()).unwrap();
+    let report = |line: String| out.lock().write_all((line + "\n").as_bytes()).unwrap();
     report("\nopened".into());
     let Bounds { last, vote, committed, .. } = opened.log.bounds();
     let mut committed = committed.map_or(0, |id| id.index);
@@ -125,7 +126,7 @@ fn work(dir: &Path, seed: u64) -> ! {
             let (out, done) = (out.clone(), done.clone());
             Box::new(move |outcome: Result<(), StoreError>| {
                 outcome.unwrap();
-                out.lock().unwrap().write_all(b"done\n").unwrap();
+                out.lock().write_all(b"done\n").unwrap();
                 done.send(()).unwrap();
             })
         };

@@ -8,11 +8,11 @@ pub mod power;
 mod standalone;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crypto::Secret;
 use ipsec::types::Millis;
+use parking_lot::{Mutex, MutexGuard};
 use raft::state::{Command, NewMember, RotateCookieSecret};
 use raft::store::Engine;
 use raft::{Cluster, OpenError, Opened, Options, Uninitialized, timing};
@@ -83,7 +83,7 @@ pub fn secret(number: u32) -> [u8; 32] {
 /// holds the file locks of all threads.
 pub fn serial() -> MutexGuard<'static, ()> {
     static ONE: Mutex<()> = Mutex::new(());
-    ONE.lock().unwrap_or_else(PoisonError::into_inner)
+    ONE.lock()
 }
 
 /// Returns a multi-threaded runtime like the node's.

@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crypto::rng::{Rng, SeededRng};
@@ -15,6 +15,7 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
     TimeOrNow, WriteFlags,
 };
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::power::{Inode, MemoryDisk, Node, Op, OpOutcome};
 
@@ -85,7 +86,7 @@ impl Mounted {
     pub fn wait_for_cut(&self, mut ended: impl FnMut() -> bool) {
         let mut state = self.state();
         while !state.off && !ended() {
-            state = self.shared.1.wait_timeout(state, Duration::from_millis(20)).unwrap().0;
+            self.shared.1.wait_for(&mut state, Duration::from_millis(20));
         }
     }
 
@@ -98,7 +99,7 @@ impl Mounted {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.0.lock().unwrap()
+        self.shared.0.lock()
     }
 }
 
@@ -211,7 +212,7 @@ struct Disk(SharedState);
 
 impl Disk {
     fn with<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
-        let mut state = self.0.0.lock().unwrap();
+        let mut state = self.0.0.lock();
         let outcome = if state.off { Err(Errno::EIO) } else { work(&mut state) };
         if state.off {
             self.0.1.notify_all();

@@ -7,12 +7,13 @@ mod packets;
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::spec::{NON_ESP_MARKER, PORT_IKE, PORT_NAT_T};
 use node_io::{Outside, Route, SendBatch};
 pub use packets::KeyExchange;
+use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 use testbed_support::exec::{self, Daemon};
 use testbed_support::netns::{Netns, Repeater};
@@ -20,7 +21,6 @@ use testbed_support::outcome::{Context, Result};
 
 use super::cluster::CLUSTER_PORT;
 use super::content::Content;
-use super::lock;
 use super::test_client::TestClient;
 
 /// The source of floods from one host: a second address of the client's machine.
@@ -137,13 +137,13 @@ impl Flooder {
             }
             send(&mut counts);
             calls += 1;
-            *lock(&shared) = counts;
+            *shared.lock() = counts;
         })?;
         Ok(Flooder { counts: published, _thread })
     }
 
     pub fn counts(&self) -> FloodCounts {
-        *lock(&self.counts)
+        *self.counts.lock()
     }
 }
 

@@ -11,17 +11,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use testbed_support::ensure;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
 use super::content::{self, Content, Hasher};
-use super::lock;
 
 pub const PORT: u16 = 80;
 
@@ -96,12 +96,12 @@ impl Server {
 
     /// Publishes a file at `path`.
     pub fn publish(&self, path: &str, octets: Vec<u8>) {
-        lock(&self.files).entry(path.to_owned()).or_default().0 = octets;
+        self.files.lock().entry(path.to_owned()).or_default().0 = octets;
     }
 
     /// Returns the addresses that have fetched `path`.
     pub fn readers(&self, path: &str) -> BTreeSet<IpAddr> {
-        lock(&self.files).get(path).map(|(_, readers)| readers.clone()).unwrap_or_default()
+        self.files.lock().get(path).map(|(_, readers)| readers.clone()).unwrap_or_default()
     }
 }
 
@@ -112,7 +112,7 @@ fn serve(stream: TcpStream, peer: IpAddr, files: &Files) -> Result {
     let (request, length) = read_head(&mut reader)?;
     let mut words = request.split_whitespace();
     let (method, path) = words.next().zip(words.next()).context(format!("not a request: {request}"))?;
-    let published = lock(files).get_mut(path).filter(|_| method == "GET").map(|(octets, readers)| {
+    let published = files.lock().get_mut(path).filter(|_| method == "GET").map(|(octets, readers)| {
         readers.insert(peer);
         octets.clone()
     });

@@ -45,7 +45,7 @@ use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use capture::Capture;
@@ -300,8 +300,4 @@ pub fn write_files(dir: &Path, files: &[(&str, &str)]) -> Result {
         std::fs::create_dir_all(path.parent().unwrap_or(dir)).context(name)?;
         std::fs::write(&path, text).context(name)
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use testbed_support::ensure;
 use testbed_support::exec::{self, Daemon};
@@ -501,11 +502,11 @@ static MEASURED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 /// Makes nodes that start from now on run this program, without the log line for each block that the checkers need.
 pub fn measure(program: PathBuf) {
-    *MEASURED.lock().unwrap_or_else(PoisonError::into_inner) = Some(program);
+    *MEASURED.lock() = Some(program);
 }
 
 fn measured() -> Option<PathBuf> {
-    MEASURED.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    MEASURED.lock().clone()
 }
 
 /// Returns the program given to `measure` or in `PONTOON_PROGRAM`, or else the `pontoon` built beside this program.

@@ -3,16 +3,17 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use testbed_support::ensure;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 use testbed_support::parallel::parallel_map;
 
-use super::{SERVER, echo, eventually, lock};
+use super::{SERVER, echo, eventually};
 
 /// Time after which a reply counts as lost.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +86,7 @@ impl EchoProbe {
         let mut buffer = [0; 8];
         let _receiver = Repeater::start(client, move || {
             if socket.recv_from(&mut buffer).is_ok() {
-                let mut replies = lock(&seen);
+                let mut replies = seen.lock();
                 replies.at.push(Instant::now());
                 *replies.times.entry(u64::from_be_bytes(buffer)).or_default() += 1;
             }
@@ -96,7 +97,7 @@ impl EchoProbe {
     /// Waits until `count` replies have arrived after `since`.
     pub fn wait_for(&self, since: Instant, count: usize, timeout: Duration) -> Result {
         eventually(timeout, || {
-            let replies = lock(&self.replies);
+            let replies = self.replies.lock();
             let received = replies.at.len() - replies.at.partition_point(|&at| at < since);
             ensure!(received >= count, "only {received} replies within {} s", timeout.as_secs());
             Ok(())
@@ -105,14 +106,14 @@ impl EchoProbe {
 
     /// Returns the longest gap between replies after `since`, starting from the last reply before it.
     pub fn longest_silence(&self, since: Instant) -> Duration {
-        let replies = lock(&self.replies);
+        let replies = self.replies.lock();
         let first = replies.at.partition_point(|&at| at < since).saturating_sub(1);
         replies.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
     /// Returns the delay from `after` to the next reply.
     pub fn next_reply(&self, after: Instant) -> Option<Duration> {
-        let replies = lock(&self.replies);
+        let replies = self.replies.lock();
         Some(*replies.at.get(replies.at.partition_point(|&at| at < after))? - after)
     }
 
@@ -123,7 +124,7 @@ impl EchoProbe {
         let counted = loop {
             std::thread::sleep(Duration::from_millis(20));
             let sent = self.sent.load(Ordering::Relaxed);
-            let replies = lock(&self.replies);
+            let replies = self.replies.lock();
             let counted = ProbeCounts {
                 sent,
                 lost: sent.saturating_sub(replies.times.len() as u64),
@@ -141,7 +142,7 @@ impl EchoProbe {
     pub fn lost(&self) -> Vec<(u64, u64)> {
         let sent = self.sent.load(Ordering::Relaxed);
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        let replies = lock(&self.replies);
+        let replies = self.replies.lock();
         for number in (0..sent).filter(|number| !replies.times.contains_key(number)) {
             match ranges.last_mut() {
                 Some((_, last)) if *last + 1 == number => *last = number,

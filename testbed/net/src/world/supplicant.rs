@@ -7,19 +7,20 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::Secret;
 use crypto::hash::{hmac_md5, md5};
 use ipsec::client::Supplicant;
 use ipsec::wire::{Eap, EapType};
+use parking_lot::Mutex;
 use testbed_support::exec::{self, Daemon};
 use testbed_support::netns::Netns;
 use testbed_support::outcome::{Context, Result};
 
 use super::test_client::TestClient;
-use super::{lock, write_files};
+use super::write_files;
 use crate::ca::Ca;
 
 const PROGRAM: &str = "eapol_test";
@@ -89,7 +90,7 @@ impl EapolTest {
 
     /// Returns the EAP message of the next Access-Request that is not a retransmission.
     fn receive(&self) -> Option<Eap> {
-        let (mut buffer, mut last) = ([0_u8; 4_096], lock(&self.request));
+        let (mut buffer, mut last) = ([0_u8; 4_096], self.request.lock());
         let (request, from) = loop {
             let (len, from) = self.socket.recv_from(&mut buffer).ok()?;
             if last.as_ref().is_none_or(|(known, _)| known[..] != buffer[..len]) {
@@ -110,7 +111,7 @@ impl EapolTest {
 
     /// Answers the last Access-Request with `message`.
     fn send(&self, code: u8, message: &Eap) -> Option<()> {
-        let (request, to) = lock(&self.request).clone()?;
+        let (request, to) = self.request.lock().clone()?;
         let mut packet = request[..HEADER_LEN].to_vec();
         packet.extend([MESSAGE_AUTHENTICATOR, 18]);
         packet.extend([0_u8; 16]);
@@ -142,7 +143,7 @@ impl Supplicant for EapolTest {
 
     fn key(&self, success: &Eap) -> Option<Secret> {
         self.send(ACCESS_ACCEPT, success)?;
-        let mut program = lock(&self.program);
+        let mut program = self.program.lock();
         program.wait_exit(TIMEOUT).ok()?;
         let log = program.log();
         let (_, key) = log.lines().find_map(|line| line.split_once("Derived key - hexdump(len=64): "))?;

@@ -15,13 +15,14 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crypto::hash::sha256;
 use crypto::rng::{Rng as _, SeededRng};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use testbed_checkers::i1_no_repeats::Corrupted;
 use testbed_checkers::pcap::Frame;
 use testbed_support::netns::Netns;
@@ -29,7 +30,6 @@ use testbed_support::outcome::{Context, Result};
 use tun::{Configuration, Device, Layer};
 
 use super::fabric::{Net, Port};
-use super::lock;
 
 /// The faults of the path from one port to another. The default is a perfect link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -188,13 +188,13 @@ impl Switch {
     /// Starts capturing the first `octets` of every incoming frame.
     pub fn record(&self, file: &Path, octets: usize) -> Result {
         let recorder = Recorder::create(file, octets).context(file.display())?;
-        *lock(&self.core.recorder) = Some(recorder);
+        *self.core.recorder.lock() = Some(recorder);
         Ok(())
     }
 
     /// Stops the capture and returns its file and the packets corrupted meanwhile, if there was one.
     pub fn finish_capture(&self) -> Result<Option<(PathBuf, Corrupted)>> {
-        let recorder = lock(&self.core.recorder).take();
+        let recorder = self.core.recorder.lock().take();
         recorder.map(|recorder| recorder.finish().context("recording")).transpose()
     }
 
@@ -217,7 +217,7 @@ impl Drop for Switch {
 
 impl Core {
     fn table(&self) -> MutexGuard<'_, Table> {
-        lock(&self.table)
+        self.table.lock()
     }
 
     fn is_stopping(&self) -> bool {
@@ -241,7 +241,7 @@ impl Core {
     }
 
     fn forward(&self, from: usize, frame: &[u8]) {
-        if let Some(recorder) = &mut *lock(&self.recorder) {
+        if let Some(recorder) = &mut *self.recorder.lock() {
             recorder.write(FIRST_PORT_INDEX + from as u32, frame);
         }
         let mut now = Vec::new();
@@ -260,7 +260,7 @@ impl Core {
                 let mut delivered = frame.to_vec();
                 if let Some((octet, bit)) = outcome.flip.filter(|_| is_ip(frame)) {
                     delivered[octet] ^= bit;
-                    if let Some(recorder) = &mut *lock(&self.recorder) {
+                    if let Some(recorder) = &mut *self.recorder.lock() {
                         recorder.record_corruption(frame, &delivered);
                     }
                 }
@@ -281,13 +281,13 @@ impl Core {
             let _ = device.send(&frame);
         }
         if !later.is_empty() {
-            lock(&self.delayed).extend(later);
+            self.delayed.lock().extend(later);
             self.wakeup.notify_one();
         }
     }
 
     fn send_delayed(&self) {
-        let mut late = lock(&self.delayed);
+        let mut late = self.delayed.lock();
         while !self.is_stopping() {
             let now = Instant::now();
             let wait = match late.peek() {
@@ -301,7 +301,7 @@ impl Core {
                 Some(Reverse(first)) => (first.at - now).min(POLL_INTERVAL),
                 None => POLL_INTERVAL,
             };
-            late = self.wakeup.wait_timeout(late, wait).unwrap_or_else(PoisonError::into_inner).0;
+            self.wakeup.wait_for(&mut late, wait);
         }
     }
 

@@ -10,10 +10,11 @@
 //! | idle | tunnels without traffic | survival of unused SAs |
 
 use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use crypto::rng::{Rng as _, SeededRng};
+use parking_lot::Mutex;
 use testbed_net::fixtures::tunnels::Tunnels;
 use testbed_net::world::pontoon::CliHandle;
 
@@ -125,7 +126,7 @@ impl ExtraLoad {
     /// Sets the node that receives the move commands. `None` pauses the moves.
     pub fn set_move_node(&self, tool: Option<CliHandle>) {
         if let ExtraLoad::Moves(_, by) = self {
-            *by.lock().unwrap_or_else(PoisonError::into_inner) = tool;
+            *by.lock() = tool;
         }
     }
 
@@ -207,7 +208,7 @@ fn shuffle(
 ) -> Result<u64> {
     let mut moves = 0;
     while !stop.load(Ordering::Relaxed) {
-        let tool = by.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let tool = by.lock().clone();
         let Some(tool) = tool else {
             std::thread::sleep(Duration::from_millis(20));
             continue;

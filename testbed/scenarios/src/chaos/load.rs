@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Scope, ScopedJoinHandle};
 
+use parking_lot::Mutex;
 use testbed_checkers::history::{Member, MembersReport};
 use testbed_checkers::i5_stays_deleted::Deleted;
 use testbed_checkers::revisions::{Attempt, Outcome, Read};
@@ -59,43 +59,39 @@ pub struct History {
 
 impl History {
     pub fn exchanges(&self) -> Vec<Exchange> {
-        lock(&self.exchanges).clone()
+        self.exchanges.lock().clone()
     }
 
     /// Returns the rekeys of the client that stays connected.
     pub fn rekeys(&self) -> Vec<Rekey> {
-        lock(&self.rekeys).clone()
+        self.rekeys.lock().clone()
     }
 
     /// Returns the SAs of the clients that disconnected.
     pub fn deleted(&self) -> Vec<Deleted> {
-        lock(&self.deleted).clone()
+        self.deleted.lock().clone()
     }
 
     pub fn attempts(&self) -> Vec<Attempt> {
-        lock(&self.attempts).clone()
+        self.attempts.lock().clone()
     }
 
     pub fn reads(&self) -> Vec<Read> {
-        lock(&self.reads).clone()
+        self.reads.lock().clone()
     }
 
     /// Returns the observed member lists in time order.
     pub fn pages(&self) -> Vec<MembersReport> {
-        lock(&self.pages).clone()
+        self.pages.lock().clone()
     }
 
     fn exchange(&self, what: &'static str, work: impl FnOnce() -> Result) -> bool {
         let from_us = now_us();
         let done = work().is_ok();
         let exchange = Exchange { what, from_us, to_us: now_us(), done };
-        lock(&self.exchanges).push(exchange);
+        self.exchanges.lock().push(exchange);
         done
     }
-}
-
-fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
-    list.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `work` while the clients, the rekeying client, the administrators and the observers are active.
@@ -161,7 +157,7 @@ fn client<'scope>(
                 let had = of_client(charon)?.into_iter().find(|sa| sa.peer == name);
                 if history.exchange(DELETE, || charon.terminate(&name)) {
                     let at_us = now_us() + GRACE_US;
-                    lock(&history.deleted).extend(had.map(|sa| Deleted { sa, at_us }));
+                    history.deleted.lock().extend(had.map(|sa| Deleted { sa, at_us }));
                 }
             } else {
                 charon.force_terminate(&name)?;
@@ -185,7 +181,7 @@ fn rekeyer<'scope>(
             charon.only_sa(name).context("the rekeying client lost its IKE SA")?;
             // A rekey that times out continues in the background, and the next one starts from its result.
             if let Ok(rekey) = rekey(charon, name) {
-                lock(&history.rekeys).push(rekey);
+                history.rekeys.lock().push(rekey);
             }
         }
         Ok(())
@@ -209,14 +205,14 @@ fn administrator<'scope>(
             let from_us = now_us();
             if let Some((seen, confirmed)) = read_revision(&tool) {
                 let read = Read { by: tool.name.clone(), from_us, to_us: now_us(), revision: seen };
-                lock(&history.reads).extend(confirmed.then_some(read));
+                history.reads.lock().extend(confirmed.then_some(read));
                 number += 1;
                 // Occasionally use an outdated revision as the condition.
                 let after = if number % OUTDATED_EVERY == 0 { seen.saturating_sub(1) } else { seen };
                 let text = format!("{gateway_toml}\n# attempt {number} on {}\n", tool.name);
                 std::fs::write(&file, text).context(file.display())?;
                 let attempt = attempt(&tool, &file, after)?;
-                lock(&history.attempts).push(attempt);
+                history.attempts.lock().push(attempt);
             }
         }
         Ok(())
@@ -235,7 +231,7 @@ fn observer<'scope>(
             std::thread::sleep(OBSERVE_INTERVAL);
             if let Some(members) = members(&tool) {
                 let page = MembersReport { node: tool.name.clone(), at_us: now_us(), members };
-                lock(&history.pages).push(page);
+                history.pages.lock().push(page);
             }
         }
         Ok(())

@@ -28,11 +28,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use history::Point;
 pub use inner::Probe;
 use ipsec::record::{Purpose, Step};
+use parking_lot::{Mutex, MutexGuard};
 use raft::state::{ClusterId, Command, Outcome, State};
 use raft::store::Entry;
 use testbed_checkers::s22_secrets::Search;
@@ -176,7 +177,7 @@ pub struct SharedChecker(Arc<Mutex<Checker>>);
 
 impl SharedChecker {
     pub fn lock(&self) -> MutexGuard<'_, Checker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -11,12 +11,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use node_api::SnapshotProgress;
 use node_api::output::agreeing;
 use node_config::units::grouped;
+use parking_lot::Mutex;
 use raft::continuity::Integrity;
 use raft::state::NodeId;
 use raft::{Cluster, Role};
@@ -90,7 +91,7 @@ impl ReplicationMonitor {
     /// Forgets the target of each new voter. The leader promotes only a learner that has caught up, so the time that
     /// its join took is no lag.
     pub fn follow_voters(&self, voters: &[NodeId]) {
-        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.0.lock();
         let before = std::mem::replace(&mut history.voters, voters.to_vec());
         history.targets.retain(|node, _| before.contains(node) || !voters.contains(node));
     }
@@ -106,7 +107,7 @@ impl ReplicationMonitor {
         // A deposed leader may still report itself as leader.
         let term = stats.values().map(|it| it.term).max();
         let leader = stats.values().find(|it| it.role() == Some(Role::Leader) && Some(it.term) == term);
-        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.0.lock();
         // Without the leader's response, the head must not fall to the position of a lagging node.
         let known = if leader.is_some() { 0 } else { history.committed };
         let committed = stats.values().filter_map(|it| it.committed).fold(known, u64::max);

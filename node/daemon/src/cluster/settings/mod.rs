@@ -7,12 +7,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipsec::types::Incarnation;
 use node_config::{Link, NodeConfig, Steering};
+use parking_lot::{Mutex, MutexGuard};
 use raft::state::{Member, NodeId, State, Suffrage};
 use raft::transport::LinkError;
 
@@ -192,7 +193,7 @@ impl ClusterSettings {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

@@ -22,7 +22,7 @@ mod session;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ipsec::record::IkeRecord;
 use ipsec::types::{ChildSpi, Spi};
@@ -32,6 +32,7 @@ use node_control::{ControlResult, Handle, call};
 use node_datapath::DatapathHandle;
 use node_datapath::tap::Records;
 use node_observe::Observe;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use self::session::{Poll, Session};
@@ -97,7 +98,7 @@ impl Sessions {
     }
 
     fn find_or_start(&self, poll: &NodePoll, via: String) -> ControlResult<mpsc::Sender<Poll>> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         running.retain(|_, session| !session.is_closed());
         if let Some(session) = running.get(&poll.capture.id) {
             return Ok(session.clone());

@@ -1,7 +1,7 @@
 //! Tests a session with its tap: which packets and keys it returns, and what it does when its buffers are full.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use ipsec::esp::checksum;
 use ipsec::policy::Identity;
@@ -12,6 +12,7 @@ use node_api::capture::{Batch, Capture};
 use node_datapath::PortKind;
 use node_datapath::tap::{BUFFER_LEN, Envelope, Records, Tap, UNDECIDED_LEN};
 use node_observe::Observe;
+use parking_lot::Mutex;
 
 use super::ip;
 use super::session::Session;
@@ -27,11 +28,11 @@ struct Table(Mutex<Vec<Arc<IkeRecord>>>);
 
 impl Records for Table {
     fn ike(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
-        self.0.lock().unwrap().iter().find(|record| record.spi == spi).cloned()
+        self.0.lock().iter().find(|record| record.spi == spi).cloned()
     }
 
     fn of_child(&self, spi_in: ChildSpi) -> Option<Arc<IkeRecord>> {
-        self.0.lock().unwrap().iter().find(|record| record.child(spi_in).is_some()).cloned()
+        self.0.lock().iter().find(|record| record.child(spi_in).is_some()).cloned()
     }
 }
 
@@ -57,7 +58,7 @@ impl Fixture {
         let mut record = IkeRecord { spi: Spi(peer.into()), peer_id: Identity::parse(name), ..established() };
         record.children[0].spi_in = ChildSpi(peer.into());
         record.path.peer = SocketAddr::new(address.parse().unwrap(), peer.into());
-        self.table.0.lock().unwrap().push(Arc::new(record));
+        self.table.0.lock().push(Arc::new(record));
     }
 
     fn ike(&mut self, peer: u8, sender: Side, our_spi: u8) {
@@ -104,7 +105,7 @@ async fn handshake_is_released_only_for_the_peer() {
         fixture.esp(peer, 100);
     }
     // The response to a Delete leaves after the record is gone.
-    fixture.table.0.lock().unwrap().clear();
+    fixture.table.0.lock().clear();
     for peer in [ALICE, BOB] {
         fixture.ike(peer, Side::Us, peer);
     }

@@ -5,13 +5,14 @@
 //! since, whether the move or a crash during it started the next epoch. It is invalid for any other epoch.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crypto::Secret;
 use ipsec::esp::MigratedChild;
 use ipsec::limits::{HALF_OPEN_BEFORE_COOKIE, HALF_OPEN_MS_MAX};
 use ipsec::types::{ChildSpi, Epoch, Millis, Segment};
 use node_datapath::held::Forwarded;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::radius::account::Account;
 use crate::segment::accounting::{AccountingUpdate, MIRRORED_ACCOUNTS_TTL_MS};
@@ -97,7 +98,7 @@ impl MigrationStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, StoreInner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tests planned moves and their failures, with one real member and a scripted target.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::future::Either;
 use ipsec::types::Incarnation;
+use parking_lot::Mutex;
 use raft::state::{Command, Effect};
 use raft::transport::BoxFuture;
 
@@ -52,7 +53,7 @@ impl Fixture {
                 Some(wire::Kind::Give(_)) => return Either::Left(std::future::pending()),
                 None => "another",
             };
-            requests.lock().unwrap().push(kind);
+            requests.lock().push(kind);
             let answer = responder(kind);
             Either::Right(async move { MigrateResponse { by, ..MigrateResponse::of(answer.await) } })
         });
@@ -90,7 +91,7 @@ impl Fixture {
     }
 
     fn requests(&self) -> Vec<&'static str> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 }
 
