@@ -2,6 +2,15 @@
 //!
 //! The check is an empty INFORMATIONAL request. Like any request, `timeout` retransmits it and removes the IKE SA if no
 //! response arrives. The request and its response are one change each, so the pace depends on the `LogLoad`.
+//!
+//! The first of these policies that applies delays a check that is due:
+//!
+//! | policy | applies when | the check waits |
+//! |---|---|---|
+//! | fixed rate | the log is `Unbatched`, and the segment has used its burst | up to one interval, a limited number of times |
+//! | recovery first | stale SAs of the segment wait for their commits | up to one interval |
+//! | back-off | the log is `Congested` | longer each time, up to one interval |
+//! | turns | the log is `Batched`, and the segment has used its burst | once, up to half an interval |
 
 use std::sync::Arc;
 
@@ -32,61 +41,89 @@ impl LogLoad {
     }
 }
 
+/// What delays the next liveness check of one IKE SA.
+#[derive(Default)]
+pub(super) struct CheckDelay {
+    /// No check is sent before this time.
+    pub not_before: Millis,
+    turn: Turn,
+}
+
+/// The progress of a due check through the segment's rate limit.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Turn {
+    /// The rate limit has not delayed the check.
+    #[default]
+    NotDelayed,
+    /// The fixed rate has postponed the check this many times.
+    Postponed(u8),
+    /// The check has booked its turn, and is sent when that comes.
+    Booked,
+}
+
+/// The rate limit of a segment's liveness checks. Each check books its spacing, and a burst may be booked ahead.
+#[derive(Default)]
+pub(super) struct CheckRate {
+    booked_until: Millis,
+}
+
 impl Endpoint {
-    /// Starts a liveness check if one is due. Inbound traffic on any Child SA counts as liveness (RFC 7296, 2.4).
-    /// Postpones the check if the segment has exceeded its rate of checks, or needs its commits for stale SAs.
+    /// Starts a liveness check if one is due and no policy delays it.
     //= IK-87
     pub(super) fn check_liveness(
         &mut self,
         record: &Arc<IkeRecord>,
         ctx: &mut Context<'_>,
     ) -> Option<Action> {
-        let (dpd_ms, load, sas) = (interval_ms(record, ctx), ctx.view.log_load(), self.sas.len() as u64);
+        let sa_count = self.sas.len() as u64;
         let timers = &mut self.sas.get_mut(&record.spi)?.timers;
-        let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in)).max();
-        timers.last_activity = timers.last_activity.max(packets.unwrap_or_default());
-        if dpd_ms == 0 || timers.last_activity.after(dpd_ms) > ctx.now {
-            timers.liveness_deferrals = 0;
+        let delay = &mut timers.liveness;
+
+        // Inbound traffic on any Child SA counts as liveness (RFC 7296, 2.4).
+        let last_packet =
+            record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in)).max();
+        timers.last_activity = timers.last_activity.max(last_packet.unwrap_or_default());
+        let dpd_ms = interval_ms(record, ctx);
+        let due_at = timers.last_activity.after(dpd_ms);
+        if dpd_ms == 0 || due_at > ctx.now {
+            delay.turn = Turn::NotDelayed;
             return None;
         }
-        if timers.liveness_not_before > ctx.now {
+        if delay.not_before > ctx.now {
             return None;
         }
-        let spacing_ms = match load {
-            LogLoad::Unbatched => limits::LIVENESS_SPACING_MS,
-            // Twice the rate that the segment needs if all of its SAs are idle.
-            _ => (dpd_ms / (2 * sas)).clamp(1, limits::LIVENESS_BATCHED_SPACING_MS),
-        };
-        let burst_ms = limits::LIVENESS_BURST * spacing_ms;
-        let booked_ms = self.liveness_booked_until.since(ctx.now);
-        let is_limited = load == LogLoad::Unbatched
-            && booked_ms >= burst_ms
-            && timers.liveness_deferrals < limits::LIVENESS_DEFERRALS_MAX;
-        let overdue_ms = ctx.now.since(timers.last_activity.after(dpd_ms));
-        let pause_ms = match is_limited || self.recovery.has_queue() {
-            true => Some(dpd_ms),
-            // One slow commit congests the log for a moment, so the pause grows with the time that the check has waited.
-            false => (load == LogLoad::Congested)
-                .then(|| overdue_ms.saturating_mul(2).max(limits::LIVENESS_PAUSE_MIN_MS).min(dpd_ms)),
-        };
-        if let Some(pause_ms) = pause_ms {
-            // The random part spreads the checks that are due together.
-            timers.liveness_not_before = ctx.now.after(pause_ms - ctx.rng.u64() % pause_ms.div_ceil(2));
-            timers.liveness_deferrals += u8::from(is_limited);
+
+        let load = ctx.view.log_load();
+        if load == LogLoad::Unbatched
+            && self.liveness_rate.exceeds_fixed_rate(ctx.now)
+            && let Some(turn) = delay.turn.postponed_again()
+        {
+            delay.turn = turn;
+            delay.postpone(dpd_ms, ctx);
             return None;
         }
-        if load == LogLoad::Unbatched {
-            self.liveness_booked_until = ctx.now.after(booked_ms.min(burst_ms) + spacing_ms);
-        } else if timers.liveness_deferrals == 0 {
-            // The check books its turn, so it waits only once. Connections with a longer interval may have booked far ahead.
-            self.liveness_booked_until = ctx.now.after(booked_ms + spacing_ms);
-            if booked_ms > burst_ms {
-                (timers.liveness_not_before, timers.liveness_deferrals) =
-                    (ctx.now.after((booked_ms - burst_ms).min(dpd_ms.div_ceil(2))), 1);
+        if self.recovery.has_queue() {
+            delay.postpone(dpd_ms, ctx);
+            return None;
+        }
+        match load {
+            LogLoad::Congested => {
+                delay.postpone(back_off_ms(ctx.now.since(due_at), dpd_ms), ctx);
                 return None;
             }
+            LogLoad::Unbatched => self.liveness_rate.book_at_fixed_rate(ctx.now),
+            LogLoad::Batched if delay.turn == Turn::NotDelayed => {
+                if let Some(turn_at) = self.liveness_rate.book_turn(dpd_ms, sa_count, ctx.now) {
+                    *delay = CheckDelay { not_before: turn_at, turn: Turn::Booked };
+                    return None;
+                }
+            }
+            // The check has waited already.
+            LogLoad::Batched => {}
         }
-        (timers.last_activity, timers.liveness_deferrals) = (ctx.now, 0);
+
+        delay.turn = Turn::NotDelayed;
+        timers.last_activity = ctx.now;
         self.request_with(record, Vec::new(), liveness_request(), ctx)
     }
 
@@ -104,6 +141,59 @@ impl Endpoint {
             sa.schedule(record, ctx);
         }
     }
+}
+
+impl CheckDelay {
+    /// Waits for half of `pause_ms` to all of it. The random part spreads the checks that are due together.
+    fn postpone(&mut self, pause_ms: u64, ctx: &mut Context<'_>) {
+        let jitter_ms = ctx.rng.u64() % pause_ms.div_ceil(2);
+        self.not_before = ctx.now.after(pause_ms - jitter_ms);
+    }
+}
+
+impl Turn {
+    /// Counts one more postponement. Returns `None` at the limit, so that a dead peer is detected at any load.
+    fn postponed_again(self) -> Option<Turn> {
+        let times = match self {
+            Turn::NotDelayed => 0,
+            Turn::Booked => 1,
+            Turn::Postponed(times) => times,
+        };
+        (times < limits::LIVENESS_DEFERRALS_MAX).then(|| Turn::Postponed(times + 1))
+    }
+}
+
+impl CheckRate {
+    const FIXED_BURST_MS: u64 = limits::LIVENESS_BURST * limits::LIVENESS_SPACING_MS;
+
+    fn exceeds_fixed_rate(&self, now: Millis) -> bool {
+        self.booked_until.since(now) >= Self::FIXED_BURST_MS
+    }
+
+    /// Books a check that is sent now. Checks beyond the burst do not add up, because they could not be postponed.
+    fn book_at_fixed_rate(&mut self, now: Millis) {
+        let booked_ms = self.booked_until.since(now).min(Self::FIXED_BURST_MS);
+        self.booked_until = now.after(booked_ms + limits::LIVENESS_SPACING_MS);
+    }
+
+    /// Books the next turn in a segment of `sa_count` IKE SAs. Returns its time, or `None` if it is now.
+    fn book_turn(&mut self, dpd_ms: u64, sa_count: u64, now: Millis) -> Option<Millis> {
+        // Twice the rate that the segment needs if all of its SAs are idle.
+        let spacing_ms = (dpd_ms / (2 * sa_count)).clamp(1, limits::LIVENESS_BATCHED_SPACING_MS);
+        let booked_ms = self.booked_until.since(now);
+        self.booked_until = now.after(booked_ms + spacing_ms);
+
+        let beyond_burst_ms = booked_ms.saturating_sub(limits::LIVENESS_BURST * spacing_ms);
+        // Connections with a longer interval may have booked far ahead.
+        let wait_ms = beyond_burst_ms.min(dpd_ms.div_ceil(2));
+        (wait_ms > 0).then(|| now.after(wait_ms))
+    }
+}
+
+/// Returns the pause while the log is congested. One slow commit congests it only for a moment, so the pause starts
+/// short and grows with the time that the check has waited.
+fn back_off_ms(overdue_ms: u64, dpd_ms: u64) -> u64 {
+    overdue_ms.saturating_mul(2).max(limits::LIVENESS_PAUSE_MIN_MS).min(dpd_ms)
 }
 
 fn interval_ms(record: &IkeRecord, ctx: &Context<'_>) -> u64 {

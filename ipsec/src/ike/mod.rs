@@ -216,8 +216,7 @@ pub struct Endpoint {
     recovery: Recovery,
     keepalives: Keepalives,
     relocation: Relocation,
-    /// The rate limit of liveness checks: each advances this time by its spacing.
-    liveness_booked_until: Millis,
+    liveness_rate: dpd::CheckRate,
     /// (second, replies sent in it): the rate limit for unprotected notifies.
     stray_replies: (u64, u32),
     /// The repeated responses of deleted IKE SAs.
@@ -242,7 +241,7 @@ impl Endpoint {
             recovery: Recovery::default(),
             keepalives: Keepalives::default(),
             relocation: Relocation::new(ctx),
-            liveness_booked_until: Millis(0),
+            liveness_rate: dpd::CheckRate::default(),
             stray_replies: (0, 0),
             tombstone_replies: Bucket::default(),
         };

@@ -26,6 +26,7 @@ use crate::policy::{Connection, ManagedUser};
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
+use super::dpd::CheckDelay;
 use super::idle::IdleTimer;
 use super::rekey_child::outstanding_child_rekey;
 use super::{Context, LogLoad, SaCommand, mobike, reauth};
@@ -33,9 +34,7 @@ use super::{Context, LogLoad, SaCommand, mobike, reauth};
 pub(super) struct Timers {
     /// The last time at which the peer was known to be alive.
     pub last_activity: Millis,
-    /// No liveness check is sent before this time, which has been postponed `liveness_deferrals` times in a row.
-    pub liveness_not_before: Millis,
-    pub liveness_deferrals: u8,
+    pub liveness: CheckDelay,
     pub retransmit: Option<Retransmit>,
     pub ike: Lifetime,
     /// The end of the RADIUS session, of the authentication lifetime or of the managed user, whichever comes first.
@@ -114,8 +113,7 @@ impl Timers {
         let mut timers = Timers {
             expired_child: None,
             last_activity: ctx.now,
-            liveness_not_before: Millis(0),
-            liveness_deferrals: 0,
+            liveness: CheckDelay::default(),
             retransmit: None,
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
             end: None,
@@ -314,7 +312,7 @@ impl Timers {
             return Millis(0);
         }
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
-        let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
+        let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness.not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
         let liveness = liveness.map(|at| load.align(at));
         let others = [self.ike.next(), self.reauth, self.follow_up, liveness];
