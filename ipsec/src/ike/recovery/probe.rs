@@ -10,6 +10,8 @@
 //! slowly, because wide rounds would add to the congestion. It probes the ID after the request last: a peer keeps only its latest
 //! response, and would replace that to the request. Retransmissions have their own timer, because a round can wait for minutes.
 
+use std::ops::Range;
+
 use crate::limits::recovery::{
     NARROW_ROUNDS, NARROW_WIDTH, PAUSE_MS, PROBE_BATCH, PROTECTED_TRIES, QUIET_TRIES, REORDER_MS,
     RETRANSMIT_MAX_MS, WIDTHS,
@@ -27,7 +29,10 @@ const REPEAT_EVERY: u32 = 16 * PROBE_BATCH;
 
 /// The pause after the first round. It doubles up to `PAUSE_MS`.
 const FIRST_PAUSE_MS: u64 = 250;
+/// Keeps the doubling from overflowing.
+const DOUBLINGS_MAX: u32 = 16;
 
+/// The state of one IKE SA's search.
 pub(super) struct Search {
     /// The peer expects at least this ID.
     pub floor: MessageId,
@@ -37,19 +42,27 @@ pub(super) struct Search {
     pub at: Millis,
     /// IDs from this one on have not been probed.
     probed_end: u32,
-    round: u32,
-    /// The narrow rounds that have been inserted before this round.
-    narrow_rounds: u32,
-    /// The number of IDs sent in this round.
-    sent: u32,
-    /// The last batch has repeated the first one of its round.
-    has_repeated: bool,
+    round: Round,
     /// No probe is assumed to be in flight from this time on.
     drained_at: Millis,
     /// Set if a request with the ID `floor` was sent.
     request: Option<Retransmission>,
 }
 
+/// The progress of the current round.
+#[derive(Default)]
+struct Round {
+    /// Counts from 0, and selects the width.
+    number: u32,
+    /// The narrow rounds that have been inserted before this round.
+    narrow_before: u32,
+    /// The number of IDs that this round has probed.
+    sent: u32,
+    /// The last batch has repeated the first one.
+    has_repeated: bool,
+}
+
+/// The timer of a request that is unanswered.
 #[derive(Clone, Copy)]
 struct Retransmission {
     at: Millis,
@@ -64,10 +77,7 @@ impl Search {
             found: false,
             at: now,
             probed_end: floor.0,
-            round: 0,
-            narrow_rounds: 0,
-            sent: 0,
-            has_repeated: false,
+            round: Round::default(),
             drained_at: now,
             request: None,
         }
@@ -75,18 +85,25 @@ impl Search {
 
     /// Records that a request with this ID was sent. The search resumes if it stays unanswered.
     pub fn requested(&mut self, id: MessageId, now: Millis) {
-        // Otherwise the peer has answered a probe with that ID meanwhile.
-        if id >= self.floor {
-            let (probed_end, at) =
-                (self.probed_end.max(id.0.saturating_add(1)), now.after(RETRANSMIT_FIRST_MS));
-            let request = Some(Retransmission { at, wait_ms: RETRANSMIT_FIRST_MS, tries: 0 });
-            *self = Search { request, at: at.after(PAUSE_MS), round: 1, probed_end, ..Search::new(id, now) };
+        if id < self.floor {
+            // The peer has answered a probe with that ID meanwhile.
+            return;
         }
+        let request = Retransmission::first(now);
+        *self = Search {
+            request: Some(request),
+            at: request.at.after(PAUSE_MS),
+            // The retransmissions take the place of the narrowest round.
+            round: Round { number: 1, ..Round::default() },
+            probed_end: self.probed_end.max(id.0.saturating_add(1)),
+            ..Search::new(id, now)
+        };
     }
 
     /// Returns when a request with the ID `floor` may be sent.
     pub fn request_at(&self) -> Millis {
-        if self.probed_end > self.floor.0.saturating_add(1) { self.drained_at } else { Millis(0) }
+        // A probe with a higher ID may still be in flight, and the peer would accept it after the request.
+        if self.probed_end > self.id_at(1) { self.drained_at } else { Millis(0) }
     }
 
     /// Returns true between `requested` and the first retransmission.
@@ -115,7 +132,9 @@ impl Search {
     /// Starts again with the narrowest round, at once.
     pub fn restart(&mut self, now: Millis) {
         if self.request.is_none() {
-            (self.round, self.sent, self.at) = (0, 0, self.at.min(now));
+            self.round.number = 0;
+            self.round.sent = 0;
+            self.at = self.at.min(now);
         }
     }
 
@@ -126,55 +145,118 @@ impl Search {
 
     /// Records an authentic response with this ID.
     pub fn answered(&mut self, id: MessageId) {
-        (self.floor, self.found) = (self.floor.max(MessageId(id.0.saturating_add(1))), true);
+        self.floor = self.floor.max(MessageId(id.0.saturating_add(1)));
+        self.found = true;
     }
 
     /// Returns the IDs of the next batch in descending order, and schedules the following batch. A due
     /// retransmission is a batch of its own. `is_cautious` inserts narrow rounds.
     pub fn next_batch(&mut self, is_cautious: bool, now: Millis) -> Vec<MessageId> {
         if let Some(request) = self.request.as_mut().filter(|request| request.at <= now) {
-            let wait_ms = (request.wait_ms * RETRANSMIT_PERCENT / 100).min(RETRANSMIT_MAX_MS);
-            *request = Retransmission { at: now.after(wait_ms), wait_ms, tries: request.tries + 1 };
+            request.back_off(now);
             return vec![self.floor];
         }
-        let id = |offset: u32| self.floor.0.saturating_add(offset);
-        let skipped = self.has_fewer_tries(PROTECTED_TRIES).then(|| id(1));
-        let ids =
-            |from, end| (id(from)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
-        // A request is retransmitted anyway.
-        let is_due = self.request.is_none() && self.sent > 0 && self.sent.is_multiple_of(REPEAT_EVERY);
-        self.has_repeated = is_due && !self.has_repeated;
-        if self.has_repeated {
-            (self.at, self.drained_at) = (now, now.after(REORDER_MS));
-            return ids(0, PROBE_BATCH);
+        self.drained_at = now.after(REORDER_MS);
+
+        // The lowest ID needs no repetition while a request with it is being retransmitted.
+        let repeats = self.request.is_none() && self.round.should_repeat_first_batch();
+        self.round.has_repeated = repeats;
+        let offsets = if repeats {
+            self.at = now;
+            0..PROBE_BATCH
+        } else if is_cautious && self.round.may_insert_narrow() {
+            self.insert_narrow_round(now)
+        } else {
+            self.continue_round(is_cautious, now)
+        };
+        self.ids(offsets)
+    }
+
+    /// Probes a few IDs in one batch, and leaves the wider round for later. Returns their offsets from `floor`.
+    fn insert_narrow_round(&mut self, now: Millis) -> Range<u32> {
+        self.note_probed(NARROW_WIDTH);
+        self.at = now.after(self.pause_ms(true));
+        self.round.narrow_before += 1;
+        0..NARROW_WIDTH
+    }
+
+    /// Probes the next IDs of the round, and pauses if they are its last. Returns their offsets from `floor`.
+    fn continue_round(&mut self, is_cautious: bool, now: Millis) -> Range<u32> {
+        let width = self.round.width();
+        let offsets = self.round.sent..width.min(self.round.sent + PROBE_BATCH);
+        self.note_probed(offsets.end);
+        if offsets.end == width {
+            self.at = now.after(self.pause_ms(is_cautious));
+            self.round = Round { number: self.round.number + 1, ..Round::default() };
+        } else {
+            self.at = now;
+            self.round.sent = offsets.end;
         }
-        let is_narrow = is_cautious && self.round > 0 && self.sent == 0 && self.narrow_rounds < NARROW_ROUNDS;
-        let end = if is_narrow { NARROW_WIDTH } else { width(self.round).min(self.sent + PROBE_BATCH) };
-        let batch = ids(self.sent, end);
-        self.probed_end = self.probed_end.max(id(end));
-        (self.sent, self.at, self.drained_at) = (end, now, now.after(REORDER_MS));
-        if is_narrow || end == width(self.round) {
-            let pause_ms = match (self.request, is_cautious) {
-                (Some(_), _) => PAUSE_MS,
-                (None, true) => RETRANSMIT_FIRST_MS << (self.round + self.narrow_rounds).min(16),
-                (None, false) => FIRST_PAUSE_MS << self.round.min(16),
-            };
-            (self.at, self.sent) = (now.after(pause_ms.min(PAUSE_MS)), 0);
-            (self.round, self.narrow_rounds) =
-                if is_narrow { (self.round, self.narrow_rounds + 1) } else { (self.round + 1, 0) };
+        offsets
+    }
+
+    fn note_probed(&mut self, end_offset: u32) {
+        self.probed_end = self.probed_end.max(self.id_at(end_offset));
+    }
+
+    /// Returns the pause after the round that ends now. It doubles with each round, up to `PAUSE_MS`.
+    fn pause_ms(&self, is_cautious: bool) -> u64 {
+        let doubled = |first_ms: u64, rounds: u32| (first_ms << rounds.min(DOUBLINGS_MAX)).min(PAUSE_MS);
+        if self.request.is_some() {
+            // The retransmissions are more likely to succeed than the probes.
+            PAUSE_MS
+        } else if is_cautious {
+            doubled(RETRANSMIT_FIRST_MS, self.round.number + self.round.narrow_before)
+        } else {
+            doubled(FIRST_PAUSE_MS, self.round.number)
         }
-        batch
+    }
+
+    /// Returns the IDs at these offsets from `floor`, in descending order.
+    fn ids(&self, offsets: Range<u32>) -> Vec<MessageId> {
+        // A probe with the ID after the request would make the peer discard its response to that request.
+        let protected = self.has_fewer_tries(PROTECTED_TRIES).then(|| self.id_at(1));
+        let ascending = self.id_at(offsets.start)..self.id_at(offsets.end);
+        ascending.rev().filter(|&id| Some(id) != protected).map(MessageId).collect()
+    }
+
+    fn id_at(&self, offset: u32) -> u32 {
+        self.floor.0.saturating_add(offset)
     }
 }
 
-/// Returns the number of IDs in a round. Later rounds are mostly narrow: they only wait for a network that comes up
-/// late, and the address may have been reassigned by then.
-fn width(round: u32) -> u32 {
-    match WIDTHS.get(round as usize) {
-        Some(&width) => width,
-        None if round.is_multiple_of(WIDEST_EVERY) => WIDTHS[3],
-        None if round.is_multiple_of(WIDE_EVERY) => WIDTHS[2],
-        None => WIDTHS[1],
+impl Round {
+    /// Returns the number of IDs in the round. Later rounds are mostly narrow: they only wait for a network that comes
+    /// up late, and the address may have been reassigned by then.
+    fn width(&self) -> u32 {
+        match WIDTHS.get(self.number as usize) {
+            Some(&width) => width,
+            None if self.number.is_multiple_of(WIDEST_EVERY) => WIDTHS[3],
+            None if self.number.is_multiple_of(WIDE_EVERY) => WIDTHS[2],
+            None => WIDTHS[1],
+        }
+    }
+
+    fn should_repeat_first_batch(&self) -> bool {
+        self.sent > 0 && self.sent.is_multiple_of(REPEAT_EVERY) && !self.has_repeated
+    }
+
+    /// Narrow rounds go before a round has started. The first round is narrow itself.
+    fn may_insert_narrow(&self) -> bool {
+        self.number > 0 && self.sent == 0 && self.narrow_before < NARROW_ROUNDS
+    }
+}
+
+impl Retransmission {
+    fn first(now: Millis) -> Retransmission {
+        Retransmission { at: now.after(RETRANSMIT_FIRST_MS), wait_ms: RETRANSMIT_FIRST_MS, tries: 0 }
+    }
+
+    /// Counts a retransmission, and schedules the next one after a longer wait.
+    fn back_off(&mut self, now: Millis) {
+        self.tries += 1;
+        self.wait_ms = (self.wait_ms * RETRANSMIT_PERCENT / 100).min(RETRANSMIT_MAX_MS);
+        self.at = now.after(self.wait_ms);
     }
 }
 
