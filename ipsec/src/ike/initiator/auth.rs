@@ -28,7 +28,7 @@ use crate::ike::follow_up::keyed_child;
 use crate::ike::keys::{IntAuth, Nonces};
 use crate::ike::managed_users::check_active;
 use crate::ike::port_selectors::announce_fragments;
-use crate::ike::responder::auth::peer_capabilities;
+use crate::ike::responder::establish::peer_capabilities;
 use crate::ike::responder::half_open::Announced;
 use crate::ike::{
     Action, Context, Decision, Endpoint, Event, authentication, fragments, message_id_sync, negotiate, ppk,

@@ -3,7 +3,10 @@
 pub(super) mod auth;
 pub(super) mod configuration;
 pub mod cookie;
+pub(super) mod establish;
 pub(super) mod half_open;
 pub(super) mod init;
 pub(super) mod intermediate;
+mod lease;
 mod redirect;
+mod replaced;

@@ -1,0 +1,140 @@
+//! Decides which older IKE SAs of a peer its new login replaces (RFC 7296, 2.4, 2.8.3).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crate::datagram::Datagram;
+use crate::policy::{Connection, Identity, Unique};
+use crate::record::{IkeRecord, Phase, Side, Step};
+use crate::wire::{NotifyType, Payloads};
+
+use super::half_open::VerifiedAuth;
+use super::lease::requested_addresses;
+use crate::ike::diagnosis::{Cause, Reason};
+use crate::ike::initiator::duplicates::{may_be_simultaneous, spare_reopened};
+use crate::ike::nodes::{NodeState, Nodes};
+use crate::ike::tunnel_limit::Ended;
+use crate::ike::{Context, managed_users};
+
+/// The IKE SAs that a new login ends or removes.
+pub(super) struct Replaced {
+    /// Those that are established.
+    older: Vec<Arc<IkeRecord>>,
+    /// No policy replaces `older`; the peer only renews it.
+    is_reauthentication: bool,
+    ended: Ended,
+}
+
+impl Replaced {
+    /// Returns what the new IKE SA `record` replaces. Fails if the peer has established a newer one meanwhile.
+    pub fn by(
+        record: &IkeRecord,
+        connection: &Connection,
+        auth: &VerifiedAuth,
+        ctx: &Context<'_>,
+    ) -> Result<Replaced, Reason> {
+        let VerifiedAuth { datagram, payloads, .. } = auth;
+        let peer = &record.peer_id;
+        let mut older = superseded(connection, peer, payloads, ctx);
+        let is_reauthentication = older.is_empty();
+        if is_reauthentication {
+            older.extend(reauthenticated(connection, peer, payloads, datagram, ctx));
+        }
+        if older.iter().any(|other| has_overtaken(other, record, ctx)) {
+            return Err(Cause::Superseded
+                .because("the peer has established a newer IKE SA since this attempt started"));
+        }
+        if !payloads.has_notify(NotifyType::INITIAL_CONTACT) {
+            spare_reopened(&mut older, record, ctx);
+        }
+        Ok(Replaced { older, is_reauthentication, ended: Ended::of(connection, peer, ctx) })
+    }
+
+    /// Returns the IKE SAs whose inner addresses the new one may take.
+    pub fn releasing_addresses(&self) -> Vec<Arc<IkeRecord>> {
+        [&self.older[..], &self.ended.holders].concat()
+    }
+
+    /// Returns the steps that make room for the finished `record`. `fixed` holds the addresses of a managed user.
+    pub fn steps(
+        mut self,
+        record: &IkeRecord,
+        request: &Payloads,
+        fixed: &[IpAddr],
+        ctx: &Context<'_>,
+    ) -> Vec<Step> {
+        // A reauthentication that yields no tunnel leaves the old one in place.
+        if self.is_reauthentication && record.inner_addresses.is_empty() {
+            self.older.clear();
+        }
+        // After INITIAL_CONTACT the peer needs no Delete. That does not cover an IKE SA that we initiated: it may have
+        // come up after the peer sent this request.
+        let is_forgotten =
+            |old: &IkeRecord| old.initiator == Side::Peer && request.has_notify(NotifyType::INITIAL_CONTACT);
+        let supersede = |old: &Arc<IkeRecord>| Step::Supersede { spi: old.spi, silently: is_forgotten(old) };
+        let mut steps: Vec<Step> = self.older.iter().map(supersede).collect();
+        steps.extend(self.ended.steps);
+
+        // An address has one holder (I9), so a fixed address is taken from whichever IKE SA has it.
+        let taken: Vec<IpAddr> =
+            fixed.iter().copied().filter(|ip| record.inner_addresses.contains(ip)).collect();
+        let holders = managed_users::other_holders(&taken, &self.older, ctx);
+        steps.extend(holders.iter().map(|holder| Step::Supersede { spi: holder.spi, silently: false }));
+        steps
+    }
+}
+
+/// Returns the older IKE SAs of this peer that the new one replaces, on INITIAL_CONTACT or by the `unique` policy.
+/// Excludes one that we initiated simultaneously: `initiator` resolves that collision.
+//= IK-54
+fn superseded(
+    connection: &Connection,
+    peer: &Identity,
+    payloads: &Payloads,
+    ctx: &Context<'_>,
+) -> Vec<Arc<IkeRecord>> {
+    let replaces = match connection.unique {
+        Unique::Replace => true,
+        Unique::Keep => payloads.has_notify(NotifyType::INITIAL_CONTACT),
+        Unique::Never => false,
+    };
+    if !replaces || connection.is_unverified(peer) {
+        return Vec::new();
+    }
+    let mut older = ctx.view.of_peer(&connection.name, peer);
+    older.retain(|record| record.phase == Phase::Established && !may_be_simultaneous(record, ctx));
+    older
+}
+
+/// Returns the IKE SA that the peer replaces in a make-before-break reauthentication: one from the same outer address
+/// and port whose inner address it requests. Another device of that user may request the address too, because it had it
+/// before, but not from that port. An address has one holder (I9), so the old IKE SA ends at once.
+fn reauthenticated(
+    connection: &Connection,
+    peer: &Identity,
+    payloads: &Payloads,
+    datagram: &Datagram,
+    ctx: &Context<'_>,
+) -> Option<Arc<IkeRecord>> {
+    let request = payloads.config()?;
+    let requested = [true, false].into_iter().flat_map(|v4| requested_addresses(request, v4)).flatten();
+    let requested: Vec<IpAddr> = requested.filter(|ip| !ip.is_unspecified()).collect();
+    if requested.is_empty() || connection.is_unverified(peer) {
+        return None;
+    }
+    let nodes = Nodes::of(ctx);
+    ctx.view.of_peer(&connection.name, peer).into_iter().find(|old| {
+        // A NAT may choose another port towards another node.
+        let left_node = old.path.peer.ip() == datagram.peer.ip()
+            && nodes.state(old.path.local.ip()) != NodeState::Serving;
+        old.phase == Phase::Established
+            && (left_node || [old.path.peer, old.ike_path().peer].contains(&datagram.peer))
+            && old.inner_addresses.iter().any(|ip| requested.contains(ip))
+    })
+}
+
+/// Returns true if `other` was established after `attempt` started. The delayed or replayed IKE_AUTH of an abandoned
+/// attempt must not replace the peer's current tunnel. A timestamp in the future is a clock error and is ignored.
+fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> bool {
+    attempt.established_at < other.established_at && other.established_at <= ctx.utc
+}
