@@ -56,7 +56,8 @@ impl<'a> StatusCheck<'a> {
     /// Fails if a CRL lists a certificate of the path.
     pub fn check_unlisted(&self, steps: &[Step<'_>], pending: &[IssuerId]) -> Result<(), ChainError> {
         for (at, Step { certificate, issuer, .. }) in steps.iter().enumerate() {
-            let (ca, serial) = ((issuer.subject_id, issuer.id), &certificate.serial);
+            let ca = (issuer.subject_id, issuer.id);
+            let serial = &certificate.serial;
             if self.store.revocations.is_revoked(issuer.id, serial)
                 || self.is_listed_by_other(ca, serial, &issuers(&steps[at..]), pending)
             {
@@ -68,7 +69,8 @@ impl<'a> StatusCheck<'a> {
 
     /// Applies the revocation policy to a path that has passed `check_unlisted`, and sets `is_good`.
     pub fn check_statuses(&self, steps: &mut [Step<'_>], pending: &[IssuerId]) -> Result<(), ChainError> {
-        let (TrustStore { revocations, policy, .. }, cas) = (self.store, issuers(steps));
+        let TrustStore { revocations, policy, .. } = self.store;
+        let cas = issuers(steps);
         for (at, step) in steps.iter_mut().enumerate() {
             let status = revocations.status(step.issuer.id, step.certificate, self.rules, self.now);
             let is_required = match status {
@@ -88,21 +90,40 @@ impl<'a> StatusCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether another key of one of its CAs has revoked a stored path, which has only the IDs of the CAs.
+    /// Returns whether another key of one of its CAs has revoked a stored path.
+    ///
+    /// Another key is recognised by the CA's name, but a stored path has only the IDs of its CAs, and at most one name.
+    /// A CA whose name is not known either way is skipped.
     pub fn is_revoked_by_other(&self, path: &CertificationPath) -> bool {
-        let cas: Vec<_> =
+        // For each link, the certificate of its issuer if this node has it.
+        let cas: Vec<Option<&Certificate>> =
             path.links.iter().map(|link| self.known().find(|it| it.id == link.issuer)).collect();
-        let requires_name = self.store.rules.as_ref().is_some_and(|rules| rules.ca_name.is_some());
-        let stored_name = path.profile.as_ref().and_then(|it| it.ca_name.as_deref()).map(NameId::of);
-        // The path has the name of its first CA, or else the required one, whose place follows only by elimination.
-        let is_only_unknown =
-            cas.iter().flatten().filter(|ca| Some(ca.subject_id) != stored_name).count() + 1 == cas.len();
+        let stored = self.stored_name(path, &cas);
         path.links.iter().enumerate().any(|(at, link)| {
-            let is_named = if requires_name { is_only_unknown } else { at == 0 };
-            let name = cas[at].map(|ca| ca.subject_id).or(stored_name.filter(|_| is_named));
-            let above = cas[at..].iter().flatten().copied().collect::<Vec<_>>();
-            name.is_some_and(|name| self.is_listed_by_other((name, link.issuer), &link.serial, &above, &[]))
+            let name = match (cas[at], stored) {
+                (Some(ca), _) => ca.subject_id,
+                (None, Some((position, name))) if position == at => name,
+                (None, _) => return false,
+            };
+            let above: Vec<&Certificate> = cas[at..].iter().flatten().copied().collect();
+            self.is_listed_by_other((name, link.issuer), &link.serial, &above, &[])
         })
+    }
+
+    /// Returns the name that `path` stores, and the position in `cas` of the CA that has it, if that is certain.
+    fn stored_name(&self, path: &CertificationPath, cas: &[Option<&Certificate>]) -> Option<(usize, NameId)> {
+        let name = NameId::of(path.profile.as_ref()?.ca_name.as_deref()?);
+        let requires_name = self.store.rules.as_ref().is_some_and(|rules| rules.ca_name.is_some());
+        if !requires_name {
+            // Without a rule, a path stores the name of the peer's issuer.
+            return Some((0, name));
+        }
+        // With a rule, it stores the required name, which any CA of the path may have had. A known CA with another
+        // name is not that one. The position is certain if exactly one CA remains.
+        let could_have_name = |at: &usize| cas[*at].is_none_or(|ca| ca.subject_id == name);
+        let mut remaining = (0..cas.len()).filter(could_have_name);
+        let position = remaining.next()?;
+        remaining.next().is_none().then_some((position, name))
     }
 
     /// Returns the certificates of other keys that may sign the CRLs of the first CA of `above`.
@@ -119,6 +140,7 @@ impl<'a> StatusCheck<'a> {
         self.store.configured().chain(self.learned.iter())
     }
 
+    /// Returns whether a valid other key of the CA with this name and ID has revoked `serial`.
     //= RV-1
     fn is_listed_by_other(
         &self,
@@ -133,19 +155,22 @@ impl<'a> StatusCheck<'a> {
             // A revocation outlasts the certificate of its signer.
             let is_valid =
                 || [self.now, signed_at].into_iter().any(|at| self.is_signer(signer, above, at, &check));
+            // A signer that could not be checked within the limit revokes too.
             !pending.contains(&signer)
                 && revocations.is_revoked(signer, serial)
                 && (is_valid() || self.searches.get() > SEARCHES_MAX)
         })
     }
 
+    /// Returns whether a valid other key of the issuer has a current CRL that would list `certificate` if it were revoked.
     fn is_covered_by_other(
         &self,
         certificate: &Certificate,
         above: &[&Certificate],
         pending: &[IssuerId],
     ) -> bool {
-        let (revocations, issuer) = (&self.store.revocations, above[0]);
+        let revocations = &self.store.revocations;
+        let issuer = above[0];
         revocations.namesakes(issuer.subject_id, issuer.id).into_iter().any(|(signer, _)| {
             // Some CAs publish one CRL for each key, which lists only that key's certificates and does not say so.
             let is_named = certificate
