@@ -171,8 +171,9 @@ impl SegmentActor {
         let expected = inherited.records().filter_map(|it| Some((it.spi, it.requested_child()?))).collect();
         let endpoint = engine(&context, guard.segment, &expected, |ctx| {
             let mut endpoint = Endpoint::new(*guard, ctx);
-            for (exported, ago_ms) in &migrated.ike {
-                if let Err(error) = endpoint.import(exported, ago_ms + ctx.now.since(*since), ctx) {
+            for (exported, stored_ms) in &migrated.ike {
+                let age_ms = stored_ms + ctx.now.since(*since);
+                if let Err(error) = endpoint.import(exported, age_ms, ctx) {
                     tracing::warn!(segment = %guard.segment, %error, "cannot decode IKE state from the previous owner");
                 }
             }
@@ -216,16 +217,16 @@ impl SegmentActor {
         self.settle(SETTLE_TIMEOUT).await;
         let Guard { segment, epoch, .. } = self.guard;
         // The last epoch cannot be moved, since it has no successor.
-        let Some(next) = epoch.next() else { return };
-        let next = Owner { node: Some(to), epoch: next };
+        let Some(next_epoch) = epoch.next() else { return };
+        let next = Owner { node: Some(to), epoch: next_epoch };
         let (closed, result) = oneshot::channel();
         self.send_to_worker(vec![WorkerCommand::Close { segment, next, closed }]).await;
         // No response means that the worker has stopped and the process is exiting.
         let Ok(closed) = result.await else { return };
         let ike = self.engine(|endpoint, ctx| endpoint.export(ctx));
-        // If the requester has given up, the segment is reclaimed in a new epoch.
         let accounts = self.accounts.hand_over();
         let meters = self.meters.hand_over(self.installed.keys().copied());
+        // If the requester has given up, the segment is reclaimed in a new epoch.
         let _ = answer.send(Part { accounts, meters, ..Part::new(segment, epoch, closed, &ike) });
     }
 
@@ -233,7 +234,8 @@ impl SegmentActor {
     /// the log itself, to keep a deleted Child SA from carrying packets (I5).
     async fn settle(&mut self, timeout: Duration) {
         let deadline = tokio::time::Instant::now() + timeout;
-        let (mut applied, segment) = (self.context.cluster.applied(), self.guard.segment);
+        let mut applied = self.context.cluster.applied();
+        let segment = self.guard.segment;
         let is_in_segment =
             |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
         let mut has_changes = true;
@@ -278,11 +280,7 @@ impl SegmentActor {
     /// Handles `first`, and then runs until the mailbox closes.
     async fn run(mut self, mut first: Option<Message>, mut mailbox: mpsc::Receiver<Message>) {
         loop {
-            let timeout =
-                [self.endpoint.next_timeout(), self.accounts.next_tick(), self.uncommitted.next_check()]
-                    .into_iter()
-                    .flatten()
-                    .min();
+            let deadline = self.next_deadline();
             let next = async { if first.is_some() { first.take() } else { mailbox.recv().await } };
             tokio::select! {
                 message = next => match message {
@@ -295,7 +293,7 @@ impl SegmentActor {
                     Ok(completion) => self.on_completion(completion).await,
                     Err(error) => return tracing::error!(%error, "commit task failed"),
                 },
-                () = sleep_until_deadline(timeout) => {}
+                () = sleep_until_deadline(deadline) => {}
             }
             self.handle_timeouts().await;
             self.suspend_expired().await;
@@ -305,11 +303,18 @@ impl SegmentActor {
         }
     }
 
+    /// Returns when the engine, the accounting or the check of stalled commits next has work.
+    fn next_deadline(&self) -> Option<Millis> {
+        let deadlines =
+            [self.endpoint.next_timeout(), self.accounts.next_tick(), self.uncommitted.next_check()];
+        deadlines.into_iter().flatten().min()
+    }
+
     /// Updates the gauge, which covers all segments, by this segment's change.
     fn report_half_open(&mut self) {
-        let now = self.endpoint.half_open() as i64;
-        self.context.observe.metrics().ike_half_open.inc_by(now - self.half_open_reported);
-        self.half_open_reported = now;
+        let count = self.endpoint.half_open() as i64;
+        self.context.observe.metrics().ike_half_open.inc_by(count - self.half_open_reported);
+        self.half_open_reported = count;
     }
 
     async fn handle_message(&mut self, message: Message) {
@@ -424,7 +429,9 @@ impl SegmentActor {
             return self.commit_window(decision);
         }
         let Decision { change, replies, events } = decision;
-        let (spi, addresses) = (change.spi, addresses_of(&change));
+        let spi = change.spi;
+        let addresses = addresses_of(&change);
+        // Another segment of this node may be committing the same inner address. The decision is repeated after that.
         let Some(reservation) = self.context.reservations.reserve(addresses.clone()) else {
             let reservations = self.context.reservations.clone();
             self.commits.spawn_boxed(async move {
@@ -437,6 +444,7 @@ impl SegmentActor {
         self.uncommitted.insert(spi);
         let receipt = cluster.receipt(&change);
         self.meters.on_decision(&self.context, &change, &events, &receipt);
+        // The reply for a new Child SA may also have to wait for a route; see `peer_routes`.
         let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
         let routing = adds_child.then(|| (self.context.rpc.clone(), self.context.gateway.load().clone()));
         let events = PendingReport::new(&self.context.observe, receipt, events, ike_events::report_all);
@@ -554,7 +562,8 @@ fn engine<T>(
         throttle: Some(&context.throttle),
         quotas: Some(&context.quotas),
     };
-    let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
+    let now = SystemClock.now();
+    let utc = context.cluster_clock.utc();
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })
 }
 
@@ -589,8 +598,8 @@ fn addresses_of(change: &Change) -> Vec<IpAddr> {
 async fn sleep_until_deadline(deadline: Option<Millis>) {
     match deadline {
         Some(deadline) => {
-            let exported = deadline.since(SystemClock.now());
-            tokio::time::sleep(Duration::from_millis(exported)).await;
+            let remaining_ms = deadline.since(SystemClock.now());
+            tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
         }
         None => std::future::pending().await,
     }
