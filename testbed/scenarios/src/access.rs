@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use testbed_net::world::radius::FreeRadius;
 
-use super::eap_mschapv2::{PASSWORD, settings};
+use crate::eap::mschapv2::{PASSWORD, settings};
 use crate::prelude::*;
 
 scenarios! {
@@ -180,7 +180,7 @@ fn between_tunnels(env: &TestEnv) -> Result {
 
 fn radius(env: &TestEnv) -> Result {
     let root = Ca::root("test");
-    let gateway = super::radius_restrictions::gateway(env, &root)?;
+    let gateway = crate::radius::restrictions::gateway(env, &root)?;
     let connected =
         Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     let Connected { client, node, world } = &connected;

@@ -1,7 +1,7 @@
 //! A node gets a new `advertise` address, by the commands of "Changing a node's address" in docs/operate/operations.md.
 
-use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
+use crate::spare_voters::{member_row, wait_spare};
 
 scenarios! {
     /// the manual's procedure moves the leader, then a follower, to new addresses; the tunnel stays

@@ -85,5 +85,5 @@ fn oracles(env: &TestEnv) -> Result {
 
     let spis = [(first.spi_i, first.spi_r), (second.spi_i, second.spi_r)];
     let keys = keys::from_charon(&pair.client.log(), &spis, "aes256gcm16", ESP)?;
-    super::wire_checks::verify_with_tshark(env, &file, &keys)
+    crate::wire::verify_with_tshark(env, &file, &keys)
 }

@@ -2,9 +2,9 @@
 
 use testbed_net::fixtures::cloud::{self, Cloud, EXTRA, HOST, PREFIXES, SERVER_TABLE, TUNNELS, table};
 
-use super::firewall::{self, DROP_INVALID};
-use super::routing::ping;
+use crate::firewall::{self, DROP_INVALID};
 use crate::prelude::*;
+use crate::routing::ping;
 
 scenarios! {
     /// learned routes outlast a takeover; redundant tunnels are separated; a dead tunnel's traffic takes the other

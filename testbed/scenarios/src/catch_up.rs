@@ -1,7 +1,7 @@
 //! Catching up over a link so slow that one transfer outlasts the transport's timeouts (10 s in profile `ci`).
 
-use super::spare_voters::{member_row, padded_gateway, wait_spare};
 use crate::prelude::*;
+use crate::spare_voters::{member_row, padded_gateway, wait_spare};
 
 scenarios! {
     /// a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)

@@ -3,7 +3,7 @@
 
 use testbed_net::world::http::Server;
 
-use super::certificate_rules::with_remote;
+use crate::certificates::rules::with_remote;
 use crate::prelude::*;
 
 scenarios! {

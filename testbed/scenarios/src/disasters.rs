@@ -2,8 +2,8 @@
 
 use testbed_checkers::i1_no_repeats;
 
-use super::runbook::Runbook;
 use crate::prelude::*;
+use crate::runbook::Runbook;
 
 scenarios! {
     /// runbook: a new machine replaces a lost one

@@ -12,7 +12,7 @@ use testbed_net::fixtures::cloud::bird;
 use testbed_net::world::pontoon;
 use testbed_support::{netns, root};
 
-use super::cloud_vm::manual_example;
+use crate::cloud::manual_example;
 use crate::prelude::*;
 
 scenarios! {

@@ -4,9 +4,9 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use super::external_steering::set_next_hops;
-use super::forwarding::separate_owner_from_holder;
+use crate::forwarding::separate_owner_from_holder;
 use crate::prelude::*;
+use crate::steering::set_next_hops;
 
 scenarios! {
     /// `ct state invalid drop`, then a default-drop policy: before and after a takeover

@@ -9,10 +9,10 @@ use std::net::TcpStream;
 
 use testbed_support::netns;
 
-use super::cloud_vm::manual_example;
-use super::external_steering::set_next_hops;
-use super::firewall::check_responds;
+use crate::cloud::manual_example;
+use crate::firewall::check_responds;
 use crate::prelude::*;
+use crate::steering::set_next_hops;
 
 scenarios! {
     /// connections through NAT on the next hop survive a drain and a takeover

@@ -24,7 +24,7 @@ pub fn main() -> Result<bool> {
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     let trial = |scenario: crate::Scenario| {
         Trial::test(scenario.name, move || {
-            println!("{}: {}", scenario.name, scenario.description);
+            println!("{}: {} ({})", scenario.name, scenario.description, scenario.file);
             match sandbox::require().and_then(|()| run(scenario.run)) {
                 Err(Stop::Skipped(why)) => println!("skipped: {why}"),
                 result => result?,

@@ -7,9 +7,9 @@ use testbed_net::world::cluster::paths::LinkPath;
 use testbed_net::world::firewall::Firewall;
 use testbed_net::world::pontoon;
 
-use super::forwarding::separate_owner_from_holder;
-use super::snat::{Stream, check_datagrams};
+use crate::forwarding::separate_owner_from_holder;
 use crate::prelude::*;
+use crate::snat::{Stream, check_datagrams};
 
 scenarios! {
     /// firewalld is reported until `setup` configures it; snat works, and the nodes' ports are closed to the tunnels

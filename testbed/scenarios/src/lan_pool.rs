@@ -2,8 +2,8 @@
 
 use testbed_net::world::spray;
 
-use super::external_steering::set_next_hops;
 use crate::prelude::*;
+use crate::steering::set_next_hops;
 
 scenarios! {
     /// ARP and ND for leased addresses only, through a move, a rekey and a takeover

@@ -38,7 +38,7 @@ fn icmp_errors(env: &TestEnv) -> Result {
     let remote_ts = [FAR, FAR6].map(String::from).to_vec();
     client.connect(&Connection { remote_ts, ..Connection::client(ALICE) })?;
     for owner in cluster.edges() {
-        super::narrow_path::move_tunnel(&cluster, &client, owner)?;
+        crate::narrow_path::move_tunnel(&cluster, &client, owner)?;
         for to in [HOST, HOST6] {
             upload(&cluster.client, to).context(format!("upload to {to} through {owner}"))?;
         }

@@ -3,7 +3,7 @@
 use testbed_net::world::http::Server;
 use testbed_net::world::ocsp::{Responder, name_responder, signer, url};
 
-use super::certificate_rules::with_remote;
+use crate::certificates::rules::with_remote;
 use crate::prelude::*;
 
 scenarios! {

@@ -2,7 +2,7 @@
 
 use testbed_support::sandbox;
 
-use super::initiator::{BRANCH, branch, default_branch, echo, expect_tunnel, psk_config, wait_established};
+use crate::initiator::{BRANCH, branch, default_branch, echo, expect_tunnel, psk_config, wait_established};
 use crate::prelude::*;
 
 scenarios! {

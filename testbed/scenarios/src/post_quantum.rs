@@ -5,7 +5,7 @@
 
 use testbed_net::charon::Ppk;
 
-use super::initiator::{BRANCH, branch, expect_tunnel, psk_config, start_branch, wait_start_failed};
+use crate::initiator::{BRANCH, branch, expect_tunnel, psk_config, start_branch, wait_start_failed};
 use crate::prelude::*;
 
 scenarios! {

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use super::initiator::{BRANCH, default_branch, psk_config, wait_established};
+use crate::initiator::{BRANCH, default_branch, psk_config, wait_established};
 use crate::prelude::*;
 
 scenarios! {

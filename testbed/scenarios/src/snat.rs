@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_net::world::spray;
 
-use super::external_steering::set_next_hops;
-use super::narrow_path::add_chain;
+use crate::narrow_path::add_chain;
 use crate::prelude::*;
+use crate::steering::set_next_hops;
 
 scenarios! {
     /// translated connections survive a drain and two kills; fragments and ICMP errors find the owner; every node is reachable
@@ -48,7 +48,7 @@ fn handovers(env: &TestEnv, steering: &'static str) -> Result {
     route(&fixture)?;
     fixture.client.initiate(ALICE)?;
     check_nodes(&fixture)?;
-    let firewall = super::host_firewall::manual_ruleset()?;
+    let firewall = crate::host_firewall::manual_ruleset()?;
     fixture.cluster.edges().try_for_each(|edge| fixture.cluster.machine(edge).load_ruleset(&firewall))?;
     let owner = fixture.reconnect_until(|owner| Ok(fixture.cluster.placement()?[0].owner != Some(owner)))?;
     let mut idle = Stream::open(&fixture, &remote, REMOTE)?;

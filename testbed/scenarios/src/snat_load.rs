@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_support::netns::Repeater;
 
-use super::snat::{Stream, check_echo, entries, expect_shortage, udp};
 use crate::prelude::*;
+use crate::snat::{Stream, check_echo, entries, expect_shortage, udp};
 
 scenarios! {
     /// a /24 pool serves 30 DNS queries a second across a drain and a kill; a late answer arrives

@@ -2,8 +2,8 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use super::spare_voters::{member_row, wait_spare};
 use crate::prelude::*;
+use crate::spare_voters::{member_row, wait_spare};
 
 scenarios! {
     /// after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped

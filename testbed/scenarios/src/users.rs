@@ -10,7 +10,7 @@ use node_control::{Client, call};
 use testbed_net::world::pontoon::program;
 use testbed_support::parallel::parallel_map;
 
-use super::eap_mschapv2;
+use crate::eap::mschapv2;
 use crate::prelude::*;
 
 scenarios! {
@@ -47,7 +47,7 @@ impl Office {
         let gateway = password_gateway(env, &root, Key::Rsa, "the password in [secrets]")?;
         let gateway = Gateway { pools: vec!["10.99.0.0/30".into()], unique: "never", ..gateway };
         let cluster = Cluster::start(env, ClusterSpec::relaxed(), &without_secrets(&gateway))?;
-        let client = cluster.start_client(&eap_mschapv2::settings())?;
+        let client = cluster.start_client(&mschapv2::settings())?;
         let password_file = cluster.path("password").display().to_string();
         let text = format!("\u{feff}{PASSWORD}\r\n");
         std::fs::write(&password_file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())?;

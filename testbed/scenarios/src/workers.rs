@@ -1,7 +1,7 @@
 //! Nodes with different numbers of packet workers, and the relay between them.
 
-use super::external_steering::set_next_hops;
 use crate::prelude::*;
+use crate::steering::set_next_hops;
 
 scenarios! {
     /// nodes with 1, 4 and 3 workers: each drain is lossless, and a download survives a crash

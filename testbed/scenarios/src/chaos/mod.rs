@@ -25,6 +25,7 @@ pub mod own;
 pub mod recover;
 mod rekey_collision;
 mod restored;
+pub(crate) mod scenarios;
 mod silence;
 mod storm;
 mod work;

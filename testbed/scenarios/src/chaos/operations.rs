@@ -7,7 +7,7 @@ use crypto::rng::{Rng, SeededRng};
 use testbed_checkers::{i1_no_repeats, s24_no_crash};
 
 use super::{load, shuffled, wait_all_alive};
-use crate::eap_mschapv2::{PASSWORD, settings};
+use crate::eap::mschapv2::{PASSWORD, settings};
 use crate::initiator::{self, BRANCH};
 use crate::prelude::*;
 

@@ -1,0 +1,4 @@
+//! The commands that explain why a tunnel fails.
+
+pub(crate) mod capture;
+pub(crate) mod diagnose;
