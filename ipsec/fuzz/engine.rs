@@ -94,7 +94,7 @@ pub fn handover(data: &[u8]) {
 }
 
 /// Sends arbitrary inner packets from a client. None may be accepted with a foreign source address (I8) or twice (I7),
-/// and a preceding forgery with a higher sequence number must not move the window (S14).
+/// and a preceding forgery with a higher sequence number must not move the window.
 pub fn inbound(data: &[u8]) {
     let mut world = World::up(config(), policy());
     let record = world.established().remove(0);

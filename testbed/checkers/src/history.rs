@@ -1,4 +1,4 @@
-//! Membership reports, sampled from each node during a run with faults. Input for the S20 and S21 checkers.
+//! Membership reports, sampled from each node during a run with faults. Input for the `raft_progress` and `node_ids` checkers.
 
 /// One response to `pontoon members`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,23 +1,17 @@
 //! Checks invariants against packet captures and the reports of nodes and clients. Each invariant has one file, whose
 //! tests inject a violation.
 //!
-//! Checkers named `s*` cover safety properties beyond the `I` invariants. The remaining safety properties map as
-//! follows:
-//!
-//! ```text
-//!   S1 S2  I1     S6 S8  I3     S10      I5     S13  I7     S16 S17  I8      S19  `revisions`
-//!   S3     I2     S9     I4     S11 S12  I6     S15  I9     S18      I10     S22  I12
-//! ```
-//!
-//! S14, that no forged packet moves a replay window, is not visible in captures; the fuzz target `inbound` checks it.
+//! The checkers without a number cover what the invariants rest on. Each reports a violation under its file's name.
 //!
 //! A checker takes packets or views and returns the violations. An empty capture has no violations either, so every
 //! checker also counts the items that it checked.
 
 pub mod content;
+pub mod disjoint_blocks;
 pub mod history;
 pub mod i10_equal;
 pub mod i11_unauthenticated;
+pub mod i12_secrets;
 pub mod i1_no_repeats;
 pub mod i2_within_blocks;
 pub mod i3_same_bytes;
@@ -27,16 +21,14 @@ pub mod i6_one_owner;
 pub mod i7_once;
 pub mod i8_closed;
 pub mod i9_one_client;
+pub mod message_ids;
+pub mod no_crash;
+pub mod node_ids;
 pub mod pcap;
+pub mod raft_progress;
+pub mod rekeys;
 pub mod revisions;
-pub mod s20_never_back;
-pub mod s21_node_ids;
-pub mod s22_secrets;
-pub mod s23_rekeys;
-pub mod s24_no_crash;
-pub mod s4_blocks;
-pub mod s5_skips;
-pub mod s7_message_ids;
+pub mod skips;
 pub mod view;
 
 use std::hash::{DefaultHasher, Hash, Hasher};

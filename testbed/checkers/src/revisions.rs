@@ -1,4 +1,4 @@
-//! S19: the configuration behaves as one linearizable register. Each applied configuration gets a revision, on
+//! The configuration behaves as one linearizable register. Each applied configuration gets a revision, on
 //! condition that a given revision was in force before.
 //!
 //! The check is exact and independent of the code under test. Revisions grow by one, so their order is the only

@@ -4,10 +4,10 @@ use testbed_checkers::i5_stays_deleted::{self, Deleted};
 use testbed_checkers::i10_equal::{self, Sample};
 use testbed_checkers::i11_unauthenticated::{self, Burst};
 use testbed_checkers::pcap::{Packet, Payload, esp_header};
-use testbed_checkers::s23_rekeys::{self, Rekey};
+use testbed_checkers::rekeys::{self, Rekey};
 use testbed_checkers::{
     Report, i1_no_repeats, i2_within_blocks, i3_same_bytes, i4_survives, i6_one_owner, i7_once, i8_closed,
-    i9_one_client, s5_skips,
+    i9_one_client, skips,
 };
 use testbed_net::fixtures::cluster::{grants, of_client, rekey, views};
 use testbed_net::fixtures::{SLACK_US, inner_networks};
@@ -101,17 +101,17 @@ fn injected_violations(env: &TestEnv) -> Result {
     i11_unauthenticated::check(&[burst]).must_hold("I11")?;
     let written = Burst { after: burst.after + burst.packets, ..burst };
     expect_violation("I11: a log entry per unauthenticated packet", &i11_unauthenticated::check(&[written]))?;
-    s5_skips::check(&grants, &traffic.outside, US).must_hold("S5")?;
-    expect_violation("S5: skipped sequence numbers", &s5_skips::check(&grants, &with(at(4, 0x7f)), US))?;
-    let rekeys = |rekey: Rekey| s23_rekeys::check(&traffic.outside, US, &[rekey], GRACE_US, 0);
-    rekeys(rekeyed.clone()).must_hold("S23")?;
+    skips::check(&grants, &traffic.outside, US).must_hold("skips")?;
+    expect_violation("skips: skipped sequence numbers", &skips::check(&grants, &with(at(4, 0x7f)), US))?;
+    let rekeys = |rekey: Rekey| rekeys::check(&traffic.outside, US, &[rekey], GRACE_US, 0);
+    rekeys(rekeyed.clone()).must_hold("rekeys")?;
     let (gone, left) = (rekeyed.gone.clone(), rekeyed.left.clone());
     expect_violation(
-        "S23: both Child SAs remain",
+        "rekeys: both Child SAs remain",
         &rekeys(Rekey { left: [gone, left.clone()].concat(), ..rekeyed.clone() }),
     )?;
     expect_violation(
-        "S23: traffic on a replaced Child SA",
+        "rekeys: traffic on a replaced Child SA",
         &rekeys(Rekey { gone: left, left: vec![1], at_us: 0, ..rekeyed }),
     )
 }

@@ -20,7 +20,7 @@ const MUTANT_FAULT_PHASE_S: u64 = 10;
 const SEEDS_MAX: u64 = 100;
 
 /// The invariant that each mutant breaks, the faults that expose it (empty: all kinds), and the seed at which the search
-/// starts. S24 means that an assertion detects it first. `NeverAside` breaks no invariant and only delays a majority;
+/// starts. NoPanic means that an assertion detects it first. `NeverAside` breaks no invariant and only delays a majority;
 /// `cargo mutate` covers it.
 const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     (Mutant::OldBlock, Invariant::I2, &["crash"], 1),
@@ -29,7 +29,7 @@ const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     // openraft asserts this only in a debug build.
     (
         Mutant::LostVote,
-        if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable },
+        if cfg!(debug_assertions) { Invariant::NoPanic } else { Invariant::Durable },
         &["blackout"],
         1,
     ),
@@ -38,8 +38,8 @@ const BREAKS: [(Mutant, Invariant, &[&str], u64); 15] = [
     (Mutant::OtherReply, Invariant::I3, &["rough"], 1),
     (Mutant::EmptyWindow, Invariant::I7, &["crash"], 1),
     (Mutant::LostDelete, Invariant::I5, &["compact", "crash"], 2),
-    (Mutant::EarlyPurge, Invariant::S24, &["compact", "crash"], 1),
-    (Mutant::OldNode, Invariant::S24, &["lost-disk"], 1),
+    (Mutant::EarlyPurge, Invariant::NoPanic, &["compact", "crash"], 1),
+    (Mutant::OldNode, Invariant::NoPanic, &["lost-disk"], 1),
     (Mutant::AnyOrder, Invariant::I10, &[], 1),
     (Mutant::NoPreVote, Invariant::PreVote, &["halves"], 1),
     (Mutant::InClear, Invariant::I8, &["rough", "slow-disk"], 4),

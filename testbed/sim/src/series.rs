@@ -135,7 +135,7 @@ impl Run {
             None => &mut command,
         };
         let output = command.stderr(Stdio::piped()).output();
-        let broken = |why: String| Run { seed, violations: vec![("S24".into(), why)], ..Run::default() };
+        let broken = |why: String| Run { seed, violations: vec![("NoPanic".into(), why)], ..Run::default() };
         match output {
             Ok(output) => serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
                 broken(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))

@@ -2,9 +2,9 @@
 
 use testbed_checkers::history::Absence;
 use testbed_checkers::i11_unauthenticated::{self, Burst};
-use testbed_checkers::s23_rekeys::{self, Rekey};
+use testbed_checkers::rekeys::{self, Rekey};
 use testbed_checkers::view::{Sa, View};
-use testbed_checkers::{i4_survives, i5_stays_deleted, revisions, s5_skips};
+use testbed_checkers::{i4_survives, i5_stays_deleted, revisions, skips};
 use testbed_net::fixtures::cluster::{grants, views};
 use testbed_support::now_us;
 
@@ -50,11 +50,11 @@ impl RunRecord<'_> {
         let late_max = if suspends { LATE_MAX } else { 0 };
         let seen = check.finish(env, fixture, Allowed { late_max, new_sas: true })?;
         silence::check(env, &fixture.cluster, &seen, rounds)?;
-        s5_skips::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("S5")?;
+        skips::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("skips")?;
         let rekeys = [history.rekeys(), collisions.clone(), left_at_nodes(&views)].concat();
-        s23_rekeys::check(&seen.outside, SERVICE.into(), &rekeys, GRACE_US, late_max).must_hold("S23")?;
+        rekeys::check(&seen.outside, SERVICE.into(), &rekeys, GRACE_US, late_max).must_hold("rekeys")?;
         let (attempts, exchanges) = (history.attempts(), history.exchanges());
-        revisions::check(&attempts, &history.reads(), *first, *last).must_hold("S19")?;
+        revisions::check(&attempts, &history.reads(), *first, *last).must_hold("revisions")?;
         i5_stays_deleted::check(&seen.outside, SERVICE.into(), &history.deleted(), &views).must_hold("I5")?;
         check_at_most_once(env, fixture, &seen, rounds)?;
         let absences: Vec<Absence> = rounds.iter().flat_map(Round::absences).collect();

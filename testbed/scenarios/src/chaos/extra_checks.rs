@@ -1,14 +1,14 @@
 //! Checks of `cargo chaos` beyond I1 to I11: the properties that they rest on, and those not visible in packets.
 //!
 //! ```text
-//!   S4   sequence number blocks are disjoint   S20  terms and commit indexes never decrease
-//!   S7   message IDs are consecutive           S21  node IDs are never reused
-//!   I12  no key on a disk, a log or a link     S24  no node panics or exits unexpectedly
+//!   sequence number blocks are disjoint       terms and commit indexes never decrease
+//!   message IDs are consecutive               node IDs are never reused
+//!   no key on a disk, a log or a link (I12)   no node panics or exits unexpectedly
 //! ```
 
 use testbed_checkers::history::{Absence, MembersReport};
-use testbed_checkers::s22_secrets::Search;
-use testbed_checkers::{s4_blocks, s7_message_ids, s20_never_back, s21_node_ids, s24_no_crash};
+use testbed_checkers::i12_secrets::Search;
+use testbed_checkers::{disjoint_blocks, message_ids, no_crash, node_ids, raft_progress};
 use testbed_net::fixtures::cluster::grants;
 use testbed_net::keys;
 
@@ -22,11 +22,12 @@ pub fn check(
     pages: &[MembersReport],
     absences: &[Absence],
 ) -> Result {
-    s4_blocks::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("S4")?;
-    s7_message_ids::check(&seen.outside, SERVICE.into()).must_hold("S7")?;
-    s20_never_back::check(pages, absences).must_hold("S20")?;
-    s21_node_ids::check(pages, absences).must_hold("S21")?;
-    s24_no_crash::check(&fixture.cluster.histories()).must_hold("S24")?;
+    disjoint_blocks::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into())
+        .must_hold("disjoint_blocks")?;
+    message_ids::check(&seen.outside, SERVICE.into()).must_hold("message_ids")?;
+    raft_progress::check(pages, absences).must_hold("raft_progress")?;
+    node_ids::check(pages, absences).must_hold("node_ids")?;
+    no_crash::check(&fixture.cluster.histories()).must_hold("no_crash")?;
     check_no_key_leak(env, fixture, seen)
 }
 

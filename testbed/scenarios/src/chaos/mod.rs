@@ -6,8 +6,8 @@
 //!     8 tunnels, a datagram each 10 ms      clients that connect, rekey and leave; two that stay and rekey
 //!                                           an administrator per node; one of the loads in `extra`
 //!   round     stable ─> inject ─> hold: the majority serves in the last second ─> heal ─> converged within 5 s
-//!   end       I1 to I11 over every frame; nodes without quorum stopped sending; revisions are linearizable (S19);
-//!             blocks and rekeys (S5, S23); `extra_checks`; final reads are equal on all nodes
+//!   end       I1 to I11 over every frame; nodes without quorum stopped sending; revisions are linearizable;
+//!             skipped sequence numbers; rekeys; `extra_checks`; final reads are equal on all nodes
 //! ```
 //!
 //! `nemesis` defines the faults, `load` the workload, and `interrupted` the clients that a fault hits in the middle of

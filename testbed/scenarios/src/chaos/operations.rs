@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, TcpStream};
 
 use crypto::rng::{Rng, SeededRng};
-use testbed_checkers::{i1_no_repeats, s24_no_crash};
+use testbed_checkers::{i1_no_repeats, no_crash};
 
 use super::{load, shuffled, wait_all_alive};
 use crate::eap::mschapv2::{PASSWORD, settings};
@@ -60,7 +60,7 @@ pub fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result {
         env.note(format_args!("{name}: healthy after {:.1?}", started.elapsed()));
     }
     i1_no_repeats::check(&CapturedTraffic::read(&walk.fixture, capture.stop()?)?.outside).must_hold("I1")?;
-    s24_no_crash::check(&walk.fixture.cluster.histories()).must_hold("S24")
+    no_crash::check(&walk.fixture.cluster.histories()).must_hold("no_crash")
 }
 
 impl Walk {

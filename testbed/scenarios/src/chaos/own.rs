@@ -2,7 +2,7 @@
 //! every fault and rekey after it. The workload of the other runs depends on one address.
 
 use crypto::rng::SeededRng;
-use testbed_checkers::{s4_blocks, s7_message_ids, s24_no_crash};
+use testbed_checkers::{disjoint_blocks, message_ids, no_crash};
 use testbed_net::fixtures::cluster::grants;
 use testbed_net::fixtures::own::client_of;
 use testbed_support::now_us;
@@ -37,9 +37,10 @@ pub fn run(env: &TestEnv, seed: u64, faults: &[Nemesis]) -> Result {
     let late_max = if faults.iter().any(|nemesis| nemesis.stops_processes()) { LATE_MAX } else { 0 };
     let seen = check.finish(env, &fixture, Allowed { late_max, new_sas: true })?;
     silence::check(env, &fixture.cluster, &seen, &rounds)?;
-    s4_blocks::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into()).must_hold("S4")?;
-    s7_message_ids::check(&seen.outside, SERVICE.into()).must_hold("S7")?;
-    s24_no_crash::check(&fixture.cluster.histories()).must_hold("S24")?;
+    disjoint_blocks::check(&grants(&fixture.cluster)?, &seen.outside, SERVICE.into())
+        .must_hold("disjoint_blocks")?;
+    message_ids::check(&seen.outside, SERVICE.into()).must_hold("message_ids")?;
+    no_crash::check(&fixture.cluster.histories()).must_hold("no_crash")?;
     check_at_most_once(env, &fixture, &seen, &rounds)
 }
 

@@ -1,4 +1,4 @@
-//! Repeated simultaneous rekeys of one Child SA by both sides (RFC 7296, 2.8.1) while faults are injected, for S23.
+//! Repeated simultaneous rekeys of one Child SA by both sides (RFC 7296, 2.8.1) while faults are injected.
 //!
 //! ```text
 //!   client    its own request, held back    its response, held back   both are sent ─> one of two new SAs is deleted
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crypto::rng::SeededRng;
 use ipsec::client::ClientCommand;
-use testbed_checkers::s23_rekeys::Rekey;
+use testbed_checkers::rekeys::Rekey;
 use testbed_net::world::pontoon::CliHandle;
 use testbed_net::world::test_client::{SendFaults, TestClient};
 use testbed_support::now_us;
@@ -45,7 +45,7 @@ fn rekey_until(stop: &AtomicBool, tools: &[CliHandle]) -> Result<Vec<Rekey>> {
         );
         rekeys.extend(rekey(&mut test_client, tools)?);
     }
-    // The response to the gateway's last delete may have been lost, so keep answering retransmissions. S23 reports any
+    // The response to the gateway's last delete may have been lost, so keep answering retransmissions. `rekeys` reports any
     // redundant Child SA that remains.
     test_client.run_until(TIMEOUT, |_| tools.iter().all(|tool| children_at(tool) == Some(1)))?;
     Ok(rekeys)

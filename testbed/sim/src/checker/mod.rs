@@ -36,7 +36,7 @@ use ipsec::record::{Purpose, Step};
 use parking_lot::{Mutex, MutexGuard};
 use raft::state::{ClusterId, Command, Outcome, State};
 use raft::store::Entry;
-use testbed_checkers::s22_secrets::Search;
+use testbed_checkers::i12_secrets::Search;
 
 use crate::profile::{steps, timing};
 
@@ -78,7 +78,7 @@ pub enum Invariant {
     /// No key is in clear in a file or between nodes.
     I12,
     /// Nothing panics, including detached tasks.
-    S24,
+    NoPanic,
     /// An isolated node starts no new term, which would depose a healthy leader on its return (Ongaro 2014, 9.6).
     PreVote,
     /// Every committed entry is on the disks of a majority.
@@ -200,7 +200,7 @@ impl Checker {
     /// Reports every panic since `listen_for_panics` as a violation.
     pub fn report_panics(&mut self) {
         for what in PANICS.take() {
-            self.report(Invariant::S24, what);
+            self.report(Invariant::NoPanic, what);
         }
     }
 

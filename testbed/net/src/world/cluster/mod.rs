@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use testbed_checkers::s24_no_crash;
+use testbed_checkers::no_crash;
 use testbed_support::ensure;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result, Stop};
@@ -524,11 +524,11 @@ impl Cluster {
         self.edges().map(|edge| (edge, self.node(edge).log())).collect()
     }
 
-    /// Returns each node's log and unexpected exit, for S24.
-    pub fn histories(&self) -> Vec<s24_no_crash::Node> {
+    /// Returns each node's log and unexpected exit, for `no_crash`.
+    pub fn histories(&self) -> Vec<no_crash::Node> {
         let history = |edge: Edge| {
             let node = self.node(edge);
-            s24_no_crash::Node {
+            no_crash::Node {
                 name: edge.to_string(),
                 log: node.log(),
                 unexpected_exit: node.unexpected_exit(),

@@ -1,4 +1,4 @@
-//! S20: a node's term never decreases, even across a restart, since that would mean a forgotten vote. Its commit and
+//! A node's term never decreases, even across a restart, since that would mean a forgotten vote. Its commit and
 //! applied indexes decrease only when it restarts.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! S22 and I12: no secret appears in cleartext in a log, a data directory or the traffic between nodes. The secrets are
+//! I12: no secret appears in cleartext in a log, a data directory or the traffic between nodes. The secrets are
 //! taken from the client's log, so the gateway needs no way to export them.
 //!
 //! The search is for the first octets of each secret, raw and in hex: enough to rule out chance, and few enough to be

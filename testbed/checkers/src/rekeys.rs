@@ -1,4 +1,4 @@
-//! S23: a rekey leaves exactly one Child SA, even after a rekey collision (RFC 7296, 2.8.1). Once the client has seen a
+//! A rekey leaves exactly one Child SA, even after a rekey collision (RFC 7296, 2.8.1). Once the client has seen a
 //! replaced SA deleted, nothing is sent on it after a grace period, which allows for an isolated owner that learns of
 //! it late.
 

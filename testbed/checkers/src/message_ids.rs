@@ -1,4 +1,4 @@
-//! S6 and S7: message IDs (RFC 7296, 2.2 and 2.3), including across takeovers. The gateway's requests are consecutive,
+//! Message IDs (RFC 7296, 2.2 and 2.3), including across takeovers. The gateway's requests are consecutive,
 //! none is repeated after the next was sent, and each of its responses matches a received request. I3 checks that
 //! retransmissions are identical.
 

@@ -1,4 +1,4 @@
-//! S4: the blocks of one SPI are disjoint, a later epoch has higher numbers, and each packet carries the epoch of its
+//! The blocks of one SPI are disjoint, a later epoch has higher numbers, and each packet carries the epoch of its
 //! block.
 //!
 //! The blocks are those that the nodes logged, across all crashes, snapshots and moves. Within an epoch, a block grows

@@ -1,4 +1,4 @@
-//! S21: a node id is assigned only once. It belongs to one name forever, a node that returns with a new disk gets a
+//! A node id is assigned only once. It belongs to one name forever, a node that returns with a new disk gets a
 //! higher id, and a removed id never reappears in a node's view.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! S24: no node panics or exits on its own. Every exit that a test did not cause is a violation, and so is every panic,
+//! No node panics or exits on its own. Every exit that a test did not cause is a violation, and so is every panic,
 //! even if the process survives it.
 
 use super::Report;

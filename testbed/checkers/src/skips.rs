@@ -1,4 +1,4 @@
-//! S5: sequence numbers are skipped only as far as owner changes require, and an SA is rekeyed long before its last
+//! Sequence numbers are skipped only as far as owner changes require, and an SA is rekeyed long before its last
 //! number.
 //!
 //! A new owner starts after everything granted to the previous one, whose unused numbers are lost. An owner requests
