@@ -13,7 +13,7 @@ mod package;
 mod release;
 mod spec;
 mod suite;
-mod tiers;
+mod tools;
 mod verify;
 
 use std::os::unix::process::CommandExt;

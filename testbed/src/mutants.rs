@@ -15,8 +15,7 @@ use testbed_support::exec::Daemon;
 use testbed_support::outcome::{Context, Result};
 use testbed_support::parallel::parallel_map;
 
-use crate::suite::Suite;
-use crate::tiers::JOBS;
+use crate::suite::{Selection, Suite, Test};
 
 /// Each mutant, in numerical order, with the end of the name of the test that must detect it.
 const MUTANT_TESTS: [(&str, &str); 16] = [
@@ -38,6 +37,9 @@ const MUTANT_TESTS: [(&str, &str); 16] = [
     ("NeverAside", "leader_without_acknowledgements_steps_down"),
 ];
 
+/// The number of tests that run in parallel.
+const JOBS: usize = 3;
+
 /// Many times the duration of the slowest test.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -46,17 +48,15 @@ const TEST_FAILED: Option<i32> = Some(101);
 
 /// Checks that every mutant is detected.
 pub fn run(suite: &Suite) -> Result {
+    let all = &suite.list(&Selection::new("full", "all()"))?;
     let tests = BTreeSet::from(MUTANT_TESTS.map(|(_, test)| test));
     let unmutated = parallel_map(JOBS, tests.into_iter(), |test| {
-        ensure!(exit_code(suite, test, 0)? == Some(0), "{test} fails without a mutant");
+        ensure!(exit_code(all, test, 0)? == Some(0), "{test} fails without a mutant");
         Ok(())
     });
     unmutated.into_iter().collect::<Result>()?;
     let results = parallel_map(JOBS, (1..).zip(MUTANT_TESTS), |(number, (mutant, test))| {
-        ensure!(
-            exit_code(suite, test, number)? == TEST_FAILED,
-            "M{number} {mutant} is not detected by {test}"
-        );
+        ensure!(exit_code(all, test, number)? == TEST_FAILED, "M{number} {mutant} is not detected by {test}");
         println!("   M{number:<2} {mutant:<12} is detected by {test}");
         Ok(())
     });
@@ -67,14 +67,11 @@ pub fn run(suite: &Suite) -> Result {
 }
 
 /// Runs one test under a mutant, or under none for 0.
-fn exit_code(suite: &Suite, name: &str, mutant: usize) -> Result<Option<i32>> {
-    let test = suite
-        .tests
-        .iter()
-        .find(|test| test.name.ends_with(name))
-        .context(format!("no test is called {name}"))?;
+fn exit_code(all: &[Test], name: &str, mutant: usize) -> Result<Option<i32>> {
+    let test =
+        all.iter().find(|test| test.name.ends_with(name)).context(format!("no test is called {name}"))?;
     let mut command = test.command();
-    command.args(["--exact", &test.name]).env("PONTOON_MUTANT", mutant.to_string());
+    command.args(["--include-ignored", "--exact", &test.name]).env("PONTOON_MUTANT", mutant.to_string());
     let log = tempfile::NamedTempFile::new()?;
     let status = Daemon::start(&mut command, log.path())?.wait_exit(TIMEOUT);
     Ok(status.context(format!("{name} under M{mutant}"))?.code())

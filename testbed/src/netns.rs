@@ -7,8 +7,8 @@ use testbed_support::outcome::Result;
 use testbed_support::summary::summarise;
 use testbed_support::{cargo, ensure};
 
-use crate::suite::{Mode, Suite};
-use crate::{package, tiers};
+use crate::package;
+use crate::suite::{Selection, Suite};
 
 const OLD_NAMES: &str = include_str!("../scenarios/old-names.txt");
 
@@ -32,37 +32,29 @@ pub struct Options {
 /// Returns whether no scenario failed.
 pub fn run(options: &Options) -> Result<bool> {
     let suite = Suite::build(&["--test", "scenarios"])?;
+    let profile = if options.full { "full-size" } else { "full" };
+    let mut scenarios = suite.list(&Selection::new(profile, "all()"))?;
     if options.list {
-        return cargo::run(suite.tests[0].command().arg("--describe")).map(|()| true);
+        return cargo::run(scenarios[0].command().arg("--describe")).map(|()| true);
     }
-    for prefix in &options.names {
-        let is_known = suite.tests.iter().any(|test| selects(prefix, &test.name));
-        ensure!(is_known, "no scenario name starts with {prefix}; see `cargo netns --list`");
+    for word in &options.names {
+        let is_known = scenarios.iter().any(|scenario| selects(word, &scenario.name));
+        ensure!(is_known, "no scenario name starts with {word}; see `cargo netns --list`");
     }
-    let (exclusive, parallel): (Vec<_>, Vec<_>) = suite
-        .tests
-        .iter()
-        .filter(|test| {
-            options.names.is_empty() || options.names.iter().any(|prefix| selects(prefix, &test.name))
-        })
-        .partition(|test| tiers::is_exclusive(test));
-    let program =
-        options.release.then(package::release_program).transpose()?.map(|path| path.display().to_string());
-    let size = options.full.then_some(("NEXTEST_PROFILE", "full-size"));
-    let variables =
-        &Vec::from_iter(size.into_iter().chain(program.as_deref().map(|path| ("PONTOON_PROGRAM", path))));
-    let mut items = suite.run(&parallel, Mode { jobs: options.jobs.get(), variables, verbose: true })?;
-    items.extend(suite.run(&exclusive, Mode { jobs: 1, variables, verbose: true })?);
+    if !options.names.is_empty() {
+        scenarios.retain(|scenario| options.names.iter().any(|word| selects(word, &scenario.name)));
+    }
+    let program = options.release.then(package::release_program).transpose()?;
+    let items = suite.run(&Selection::of(profile, &scenarios), &scenarios, |nextest| {
+        nextest.args(["--test-threads", &options.jobs.to_string(), "--success-output", "immediate"]);
+        nextest.envs(program.map(|path| ("PONTOON_PROGRAM", path)))
+    })?;
     Ok(summarise(&items))
 }
 
-/// Returns whether `prefix` selects a scenario. A prefix of old names selects exactly what it did under those names.
-fn selects(prefix: &str, scenario: &str) -> bool {
-    let mut renamed = OLD_NAMES.lines().filter(|line| line.starts_with(prefix)).peekable();
-    match renamed.peek() {
-        Some(_) => renamed.any(|line| line.split_whitespace().nth(1) == Some(scenario)),
-        None => scenario.starts_with(prefix),
-    }
+/// Returns whether `word` is a prefix of the name of `scenario`, or all of its old name.
+fn selects(word: &str, scenario: &str) -> bool {
+    scenario.starts_with(word) || OLD_NAMES.lines().any(|line| line.split_whitespace().eq([word, scenario]))
 }
 
 #[cfg(test)]
@@ -70,16 +62,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_and_new_prefixes_select_scenarios() {
-        for (prefix, scenario, selected) in [
+    fn prefixes_and_whole_old_names_select_scenarios() {
+        for (word, scenario, selected) in [
             ("radius", "radius::disconnect", true),
             ("s8-radius-disconnect", "radius::disconnect", true),
-            ("c1", "failover::owner_killed", true),
-            ("n", "chaos::faults", true),
-            ("n", "nat::rebinding", false),
-            ("nat", "chaos::faults", false),
+            ("s8-radius", "radius::disconnect", false),
+            ("n2-faults", "chaos::faults", true),
+            ("n", "chaos::faults", false),
+            ("n", "nat::rebinding", true),
         ] {
-            assert_eq!(selects(prefix, scenario), selected, "{prefix} {scenario}");
+            assert_eq!(selects(word, scenario), selected, "{word} {scenario}");
         }
     }
 }

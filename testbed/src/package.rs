@@ -10,10 +10,7 @@ use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 use testbed_support::{cargo, exec, root};
 
-use crate::licences;
-
-/// The version of cargo-deb to install if there is none on `PATH`.
-const CARGO_DEB_VERSION: &str = "3.8.0";
+use crate::{licences, tools};
 
 /// Builds the package in `target/debian`, and returns its path.
 pub fn deb() -> Result<PathBuf> {
@@ -38,7 +35,7 @@ pub fn deb_of(program: &Path, source: &Path, target: &Path) -> Result<PathBuf> {
 /// Packs the workspace `source`, whose program is in `target`, and returns the path that cargo-deb prints.
 fn pack(source: &Path, target: &Path) -> Result<PathBuf> {
     generate_assets(&target.join("release/pontoon"), &target.join("release/dist"))?;
-    let mut command = Command::new(cargo_deb()?);
+    let mut command = Command::new(tools::cargo_deb()?);
     command.args(["--package", "node", "--no-build", "--locked", "--strip"]).stderr(Stdio::inherit());
     Ok(exec::tail(&exec::run(command.current_dir(source).env("CARGO_TARGET_DIR", target))?, 1).into())
 }
@@ -64,18 +61,4 @@ fn generate_assets(program: &Path, dir: &Path) -> Result {
         fs::write(dir.join(shell), script).context(dir.display())?;
     }
     fs::write(dir.join(licences::FILE), licences::collect()?).context(dir.display())
-}
-
-/// Returns the path of cargo-deb. Installs it under `target/tools` if it is missing.
-pub fn cargo_deb() -> Result<PathBuf> {
-    if let Some(installed) = exec::find("cargo-deb") {
-        return Ok(installed);
-    }
-    let tools = cargo::target_dir()?.join("tools");
-    let program = tools.join("bin/cargo-deb");
-    if !program.is_file() {
-        let install = ["install", "--debug", "--locked", "cargo-deb", "--version", CARGO_DEB_VERSION];
-        cargo::run(cargo::command(&install).arg("--root").arg(&tools))?;
-    }
-    Ok(program)
 }

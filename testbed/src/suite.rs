@@ -1,88 +1,148 @@
-//! Builds and lists the workspace's tests and scenarios, and runs each in a process of its own.
+//! Builds the workspace's tests and scenarios, and lists and runs them with cargo-nextest.
 //!
-//! cargo-nextest runs them if it is installed, and adds timeouts and progress. Neither way takes cargo's lock after the
-//! build, so clippy can run meanwhile. Neither libtest nor nextest lets a running test skip itself, so a test prints
-//! `skipped: REASON` and passes.
+//! nextest gets a description of the finished build, so it does not take cargo's lock, and clippy can run meanwhile.
+//! Neither libtest nor nextest lets a running test skip itself, so a test prints `skipped: REASON` and passes.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
 use testbed_support::outcome::{Context, Result, Stop};
-use testbed_support::parallel::parallel_map;
 use testbed_support::summary::Item;
-use testbed_support::{cargo, ensure, exec, root};
+use testbed_support::{cargo, ensure, exec};
+
+use crate::tools;
 
 /// Lines of a failed test's output that the summary repeats, because the original is far above.
 const REPEATED_LINES: usize = 20;
 
+/// The test program of the scenarios, as nextest names it.
+const SCENARIO_PROGRAM: &str = "testbed-scenarios::scenarios";
+
 /// The tests of one build.
 #[derive(Debug)]
 pub struct Suite {
-    pub tests: Vec<Test>,
-    /// Holds nextest's description of the build and its report, if nextest is installed.
-    nextest: Option<TempDir>,
+    nextest: PathBuf,
+    /// Holds nextest's configuration, its description of the build, and its reports.
+    dir: TempDir,
+}
+
+/// Some tests of a suite.
+#[derive(Clone, Debug)]
+pub struct Selection {
+    /// A profile of `nextest.toml`.
+    pub profile: &'static str,
+    /// A filterset of nextest, which narrows that of the profile.
+    pub filter: String,
+    /// The Kth of N parts of those tests.
+    pub part: Option<(usize, usize)>,
 }
 
 /// One test of a test program.
 #[derive(Clone, Debug)]
 pub struct Test {
     /// The program, as nextest names it: `raft`, `raft::it` or `testbed-sim::bin/sim`.
-    pub program: String,
+    program: String,
     pub name: String,
-    /// It has `#[ignore]`.
-    pub ignored: bool,
     path: PathBuf,
     package: PathBuf,
-}
-
-/// How a group of tests runs.
-#[derive(Clone, Copy, Debug)]
-pub struct Mode<'a> {
-    pub jobs: usize,
-    /// Environment variables and their values.
-    pub variables: &'a [(&'a str, &'a str)],
-    /// Also prints the output of the tests that pass.
-    pub verbose: bool,
 }
 
 impl Suite {
     /// Builds `pontoon` and the targets that these arguments of cargo select.
     pub fn build(targets: &[&str]) -> Result<Suite> {
-        let mut build =
-            cargo::workspace("build", &["--bin", "pontoon", "--message-format=json-render-diagnostics"]);
-        let output = build.args(targets).stderr(Stdio::inherit()).output().context("cargo")?;
-        ensure!(output.status.success(), "`{}` ended with {}", exec::show(&build), output.status);
-        let mut tests = Vec::new();
-        for program in String::from_utf8_lossy(&output.stdout).lines().filter_map(test_program) {
-            let list = |flag| exec::run(program.command().args(["--list", "--format", "terse", flag]));
-            let ignored = list("--ignored")?;
-            tests.extend(list("--include-ignored")?.lines().filter_map(|line| {
-                let name = line.strip_suffix(": test")?.to_owned();
-                Some(Test { name, ignored: ignored.lines().any(|it| it == line), ..program.clone() })
-            }));
-        }
-        ensure!(!tests.is_empty(), "cargo built no test");
-        tests.sort_by_cached_key(Test::id);
-        let nextest = exec::installed("cargo-nextest").then(|| describe_build(targets)).transpose()?;
-        Ok(Suite { tests, nextest })
+        cargo::run(cargo::workspace("build", &["--bin", "pontoon"]).args(targets))?;
+        let suite = Suite { nextest: tools::nextest()?, dir: tempfile::tempdir()? };
+
+        let mut list = suite.nextest();
+        list.args(cargo::workspace("list", targets).get_args());
+        list.args(["--list-type", "binaries-only", "--message-format", "json"]);
+        let mut metadata = cargo::command(&["metadata", "--no-deps", "--format-version", "1"]);
+        let dir = suite.dir.path();
+        fs::write(dir.join("binaries-metadata"), exec::run(&mut list)?)?;
+        fs::write(dir.join("cargo-metadata"), exec::run(&mut metadata)?)?;
+        fs::write(
+            dir.join("config-file"),
+            format!("store.dir = {dir:?}\n{}", include_str!("../nextest.toml")),
+        )?;
+        Ok(suite)
     }
 
-    /// Runs `tests` and returns their results in the same order.
-    pub fn run(&self, tests: &[&Test], mode: Mode) -> Result<Vec<Item>> {
-        exec::settle_disk();
-        match &self.nextest {
-            Some(dir) if !tests.is_empty() => run_with_nextest(dir.path(), tests, mode),
-            _ => parallel_map(mode.jobs, tests.iter(), |test| test.run(mode)).into_iter().collect(),
+    /// Returns the selected tests.
+    pub fn list(&self, selection: &Selection) -> Result<Vec<Test>> {
+        let text = exec::run(self.select("list", selection).args(["--message-format", "json"]))?;
+        let list: Value = serde_json::from_str(&text).context("nextest's list")?;
+        let mut tests = Vec::new();
+        for (program, suite) in list["rust-suites"].as_object().context("nextest lists no programs")? {
+            let path = |key: &str| suite[key].as_str().map(PathBuf::from).context(key);
+            for (name, case) in suite["testcases"].as_object().into_iter().flatten() {
+                if case["filter-match"]["status"] == "matches" {
+                    let (program, name) = (program.clone(), name.clone());
+                    tests.push(Test { program, name, path: path("binary-path")?, package: path("cwd")? });
+                }
+            }
         }
+        Ok(tests)
+    }
+
+    /// Runs `tests`, which `selection` lists, and returns their results in the same order. `configure` may add
+    /// arguments of `nextest run` and variables.
+    pub fn run(
+        &self,
+        selection: &Selection,
+        tests: &[Test],
+        configure: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Result<Vec<Item>> {
+        if tests.is_empty() {
+            return Ok(Vec::new());
+        }
+        exec::settle_disk();
+        let status = configure(&mut self.select("run", selection)).status().context("cargo nextest")?;
+        let path = self.dir.path().join(selection.profile).join("junit.xml");
+        let text =
+            fs::read_to_string(&path).context(format!("nextest ended with {status} and left no report"))?;
+        fs::remove_file(path)?;
+        let items = read_report(&text, tests)?;
+        ensure!(status.success() || items.iter().any(Item::failed), "nextest ended with {status}");
+        Ok(items)
+    }
+
+    fn select(&self, verb: &str, selection: &Selection) -> Command {
+        let mut command = self.nextest();
+        // `#[ignore]` only keeps a test out of `cargo test`.
+        command.args([verb, "--run-ignored", "all"]);
+        command.args(["--profile", selection.profile, "--filterset", &selection.filter]);
+        command.args(selection.part.map(|(number, count)| format!("--partition=slice:{number}/{count}")));
+        for file in ["binaries-metadata", "cargo-metadata", "config-file"] {
+            command.arg(format!("--{file}")).arg(self.dir.path().join(file));
+        }
+        command
+    }
+
+    fn nextest(&self) -> Command {
+        let mut command = Command::new(&self.nextest);
+        command.arg("nextest").current_dir(testbed_support::root());
+        command
+    }
+}
+
+impl Selection {
+    pub fn new(profile: &'static str, filter: impl Into<String>) -> Selection {
+        Selection { profile, filter: filter.into(), part: None }
+    }
+
+    /// Selects exactly these tests.
+    pub fn of(profile: &'static str, tests: &[Test]) -> Selection {
+        let filter = |test: &Test| format!("(binary_id(={}) & test(={}))", test.program, test.name);
+        Selection::new(profile, tests.iter().map(filter).collect::<Vec<_>>().join(" | "))
     }
 }
 
 impl Test {
     pub fn is_scenario(&self) -> bool {
-        self.program == "testbed-scenarios::scenarios"
+        self.program == SCENARIO_PROGRAM
     }
 
     /// Returns a name that is unique in the workspace.
@@ -96,80 +156,16 @@ impl Test {
         command.current_dir(&self.package).env("CARGO_MANIFEST_DIR", &self.package);
         command
     }
-
-    fn run(&self, mode: Mode) -> Result<Item> {
-        let output = self
-            .command()
-            .args(["--exact", &self.name, "--nocapture"])
-            .envs(mode.variables.iter().copied())
-            .output()?;
-        let passed = output.status.success();
-        let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        let shown = if passed && !mode.verbose { "" } else { &text };
-        print!("   {} {}\n{shown}", if passed { "PASS" } else { "FAIL" }, self.id());
-        Ok(item(self.id(), passed, &text))
-    }
-}
-
-/// Returns the test program that a message of cargo announces, as a test without a name.
-fn test_program(line: &str) -> Option<Test> {
-    let message =
-        serde_json::from_str::<Value>(line).ok().filter(|message| message["profile"]["test"] == true)?;
-    let package = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
-    // The package in `node/io` is called `node-io`.
-    let package_name = package.strip_prefix(root()).unwrap_or(&package).to_string_lossy().replace('/', "-");
-    let target = message["target"]["name"].as_str()?;
-    let program = match message["target"]["kind"][0].as_str()? {
-        "lib" => package_name,
-        "test" => format!("{package_name}::{target}"),
-        kind => format!("{package_name}::{kind}/{target}"),
-    };
-    Some(Test {
-        program,
-        name: String::new(),
-        ignored: false,
-        path: message["executable"].as_str()?.into(),
-        package,
-    })
-}
-
-/// Writes the files with which nextest runs the tests of a finished build without calling cargo.
-fn describe_build(targets: &[&str]) -> Result<TempDir> {
-    let dir = tempfile::tempdir()?;
-    let mut list = cargo::command(&["nextest"]);
-    list.args(cargo::workspace("list", targets).get_args());
-    list.args(["--list-type", "binaries-only", "--message-format", "json"]);
-    fs::write(dir.path().join("binaries-metadata"), exec::run(&mut list)?)?;
-    let metadata = exec::run(&mut cargo::command(&["metadata", "--no-deps", "--format-version", "1"]))?;
-    fs::write(dir.path().join("cargo-metadata"), metadata)?;
-    let config = format!("store.dir = {:?}\n{}", dir.path(), include_str!("../nextest.toml"));
-    fs::write(dir.path().join("config-file"), config)?;
-    Ok(dir)
-}
-
-fn run_with_nextest(dir: &Path, tests: &[&Test], mode: Mode) -> Result<Vec<Item>> {
-    let mut command = cargo::command(&["nextest", "run", "--test-threads", &mode.jobs.to_string()]);
-    for file in ["binaries-metadata", "cargo-metadata", "config-file"] {
-        command.arg(format!("--{file}")).arg(dir.join(file));
-    }
-    command.args(["--success-output", if mode.verbose { "immediate" } else { "never" }]);
-    command.args(["--", "--exact"]).args(tests.iter().map(|test| &test.name));
-    let status = command.envs(mode.variables.iter().copied()).status().context("cargo nextest")?;
-    let path = dir.join("default/junit.xml");
-    let text =
-        fs::read_to_string(&path).context(format!("nextest ended with {status} and left no report"))?;
-    fs::remove_file(path)?;
-    read_report(&text, tests)
 }
 
 /// Looks `tests` up in a JUnit report. A test that the report lacks has failed.
-fn read_report(text: &str, tests: &[&Test]) -> Result<Vec<Item>> {
+fn read_report(text: &str, tests: &[Test]) -> Result<Vec<Item>> {
     let report = roxmltree::Document::parse(text).context("nextest's report")?;
     let cases: std::collections::HashMap<_, _> = report
         .descendants()
         .filter_map(|case| Some(((case.attribute("classname")?, case.attribute("name")?), case)))
         .collect();
-    let result = |test: &&Test| {
+    let result = |test: &Test| {
         let Some(case) = cases.get(&(test.program.as_str(), test.name.as_str())) else {
             return item(test.id(), false, "it did not run");
         };
@@ -218,11 +214,10 @@ mod tests {
         let tests = ["a", "b", "c", "d"].map(|name| Test {
             program: "p".into(),
             name: name.into(),
-            ignored: false,
-            path: root(),
-            package: root(),
+            path: PathBuf::new(),
+            package: PathBuf::new(),
         });
-        let items = read_report(report, &tests.each_ref()).unwrap();
+        let items = read_report(report, &tests).unwrap();
         assert!(items[0].result.is_ok() && items[1].skipped() && items[2].failed() && items[3].failed());
         assert_eq!(items[0].repeated.as_deref(), Some("a stall"));
         assert_eq!(items[1].result.as_ref().unwrap_err().to_string(), "b: no file; no root");

@@ -1,19 +1,20 @@
 //! `cargo verify`: the steps of the three test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, spec, scenarios, compose, [mutants, other scenarios] ─────────────────┬─ [real-time tests, VMs, demo]
-//!          └─ at low priority: format, deny, tsc, clippy, docs, simulation, [releases] ────┘
+//!   build ─┬─ tests, quick scenarios, [mutants], [other scenarios] or compose ─┬─ [compose, exclusive tests, VMs, demo]
+//!          ├─ at low priority: [release build, earlier releases, disk images] ─┤
+//!          └─ at the lowest: lints, docs, spec, simulation ────────────────────┘
 //! ```
 //!
 //! `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. Of these,
-//! `--extended` runs the simulation, and the tests and scenarios that need no VM, release or package. No result
-//! of the quick tier depends on the speed of the host. A step that fails does not stop later ones. The last line is
+//! `--extended` runs the simulation, and the tests and scenarios that need no VM, release or package.
+//! `nextest.toml` assigns the tests to the tiers. A step that fails does not stop later ones. The last line is
 //! `N passed, N failed, N skipped`.
 
 mod deny;
 mod run;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
@@ -22,11 +23,18 @@ use testbed_support::released::Release;
 use testbed_support::{cargo, ensure, exec, root};
 
 use self::run::{Run, Shard};
-use crate::suite::{Mode, Suite, Test};
-use crate::tiers::{self, is_exclusive, is_quick};
-use crate::{compose, distributions, fuzz, mutants, package, spec};
+use crate::suite::{Selection, Suite};
+use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
-const PARALLEL: Mode = Mode { jobs: tiers::JOBS, variables: &[], verbose: false };
+/// Filters for nextest. The first two can run beside other work.
+const TESTS: &str = "not binary(scenarios) - group(exclusive)";
+const SCENARIOS: &str = "binary(scenarios) - group(exclusive)";
+const EXCLUSIVE: &str = "group(exclusive)";
+
+/// The nice values of the steps that use the CPU time that the tests leave. The release build goes first: it is the
+/// longest, and its last crates keep only one core busy.
+const RELEASE_NICE: i32 = 12;
+const CHECKS_NICE: i32 = 19;
 
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
@@ -51,6 +59,15 @@ impl Options {
     fn is_quick(self) -> bool {
         !self.full && !self.extended
     }
+
+    /// Returns the name of the tier, which is also that of its profile in `nextest.toml`.
+    fn tier(self) -> &'static str {
+        match self {
+            Options { full: true, .. } => "full",
+            Options { extended: true, .. } => "extended",
+            _ => "quick",
+        }
+    }
 }
 
 /// Runs the steps of a tier. Returns true if nothing failed.
@@ -58,74 +75,83 @@ pub fn verify(options: Options) -> Result<bool> {
     let run = Run::new(options)?;
     // The download overlaps with the build. If it fails, the step that needs it reports why.
     let images = std::thread::spawn(compose::prepare);
-    let suite = run.prepare("build", || {
-        let suite = Suite::build(&["--tests", "--bin", "sim"])?;
-        tiers::check_lists(&suite.tests).map(|()| suite)
-    });
+    let suite = run.prepare("build", || Suite::build(&["--tests", "--bin", "sim"]));
     let _ = images.join();
     let Some(suite) = suite else { return run.finish() };
-    let with = |variables: &'static [_]| Mode { variables, ..PARALLEL };
-    let is_quick_scenario = |test: &Test| test.is_scenario() && is_quick(test);
-    let is_in_tier = |test: &Test| options.full || !tiers::is_full_only(test);
-    let release = std::thread::scope(|scope| {
-        let background = scope.spawn(|| in_background(&run, options));
-        run.tests("tests", &suite, PARALLEL, |test| !test.is_scenario() && is_quick(test));
-        let is_upgrade = |test: &Test| test.program == "raft::it" && test.name.starts_with("upgrade::");
-        run.tests("next version", &suite, with(&[("PONTOON_NEXT_VERSION", "1")]), is_upgrade);
-        run.step("spec", cover);
-        run.tests("quick scenarios", &suite, PARALLEL, is_quick_scenario);
-        if options.full {
-            run.step("mutants", || mutants::run(&suite));
-            run.tests("with one worker", &suite, with(&[("PONTOON_WORKERS", "1")]), is_quick_scenario);
-            run.tests("with four workers", &suite, with(&[("PONTOON_WORKERS", "4")]), is_quick_scenario);
+
+    let mut release = None;
+    std::thread::scope(|scope| {
+        if !options.is_quick() && options.shard.is_last() {
+            scope.spawn(|| release = build_releases(&run, options));
         }
-        if options.is_quick() {
-            run.step("compose", || compose::check(Some(cargo::target_dir()?.join("debug/pontoon"))));
-        } else {
-            let is_parallel = |test: &Test| is_in_tier(test) && !is_quick(test) && !is_exclusive(test);
-            run.tests("scenarios", &suite, PARALLEL, is_parallel);
+        if options.shard.is_first() {
+            scope.spawn(|| check_sources_and_simulate(&run, options));
         }
-        background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        run_parallel_tests(&run, &suite, options);
     });
     if let Some(program) = release {
-        run.step("compose", || compose::check(None));
-        // The bounds on outages and loss apply to the binary that users run.
-        let variables = &[("PONTOON_PROGRAM", &*program.to_string_lossy())];
-        let alone = Mode { jobs: 1, variables, verbose: false };
-        run.tests("real-time tests", &suite, alone, |test| is_in_tier(test) && is_exclusive(test));
+        run_on_idle_machine(&run, &suite, options, &program);
     }
+    run.finish()
+}
+
+/// Runs the tests and scenarios that tolerate other work beside them.
+fn run_parallel_tests(run: &Run, suite: &Suite, options: Options) {
+    let Some(part) = options.shard.parallel_part(options.is_quick()) else { return };
+    let select = |profile, filter| Selection { part: Some(part), ..Selection::new(profile, filter) };
+    run.tests("tests", suite, select(options.tier(), TESTS), &[]);
+    let upgrades = select(options.tier(), "binary_id(raft::it) & test(#upgrade::*)");
+    run.tests("next version", suite, upgrades, &[("PONTOON_NEXT_VERSION", "1")]);
+    run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &[]);
+    if options.full {
+        run.tests("with one worker", suite, select("quick", SCENARIOS), &[("PONTOON_WORKERS", "1")]);
+        run.tests("with four workers", suite, select("quick", SCENARIOS), &[("PONTOON_WORKERS", "4")]);
+    }
+    if options.full && options.shard.is_first() {
+        run.step("mutants", || mutants::run(suite));
+    }
+    if options.is_quick() && options.shard.is_first() {
+        run.step("compose", || compose::check(Some(cargo::target_dir()?.join("debug/pontoon"))));
+    }
+}
+
+/// Runs the steps that check times. Their bounds apply to `release`, the binary that users run.
+fn run_on_idle_machine(run: &Run, suite: &Suite, options: Options, release: &Path) {
+    run.step("compose", || compose::check(None));
+    let variables = [("PONTOON_PROGRAM", &*release.to_string_lossy())];
+    run.tests("real-time tests", suite, Selection::new(options.tier(), EXCLUSIVE), &variables);
     if options.full && !options.without_scenarios {
         for distribution in distributions::ALL {
             run.step(distribution.name, || distribution.test(&[]));
         }
         run.step("demo", demo);
     }
-    run.finish()
 }
 
-/// `cargo fix-all`: applies clippy's fixes and formats the code.
-pub fn fix() -> Result {
-    cargo::run(&mut cargo::workspace(
-        "clippy",
-        &["--all-targets", "--fix", "--allow-dirty", "--allow-staged"],
-    ))?;
-    cargo::run(&mut cargo::command(&["fmt", "--all"]))
-}
-
-/// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused. Returns the release
-/// binary, which the quick tier does not build.
-fn in_background(run: &Run, options: Options) -> Option<PathBuf> {
-    let Options { full, without_scenarios, .. } = options;
-    // On Linux the priority belongs to the calling thread, and its child processes inherit it.
-    if let Err(error) = rustix::process::nice(19) {
-        println!("   the background steps run at normal priority: {error}");
+/// Builds what `run_on_idle_machine` needs, and returns the release binary.
+fn build_releases(run: &Run, options: Options) -> Option<PathBuf> {
+    lower_priority(RELEASE_NICE);
+    let program = run.prepare("release build", package::release_program);
+    if options.full && !options.without_scenarios {
+        run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
+        run.step("disk images", || {
+            distributions::ALL.into_iter().try_for_each(|it| it.image().map(drop))?;
+            tools::cargo_deb().map(drop)
+        });
     }
+    program
+}
+
+/// Runs the steps that need only CPU time.
+fn check_sources_and_simulate(run: &Run, options: Options) {
+    lower_priority(CHECKS_NICE);
     let quietly = |command: &mut Command| exec::run(command).map(drop);
     run.step("format", || quietly(&mut cargo::command(&["fmt", "--all", "--check"])));
+    run.step("spec", cover);
     run.step("deny", deny::policy);
     run.step("console types", console_types);
     run.step("manual", manual);
-    if full {
+    if options.full {
         run.step("advisories", deny::advisories);
         run.step("fuzzer", fuzz::check);
     }
@@ -135,14 +161,22 @@ fn in_background(run: &Run, options: Options) -> Option<PathBuf> {
     run.step("docs", || quietly(cargo::workspace("doc", &doc).env("RUSTDOCFLAGS", "-D warnings")));
     run.step("doc tests", || quietly(&mut cargo::workspace("test", &["--doc", "--quiet"])));
     run.step("simulation", || simulate(!options.is_quick()));
-    if full && !without_scenarios {
-        run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
-        run.step("disk images", || {
-            distributions::ALL.into_iter().try_for_each(|it| it.image().map(drop))?;
-            package::cargo_deb().map(drop)
-        });
+}
+
+/// On Linux the priority belongs to the calling thread, and its child processes inherit it.
+fn lower_priority(nice: i32) {
+    if let Err(error) = rustix::process::nice(nice) {
+        println!("   the background steps run at normal priority: {error}");
     }
-    (!options.is_quick()).then(|| run.prepare("release build", package::release_program))?
+}
+
+/// `cargo fix-all`: applies clippy's fixes and formats the code.
+pub fn fix() -> Result {
+    cargo::run(&mut cargo::workspace(
+        "clippy",
+        &["--all-targets", "--fix", "--allow-dirty", "--allow-staged"],
+    ))?;
+    cargo::run(&mut cargo::command(&["fmt", "--all"]))
 }
 
 /// Runs the README's `cargo demo`, whose build is less optimised than that of the tests. Skipped without namespaces.

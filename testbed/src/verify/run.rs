@@ -1,4 +1,4 @@
-//! One run of a tier: selects what `--shard` and `--failed` leave of each step, and collects results and durations.
+//! One run of a tier: selects what `--failed` leaves of each step, and collects results and durations.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,13 +7,13 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use testbed_support::cargo;
 use testbed_support::host_stall::StallMonitor;
 use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::summary::{Item, summarise};
+use testbed_support::{cargo, ensure};
 
 use super::Options;
-use crate::suite::{Mode, Suite, Test};
+use crate::suite::{Selection, Suite, Test};
 
 /// A run, shared by the threads that run its steps.
 pub struct Run {
@@ -24,21 +24,22 @@ pub struct Run {
     steps: Mutex<Vec<(&'static str, Duration, Vec<Item>)>>,
 }
 
-/// One of several parts of a tier. The tests of each step are dealt out in turn, and the first part has the other steps.
+/// One of several parts of a tier.
+///
+/// In the longer tiers, the last part has everything that needs the release build, so that no other part makes one.
+/// The others share the remaining tests. The first part also has the steps that are not tests.
 #[derive(Clone, Copy, Debug)]
 pub struct Shard {
     number: usize,
     count: usize,
 }
 
+/// Environment variables and their values.
+type Variables<'a> = &'a [(&'a str, &'a str)];
+
 impl Run {
     pub fn new(options: Options) -> Result<Run> {
-        let tier = match options {
-            Options { full: true, .. } => "full",
-            Options { extended: true, .. } => "extended",
-            _ => "quick",
-        };
-        let failed_file = cargo::target_dir()?.join(format!("failed-{tier}.txt"));
+        let failed_file = cargo::target_dir()?.join(format!("failed-{}.txt", options.tier()));
         let text = fs::read_to_string(&failed_file);
         let text = if options.failed {
             text.context("no earlier run of this tier")?
@@ -53,7 +54,7 @@ impl Run {
         })
     }
 
-    /// Runs a step on which others depend, in every shard.
+    /// Runs a step on which others depend, also with `--failed`.
     pub fn prepare<T>(&self, name: &'static str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         let mut value = None;
         let result = || work().inspect_err(|why| println!("   {name}: {why}"));
@@ -63,27 +64,42 @@ impl Run {
 
     /// Runs a step with one result.
     pub fn step(&self, name: &'static str, work: impl FnOnce() -> Result) {
-        if self.selects(0, name) {
+        if self.is_wanted(name) {
             self.prepare(name, work);
         }
     }
 
-    /// Runs the tests that `belongs` accepts.
-    pub fn tests(&self, name: &'static str, suite: &Suite, mode: Mode, belongs: impl Fn(&Test) -> bool) {
-        let label = |id: String| if mode.variables.is_empty() { id } else { format!("{id} ({name})") };
-        let all = suite.tests.iter().filter(|test| belongs(test)).enumerate();
-        let (skipped, chosen): (Vec<_>, Vec<_>) = all
-            .filter_map(|(index, test)| self.selects(index, &label(test.id())).then_some(test))
-            .partition(|test| test.ignored || self.options.without_scenarios && test.is_scenario());
+    /// Runs the selected tests with these variables.
+    pub fn tests(&self, name: &'static str, suite: &Suite, selection: Selection, variables: Variables) {
+        // A test that runs in several steps has a result in each.
+        let label = |id: String| if variables.is_empty() { id } else { format!("{id} ({name})") };
         self.record(name, || {
-            let mut items = run_repeating_after_stall(suite, &chosen, mode).unwrap_or_else(|stop| {
-                chosen.iter().map(|test| Item::new(test.id(), Err(stop.to_string().into()))).collect()
+            let results = suite.list(&selection).and_then(|listed| {
+                ensure!(
+                    !listed.is_empty() || self.options.shard.count > 1,
+                    "no test matches {}",
+                    selection.filter
+                );
+                let listed_count = listed.len();
+                let (skipped, chosen): (Vec<Test>, Vec<Test>) = listed
+                    .into_iter()
+                    .filter(|test| self.is_wanted(name) || self.is_wanted(&label(test.id())))
+                    .partition(|test| self.options.without_scenarios && test.is_scenario());
+                let selection = if chosen.len() == listed_count {
+                    selection
+                } else {
+                    Selection::of(selection.profile, &chosen)
+                };
+                let mut items = run_repeating_after_stall(suite, &selection, &chosen, variables)?;
+                items.extend(
+                    skipped.iter().map(|it| Item::new(it.id(), Err(Stop::Skipped("by request".into())))),
+                );
+                Ok(items)
             });
-            let why = |test: &Test| if test.ignored { "marked as ignored" } else { "by request" };
-            items.extend(
-                skipped.iter().map(|test| Item::new(test.id(), Err(Stop::Skipped(why(test).into())))),
-            );
-            items.into_iter().map(|item| Item { name: label(item.name), ..item }).collect()
+            match results {
+                Ok(items) => items.into_iter().map(|item| Item { name: label(item.name), ..item }).collect(),
+                Err(stop) => vec![Item::new(name, Err(stop))],
+            }
         });
     }
 
@@ -92,6 +108,10 @@ impl Run {
         println!("\nduration of each step (some overlap):");
         let mut items = Vec::new();
         for (name, took, results) in self.steps.into_inner() {
+            // A step of tests fails under its own name only if they could not be run.
+            if !results.is_empty() && !results.iter().any(|item| item.name == name) {
+                self.failed.remove(name);
+            }
             println!("   {name:<20} {:>7.1} s", took.as_secs_f64());
             items.extend(results);
         }
@@ -109,12 +129,9 @@ impl Run {
         Ok(passed)
     }
 
-    fn selects(&self, index: usize, name: &str) -> bool {
+    fn is_wanted(&self, name: &str) -> bool {
         // After a failed build, the tests that need it have not run.
-        let has_failed = self.failed.contains(name)
-            || self.failed.contains("build")
-            || self.failed.contains("release build");
-        self.options.shard.contains(index) && (has_failed || !self.options.failed)
+        !self.options.failed || [name, "build", "release build"].iter().any(|it| self.failed.contains(*it))
     }
 
     fn record(&self, name: &'static str, work: impl FnOnce() -> Vec<Item>) {
@@ -132,8 +149,18 @@ impl Run {
 }
 
 impl Shard {
-    fn contains(self, index: usize) -> bool {
-        index % self.count + 1 == self.number
+    pub fn is_first(self) -> bool {
+        self.number == 1
+    }
+
+    pub fn is_last(self) -> bool {
+        self.number == self.count
+    }
+
+    /// Returns which of how many parts of the parallel tests this shard runs, if any.
+    pub fn parallel_part(self, is_quick: bool) -> Option<(usize, usize)> {
+        let sharing = if is_quick { self.count } else { (self.count - 1).max(1) };
+        (self.number <= sharing).then_some((self.number, sharing))
     }
 }
 
@@ -149,16 +176,27 @@ impl FromStr for Shard {
 }
 
 /// Runs `tests`, and repeats those that failed if the host stalled meanwhile. Scenarios decide that themselves.
-fn run_repeating_after_stall(suite: &Suite, tests: &[&Test], mode: Mode) -> Result<Vec<Item>> {
+fn run_repeating_after_stall(
+    suite: &Suite,
+    selection: &Selection,
+    tests: &[Test],
+    variables: Variables,
+) -> Result<Vec<Item>> {
+    let run = |selection: &Selection, tests: &[Test]| {
+        suite.run(selection, tests, |nextest| nextest.envs(variables.iter().copied()))
+    };
     let monitor = StallMonitor::start(&std::env::temp_dir())?;
-    let (items, stall) = (suite.run(tests, mode), monitor.finish());
+    let items = run(selection, tests);
+    let stall = monitor.finish();
     let mut items = items?;
     for (test, item) in tests.iter().zip(&mut items) {
         if let Err(Stop::Failed(why)) = &item.result
             && stall.explains_lateness()
             && !test.is_scenario()
         {
-            *item = Item { repeated: Some(format!("{stall}: {why}")), ..suite.run(&[test], mode)?.remove(0) };
+            let alone = std::slice::from_ref(test);
+            let again = run(&Selection::of(selection.profile, alone), alone)?.remove(0);
+            *item = Item { repeated: Some(format!("{stall}: {why}")), ..again };
         }
     }
     Ok(items)
@@ -180,9 +218,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_test_is_in_exactly_one_shard() {
-        let shards = ["1/3", "2/3", "3/3"].map(|text| text.parse::<Shard>().unwrap());
-        assert!((0..10).all(|index| shards.iter().filter(|shard| shard.contains(index)).count() == 1));
+    fn shards_cover_the_parallel_tests_once() {
+        for (text, is_quick, part) in [
+            ("1/1", true, Some((1, 1))),
+            ("3/3", true, Some((3, 3))),
+            ("1/1", false, Some((1, 1))),
+            ("1/2", false, Some((1, 1))),
+            ("2/2", false, None),
+            ("2/3", false, Some((2, 2))),
+            ("3/3", false, None),
+        ] {
+            assert_eq!(text.parse::<Shard>().unwrap().parallel_part(is_quick), part, "{text}");
+        }
         assert!(["0/3", "4/3", "0/0", "1", "a/b"].iter().all(|text| text.parse::<Shard>().is_err()));
     }
 }

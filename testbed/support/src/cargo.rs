@@ -18,9 +18,6 @@ pub fn command(arguments: &[&str]) -> Command {
 pub fn workspace(verb: &str, arguments: &[&str]) -> Command {
     let mut command = command(&[verb, "--workspace", "--features", "testbed-sim/faults"]);
     command.args(arguments);
-    if std::env::var_os("RUSTC_WRAPPER").is_none() {
-        command.env("RUSTC_WRAPPER", root().join("testbed/rustc-wrapper"));
-    }
     command
 }
 

@@ -1,6 +1,7 @@
-//! Checks of the repository itself: source rules, cargo features and generated code.
+//! Checks of the repository itself: source rules, cargo's commands and features, and generated code.
 #![allow(clippy::unwrap_used)]
 
+mod commands;
 mod features;
 mod generated;
 mod tidy;
