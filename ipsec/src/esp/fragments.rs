@@ -12,7 +12,8 @@ use crate::types::{Millis, Spi};
 /// The number of most recent datagrams whose ports are certain to be known. At most twice as many are stored.
 const DATAGRAMS_MAX: usize = 2_048;
 
-/// The maximum number of held fragments. A sender holds no more than are free, and then its own oldest is dropped.
+/// The maximum number of held fragments. Once a sender holds as many as are free, each further one displaces its own
+/// oldest, or that of a much heavier sender.
 const HELD_MAX: usize = 128;
 
 /// The maximum time between the first fragment of a datagram and any other, in either order.
@@ -63,7 +64,10 @@ impl FragmentTracker {
         let id = DatagramId::of(from, flow);
         let own = self.of_sender(&id).count();
         if own >= HELD_MAX - self.held.len() {
-            let sender = if self.held.len() < HELD_MAX { id } else { self.heavy_sender(id) };
+            let heavy = self.heavy_sender(id);
+            // Two similar senders would otherwise destroy each other's datagrams.
+            let is_light = self.held.len() == HELD_MAX || 2 * own < self.of_sender(&heavy).count();
+            let sender = if is_light { heavy } else { id };
             let oldest = self.of_sender(&sender).next();
             self.held.remove(oldest.unwrap_or(0));
             self.dropped += 1;
@@ -76,10 +80,10 @@ impl FragmentTracker {
         (0..self.held.len()).filter(move |&at| self.held[at].0.has_sender_of(id))
     }
 
-    /// Returns a datagram of the heaviest among the sender of `new` and eight senders of a full table. The sample keeps
+    /// Returns a datagram of the heaviest among the sender of `new` and eight senders in the table. The sample keeps
     /// the cost linear.
     fn heavy_sender(&self, new: DatagramId) -> DatagramId {
-        let sample = (0..HELD_MAX).step_by(HELD_MAX / 8).rev().map(|at| self.held[at].0);
+        let sample = self.held.iter().step_by(HELD_MAX / 8).rev().map(|(id, ..)| *id);
         sample.chain([new]).max_by_key(|id| self.of_sender(id).count()).unwrap_or(new)
     }
 
@@ -159,6 +163,24 @@ mod tests {
         }
         tracker.hold(Some(Spi(1)), &later(7), &[8], Millis(0));
         assert_eq!(std::iter::from_fn(|| tracker.release(Some(Spi(1)), &first(7))).count(), 2);
+    }
+
+    #[test]
+    fn nearly_full_table_keeps_the_fragments_of_a_light_sender() {
+        let mut tracker = FragmentTracker::default();
+        for (sender, count) in [(2, 64), (3, 32), (4, 16), (5, 8), (6, 4), (1, 4)] {
+            (0..count).for_each(|_| tracker.hold(Some(Spi(sender)), &later(7), &[0], Millis(0)));
+        }
+        assert_eq!(std::iter::from_fn(|| tracker.release(Some(Spi(1)), &first(7))).count(), 4);
+    }
+
+    #[test]
+    fn sender_displaces_no_fragment_of_a_similar_one() {
+        let mut tracker = FragmentTracker::default();
+        for sender in [1, 2] {
+            (0..44).for_each(|_| tracker.hold(Some(Spi(sender)), &later(7), &[0], Millis(0)));
+        }
+        assert_eq!(std::iter::from_fn(|| tracker.release(Some(Spi(1)), &first(7))).count(), 44);
     }
 
     #[test]
