@@ -46,7 +46,7 @@ pub(crate) fn routing_work_us(connection: &Connection, record: &IkeRecord) -> u6
     let (mut listed, mut repeated) = (0, 0);
     for (policy, children) in by_policy(connection, record.children.iter()) {
         listed += routes_max(policy);
-        repeated += repeated_routes(policy, &children);
+        repeated += repeated_routes(policy, &children).max(unshared_routes(policy, &children));
     }
     (listed.min(CHARGED_ROUTES_MAX) + repeated) as u64
 }
@@ -85,6 +85,19 @@ fn repeated_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
             routes
                 * depth(children.iter().flat_map(|child| &child.remote_ts))
                     .saturating_sub(FREE_DEPTH + 2 * listed)
+        }
+    }
+}
+
+/// Returns the routes that overlapping selectors repeat in Child SAs whose remote selectors differ. The tables share
+/// routes only between equal ones.
+fn unshared_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
+    match routes_max(policy) {
+        0 => 0,
+        routes => {
+            let distinct: BTreeSet<_> = children.iter().map(|child| &child.remote_ts).collect();
+            let listed = depth(policy.remote_ts.iter()).max(1);
+            routes * depth(distinct.into_iter().flatten()).saturating_sub(listed)
         }
     }
 }

@@ -27,7 +27,7 @@ use super::destinations::sends;
 use super::relay::budget::SharedKnown;
 use super::transit::TunnelRoutes;
 
-/// The most routes of a Child SA that a lookup compares one by one.
+/// The most routes of a Child SA that a lookup compares one by one. More are indexed.
 const SCANNED_MAX: usize = 16;
 
 /// The routes after which `Directory::update` releases the lock. The routes of one IKE SA change together.
@@ -67,13 +67,23 @@ pub struct Entry<'a> {
 
 /// The parts of a Child SA that decide which packets it carries.
 struct Child {
-    /// The local selectors, followed by the routed part of the remote ones.
+    /// The local selectors, followed by the routes unless `many_routes` has them. The routes are the routed part of the
+    /// remote selectors.
     selectors: Box<[Selector]>,
     local_len: usize,
     preference: Preference,
     is_client: bool,
-    /// The positions of the routes, if there are more than `SCANNED_MAX`.
-    index: Option<Box<Routes<usize>>>,
+    many_routes: Option<Arc<ManyRoutes>>,
+}
+
+/// More than `SCANNED_MAX` routes. The Child SAs of an IKE SA share equal ones and keep them across changes, so that a
+/// site with a Child SA for each local network causes no more work than one with a single Child SA (I14).
+struct ManyRoutes {
+    /// The selectors that the routes were derived from. They are quicker to compare.
+    remote_ts: Box<[Selector]>,
+    routes: Box<[Selector]>,
+    /// The positions in `routes`.
+    index: Routes<usize>,
 }
 
 /// The change of one IKE SA, with all that can be computed without the write lock.
@@ -115,17 +125,18 @@ impl Directory {
 
     /// Returns `None` if the directory already has these Child SAs.
     fn prepare(&self, Entry { spi, is_client, children }: Entry<'_>) -> Option<Replacement> {
+        let mut shared: Vec<Arc<ManyRoutes>> =
+            self.read().sas.children(spi).iter().filter_map(|child| child.many_routes.clone()).collect();
         let sending = children.into_iter().filter(|(child, _)| sends(child));
-        let mut children: Box<[Child]> = sending.map(|child| Child::of(child, is_client)).collect();
+        let children: Box<[Child]> = sending.map(|child| Child::of(child, is_client, &mut shared)).collect();
         let index = self.read();
         let old = index.sas.children(spi);
         if old.iter().map(Child::content).eq(children.iter().map(Child::content)) {
             return None;
         }
-        let old_routes = Prefix::distinct(old.iter().flat_map(Child::remote));
+        let old_routes = Prefix::distinct(routes_of(old));
         drop(index);
-        children.iter_mut().for_each(Child::index_routes);
-        let new_routes = Prefix::distinct(children.iter().flat_map(Child::remote));
+        let new_routes = Prefix::distinct(routes_of(&children));
         Some(Replacement { spi, children, old_routes, new_routes })
     }
 
@@ -265,8 +276,10 @@ impl Index {
     ) -> impl Iterator<Item = &Child> {
         self.sas.children(spi).iter().filter(move |child| {
             let (local, routes) = child.selectors.split_at(child.local_len);
-            match &child.index {
-                Some(index) => index.candidates(remote).flatten().any(|&n| test(local, &routes[n..=n])),
+            match &child.many_routes {
+                Some(many) => {
+                    many.index.candidates(remote).flatten().any(|&n| test(local, &many.routes[n..=n]))
+                }
                 None => test(local, routes),
             }
         })
@@ -303,41 +316,110 @@ impl Sas {
     /// Returns what `Selection` needs to know of an IKE SA.
     fn describe(&self, spi: Spi) -> Option<Sources<Preference>> {
         let local = self.children(spi).iter().flat_map(|child| &child.selectors[..child.local_len]);
-        Some(Sources::new(self.preference(spi)?, self.children(spi).iter().flat_map(Child::remote), local))
+        Some(Sources::new(self.preference(spi)?, routes_of(self.children(spi)), local))
     }
 }
 
 impl Child {
-    fn of((record, routing): (&ChildRecord, Routing), is_client: bool) -> Child {
+    /// Takes many routes from `shared` if it has them, and otherwise adds them there.
+    fn of(
+        (record, routing): (&ChildRecord, Routing),
+        is_client: bool,
+        shared: &mut Vec<Arc<ManyRoutes>>,
+    ) -> Child {
+        let routes = routing.destinations(&record.remote_ts);
+        let many_routes =
+            (routes.len() > SCANNED_MAX).then(|| ManyRoutes::share(&record.remote_ts, &routes, shared));
+        let few_routes = if many_routes.is_some() { &[][..] } else { &routes };
         Child {
-            selectors: [&record.local_ts[..], &routing.destinations(&record.remote_ts)].concat().into(),
+            selectors: [&record.local_ts[..], few_routes].concat().into(),
             local_len: record.local_ts.len(),
             preference: (Reverse(routing.priority), record.established_at),
             is_client,
-            index: None,
+            many_routes,
         }
     }
 
-    fn index_routes(&mut self) {
-        if self.remote().len() > SCANNED_MAX {
-            let mut index = Routes::default();
-            self.remote().iter().enumerate().for_each(|(at, route)| index.insert(route, at));
-            self.index = Some(Box::new(index));
+    /// Returns what decides whether a Child SA has changed. Equal routes are shared, so their address stands for them.
+    fn content(&self) -> (&[Selector], usize, Preference, bool, Option<*const ManyRoutes>) {
+        (&self.selectors, self.local_len, self.preference, self.is_client, self.shared_routes())
+    }
+
+    fn shared_routes(&self) -> Option<*const ManyRoutes> {
+        self.many_routes.as_ref().map(Arc::as_ptr)
+    }
+
+    fn routes(&self) -> &[Selector] {
+        self.many_routes.as_ref().map_or(&self.selectors[self.local_len..], |many| &many.routes)
+    }
+}
+
+impl ManyRoutes {
+    fn share(
+        remote_ts: &[Selector],
+        routes: &[Selector],
+        shared: &mut Vec<Arc<ManyRoutes>>,
+    ) -> Arc<ManyRoutes> {
+        if let Some(equal) = shared.iter().find(|it| *it.remote_ts == *remote_ts && *it.routes == *routes) {
+            return equal.clone();
         }
+        let mut index = Routes::default();
+        routes.iter().enumerate().for_each(|(at, route)| index.insert(route, at));
+        let new = Arc::new(ManyRoutes { remote_ts: remote_ts.into(), routes: routes.into(), index });
+        shared.push(new.clone());
+        new
     }
+}
 
-    /// Returns the fields from which the others are derived.
-    fn content(&self) -> (&[Selector], usize, Preference, bool) {
-        (&self.selectors, self.local_len, self.preference, self.is_client)
-    }
-
-    fn remote(&self) -> &[Selector] {
-        &self.selectors[self.local_len..]
-    }
+/// Returns the routes of an IKE SA's Child SAs, and shared ones only once.
+fn routes_of(children: &[Child]) -> impl Iterator<Item = &Selector> {
+    let is_first = |&(at, child): &(usize, &Child)| {
+        let shared = child.shared_routes();
+        shared.is_none() || children[..at].iter().all(|earlier| earlier.shared_routes() != shared)
+    };
+    children.iter().enumerate().filter(is_first).flat_map(|(_, child)| child.routes())
 }
 
 impl std::fmt::Debug for Directory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Directory")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use ipsec::policy::Network;
+
+    use super::*;
+    use crate::tests::block;
+    use crate::tests::records::child;
+
+    #[test]
+    fn children_of_a_site_share_their_routes_across_changes() {
+        let host = |at: u32| Network { address: Ipv4Addr::from_bits(0x0a00_0000 + at).into(), prefix: 32 };
+        let record = |at: u32| ChildRecord {
+            local_ts: vec![Selector::network(host(0x1_0000 + at))],
+            remote_ts: vec![Selector::network(Network { prefix: 8, ..host(0) })],
+            ..child(block(1))
+        };
+        let (directory, spi, records) = (Directory::default(), Spi(1), Vec::from_iter((0..60).map(record)));
+        // Returns the shared routes of the first child, and the number of routes that a change processes.
+        let update = |children: usize, routes: u32| {
+            let routing = Routing { routes: Some((0..routes).map(host).collect()), ..Routing::default() };
+            let children = records[..children].iter().map(|record| (record, routing.clone())).collect();
+            directory.update([Entry { spi, is_client: false, children }]);
+            let index = directory.read();
+            assert_eq!(Vec::from_iter(index.routed(host(routes - 1).address)), [spi]);
+            assert_eq!(index.routed(host(routes).address).count(), 0);
+            let children = index.sas.children(spi);
+            (children[0].many_routes.clone().unwrap(), routes_of(children).count())
+        };
+        let (first, _) = update(1, 1_000);
+        let (kept, processed) = update(60, 1_000);
+        assert!(Arc::ptr_eq(&first, &kept));
+        assert_eq!(processed, 1_000);
+        assert_eq!(update(60, 999).1, 999);
     }
 }

@@ -28,7 +28,7 @@ mod backlog;
 mod early;
 mod floods;
 mod moves;
-mod records;
+pub(crate) mod records;
 mod related;
 mod relay;
 mod sizing;
@@ -60,7 +60,7 @@ struct TestWorker {
     client: Table,
 }
 
-fn block(last: u64) -> Block {
+pub(crate) fn block(last: u64) -> Block {
     Block { epoch: EPOCH, first: EspSeq(1), last: EspSeq(last) }
 }
 
