@@ -1,5 +1,6 @@
 //! The document of `pontoon diagnose`: recent connection attempts (docs/operate/troubleshooting.md).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use schemars::JsonSchema;
@@ -11,6 +12,18 @@ use super::Unanswered;
 pub const LISTED_MAX: usize = 100;
 /// Maximum attempts in one document from unverified addresses, so that a flood cannot hide the others.
 pub const UNVERIFIED_LISTED_MAX: usize = 20;
+
+/// The key of `Attempts::beyond_limits` for connections. The other keys are drop reasons of packets.
+pub const LINK_BUSY: &str = "link_busy";
+
+/// The keys of `Attempts::beyond_limits`, each with what it counts.
+pub const LIMITS: [(&str, &str); 5] = [
+    ("relay_budget", "packets of no known SA that were not relayed, because their source sent too many"),
+    ("mesh_session", "datagrams to the cluster's port that belong to no member's session"),
+    (LINK_BUSY, "connections to the cluster's port that were refused, because their source opened too many"),
+    ("fragment", "inner fragments whose first fragment did not arrive in time"),
+    ("block", "inner packets that found no room to wait for sequence numbers"),
+];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -25,6 +38,8 @@ pub struct Attempts {
     pub omitted: u64,
     /// Refused packets from unverified addresses that were only counted, since the nodes started.
     pub unrecorded: u64,
+    /// What the nodes have dropped at a limit since they started, by reason. It is not known from which peers.
+    pub beyond_limits: BTreeMap<String, u64>,
     /// The nodes whose attempts are missing.
     pub missing_nodes: Vec<Unanswered>,
 }
@@ -71,6 +86,9 @@ impl Attempts {
         for part in parts {
             all.omitted += part.omitted;
             all.unrecorded += part.unrecorded;
+            for (reason, count) in part.beyond_limits {
+                *all.beyond_limits.entry(reason).or_default() += count;
+            }
             all.missing_nodes.extend(part.missing_nodes);
             attempts.extend(part.attempts);
         }

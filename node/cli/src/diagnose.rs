@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use node_api::diagnose::{Attempt, Attempts};
+use node_api::diagnose::{Attempt, Attempts, LIMITS};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, agreeing, or_dash};
 use node_api::{rows, table};
@@ -43,7 +43,9 @@ fn text(found: &Attempts) -> String {
     if found.omitted > 0 {
         text += &format!("{} not shown\n", agreeing(found.omitted, "older attempt is", "older attempts are"));
     }
-    if found.unrecorded > 0 && (found.peer.is_none() || found.attempts.is_empty()) {
+    // These counts are not about one peer, but may explain why none of its attempts is known.
+    let shows_counts = found.peer.is_none() || found.attempts.is_empty();
+    if found.unrecorded > 0 && shows_counts {
         text += &format!(
             "{} only counted because of the rate limit\n",
             agreeing(
@@ -53,7 +55,18 @@ fn text(found: &Attempts) -> String {
             )
         );
     }
+    if !found.beyond_limits.is_empty() && shows_counts {
+        text += &beyond_limits(found);
+    }
     text + &super::access::denied_text(&found.denied)
+}
+
+fn beyond_limits(found: &Attempts) -> String {
+    let line = |(reason, what): (&str, &str)| {
+        found.beyond_limits.get(reason).map(|count| format!("  {count:>9}  {reason:<12}  {what}\n"))
+    };
+    let lines: String = LIMITS.into_iter().filter_map(line).collect();
+    format!("dropped at a limit since the nodes started:\n{lines}")
 }
 
 fn checklist(peer: &str) -> String {

@@ -4,10 +4,12 @@
 //! Workers add per-packet counts in batches, `count` derives counts from events, and each gauge is set by the actor
 //! that owns its value.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use ipsec::esp::DropReason;
+use node_api::diagnose;
 use node_io as io;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -231,6 +233,19 @@ impl Metrics {
         let label = [("worker", worker as u64)];
         self.worker_bytes.get_or_create(&label).inc_by(bytes);
         self.worker_handoffs.get_or_create(&label).inc_by(handoffs);
+    }
+
+    /// Returns the counts of `diagnose::LIMITS` that are not zero.
+    pub fn beyond_limits(&self) -> BTreeMap<String, u64> {
+        let count = |reason: &'static str| match reason {
+            diagnose::LINK_BUSY => {
+                self.link_refused.get(&[("reason", raft_base::LinkRefusal::Busy.label())]).map(|it| it.get())
+            }
+            _ => self.esp_dropped.get(&[("reason", reason)]).map(|it| it.get()),
+        };
+        let counts =
+            diagnose::LIMITS.into_iter().filter_map(|(reason, _)| Some((reason.to_owned(), count(reason)?)));
+        counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// Counts dropped packets, and also counts them for their queue if the reason is an overflow.

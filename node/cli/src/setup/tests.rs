@@ -140,6 +140,7 @@ fn full_tunnel_has_nat_and_passes_check() {
         let gateway =
             node_config::GatewaySource::load(&dir.path().join("gateway.toml")).unwrap().gateway.unwrap();
         assert_eq!(Vec::from_iter(gateway.snat.limits.iter().map(|(_, limit)| *limit)), [10_000]);
+        assert_eq!(gateway.connection("users").unwrap().max_tunnels, 10);
     }
 }
 

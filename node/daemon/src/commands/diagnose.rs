@@ -31,7 +31,8 @@ impl Daemon {
     pub fn serve_attempts(&self) {
         let (observe, name) = (self.observe.clone(), self.config.name.clone());
         self.rpc.register(method::ATTEMPTS, move |_, request: AttemptsRequest| {
-            let attempts = observe.attempts().list(&name, request.peer.as_deref());
+            let mut attempts = observe.attempts().list(&name, request.peer.as_deref());
+            attempts.beyond_limits = observe.metrics().beyond_limits();
             // Serialization cannot fail: the document has only string keys and plain values.
             std::future::ready(AttemptsResponse {
                 attempts: serde_json::to_vec(&attempts).unwrap_or_default(),

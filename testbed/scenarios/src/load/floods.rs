@@ -130,7 +130,8 @@ fn relay_is_bounded(env: &TestEnv, fixture: &ClusterFixture) -> Result {
     env.note(format_args!("{logins} logins among {packets} packets; {bytes} bytes on the link"));
     ensure!(bytes as f64 <= allowed, "the nodes sent {bytes} bytes to each other, more than {allowed:.0}");
     ensure!(cluster.counter(DROPPED, "\"relay_budget\"")? > 0, "no packet was counted as over the budget");
-    Ok(())
+    let asked = cluster.edges().next().context("the cluster has no node")?;
+    expect_text(&cluster.node(asked).cli_ok(&["diagnose"])?, &["dropped at a limit", "relay_budget"])
 }
 
 fn node_joins(cluster: &mut Cluster) -> Result {
