@@ -5,9 +5,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
-
-use parking_lot::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Gateway, prefix_of};
 
@@ -210,7 +208,7 @@ impl PeerName {
     }
 
     fn state(&self) -> MutexGuard<'_, Resolution> {
-        self.state.lock()
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,12 +1,11 @@
 //! The counters of the installed Child SAs, as other threads find them: by SPI, or by a replay window that advanced.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use ipsec::esp::{AdvancedEdges, ChildStats};
 use ipsec::types::{ChildSpi, Segment};
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::message::WorkerCommand;
@@ -62,7 +61,7 @@ impl SegmentStats {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ChildSpi, Arc<ChildStats>>> {
-        self.0.lock()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -71,12 +70,12 @@ impl EdgeList {
     /// for every packet, and the list is bounded by the number of Child SAs.
     pub fn append(&self, advanced: &mut AdvancedEdges) {
         if !advanced.is_empty() {
-            self.list.lock().append(advanced);
+            self.list.lock().unwrap_or_else(PoisonError::into_inner).append(advanced);
             self.added.notify_one();
         }
     }
 
     pub fn take(&self) -> AdvancedEdges {
-        std::mem::take(&mut self.list.lock())
+        std::mem::take(&mut self.list.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -12,7 +12,7 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::flow::Ports;
 use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, Sources, selectors};
@@ -20,7 +20,6 @@ use ipsec::policy::snat::{Snat, is_alias};
 use ipsec::policy::{Routing, Selector};
 use ipsec::record::ChildRecord;
 use ipsec::types::{Millis, Segment, Spi};
-use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::admitted::Admitted;
 use super::destinations::sends;
@@ -144,7 +143,7 @@ impl Directory {
         if slice.is_empty() {
             return;
         }
-        let mut index = self.index.write();
+        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let replaced: Vec<_> = slice.into_iter().map(|replacement| index.set(replacement)).collect();
         // The old entries are freed without the lock.
         drop(index);
@@ -153,12 +152,12 @@ impl Directory {
 
     /// Records the segments whose packets the filter of `shared-mac` passes from `now` on.
     pub fn set_admitted(&self, passes: impl Fn(Segment) -> bool, now: Millis) {
-        self.index.write().admitted.set(passes, now);
+        self.index.write().unwrap_or_else(PoisonError::into_inner).admitted.set(passes, now);
     }
 
     /// Sets the port blocks by which replies to translated connections find their client.
     pub fn set_snat(&self, snat: Snat) {
-        self.index.write().snat = snat;
+        self.index.write().unwrap_or_else(PoisonError::into_inner).snat = snat;
     }
 
     /// Returns the handle through which the relay's budget learns the replicated state.
@@ -172,7 +171,7 @@ impl Directory {
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read()
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,13 +15,12 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use ipsec::esp::Flow;
 use ipsec::types::{Millis, Segment};
 use node_io::Coalescer;
 use node_io::clock::Clock;
-use parking_lot::Mutex;
 
 use super::directory::Directory;
 use super::relay::frame::RelayPayload;
@@ -62,7 +61,7 @@ impl TunnelRoutes {
 
 impl AsymmetricFlow {
     pub fn take(&self) -> Option<(IpAddr, IpAddr)> {
-        self.0.lock().take()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
@@ -114,7 +113,8 @@ impl<C: Clock> WorkerCore<C> {
             let back = directory.segment(&flow.reversed(), true);
             if back.is_some_and(|back| back != from && self.relay.is_other_nodes(back)) {
                 // At most once for each sample, so the lock is not taken per packet.
-                *asymmetric.0.lock() = Some((flow.source, flow.destination));
+                *asymmetric.0.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Some((flow.source, flow.destination));
             }
         }
         drop(directory);

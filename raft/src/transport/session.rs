@@ -10,10 +10,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::state::{KeyHash, NodeId};
 
@@ -109,7 +108,7 @@ impl Sessions {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // The table stays usable even if a change was interrupted by a panic.
-        self.table.lock()
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

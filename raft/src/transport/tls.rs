@@ -329,7 +329,6 @@ async fn listen_again(shared: Arc<LinksContext>) {
 
 impl LinksContext {
     fn member_state(&self) -> MutexGuard<'_, MemberState> {
-        // No code under this lock can panic partway through a change.
         self.member_state.lock()
     }
 

@@ -212,7 +212,6 @@ impl Wire {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Option<HashMap<u64, oneshot::Sender<Body>>>> {
-        // No code under this lock can panic partway through a change.
         self.waiting.lock()
     }
 }

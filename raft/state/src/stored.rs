@@ -11,12 +11,11 @@
 
 use std::convert::Infallible;
 use std::ops::RangeBounds;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use imbl::OrdMap;
 use ipsec::record::{IkeRecord, Window};
 use ipsec::types::{Epoch, Segment, Spi};
-use parking_lot::Mutex;
 
 use super::blocks::{self, Renewal};
 
@@ -225,7 +224,7 @@ impl<T: Renew> Deferred<T> {
 
     /// Describes this version without computing it.
     fn pending(&self) -> Pending<T> {
-        let pending = self.pending.lock().as_deref().cloned();
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).as_deref().cloned();
         pending.unwrap_or_else(|| Pending::new(self.get().clone()))
     }
 
@@ -246,13 +245,14 @@ impl<T: Renew> Deferred<T> {
         if let Some(value) = self.value.get() {
             return value;
         }
-        let pending = self.pending.lock().as_deref().cloned();
+        let lock = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let pending = lock().as_deref().cloned();
         if let Some(Pending { mut base, edit, renewals, len }) = pending {
             edit.into_iter().for_each(|edit| base.edit(edit));
             renewals[..len].iter().for_each(|&renewal| base.renew(renewal));
             self.value.get_or_init(|| base);
             // Freed after the lock is released.
-            let _previous = self.pending.lock().take();
+            let _previous = lock().take();
         }
         self.value.get().expect("the value is set before the previous version is removed")
     }

@@ -10,13 +10,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use ipsec::types::Incarnation;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::Observe;
-use parking_lot::Mutex;
 use raft::state::{NodeId, State, addresses};
 use raft::transport::{PathState, Peers, TlsLinks};
 use raft::{Cluster, WeakCluster, transport};
@@ -152,7 +151,7 @@ pub async fn start(
 
 /// Starts the network checks of a gateway. They need no majority.
 pub fn start_checks(node: &Node, ctx: &NodeContext) {
-    let Some(network) = node.network.lock().take() else { return };
+    let Some(network) = node.network.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
     let NodeContext { cluster, rpc, monitor, observe, .. } = ctx.clone();
     let (data_dir, lease_ms) = (node.config.data_dir.clone(), node.config.timing.lease_ms);
     let context = CheckContext {
@@ -233,7 +232,7 @@ impl KeySource for ClusterKeys {
 
     fn take_peers_changed(&self) -> bool {
         let Some(cluster) = self.cluster.upgrade() else { return true };
-        let mut seen = self.seen.lock();
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *seen, Arc::downgrade(&cluster.state()));
         !before.ptr_eq(&seen)
     }

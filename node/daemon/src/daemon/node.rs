@@ -6,7 +6,7 @@
 //!
 //! `Daemon` adds devices, sockets, steering and signals. The simulation and the unit tests supply fake ones instead.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use node_api::error::UserError;
@@ -16,7 +16,6 @@ use node_config::crl_cache::CrlCache;
 use node_datapath::{DatapathHandle, Reports};
 use node_observe::{HealthCode, Observe};
 use node_steering::filter_handle::FilterHandle;
-use parking_lot::Mutex;
 use raft::join::JoinServer;
 use raft::state::NewMember;
 use raft::store::StoreError;
@@ -153,7 +152,7 @@ impl Node {
 
     /// Makes a gateway give up its segments while its host is `impaired`, or its checks of `network` fail.
     pub fn watch_network(&self, network: Box<dyn checks::Network>, impaired: watch::Receiver<bool>) {
-        *self.network.lock() = Some(network);
+        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some(network);
         let (evacuated, member) = (self.evacuated.subscribe(), self.member.clone());
         self.spawn("carrier", tasks::carrier::watch(impaired, evacuated, member, self.gateway.clone()));
     }

@@ -11,9 +11,9 @@
 //! The takeover model in `testbed` fails if any of these rules is removed.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use ipsec::types::{Incarnation, Millis};
-use parking_lot::Mutex;
 use raft::state::{Members, NodeId, VotersAt};
 
 /// A snapshot of the cluster state on which a voter bases its decisions.
@@ -104,7 +104,7 @@ impl FenceTable {
         if claim.applied < member.deposed_at || claim.voters_at < view.voters_at {
             return ProbeStatus::Behind;
         }
-        let mut entries = self.entries.lock();
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.entry(from).or_default();
         // `view` was taken before the lock, so the grant may be of a later generation than it knows.
         let covers = |(incarnation, generation): (Incarnation, u64)| {
@@ -130,7 +130,7 @@ impl FenceTable {
         if !current || node == self.me {
             return None;
         }
-        let mut entries = self.entries.lock();
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.entry(node).or_default();
         entry.fenced = Some((incarnation, generation));
         let last = entry.last_acknowledged.unwrap_or(self.started_at);
@@ -140,7 +140,7 @@ impl FenceTable {
     /// Returns whether a grant for `target` is in force.
     #[cfg(test)]
     pub fn is_fenced(&self, target: FenceTarget) -> bool {
-        let entries = self.entries.lock();
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries
             .get(&target.node)
             .is_some_and(|entry| entry.fenced == Some((target.incarnation, target.generation)))

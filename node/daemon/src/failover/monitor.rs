@@ -7,11 +7,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
-use parking_lot::{Mutex, MutexGuard};
 use raft::Cluster;
 use raft::state::NodeId;
 use raft::transport::{LinkState, Peers};
@@ -195,6 +194,7 @@ impl PeerMonitor {
     }
 
     fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.0.detector.lock()
+        // Every update leaves the detector consistent, so poisoning can be ignored.
+        self.0.detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

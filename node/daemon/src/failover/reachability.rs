@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use raft::state::NodeId;
 use raft::transport::{LinkState, PathState, Peers};
 use tokio::sync::watch;
@@ -37,13 +36,13 @@ impl Reachability {
     /// Replaces the states of all paths to `node`.
     pub fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
         let down = paths.iter().filter(|(_, state)| *state == PathState::Down).map(|(address, _)| *address);
-        let mut all = self.down.lock();
+        let mut all = self.down.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(node, down.collect());
         all.retain(|_, down| !down.is_empty());
     }
 
     /// Returns the addresses at which a member did not respond while it responded at another.
     pub fn failed_paths(&self) -> Vec<SocketAddr> {
-        self.down.lock().values().flatten().copied().collect()
+        self.down.lock().unwrap_or_else(PoisonError::into_inner).values().flatten().copied().collect()
     }
 }

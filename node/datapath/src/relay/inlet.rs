@@ -10,12 +10,11 @@
 //! for the worker to process anything.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipsec::types::Segment;
 use node_io::{Waker, worker_of};
-use parking_lot::Mutex;
 
 use super::frame::{HOPS_AT, HOPS_MAX, Header, SEGMENT_AT};
 
@@ -67,6 +66,10 @@ impl Frames {
 /// The frames queued for one worker. A producer locks it once per batch, and the worker only to swap buffers.
 type SharedBuffer = Arc<Mutex<Frames>>;
 
+fn lock(shared: &SharedBuffer) -> MutexGuard<'_, Frames> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// The worker's end of the queue.
 #[derive(Debug)]
 pub(crate) struct Outlet {
@@ -77,7 +80,7 @@ pub(crate) struct Outlet {
 impl Outlet {
     /// Takes all queued frames. Return the buffer with `recycle`.
     pub fn take(&mut self) -> Option<Frames> {
-        let mut shared = self.shared.lock();
+        let mut shared = lock(&self.shared);
         (!shared.ranges.is_empty()).then(|| std::mem::replace(&mut *shared, std::mem::take(&mut self.spare)))
     }
 
@@ -173,7 +176,7 @@ impl InletQueue {
         if self.filling.ranges.is_empty() {
             return;
         }
-        let mut shared = self.shared.lock();
+        let mut shared = lock(&self.shared);
         if shared.ranges.is_empty() {
             std::mem::swap(&mut *shared, &mut self.filling);
         } else {

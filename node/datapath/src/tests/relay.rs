@@ -1,6 +1,6 @@
 //! Relaying between two workers: a packet that arrives at the wrong node has the same effect as at its owner.
 
-use parking_lot::Mutex;
+use std::sync::Mutex;
 
 use node_io::{Drops, RecvBatch};
 use raft_state::NodeId;
@@ -18,7 +18,7 @@ pub(super) struct Sent(Arc<Mutex<Vec<Box<[u8]>>>>);
 
 impl Sent {
     pub fn take(&self) -> Vec<Box<[u8]>> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.0.lock().unwrap())
     }
 }
 
@@ -40,7 +40,7 @@ impl RelayLink for FakeLink {
     }
 
     fn flush(&mut self) {
-        self.sent.0.lock().append(&mut self.queued);
+        self.sent.0.lock().unwrap().append(&mut self.queued);
     }
 
     fn discard(&mut self) -> usize {

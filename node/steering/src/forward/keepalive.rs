@@ -3,10 +3,9 @@
 //! While that thread is stuck in one long update, the owners in the table may be stale. Forwarding is then not extended,
 //! and the relay takes over.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use node_io::packet::PacketSocket;
-use parking_lot::{Mutex, MutexGuard};
 
 use super::{Forwarder, send_refresh};
 
@@ -40,7 +39,7 @@ impl Keepalive {
     /// Extends forwarding unless the maintaining thread is stuck. Never waits for that thread, whose own
     /// `Forwarder::refresh` reports errors.
     pub fn refresh(&self) {
-        let Some(mut state) = self.0.try_lock() else { return };
+        let Ok(mut state) = self.0.try_lock() else { return };
         if (std::mem::take(&mut state.has_progressed) || state.is_idle)
             && let Some(socket) = &state.socket
         {
@@ -49,6 +48,6 @@ impl Keepalive {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

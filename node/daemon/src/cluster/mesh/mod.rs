@@ -37,14 +37,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 pub use frame::{HEADROOM, Kind, OVERHEAD, Outgoing, Sealing, TAILROOM};
 use node_io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
-use parking_lot::Mutex;
 use peers::Peer;
 pub use peers::{KeySource, PeerPath, Session};
 use raft::state::NodeId;
@@ -260,7 +259,8 @@ impl Mesh {
 
     /// Sets the sink for frames of one kind, replacing any previous one. It runs on the mesh thread and must be fast.
     pub fn set_sink(&self, kind: Kind, sink: impl FnMut(&[Frame], &mut [u8]) + Send + 'static) {
-        *self.0.shared.sinks[kind as usize].lock() = Some(Box::new(sink));
+        *self.0.shared.sinks[kind as usize].lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Box::new(sink));
     }
 
     /// Returns the drop counters by reason.

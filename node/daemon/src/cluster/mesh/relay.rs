@@ -10,7 +10,7 @@
 use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use node_datapath::relay::frame::{Header, RelayPayload};
 use node_datapath::relay::{Frames, RelayLink};
@@ -58,7 +58,8 @@ impl Mesh {
 
     /// Creates the links of `workers` workers, which take the port's sockets for bundles.
     pub(super) fn links(&self, workers: usize) -> io::Result<Vec<Box<dyn RelayLink>>> {
-        let sockets = std::mem::take(&mut *self.0.bundle_sockets.lock());
+        let sockets =
+            std::mem::take(&mut *self.0.bundle_sockets.lock().unwrap_or_else(PoisonError::into_inner));
         let mut sockets: Vec<_> = sockets.into_iter().map(Vec::into_iter).collect();
         let link = |worker| -> io::Result<Box<dyn RelayLink>> {
             Ok(Box::new(Link {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crypto::Secret;
@@ -10,7 +10,6 @@ use ipsec::types::Millis;
 use node_datapath::relay::frame::{Header, RelayPayload};
 use node_datapath::relay::{Frames, RelayLink};
 use node_io::RecvBatch;
-use parking_lot::Mutex;
 use raft::state::NodeId;
 use raft::transport::PathState;
 
@@ -42,33 +41,33 @@ struct TestKeys {
 
 impl TestLinks {
     fn connect(&self, from: NodeId, to: NodeId, id: u64) {
-        self.sessions.lock().insert((from, to), (id, Secret::from([id as u8; 32])));
+        self.sessions.lock().unwrap().insert((from, to), (id, Secret::from([id as u8; 32])));
     }
 }
 
 impl KeySource for TestKeys {
     fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
-        let addresses = self.links.addresses.lock().clone();
+        let addresses = self.links.addresses.lock().unwrap().clone();
         addresses.into_iter().filter(|(node, _)| *node != self.me).collect()
     }
 
     fn on_paths(&self, _: NodeId, paths: &[(SocketAddr, PathState)]) {
-        self.links.paths.lock().insert(self.me, paths.iter().map(|(_, state)| *state).collect());
+        self.links.paths.lock().unwrap().insert(self.me, paths.iter().map(|(_, state)| *state).collect());
     }
 
     fn outgoing(&self, node: NodeId) -> Option<Session> {
-        let sessions = self.links.sessions.lock();
+        let sessions = self.links.sessions.lock().unwrap();
         let (id, secret) = sessions.get(&(self.me, node))?.clone();
         Some(Session { id, node, secret })
     }
 
     fn incoming_ids(&self) -> Vec<u64> {
-        let sessions = self.links.sessions.lock();
+        let sessions = self.links.sessions.lock().unwrap();
         sessions.iter().filter(|((_, to), _)| *to == self.me).map(|(_, (id, _))| *id).collect()
     }
 
     fn incoming(&self, id: u64) -> Option<Session> {
-        let sessions = self.links.sessions.lock();
+        let sessions = self.links.sessions.lock().unwrap();
         let (&(node, _), (_, secret)) =
             sessions.iter().find(|((_, to), (known, _))| *to == self.me && *known == id)?;
         Some(Session { id, node, secret: secret.clone() })
@@ -94,7 +93,7 @@ impl HeartbeatHandler for Echo {
     }
 
     fn on_response(&mut self, from: NodeId, answer: &[u8], _: Millis) {
-        self.0.lock().push((from, answer.to_vec()));
+        self.0.lock().unwrap().push((from, answer.to_vec()));
     }
 
     fn on_frame(&mut self, _: NodeId, _: Millis) {}
@@ -119,7 +118,7 @@ fn two_meshes_with(
     let links = Arc::new(TestLinks::default());
     let ports = [A, B].map(|node| {
         let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), workers).unwrap();
-        links.addresses.lock().insert(node, advertise(node, &mut port));
+        links.addresses.lock().unwrap().insert(node, advertise(node, &mut port));
         (node, port)
     });
     links.connect(A, B, 11);
@@ -148,8 +147,8 @@ fn dropped(mesh: &Mesh, reason: MeshDrop) -> u64 {
 fn heartbeats_are_acknowledged_by_their_recipient() {
     let (_wires, [(_a, heard_a), (_b, heard_b)]) = two_meshes();
     for (echo, other) in [(heard_a, B), (heard_b, A)] {
-        until(|| echo.0.lock().len() >= 3);
-        let answers = echo.0.lock();
+        until(|| echo.0.lock().unwrap().len() >= 3);
+        let answers = echo.0.lock().unwrap();
         assert!(
             answers.iter().all(|answer| *answer == (other, other.0.to_be_bytes().to_vec())),
             "{answers:?}"
@@ -163,11 +162,13 @@ fn frames_are_dispatched_by_kind() {
     let taken = Arc::new(Mutex::new(Vec::new()));
     let sink = taken.clone();
     b.set_sink(Kind::Checkpoints, move |frames: &[Frame], arena: &mut [u8]| {
-        sink.lock().extend(frames.iter().map(|frame| (frame.from, arena[frame.text.clone()].to_vec())));
+        sink.lock()
+            .unwrap()
+            .extend(frames.iter().map(|frame| (frame.from, arena[frame.text.clone()].to_vec())));
     });
     until(|| a.send(B, Kind::Checkpoints, b"edge 7"));
-    until(|| !taken.lock().is_empty());
-    assert_eq!(taken.lock()[0], (A, b"edge 7".to_vec()));
+    until(|| !taken.lock().unwrap().is_empty());
+    assert_eq!(taken.lock().unwrap()[0], (A, b"edge 7".to_vec()));
     assert!(!a.send(NodeId(99), Kind::Checkpoints, b"unknown node"));
     assert!(a.send(B, Kind::Packet, b"no sink"));
     until(|| dropped(&b, MeshDrop::Unwanted) == 1);
@@ -235,7 +236,7 @@ fn peer_without_bundles_gets_single_frames() {
         frames.iter().for_each(|frame| sink.send(Box::from(&arena[frame.text.clone()])).unwrap());
     });
     // Enough rounds for an offer.
-    until(|| acks.0.lock().len() > 60);
+    until(|| acks.0.lock().unwrap().len() > 60);
     let mut link = a.links(1).unwrap().remove(0);
     assert!(link.queue(B, &INNER, b"one") && link.queue(B, &INNER, b"two"));
     link.flush();
@@ -248,7 +249,7 @@ fn peer_without_bundles_gets_single_frames() {
 fn invalid_datagrams_are_dropped_and_counted() {
     let (links, [(a, _), (b, _)]) = two_meshes();
     let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = links.addresses.lock()[&B][0];
+    let address = links.addresses.lock().unwrap()[&B][0];
     outsider.send_to(&[1; 60], address).unwrap();
     outsider.send_to(&[1; 3], address).unwrap();
     until(|| dropped(&b, MeshDrop::Session) >= 1 && dropped(&b, MeshDrop::Malformed) >= 1);
@@ -269,12 +270,12 @@ fn invalid_datagrams_are_dropped_and_counted() {
 #[test]
 fn new_connection_replaces_session() {
     let (links, [(a, heard), (_b, _)]) = two_meshes();
-    until(|| heard.0.lock().len() > 1);
+    until(|| heard.0.lock().unwrap().len() > 1);
     links.connect(A, B, 13);
     a.refresh();
     until(|| a.path(B).is_some_and(|path| path.session.id == 13));
-    let before = heard.0.lock().len();
-    until(|| heard.0.lock().len() > before + 3);
+    let before = heard.0.lock().unwrap().len();
+    until(|| heard.0.lock().unwrap().len() > before + 3);
 }
 
 #[test]
@@ -288,8 +289,8 @@ fn bundles_use_the_second_path_if_the_first_is_silent() {
         }
         addresses
     });
-    until(|| links.paths.lock().get(&A) == Some(&vec![PathState::Down, PathState::Up]));
-    let second = links.addresses.lock()[&B][1];
+    until(|| links.paths.lock().unwrap().get(&A) == Some(&vec![PathState::Down, PathState::Up]));
+    let second = links.addresses.lock().unwrap()[&B][1];
     until(|| a.path(B).is_some_and(|path| path.address == second && path.bundle_len.is_some()));
     let (mut from, mut to) = (a.links(1).unwrap().remove(0), b.links(1).unwrap().remove(0));
     assert!(from.queue(B, &INNER, b"relayed"));

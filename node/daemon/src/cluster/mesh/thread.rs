@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use ipsec::types::Millis;
 use node_io::clock::{Clock, SystemClock};
@@ -383,7 +383,7 @@ impl MeshLoop {
             if frames.is_empty() {
                 continue;
             }
-            match &mut *sink.lock() {
+            match &mut *sink.lock().unwrap_or_else(PoisonError::into_inner) {
                 Some(sink) => sink(frames, self.received.arena()),
                 None => self.shared.count(MeshDrop::Unwanted, frames.len() as u64),
             }

@@ -17,13 +17,12 @@ mod table;
 
 use std::cell::LazyCell;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_datapath::DatapathHandle;
-use parking_lot::{Mutex, MutexGuard};
 use raft::state::{ClusterId, NodeId, State};
 
 use self::file::Lines;
@@ -91,7 +90,7 @@ impl ReplayCheckpoints {
     /// The mesh thread calls this, and its lease would expire while it waits for a preempted holder of the lock. The
     /// checkpoints are then left to the next holder, which merges them before it reads.
     pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
-        if let Some(mut table) = self.known.try_lock() {
+        if let Ok(mut table) = self.known.try_lock() {
             table.raise(received, RECEIVED);
         } else if let Err(TrySendError::Full(received)) = self.deferred.try_send(received.collect()) {
             self.merge(received.into_iter(), RECEIVED);
@@ -176,7 +175,7 @@ impl ReplayCheckpoints {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        let mut table = self.known.lock();
+        let mut table = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         table.merge_deferred();
         table
     }
