@@ -36,11 +36,48 @@ impl Default for Routing {
 impl Routing {
     pub const DEFAULT_PRIORITY: u32 = 100;
 
-    /// Returns the part of `remote_ts` that is routed.
+    /// Returns the part of `remote_ts` that is routed. A peer chooses up to 255 selectors, so each route looks up those
+    /// that it overlaps in a tree (I14).
     pub fn destinations<'a>(&self, remote_ts: &'a [Selector]) -> Cow<'a, [Selector]> {
         let Some(routes) = &self.routes else { return remote_ts.into() };
-        let routes = routes.iter().map(|&route| Selector::network(route));
-        routes.flat_map(|route| remote_ts.iter().filter_map(move |remote| remote.intersect(&route))).collect()
+        let mut tree: Vec<Node<'_>> =
+            remote_ts.iter().map(|selector| Node { selector, last: selector.end }).collect();
+        tree.sort_by_key(|node| node.selector.start);
+        find_last_addresses(&mut tree);
+        let mut routed = Vec::new();
+        for &route in routes {
+            intersect_overlapping(&tree, &Selector::network(route), &mut routed);
+        }
+        routed.into()
+    }
+}
+
+/// A node of an interval tree. The tree is a slice sorted by first address, whose middle is the root.
+struct Node<'a> {
+    selector: &'a Selector,
+    /// The highest address in the node's subtree.
+    last: IpAddr,
+}
+
+/// Sets `last` in each node, and returns that of the root.
+fn find_last_addresses(tree: &mut [Node<'_>]) -> Option<IpAddr> {
+    let (lower, rest) = tree.split_at_mut(tree.len() / 2);
+    let (root, higher) = rest.split_first_mut()?;
+    let subtrees = [find_last_addresses(lower), find_last_addresses(higher)];
+    root.last = subtrees.into_iter().flatten().fold(root.selector.end, Ord::max);
+    Some(root.last)
+}
+
+/// Appends the intersections of `route` with the selectors of `tree`.
+fn intersect_overlapping(tree: &[Node<'_>], route: &Selector, found: &mut Vec<Selector>) {
+    let (lower, rest) = tree.split_at(tree.len() / 2);
+    let Some((root, higher)) = rest.split_first().filter(|(root, _)| root.last >= route.start) else {
+        return;
+    };
+    intersect_overlapping(lower, route, found);
+    if root.selector.start <= route.end {
+        found.extend(root.selector.intersect(route));
+        intersect_overlapping(higher, route, found);
     }
 }
 
@@ -115,4 +152,48 @@ fn substitute<'a>(fixed: &'a [Selector], dynamic: &[Selector], addresses: &[IpAd
         selectors.to_mut().extend(hosts.map(|ip| Selector { start: ip, end: ip, ..*entry }));
     }
     selectors
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use crypto::rng::{Rng, SeededRng};
+
+    use super::*;
+
+    #[test]
+    fn destinations_are_the_intersections_of_all_pairs() {
+        let rng: &mut dyn Rng = &mut SeededRng::new(1);
+        let address = |is_ipv4: bool, number: u64| -> IpAddr {
+            if is_ipv4 {
+                Ipv4Addr::from_bits(number as u32).into()
+            } else {
+                Ipv6Addr::from_bits(number.into()).into()
+            }
+        };
+        for _ in 0..200 {
+            let mut remote_ts = Vec::new();
+            let mut routes = Vec::new();
+            for at in 0..rng.u64() % 20 {
+                let is_ipv4 = at % 3 > 0;
+                let start = rng.u64() % 256;
+                remote_ts.push(Selector::addresses(
+                    address(is_ipv4, start),
+                    address(is_ipv4, start + rng.u64() % 40),
+                ));
+                let host_bits = (rng.u64() % 7) as u8;
+                let first = address(is_ipv4, (rng.u64() % 256) >> host_bits << host_bits);
+                routes.push(Network { address: first, prefix: if is_ipv4 { 32 } else { 128 } - host_bits });
+            }
+            let pairs = routes.iter().flat_map(|&route| remote_ts.iter().map(move |remote| (route, remote)));
+            let mut expected: Vec<_> =
+                pairs.filter_map(|(route, remote)| remote.intersect(&Selector::network(route))).collect();
+            let routing = Routing { routes: Some(routes), ..Routing::default() };
+            let mut routed = routing.destinations(&remote_ts).into_owned();
+            expected.sort();
+            routed.sort();
+            assert_eq!(routed, expected);
+        }
+    }
 }
