@@ -89,17 +89,23 @@ fn repeated_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
     }
 }
 
-/// Returns the routes that overlapping selectors repeat in Child SAs whose remote selectors differ. The tables share
-/// routes only between equal ones.
+/// Returns how many more routes the Child SAs have than the configured selectors would. Child SAs with equal remote
+/// selectors count once, because the directory shares their routes.
 fn unshared_routes(policy: &Child, children: &[&ChildRecord]) -> usize {
-    match routes_max(policy) {
-        0 => 0,
-        routes => {
-            let distinct: BTreeSet<_> = children.iter().map(|child| &child.remote_ts).collect();
-            let listed = depth(policy.remote_ts.iter()).max(1);
-            routes * depth(distinct.into_iter().flatten()).saturating_sub(listed)
-        }
+    if routes_max(policy) == 0 {
+        return 0;
     }
+    let distinct: BTreeSet<_> = children.iter().map(|child| &child.remote_ts).collect();
+    let listed_depth = depth(policy.remote_ts.iter()).max(1);
+    let copies = depth(distinct.iter().copied().flatten()).saturating_sub(listed_depth);
+    if copies == 0 {
+        return 0;
+    }
+    let configured = policy.routing.routes.as_ref().map_or(0, Vec::len);
+    let routed: usize = distinct.iter().map(|remote_ts| policy.routing.destinations(remote_ts).len()).sum();
+    // The learned routes are not known here, and may all lie where the selectors overlap.
+    let learned = routes_max(policy) - configured;
+    routed.saturating_sub(configured * listed_depth) + learned * copies
 }
 
 /// Counts the prefixes of the chosen selectors, and stops just beyond the highest limit.

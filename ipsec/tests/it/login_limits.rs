@@ -138,6 +138,39 @@ fn only_copies_of_a_child_weigh_by_the_routes_that_they_repeat() {
 }
 
 #[test]
+fn only_routes_that_different_children_repeat_are_charged() {
+    let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0xac10_0000 + at)));
+    let local = |at: u32| Selector::network(net(&format!("10.20.{at}.0/24")));
+    let one = |at: u32| Selector::network(host(at));
+    let all = Selector::network(net("172.16.0.0/12"));
+    let equal = |_| vec![all];
+    // The second selector of each child is its own, and has no route.
+    let one_in_common = |at: u32| vec![one(0), one(0xf_0000 + at)];
+    let all_in_common = |at: u32| vec![Selector::network(net("172.16.0.0/16")), one(0xf_0000 + at)];
+    let cases: [(&dyn Fn(u32) -> Vec<Selector>, _); 3] =
+        [(&equal, 40..41), (&one_in_common, 40..41), (&all_in_common, 15..30)];
+    for (remote_ts, expected) in cases {
+        let (mut lab, _client) = connected();
+        let policy = &mut lab.gateway.connections[0].children[0];
+        policy.routing.routes = Some((0..10_000).map(host).collect());
+        policy.local_ts.extend((0..40).map(local));
+        policy.remote_ts = vec![all];
+        let esp = policy.esp[0];
+        let spi = lab.only().spi;
+        for at in 0..40 {
+            let payloads = Payloads::default()
+                .with(Sa::new(vec![Proposal::esp(1, ChildSpi(1_000 + at), &esp, false)]))
+                .with(Nonce(vec![7; 32]))
+                .with(Payload::TsI(Ts::new(remote_ts(at))))
+                .with(Payload::TsR(Ts::new(vec![local(at)])));
+            request_on(&mut lab, spi, ExchangeType::CREATE_CHILD_SA, &payloads);
+        }
+        let created = lab.only().children.len() - 1;
+        assert!(expected.contains(&created), "{created} children, expected {expected:?}");
+    }
+}
+
+#[test]
 fn stored_sa_with_too_many_selectors_is_closed() {
     let (mut lab, mut client) = connected();
     let range = Selector::addresses("10.10.0.1".parse().unwrap(), "10.10.0.254".parse().unwrap());

@@ -1,7 +1,7 @@
 //! The destinations that each IKE SA of the cluster carries, from its record, its learned routes and the `routes` and `priority` of the
 //! configuration. The directory, the filter of `shared-mac` and kernel forwarding all derive their entries from here.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use ipsec::admission;
 use ipsec::esp::Prefix;
@@ -83,7 +83,12 @@ impl ChildRoutes {
     /// Returns the destinations of an IKE SA, or none if it is gone.
     pub fn destinations(&self, state: &State, spi: Spi) -> Vec<Destination> {
         let mut all: Vec<Destination> = Vec::new();
-        for (child, routing) in self.children(state, spi).into_iter().filter(|(child, _)| sends(child)) {
+        // A site with a Child SA for each local network repeats the same routes in all of them.
+        let mut seen = BTreeSet::new();
+        for (child, routing) in self.children(state, spi) {
+            if !sends(child) || !seen.insert((&child.name, &child.remote_ts)) {
+                continue;
+            }
             let selectors = routing.destinations(&child.remote_ts);
             all.extend(
                 selectors.iter().map(|&selector| Destination { selector, priority: routing.priority }),

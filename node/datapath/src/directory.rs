@@ -75,8 +75,8 @@ struct Child {
     many_routes: Option<Arc<ManyRoutes>>,
 }
 
-/// More than `SCANNED_MAX` routes. The Child SAs of an IKE SA share equal ones and keep them across changes, so that a
-/// site with a Child SA for each local network causes no more work than one with a single Child SA (I14).
+/// More than `SCANNED_MAX` routes. Indexing is most of the work of a change, so the Child SAs of an IKE SA share equal
+/// routes, and keep them across changes (I14). A site may have a Child SA for each local network.
 struct ManyRoutes {
     /// The selectors that the routes were derived from. They are quicker to compare.
     remote_ts: Box<[Selector]>,
