@@ -152,11 +152,11 @@ impl CheckDelay {
 }
 
 impl Turn {
-    /// Counts one more postponement. Returns `None` at the limit, so that a dead peer is detected at any load.
+    /// Counts one more postponement. Returns `None` at the limit, so that the fixed rate hides no dead peer for good.
     fn postponed_again(self) -> Option<Turn> {
         let times = match self {
-            Turn::NotDelayed => 0,
-            Turn::Booked => 1,
+            // A turn is booked only in a batched log, which never has the fixed rate again.
+            Turn::NotDelayed | Turn::Booked => 0,
             Turn::Postponed(times) => times,
         };
         (times < limits::LIVENESS_DEFERRALS_MAX).then(|| Turn::Postponed(times + 1))

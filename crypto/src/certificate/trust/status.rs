@@ -40,9 +40,10 @@ impl TrustStore {
         if check.known().all(|it| it.subject_id != ca.subject_id || it.id == ca.id) {
             return Vec::new();
         }
-        let path = match self.certificates.contains(ca) {
-            true => Ok(vec![ca]),
-            false => check.search(self.certificates.iter().collect(), &[], now).find(ca, Ok),
+        let path = if self.certificates.contains(ca) {
+            Ok(vec![ca])
+        } else {
+            check.search(self.certificates.iter().collect(), &[], now).find(ca, Ok)
         };
         path.map(|path| check.other_signers(&self.up_to_root(path, now))).unwrap_or_default()
     }
@@ -110,7 +111,8 @@ impl<'a> StatusCheck<'a> {
         })
     }
 
-    /// Returns the name that `path` stores, and the position in `cas` of the CA that has it, if that is certain.
+    /// Returns the name that `path` stores, and the position in `cas` of the CA that has it. This assumes that the
+    /// path was validated under the present rules.
     fn stored_name(&self, path: &CertificationPath, cas: &[Option<&Certificate>]) -> Option<(usize, NameId)> {
         let name = NameId::of(path.profile.as_ref()?.ca_name.as_deref()?);
         let requires_name = self.store.rules.as_ref().is_some_and(|rules| rules.ca_name.is_some());
@@ -119,7 +121,7 @@ impl<'a> StatusCheck<'a> {
             return Some((0, name));
         }
         // With a rule, it stores the required name, which any CA of the path may have had. A known CA with another
-        // name is not that one. The position is certain if exactly one CA remains.
+        // name is not that one. The position is known if exactly one CA remains.
         let could_have_name = |at: &usize| cas[*at].is_none_or(|ca| ca.subject_id == name);
         let mut remaining = (0..cas.len()).filter(could_have_name);
         let position = remaining.next()?;

@@ -62,8 +62,9 @@ impl Endpoint {
         record.auth_lifetime = auth_lifetime;
 
         let granted = peer.admitted.as_ref().map(|it| &it.granted);
-        let wishes = (payloads.config(), &fixed[..], granted);
-        let leases = lease(connection, &record.peer_id, wishes, &replaced.releasing_addresses(), ctx);
+        let address_sources = (payloads.config(), &fixed[..], granted);
+        let leases =
+            lease(connection, &record.peer_id, address_sources, &replaced.releasing_addresses(), ctx);
         let mut response = auth.auth_payloads.clone();
         let child_event = self.add_first_child(&mut record, connection, &auth, leases, &mut response, ctx)?;
 
@@ -192,6 +193,7 @@ fn add_credentials(
     epoch: Epoch,
     ctx: &Context<'_>,
 ) {
+    // A post-quantum pre-shared key has changed the keys of the half-open SA (RFC 8784).
     if let Some(keys) = &peer.mixed {
         record.keys = (**keys).clone();
     }

@@ -20,8 +20,8 @@ use crate::ike::{Context, managed_users};
 pub(super) struct Replaced {
     /// Those that are established.
     older: Vec<Arc<IkeRecord>>,
-    /// No policy replaces `older`; the peer only renews it.
-    is_reauthentication: bool,
+    /// INITIAL_CONTACT or the `unique` policy replaces `older`. Otherwise the peer reauthenticates it, if there is one.
+    by_policy: bool,
     ended: Ended,
 }
 
@@ -36,8 +36,8 @@ impl Replaced {
         let VerifiedAuth { datagram, payloads, .. } = auth;
         let peer = &record.peer_id;
         let mut older = superseded(connection, peer, payloads, ctx);
-        let is_reauthentication = older.is_empty();
-        if is_reauthentication {
+        let by_policy = !older.is_empty();
+        if !by_policy {
             older.extend(reauthenticated(connection, peer, payloads, datagram, ctx));
         }
         if older.iter().any(|other| has_overtaken(other, record, ctx)) {
@@ -47,7 +47,7 @@ impl Replaced {
         if !payloads.has_notify(NotifyType::INITIAL_CONTACT) {
             spare_reopened(&mut older, record, ctx);
         }
-        Ok(Replaced { older, is_reauthentication, ended: Ended::of(connection, peer, ctx) })
+        Ok(Replaced { older, by_policy, ended: Ended::of(connection, peer, ctx) })
     }
 
     /// Returns the IKE SAs whose inner addresses the new one may take.
@@ -64,7 +64,7 @@ impl Replaced {
         ctx: &Context<'_>,
     ) -> Vec<Step> {
         // A reauthentication that yields no tunnel leaves the old one in place.
-        if self.is_reauthentication && record.inner_addresses.is_empty() {
+        if !self.by_policy && record.inner_addresses.is_empty() {
             self.older.clear();
         }
         // After INITIAL_CONTACT the peer needs no Delete. That does not cover an IKE SA that we initiated: it may have
