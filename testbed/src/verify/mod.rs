@@ -1,9 +1,9 @@
 //! `cargo verify`: the steps of the three test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, quick scenarios, [mutants], [other scenarios] or compose ─┬─ [compose, exclusive tests, VMs, demo]
-//!          ├─ at low priority: [release build, earlier releases, disk images] ─┤
-//!          └─ at the lowest: lints, docs, spec, simulation ────────────────────┘
+//!   build ─┬─ tests, scenarios, [other numbers of workers, mutants] or compose ─┬─ [compose, exclusive tests, VMs, demo]
+//!          ├─ at low priority: [release build, earlier releases, disk images] ──┤
+//!          └─ at the lowest: lints, docs, spec, simulation ─────────────────────┘
 //! ```
 //!
 //! `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. Of these,
@@ -92,6 +92,9 @@ pub fn verify(options: Options) -> Result<bool> {
     if let Some(program) = release {
         run_on_idle_machine(&run, &suite, options, &program);
     }
+    if options.full && !options.without_scenarios && options.shard.is_last() {
+        run.step("demo", demo);
+    }
     run.finish()
 }
 
@@ -124,7 +127,6 @@ fn run_on_idle_machine(run: &Run, suite: &Suite, options: Options, release: &Pat
         for distribution in distributions::ALL {
             run.step(distribution.name, || distribution.test(&[]));
         }
-        run.step("demo", demo);
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Run {
 /// One of several parts of a tier.
 ///
 /// In the longer tiers, the last part has everything that needs the release build, so that no other part makes one.
-/// The others share the remaining tests. The first part also has the steps that are not tests.
+/// The others share the remaining tests. The first part also has the lints and the simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Shard {
     number: usize,
@@ -109,7 +109,7 @@ impl Run {
         let mut items = Vec::new();
         for (name, took, results) in self.steps.into_inner() {
             // A step of tests fails under its own name only if they could not be run.
-            if !results.is_empty() && !results.iter().any(|item| item.name == name) {
+            if !self.options.without_scenarios && results.iter().any(|item| item.name != name) {
                 self.failed.remove(name);
             }
             println!("   {name:<20} {:>7.1} s", took.as_secs_f64());
