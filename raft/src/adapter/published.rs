@@ -183,7 +183,7 @@ impl Published {
         let mut unresolved = self.unresolved.lock();
         let is_reported = |touched: &Touched| match touched {
             Touched::Request(spi) => unresolved.remove(spi),
-            Touched::Ike(spi) => {
+            Touched::Ike(spi) | Touched::Blocks(spi) => {
                 unresolved.remove(spi);
                 true
             }

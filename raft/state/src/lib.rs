@@ -266,7 +266,7 @@ impl State {
                 self.segments.check_guard(&reserve.guard, &self.members)?;
                 let reserved = blocks::reserve(&mut self.sas, reserve)?;
                 let touched = reserved.granted.iter().filter_map(|&(child, _)| self.sas.find_child(child));
-                let touched = touched.map(|(record, _)| Touched::Ike(record.spi)).collect();
+                let touched = touched.map(|(record, _)| Touched::Blocks(record.spi)).collect();
                 Ok((Effect::Reserved(reserved), touched))
             }
             Command::Configure(configure) => {

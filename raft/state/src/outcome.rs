@@ -30,6 +30,8 @@ pub enum Touched {
     Ike(Spi),
     /// An IKE SA record in which a batch changed only the `Window`. That concerns only its owner.
     Request(Spi),
+    /// An IKE SA record in which only sequence numbers were reserved or claimed. That concerns only its owner.
+    Blocks(Spi),
     Users,
     Configuration,
     Certificates,

@@ -240,7 +240,7 @@ async fn run_placement(
             _ = changes.changed() => {}
             received = applied.recv() => match received {
                 Ok(Applied::Command { touched, .. })
-                    if touched.iter().all(|touched| matches!(touched, Touched::Ike(_) | Touched::Request(_) | Touched::Users)) => continue,
+                    if touched.iter().all(|touched| matches!(touched, Touched::Ike(_) | Touched::Request(_) | Touched::Blocks(_) | Touched::Users)) => continue,
                 Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return,
             }

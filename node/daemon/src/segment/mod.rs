@@ -236,8 +236,7 @@ impl SegmentActor {
         let deadline = tokio::time::Instant::now() + timeout;
         let mut applied = self.context.cluster.applied();
         let segment = self.guard.segment;
-        let is_in_segment =
-            |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
+        let is_in_segment = |touched: &Touched| matches!(touched, Touched::Ike(spi) | Touched::Blocks(spi) if spi.segment() == segment);
         let mut has_changes = true;
         self.hurry();
         while !self.commits.is_empty() {

@@ -41,7 +41,7 @@ pub async fn follow(context: NodeContext, mailboxes: Mailboxes) {
         tokio::select! {
             _ = changes.changed() => {}
             received = applied.recv() => match received {
-                Ok(Applied::Command { touched, .. }) if touched.iter().all(|it| matches!(it, Touched::Ike(_) | Touched::Request(_))) => continue,
+                Ok(Applied::Command { touched, .. }) if touched.iter().all(|it| matches!(it, Touched::Ike(_) | Touched::Request(_) | Touched::Blocks(_))) => continue,
                 Err(RecvError::Closed) => return,
                 _ => {}
             }

@@ -203,7 +203,7 @@ impl Supervisor {
         for touched in touched {
             match *touched {
                 Touched::Segment(segment) => grants.push(segment),
-                Touched::Ike(spi) | Touched::Request(spi) => {
+                Touched::Ike(spi) | Touched::Request(spi) | Touched::Blocks(spi) => {
                     if let Some(mailbox) = self.mailboxes.get(spi.segment()) {
                         mailbox.send(Message::Touched(spi)).await;
                     }

@@ -287,7 +287,12 @@ async fn liveness_check_notifies_no_subscriber() {
         assert_eq!((actor.installed[&IKE].record().revision, actor.window_commits), (revision.next(), 0));
     }
     while let Ok(Applied::Command { touched, .. }) = applied.try_recv() {
-        assert!(!touched.iter().any(|it| matches!(it, Touched::Ike(_) | Touched::Request(_))), "{touched:?}");
+        assert!(
+            !touched
+                .iter()
+                .any(|it| matches!(it, Touched::Ike(_) | Touched::Request(_) | Touched::Blocks(_))),
+            "{touched:?}"
+        );
     }
     member.end().await;
 }

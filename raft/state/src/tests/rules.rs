@@ -275,7 +275,7 @@ fn reserve_skips_missing_child_sas() {
     let granted: Vec<ChildSpi> = reserved.granted.iter().map(|(child, _)| *child).collect();
     assert_eq!(granted, [child_spi(SEG, 1)]);
     assert_eq!(reserved.skipped.len(), 4);
-    assert_eq!(outcome.touched, [Touched::Ike(spi(SEG, 1))]);
+    assert_eq!(outcome.touched, [Touched::Blocks(spi(SEG, 1))]);
 }
 
 #[test]

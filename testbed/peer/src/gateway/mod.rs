@@ -266,7 +266,7 @@ impl Gateway {
         outcome.result?;
         let mut spis = Vec::new();
         for touched in outcome.touched {
-            if let Touched::Ike(spi) = touched {
+            if let Touched::Ike(spi) | Touched::Blocks(spi) = touched {
                 self.owner.tables.sync(state, spi, (&self.policy, utc(self.now)), &mut self.random);
                 spis.push(spi);
             }

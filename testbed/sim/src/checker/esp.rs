@@ -60,7 +60,7 @@ impl Checker {
                         self.inner.record_takeover(self.now, self.healthy_at);
                     }
                 }
-                Touched::Ike(spi) => {
+                Touched::Ike(spi) | Touched::Blocks(spi) => {
                     changed.extend(state.record(spi).cloned());
                     let gone = before.record(spi).into_iter().flat_map(|record| {
                         record

@@ -40,7 +40,9 @@ impl Checker {
 
     pub(super) fn track_ike_messages(&mut self, outcome: &Outcome) {
         for touched in &outcome.touched {
-            let (Touched::Ike(spi) | Touched::Request(spi)) = *touched else { continue };
+            let (Touched::Ike(spi) | Touched::Request(spi) | Touched::Blocks(spi)) = *touched else {
+                continue;
+            };
             if let Some(record) = self.current.state.record(spi) {
                 let reply = record
                     .last_reply
