@@ -125,6 +125,9 @@ impl Endpoint {
         self.refresh(successor.spi, ctx);
         if let Some((sa, record)) = self.sas.get_mut(&successor.spi).zip(ctx.view.record(successor.spi)) {
             sa.login = login;
+            if let Some(connection) = ctx.gateway.connection(&record.connection) {
+                sa.login.charge_work(selector_budget::inheriting_work_us(connection, &record), ctx.now);
+            }
             sa.timers.idle.continue_from(successor.idle);
             sa.refresh(&record, ctx);
         }

@@ -10,8 +10,8 @@ use ipsec::policy::{Selector, Unique};
 use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Path, Phase, Purpose};
 use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
 use ipsec::wire::{
-    ExchangeType, Header, Message, MessageIdSync, Nonce, Notify, NotifyType, Payload, Payloads, Proposal, Sa,
-    Ts,
+    Delete, ExchangeType, Header, Message, MessageIdSync, Nonce, Notify, NotifyType, Payload, Payloads,
+    Proposal, Sa, Ts,
 };
 
 use crate::common::crafted;
@@ -168,6 +168,33 @@ fn only_routes_that_different_children_repeat_are_charged() {
         let created = lab.only().children.len() - 1;
         assert!(expected.contains(&created), "{created} children, expected {expected:?}");
     }
+}
+
+#[test]
+fn ike_rekeys_are_charged_for_the_routes_of_their_children() {
+    let (mut lab, mut client) = connected();
+    let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0xac10_0000 + at)));
+    lab.gateway.connections[0].children[0].routing.routes = Some((0..10_000).map(host).collect());
+    for at in 0..9 {
+        assert_eq!(
+            request_child(&mut lab, &client, vec![Selector::network(net(&format!("10.10.0.{at}/32")))]),
+            None
+        );
+    }
+    let rekey = rekey_payloads(&mut lab, &mut client);
+    let is_rekeyed = |_: &u32| {
+        let old = established(&lab)[0];
+        request_on(&mut lab, old, ExchangeType::CREATE_CHILD_SA, &rekey)
+            && request_on(
+                &mut lab,
+                old,
+                ExchangeType::INFORMATIONAL,
+                &Payloads::default().with(Payload::Delete(Delete::Ike)),
+            )
+    };
+    // Each costs 100 ms of a burst of 3 s. The limit on commits alone would allow 250.
+    let rekeys = (0..100).take_while(is_rekeyed).count();
+    assert!((20..=30).contains(&rekeys), "{rekeys} rekeys; {:?}", lab.drops);
 }
 
 #[test]
