@@ -19,7 +19,7 @@ pub const LINK_BUSY: &str = "link_busy";
 /// The keys of `Attempts::beyond_limits`, each with what it counts.
 pub const LIMITS: [(&str, &str); 6] = [
     ("relay_budget", "packets of no known SA that were not relayed, because too many arrived"),
-    ("mesh_session", "datagrams to the cluster's port that belong to no member's session"),
+    ("mesh_session", "datagrams to the cluster's port without a valid session; each restart causes a few"),
     (LINK_BUSY, "connections to the cluster's port that were refused or closed, because there were too many"),
     ("fragment", "inner fragments that were displaced, or whose first fragment did not arrive"),
     ("block", "inner packets that could not wait any longer for sequence numbers"),
@@ -39,7 +39,7 @@ pub struct Attempts {
     pub omitted: u64,
     /// Refused packets from unverified addresses that were only counted, since the nodes started.
     pub unrecorded: u64,
-    /// What the gateways have dropped at a limit since they started, by reason. It is not known from which peers.
+    /// What the gateways have dropped since they started, by reason. It is not known from which peers.
     pub beyond_limits: BTreeMap<String, u64>,
     /// The nodes whose attempts are missing.
     pub missing_nodes: Vec<Unanswered>,

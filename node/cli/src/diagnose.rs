@@ -66,7 +66,7 @@ fn beyond_limits(found: &Attempts) -> String {
         found.beyond_limits.get(reason).map(|count| format!("  {count:>9}  {reason:<12}  {what}\n"))
     };
     let lines: String = LIMITS.into_iter().filter_map(line).collect();
-    format!("dropped at a limit since the nodes started:\n{lines}")
+    format!("dropped since the nodes started:\n{lines}")
 }
 
 fn checklist(peer: &str) -> String {

@@ -131,7 +131,7 @@ fn relay_is_bounded(env: &TestEnv, fixture: &ClusterFixture) -> Result {
     ensure!(bytes as f64 <= allowed, "the nodes sent {bytes} bytes to each other, more than {allowed:.0}");
     ensure!(cluster.counter(DROPPED, "\"relay_budget\"")? > 0, "no packet was counted as over the budget");
     let asked = cluster.edges().next().context("the cluster has no node")?;
-    expect_text(&cluster.node(asked).cli_ok(&["diagnose"])?, &["dropped at a limit", "relay_budget"])
+    expect_text(&cluster.node(asked).cli_ok(&["diagnose"])?, &["dropped since", "relay_budget"])
 }
 
 fn node_joins(cluster: &mut Cluster) -> Result {
