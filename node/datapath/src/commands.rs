@@ -34,7 +34,10 @@ impl<C: Clock> WorkerCore<C> {
                 self.early.release_segment(segment);
             }
             WorkerCommand::Install(install) => {
-                let (child, remote) = (install.child.spi_in, install.destinations().into_owned());
+                let child = install.child.spi_in;
+                // Each claim repeats the install, and the routes may be thousands.
+                let remote =
+                    if self.traps.is_idle() { Vec::new() } else { install.destinations().into_owned() };
                 let outcome = self.table.install(*install, &mut OsRng);
                 self.early.release(child);
                 self.resume(child, now);

@@ -3,6 +3,7 @@
 //! A Child SA is installed with only the selectors that the active configuration admits. One that is not admitted stays
 //! installed without selectors, to keep its sealing key and replay window for a rollback.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipsec::admission::{self, Denial};
@@ -20,8 +21,8 @@ pub(super) struct Installed {
     record: Arc<IkeRecord>,
     /// The Child SAs whose selectors differ from the record's, each with the reason.
     restricted: Vec<(ChildRecord, &'static str)>,
-    /// The Child SAs whose routing is not the default.
-    routed: Vec<(ChildSpi, Routing)>,
+    /// The routing of the children that do not have the default, by name. Many Child SAs may share thousands of routes.
+    routed: BTreeMap<String, Routing>,
     sizing: Sizing,
     permit: Option<Permit>,
 }
@@ -37,19 +38,20 @@ impl Installed {
             };
             Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial.text()))
         };
-        let route = |child: &ChildRecord| {
-            let policy = connection?.ok()?.children.iter().find(|policy| policy.name == child.name)?;
+        let route = |name: &String| {
+            let policy = connection?.ok()?.children.iter().find(|policy| policy.name == *name)?;
             let routing = admission::routing(Some(&policy.routing), record);
-            let routing = state.learned().added_to(routing, &record.connection, &child.name);
-            (routing != Routing::default()).then_some((child.spi_in, routing))
+            let routing = state.learned().added_to(routing, &record.connection, name);
+            (routing != Routing::default()).then(|| (name.clone(), routing))
         };
+        let names: BTreeSet<&String> = record.children.iter().map(|child| &child.name).collect();
         let permit = connection
             .and_then(Result::ok)
             .filter(|it| it.has_rules)
             .map(|it| gateway.access.permit(&Peer::of(record, state.user_of(record), it, gateway)));
         Installed {
             permit,
-            routed: record.children.iter().filter_map(route).collect(),
+            routed: names.into_iter().filter_map(route).collect(),
             record: record.clone(),
             sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
             restricted: record.children.iter().filter_map(restrict).collect(),
@@ -98,13 +100,14 @@ impl Installed {
         worker_counters: &WorkerCounters,
     ) -> Vec<Install> {
         let (record, mut installs) = (&self.record, Vec::new());
+        let rerouted = before.map(|before| self.rerouted_since(before)).unwrap_or_default();
         for child in self.children().filter(|child| !state.stale().has_child(child.spi_in)) {
             let known =
                 before.and_then(|before| before.children().find(|known| known.spi_in == child.spi_in));
             if known == Some(child)
                 && before.is_some_and(|before| {
                     before.record.path == record.path
-                        && before.routed == self.routed
+                        && !rerouted.contains(&child.name)
                         && before.sizing == self.sizing
                         && before.permit == self.permit
                 })
@@ -118,12 +121,7 @@ impl Installed {
             installs.push(Install {
                 ike: record.spi,
                 child: child.clone(),
-                routing: self
-                    .routed
-                    .iter()
-                    .find(|it| it.0 == child.spi_in)
-                    .map(|it| it.1.clone())
-                    .unwrap_or_default(),
+                routing: self.routed.get(&child.name).cloned().unwrap_or_default(),
                 path: record.path,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
                 sizing: self.sizing,
@@ -134,6 +132,12 @@ impl Installed {
             });
         }
         installs
+    }
+
+    /// Returns the names of the children whose routing differs from that in `before`.
+    fn rerouted_since<'a>(&'a self, before: &'a Installed) -> BTreeSet<&'a String> {
+        let names: BTreeSet<&String> = self.routed.keys().chain(before.routed.keys()).collect();
+        names.into_iter().filter(|name| self.routed.get(*name) != before.routed.get(*name)).collect()
     }
 
     fn log_changes(&self, known: Option<&ChildRecord>, child: &ChildRecord, revision: u64) {
