@@ -30,8 +30,8 @@ impl Rate {
     }
 }
 
-/// A leaky bucket. Every call on one bucket must pass the same `Rate::per_second`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A leaky bucket. Every call on one bucket must pass the same `Rate::per_second`. A fuller bucket is greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bucket {
     empty_at_us: u64,
 }
@@ -40,6 +40,17 @@ impl Bucket {
     /// Returns the time from which the bucket has room for another unit.
     pub fn room_at(self, rate: Rate) -> Millis {
         Millis(self.empty_at_us.saturating_sub(rate.drain_us(rate.burst - 1)).div_ceil(1_000))
+    }
+
+    pub fn is_empty(self, now: Millis) -> bool {
+        self.empty_at_us <= now.0.saturating_mul(1_000)
+    }
+
+    /// Returns a bucket that holds exactly its burst.
+    pub fn full(rate: Rate, now: Millis) -> Bucket {
+        let mut bucket = Bucket::default();
+        bucket.charge(rate, rate.burst, now);
+        bucket
     }
 
     /// Adds `units`, even if they exceed the room.

@@ -8,6 +8,7 @@
 //! | `IKE_SAS_MAX` | the peer's rekeys of the IKE SA are refused |
 //!
 //! A refused change counts as a commit. Traffic stops at its deadlines regardless. The counts are not replicated, so they start again at a new owner.
+//! If an identity may have only a few logins, a new one continues with the work of its earlier ones on this node.
 
 use std::sync::Arc;
 
@@ -21,7 +22,13 @@ use crate::types::{Millis, Spi};
 
 use super::diagnosis::{Cause, Failure};
 use super::idle::IdleTimer;
+use super::quotas::Debt;
+use super::tunnel_limit::limited_identity;
 use super::{Action, Context, DropReason, Endpoint};
+
+/// An identity with more logins than this is shared by many devices, whose work must not add up. That many logins may
+/// fill a core in any case.
+const INHERITING_LOGINS_MAX: usize = 20;
 
 /// The use of one login. Each of its IKE SAs holds one clone.
 #[derive(Clone, Default)]
@@ -32,6 +39,7 @@ struct Use {
     commits: Bucket,
     work: Bucket,
     next_report: Millis,
+    debt: Option<Debt>,
 }
 
 /// The IKE SA that a pending change creates by a rekey, and the idle time that it continues.
@@ -41,6 +49,15 @@ pub(super) struct Successor {
 }
 
 impl Login {
+    /// Returns the use of a login that has just been committed.
+    pub fn new(record: &IkeRecord, ctx: &Context<'_>) -> Login {
+        let has_few_logins = |(_, logins_max): &(_, usize)| *logins_max <= INHERITING_LOGINS_MAX;
+        let limited = limited_identity(record, ctx).filter(has_few_logins).zip(ctx.view.quotas());
+        let debt = limited.map(|((identity, _), quotas)| Debt::of(&record.connection, identity, quotas));
+        let work = debt.as_ref().map(|debt| debt.outstanding(ctx.now)).unwrap_or_default();
+        Login(Arc::new(Mutex::new(Use { commits: Bucket::default(), work, next_report: Millis(0), debt })))
+    }
+
     pub fn ike_sas(&self) -> usize {
         Arc::strong_count(&self.0)
     }
@@ -67,7 +84,11 @@ impl Login {
     }
 
     pub fn charge_work(&self, work_us: u64, now: Millis) {
-        self.lock().work.charge(WORK_US, work_us, now);
+        let mut used = self.lock();
+        used.work.charge(WORK_US, work_us, now);
+        if let Some(debt) = &used.debt {
+            debt.update(used.work, now);
+        }
     }
 
     /// Drops a message for which there is no room. Now and then it reports the peer instead of counting the drop.

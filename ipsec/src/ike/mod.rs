@@ -110,7 +110,7 @@ use crl_wait::CrlWaits;
 use fragments::Fragments;
 use initiator::Starts;
 use keepalive::Keepalives;
-use login::Successor;
+use login::{Login, Successor};
 use recovery::Recovery;
 use relocation::Relocation;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
@@ -506,6 +506,7 @@ impl Endpoint {
         });
         let count = if half_open.is_some() { Count::of_new(record, ctx) } else { Count::Done };
         let keys = half_open.or_else(|| self.starts.committed(record.spi));
+        let is_new_login = keys.is_some();
         let sa = match keys.filter(|_| !ctx.view.is_stale_ike(record.spi)) {
             Some((seal, open)) => Some(Sa::with_keys(seal, open, record, ctx)),
             None => Sa::new(record, self.guard.epoch, ctx),
@@ -514,6 +515,9 @@ impl Endpoint {
             Some(mut sa) => {
                 sa.busy = busy;
                 sa.count = count;
+                if is_new_login {
+                    sa.login = Login::new(record, ctx);
+                }
                 if sa.count.is_due() {
                     sa.wake();
                 }

@@ -10,7 +10,8 @@
 //! attempt is never charged to the address that it claims, or a spoofed flood could lock that address out. But an
 //! identity with a limit on its logins gets refunds for that many at once, and then at the rate of one login's work.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -28,6 +29,9 @@ use crate::types::Millis;
 /// The buckets among which identities are hashed.
 const IDENTITY_BUCKETS: usize = 4_096;
 
+/// The interval at which drained debts are removed.
+const PRUNE_INTERVAL_MS: u64 = 1_000;
+
 /// The quotas of one node, which all its segments share. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Quotas(Arc<Mutex<Tables>>);
@@ -38,6 +42,15 @@ struct Tables {
     half_open: Shares<Source>,
     mirrored_bytes: RecentUse<Source>,
     refunds: Vec<Bucket>,
+    /// The undrained work of the successive logins of an identity, by the hash of its connection and identity.
+    debts: BTreeMap<u64, Bucket>,
+    debts_pruned_at: Millis,
+}
+
+/// Passes the undrained work of an identity's logins on to its next ones, so that logging in again brings no new burst (I14).
+pub(super) struct Debt {
+    quotas: Quotas,
+    key: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,6 +76,8 @@ impl Default for Quotas {
             half_open: Shares::new(HALF_OPEN),
             mirrored_bytes: RecentUse::new(MIRRORED_BYTES),
             refunds: vec![Bucket::default(); IDENTITY_BUCKETS],
+            debts: BTreeMap::new(),
+            debts_pruned_at: Millis(0),
         };
         Quotas(Arc::new(Mutex::new(tables)))
     }
@@ -100,6 +115,38 @@ impl Quotas {
     fn lock(&self) -> MutexGuard<'_, Tables> {
         self.0.lock()
     }
+}
+
+impl Debt {
+    pub fn of(connection: &str, identity: &Identity, quotas: &Quotas) -> Debt {
+        Debt { quotas: quotas.clone(), key: hash_of((connection, identity)) }
+    }
+
+    /// Returns the work with which a new login starts. It is at most one burst, because a login itself is never refused
+    /// and would otherwise add to it without end.
+    pub fn outstanding(&self, now: Millis) -> Bucket {
+        let mut tables = self.quotas.lock();
+        if now.since(tables.debts_pruned_at) >= PRUNE_INTERVAL_MS {
+            tables.debts.retain(|_, debt| !debt.is_empty(now));
+            tables.debts_pruned_at = now;
+        }
+        let debt = tables.debts.get(&self.key).copied().unwrap_or_default();
+        debt.min(Bucket::full(login::WORK_US, now))
+    }
+
+    /// Records the work of a login, unless it is less than another login would cost. The peer chooses when its IKE SA ends, so
+    /// this cannot wait until then.
+    pub fn update(&self, work: Bucket, now: Millis) {
+        if work.room_at(Rate { burst: work::LOGIN_US, ..login::WORK_US }) > now {
+            let mut tables = self.quotas.lock();
+            let debt = tables.debts.entry(self.key).or_default();
+            *debt = work.max(*debt);
+        }
+    }
+}
+
+fn hash_of(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
 /// Returns the free work without the reserve for light sources.
@@ -165,8 +212,11 @@ impl Permit {
         let is_refunded = limited.is_none_or(|(identity, logins_max)| {
             let all_at_once = (logins_max as u64).saturating_mul(LIGHT_ATTEMPT_US + work::LOGIN_US);
             let rate = Rate { burst: login::WORK_US.burst.max(all_at_once), ..login::WORK_US };
-            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(identity);
-            refunds[hash as usize % IDENTITY_BUCKETS].take(rate, self.charged_us + work::LOGIN_US, now)
+            refunds[hash_of(identity) as usize % IDENTITY_BUCKETS].take(
+                rate,
+                self.charged_us + work::LOGIN_US,
+                now,
+            )
         });
         if is_refunded {
             work_us.at(now).release(self.source, self.charged_us);
@@ -241,6 +291,18 @@ mod tests {
             assert!(expected.contains(&logins), "{logins} logins");
             assert_eq!(quotas.lock().half_open.free(), HALF_OPEN);
         }
+    }
+
+    #[test]
+    fn debt_of_many_logins_drains_as_fast_as_one_burst() {
+        let debt = Debt::of("sites", &Identity::parse("anna"), &Quotas::default());
+        for _ in 0..10_000 {
+            let mut work = debt.outstanding(Millis(0));
+            work.charge(login::WORK_US, 10_000, Millis(0));
+            debt.update(work, Millis(0));
+        }
+        assert_eq!(debt.outstanding(Millis(0)), Bucket::full(login::WORK_US, Millis(0)));
+        assert!(debt.outstanding(Millis(61_000)).is_empty(Millis(61_000)));
     }
 
     #[test]

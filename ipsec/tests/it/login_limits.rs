@@ -198,6 +198,29 @@ fn ike_rekeys_are_charged_for_the_routes_of_their_children() {
 }
 
 #[test]
+fn new_login_of_a_limited_identity_brings_no_new_burst_of_work() {
+    let mut lab = lab_with_max_tunnels(10);
+    let host = |at: u32| net(&format!("{}/32", std::net::Ipv4Addr::from(0xac10_0000 + at)));
+    lab.gateway.connections[0].children[0].routing.routes = Some((0..10_000).map(host).collect());
+    // Logs in and rekeys the IKE SA at 10 ms each, without ending the login. Returns the number of rekeys that were served.
+    let mut session = |name: &str, rekeys: usize| {
+        let earlier = established(&lab);
+        let mut client = lab.connect(client_config(name));
+        let rekey = rekey_payloads(&mut lab, &mut client);
+        let delete = Payloads::default().with(Payload::Delete(Delete::Ike));
+        let is_rekeyed = |_: &usize| {
+            let old = established(&lab).into_iter().find(|spi| !earlier.contains(spi)).unwrap();
+            request_on(&mut lab, old, ExchangeType::CREATE_CHILD_SA, &rekey)
+                && request_on(&mut lab, old, ExchangeType::INFORMATIONAL, &delete)
+        };
+        (0..rekeys).take_while(is_rekeyed).count()
+    };
+    assert_eq!(session("anna", 200), 200);
+    assert!(session("anna", 200) < 100);
+    assert_eq!(session("bert", 200), 200);
+}
+
+#[test]
 fn stored_sa_with_too_many_selectors_is_closed() {
     let (mut lab, mut client) = connected();
     let range = Selector::addresses("10.10.0.1".parse().unwrap(), "10.10.0.254".parse().unwrap());
