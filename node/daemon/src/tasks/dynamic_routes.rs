@@ -14,10 +14,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipsec::policy::{Gateway, Link, Network, Selector};
+use ipsec::limits::login::{COMMITS, WORK_US};
+use ipsec::policy::{Child, Gateway, Link, Network, Selector};
+use ipsec::rate::{Bucket, Rate};
 use ipsec::record::Guard;
-use ipsec::types::Segment;
+use ipsec::types::{Millis, Segment};
 use node_io::LinkWatch;
+use node_io::clock::{Clock, SystemClock};
 use node_io::netlink::Address;
 use node_observe::HealthCode;
 use node_steering::dynamic::{Exclusions, KernelTables, Learner, Published};
@@ -40,6 +43,11 @@ const PERIOD: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter lapse of the lease restarts no BGP session.
 const LEASE_GRACE: Duration = Duration::from_secs(1);
+/// After a long pass, that delay is this many times its duration, up to a limit.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// What a change of routes costs besides them: as much as allows a login's rate of commits.
+const COMMIT_US: u64 = WORK_US.per_second / COMMITS.per_second;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infallible {
@@ -57,6 +65,7 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Inf
         published: Published::default(),
         routed: None,
         leased_at: None,
+        work: BTreeMap::new(),
     };
     loop {
         task.reconfigure();
@@ -103,6 +112,8 @@ struct Task<'a> {
     routed: Option<Vec<(ChildName, Vec<Network>)>>,
     /// When this node last held its lease.
     leased_at: Option<Instant>,
+    /// The work that the recent changes of each child's routes have caused.
+    work: BTreeMap<ChildName, Bucket>,
 }
 
 /// What this node has to do.
@@ -132,6 +143,7 @@ impl Task<'_> {
     async fn follow(&mut self, mut watch: LinkWatch) {
         let mut applied = self.cluster.applied();
         let (mut duties, mut due, mut is_outdated) = (Duties::default(), Instant::now(), true);
+        let mut pause = PAUSE;
         loop {
             if std::mem::take(&mut is_outdated)
                 || self.gateway.revision != self.context.gateway.load().revision
@@ -142,8 +154,17 @@ impl Task<'_> {
             let state = self.cluster.state();
             if std::mem::replace(&mut duties, self.duties(&state)) != duties || Instant::now() >= due {
                 due = Instant::now() + PERIOD;
-                let problems = match self.pass(&state, &duties).await {
-                    Ok((proposals, problems)) => {
+                let started_at = Instant::now();
+                let passed = self.pass(&state, &duties).await;
+                pause = (PAUSE_FACTOR * started_at.elapsed()).clamp(PAUSE, PAUSE_MAX);
+                let problems = match passed {
+                    Ok((mut proposals, mut problems)) => {
+                        let cost_us = |proposal: &LearnRoutes| cost_us(proposal, &state, &self.gateway);
+                        let now = SystemClock.now();
+                        if let Some(wait) = pace(&mut proposals, &mut self.work, cost_us, now) {
+                            due = due.min(Instant::now() + wait);
+                        }
+                        problems.extend(flapping(&self.work, now));
                         if !self.propose(proposals).await {
                             due = Instant::now() + POLL_INTERVAL;
                         }
@@ -164,7 +185,7 @@ impl Task<'_> {
                     notification => notification.ok(),
                 },
                 () = watch.changed() => {
-                    due = due.min(Instant::now() + PAUSE);
+                    due = due.min(Instant::now() + pause);
                     continue;
                 }
                 () = sleep(due.saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
@@ -318,6 +339,52 @@ impl Task<'_> {
     }
 }
 
+/// Limits the changes of each child's routes like the work of a login (I14), whose burst leaves room for a failover.
+/// Removes the proposals that must wait, and returns the shortest wait.
+fn pace(
+    proposals: &mut Vec<LearnRoutes>,
+    work: &mut BTreeMap<ChildName, Bucket>,
+    cost_us: impl Fn(&LearnRoutes) -> u64,
+    now: Millis,
+) -> Option<Duration> {
+    work.retain(|_, bucket| !bucket.is_empty(now));
+    let mut waits = Vec::new();
+    proposals.retain(|proposal| {
+        let bucket = work.entry(proposal.name.clone()).or_default();
+        let has_room = bucket.take(WORK_US, cost_us(proposal), now);
+        if !has_room {
+            waits.push(Duration::from_millis(bucket.room_at(WORK_US).since(now)));
+        }
+        has_room
+    });
+    waits.into_iter().min()
+}
+
+/// Describes the children that have nearly used their burst. The margin keeps the health code raised between two waits.
+fn flapping(work: &BTreeMap<ChildName, Bucket>, now: Millis) -> impl Iterator<Item = String> {
+    let nearly_all = Rate { burst: WORK_US.burst / 10 * 9, ..WORK_US };
+    let nearly_full = work.iter().filter(move |(_, bucket)| bucket.room_at(nearly_all) > now);
+    nearly_full
+        .map(|(name, _)| format!("{name}: the peer's routes change so often that they are learned late"))
+}
+
+/// Returns the microseconds of work that a change causes, at one for each route. Every node reads all learned routes, every
+/// directory indexes those of the connection, and the owner's worker those of each SA of the changed child.
+fn cost_us(LearnRoutes { name, changes, .. }: &LearnRoutes, state: &State, gateway: &Gateway) -> u64 {
+    let sas = state.sas().of_connection(&name.connection).flat_map(|record| &record.children);
+    let copies = sas.filter(|child| child.name == name.child).count().max(1);
+    let of_child = |child: &Child| {
+        let configured = child.routing.routes.as_ref().map_or(0, Vec::len);
+        let learned =
+            state.learned().get(&ChildName::new(&name.connection, &child.name)).map_or(0, Prefixes::len);
+        (configured + learned) * if child.name == name.child { copies } else { 1 }
+    };
+    let children = gateway.connection(&name.connection).into_iter().flat_map(|it| &it.children);
+    let indexed = children.map(of_child).sum::<usize>() + changes.as_ref().map_or(0, Prefixes::len);
+    let read: usize = state.learned().iter().map(|(_, prefixes)| prefixes.len()).sum();
+    COMMIT_US + (indexed + read) as u64
+}
+
 /// Describes two redundant connections that placement cannot separate: they have the same segment or, with own
 /// addresses, the same node although there are enough.
 fn inseparable(state: &State) -> Option<String> {
@@ -336,4 +403,32 @@ fn inseparable(state: &State) -> Option<String> {
             Some(format!("the redundant tunnels {other} and {name} share {place}"))
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use ipsec::types::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn flapping_child_waits_after_its_burst_and_delays_no_other() {
+        let proposal = |connection: &str| LearnRoutes {
+            guard: Guard { segment: Segment(0), epoch: Epoch(1), incarnation: Default::default() },
+            name: ChildName::new(connection, "net"),
+            changes: None,
+        };
+        let cost_us = |proposal: &LearnRoutes| if proposal.name.connection == "large" { 10_000 } else { 10 };
+        let mut work = BTreeMap::new();
+        // Returns the number of proposals that pass, and the wait.
+        let mut flap = |now| {
+            let mut proposals = vec![proposal("large"), proposal("small")];
+            let wait = pace(&mut proposals, &mut work, cost_us, Millis(now));
+            (proposals.len(), wait.map(|it| it.as_millis()))
+        };
+        assert!((0..300).all(|_| flap(0) == (2, None)));
+        assert_eq!([flap(1), flap(1), flap(201)], [(2, None), (1, Some(200)), (2, None)]);
+        let reported = |now| flapping(&work, Millis(now)).count();
+        assert_eq!([reported(1_000), reported(10_000)], [1, 0]);
+    }
 }
