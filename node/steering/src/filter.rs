@@ -22,11 +22,15 @@ use ipsec::types::{Segment, Spi};
 use node_datapath::destinations::Destination;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
+use super::intervals::{Interval, disjoint, missing_in, step};
 use super::ranges::octets;
 
 const TABLE: &str = "pontoon";
 const CHAIN: &str = "shared";
 const OWNED: &str = "owned";
+
+/// This many removed and as many added IPv6 intervals fit in one transaction.
+const INTERVALS_PER_TRANSACTION: usize = 500;
 
 /// The host and network maps of one address family, and the position of the destination address in its header.
 #[derive(Clone, Copy)]
@@ -73,11 +77,14 @@ const PACKET_MULTICAST: u8 = 2;
 pub struct Filter {
     table: Table,
     owned: BTreeSet<Segment>,
-    /// The IKE SAs that reach each address. The last has the lowest priority value, and is the newest of these.
+    /// The IKE SAs that reach each address. The last has the lowest priority value, and the highest SPI of these.
     hosts: BTreeMap<IpAddr, Vec<Spi>>,
     sites: BTreeMap<(IpAddr, IpAddr), Vec<Spi>>,
     /// Sorted by address range and priority.
     selectors: BTreeMap<Spi, Vec<Destination>>,
+    /// The content of each family's map of networks.
+    intervals: [Vec<Interval>; 2],
+    rewrites: u64,
 }
 
 impl Filter {
@@ -86,7 +93,15 @@ impl Filter {
         let mut table = Table::create(TABLE)?;
         table.commit(&Filter::content(devices))?;
         let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
-        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), selectors: BTreeMap::new() })
+        Ok(Filter {
+            table,
+            owned,
+            hosts,
+            sites: BTreeMap::new(),
+            selectors: BTreeMap::new(),
+            intervals: Default::default(),
+            rewrites: 0,
+        })
     }
 
     /// Returns the content of a new table.
@@ -113,6 +128,7 @@ impl Filter {
         self.hosts.clear();
         self.sites.clear();
         self.selectors.clear();
+        self.intervals = Default::default();
         Ok(())
     }
 
@@ -177,13 +193,52 @@ impl Filter {
             }
             changes.push(Change::Take { set: family.hosts, elements: removed });
             changes.push(Change::Put { set: family.hosts, elements: added });
-            if sites_changed {
-                let of_family = self.sites.iter().filter(|((start, _), _)| start.is_ipv6() == (index == 1));
-                changes.push(Change::Clear { set: family.sites });
-                changes.push(Change::Put { set: family.sites, elements: intervals(of_family) });
-            }
+        }
+        // In this order, only a host that replaces a network is in neither map, and only between two transactions.
+        if sites_changed {
+            self.write_sites()?;
         }
         self.table.commit(&changes)
+    }
+
+    /// Writes only the intervals that differ, so that one site's change does not rewrite the networks of all (I14).
+    fn write_sites(&mut self) -> io::Result<()> {
+        for (index, family) in FAMILIES.into_iter().enumerate() {
+            let of_family = self.sites.iter().filter(|((first, _), _)| first.is_ipv6() == (index == 1));
+            let network = |(&(first, last), sas)| {
+                Some(Interval { first: number(first), last: number(last), segment: segment_of(Some(sas))? })
+            };
+            let target = disjoint(&of_family.filter_map(network).collect::<Vec<_>>());
+            let (set, current) = (family.sites, &mut self.intervals[index]);
+            while *current != target {
+                let mut next = step(current, &target, INTERVALS_PER_TRANSACTION);
+                let removed = family.elements(missing_in(&next, current));
+                let difference = [
+                    Change::Take {
+                        set,
+                        elements: removed.into_iter().map(|it| Element { value: None, ..it }).collect(),
+                    },
+                    Change::Put { set, elements: family.elements(missing_in(current, &next)) },
+                ];
+                if let Err(error) = self.table.commit(&difference) {
+                    // The check for overlapping intervals differs between kernels. Filling an empty map passes each.
+                    tracing::debug!(%error, "rewriting the whole map of networks");
+                    self.rewrites += 1;
+                    self.table.commit(&[
+                        Change::Clear { set },
+                        Change::Put { set, elements: family.elements(target.iter()) },
+                    ])?;
+                    next.clone_from(&target);
+                }
+                *current = next;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how often the kernel has refused a difference, so that a whole map of networks was rewritten.
+    pub fn rewrites(&self) -> u64 {
+        self.rewrites
     }
 
     fn add_selector(&mut self, Destination { selector, priority }: &Destination, spi: Spi) {
@@ -194,8 +249,8 @@ impl Filter {
                 && all
                     .get(all.partition_point(|it| (it.selector.start, it.selector.end) < range))
                     .is_some_and(|it| {
-                        // All nodes must choose the same SA for a network, in whichever order they saw its changes.
-                        let wins_tie = it.priority == *priority && !is_host(selector) && *other > spi;
+                        // All nodes must choose the same SA, in whichever order they saw its changes.
+                        let wins_tie = it.priority == *priority && *other > spi;
                         (it.selector.start, it.selector.end) == range && (it.priority < *priority || wins_tie)
                     })
         };
@@ -232,6 +287,20 @@ impl Filter {
 }
 
 impl Family {
+    /// Returns the start of each interval, followed by its end unless it reaches the family's last address.
+    fn elements<'a>(&self, intervals: impl Iterator<Item = &'a Interval>) -> Vec<Element> {
+        let unused = size_of::<u128>() - self.len as usize;
+        let key = |address: u128| address.to_be_bytes()[unused..].to_vec();
+        let mut elements = Vec::new();
+        for interval in intervals {
+            elements.push(to_segment(key(interval.first), interval.segment));
+            if interval.last < u128::MAX >> (8 * unused) {
+                elements.push(Element { key: key(interval.last + 1), value: None, is_end: true });
+            }
+        }
+        elements
+    }
+
     fn rules(&self, device: &str) -> Vec<Change> {
         let multicast_match = || {
             let [load, compare] = Expression::device(libc::NFT_META_IIFNAME, device);
@@ -306,109 +375,9 @@ fn to_segment(key: Vec<u8>, segment: Segment) -> Element {
     Element::entry(key, number_of(segment))
 }
 
-type Site<'a> = (&'a (IpAddr, IpAddr), &'a Vec<Spi>);
-
-/// Converts networks of one family to the disjoint intervals that the kernel requires. Where two overlap, the narrower
-/// wins.
-fn intervals<'a>(sites: impl Iterator<Item = Site<'a>>) -> Vec<Element> {
-    let mut v6 = false;
-    let sites: Vec<(u128, u128, Segment)> = sites
-        .filter_map(|(&(start, end), sas)| {
-            v6 = start.is_ipv6();
-            Some((number(start), number(end), segment_of(Some(sas))?))
-        })
-        .collect();
-    let last = if v6 { u128::MAX } else { u128::from(u32::MAX) };
-    let key = |at: u128| if v6 { at.to_be_bytes().to_vec() } else { (at as u32).to_be_bytes().to_vec() };
-    // For each boundary address, the networks that start there and those that end just before it.
-    let mut bounds: BTreeMap<u128, (Vec<usize>, Vec<usize>)> = BTreeMap::new();
-    for (index, &(start, end, _)) in sites.iter().enumerate() {
-        bounds.entry(start).or_default().0.push(index);
-        if end < last {
-            bounds.entry(end + 1).or_default().1.push(index);
-        }
-    }
-    let mut open: BTreeSet<(u128, usize)> = BTreeSet::new();
-    let (mut elements, mut current) = (Vec::new(), None);
-    for (at, (begin, over)) in bounds {
-        let width = |index: usize| (sites[index].1 - sites[index].0, index);
-        for index in over {
-            open.remove(&width(index));
-        }
-        open.extend(begin.into_iter().map(width));
-        let now = open.first().map(|&(_, index)| sites[index].2);
-        if now != current {
-            elements.extend(current.map(|_| Element { key: key(at), value: None, is_end: true }));
-            elements.extend(now.map(|segment| to_segment(key(at), segment)));
-            current = now;
-        }
-    }
-    elements
-}
-
 fn number(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => u32::from(ip).into(),
         IpAddr::V6(ip) => ip.into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn sites(ranges: &[(u32, u32)]) -> BTreeMap<(IpAddr, IpAddr), Vec<Spi>> {
-        let spi = |at: usize| Spi((at as u64 + 1) << 56);
-        let ip = |at: u32| IpAddr::V4(at.into());
-        ranges.iter().enumerate().map(|(at, &(start, end))| ((ip(start), ip(end)), vec![spi(at)])).collect()
-    }
-
-    /// Models the kernel's lookup in the elements.
-    fn lookup(elements: &[Element], address: u32) -> Option<u32> {
-        let below = elements.iter().take_while(|element| element.key[..] <= address.to_be_bytes()[..]);
-        let value = below.last().filter(|element| !element.is_end)?.value.clone()?;
-        Some(u32::from_ne_bytes(value.try_into().unwrap()))
-    }
-
-    #[test]
-    fn nested_networks_map_to_innermost_segment() {
-        let sites = sites(&[(0, u32::MAX), (10, 20), (15, 17), (21, 30)]);
-        let elements = intervals(sites.iter());
-        for (address, segment) in [
-            (0, 1),
-            (9, 1),
-            (10, 2),
-            (14, 2),
-            (15, 3),
-            (17, 3),
-            (18, 2),
-            (20, 2),
-            (21, 4),
-            (31, 1),
-            (u32::MAX, 1),
-        ] {
-            assert_eq!(lookup(&elements, address), Some(segment), "{address}");
-        }
-        assert!(intervals(std::iter::empty()).is_empty());
-    }
-
-    proptest! {
-        #[test]
-        fn narrowest_range_wins_for_every_address(
-            ranges in prop::collection::vec((0u32..60, 0u32..20), 0..8),
-            address in 0u32..90,
-        ) {
-            let ranges: BTreeSet<(u32, u32)> = ranges.into_iter().map(|(start, len)| (start, start + len)).collect();
-            let ranges: Vec<_> = ranges.into_iter().collect();
-            let expected = ranges
-                .iter()
-                .enumerate()
-                .filter(|(_, (start, end))| (*start..=*end).contains(&address))
-                .min_by_key(|(at, (start, end))| (end - start, *at))
-                .map(|(at, _)| at as u32 + 1);
-            prop_assert_eq!(lookup(&intervals(sites(&ranges).iter()), address), expected);
-        }
     }
 }

@@ -35,6 +35,7 @@ pub mod filter_handle;
 mod firewall;
 pub mod forward;
 mod guard;
+mod intervals;
 pub mod nat;
 mod neighbour;
 mod proxy;

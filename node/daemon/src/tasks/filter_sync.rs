@@ -19,7 +19,7 @@ use node_steering::filter_handle::FilterRequest;
 use raft::state::{State, Touched};
 use raft::{Applied, Cluster};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::mpsc;
+use tokio::sync::{broadcast, mpsc};
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::runtime::notifications::next_applied;
@@ -60,7 +60,10 @@ pub async fn run(
         observe.clear(HealthCode::SteeringFilter);
         done = tokio::select! {
             notification = next_applied(&mut applied) => match notification {
-                Ok(Applied::Command { touched, .. }) => sync.on_applied(&touched),
+                Ok(Applied::Command { touched, .. }) => match with_queued(&touched, &mut applied) {
+                    Some(touched) => sync.on_applied(&touched),
+                    None => sync.sync_all(),
+                },
                 Ok(_) | Err(RecvError::Lagged(_)) => sync.sync_all(),
                 Err(RecvError::Closed) => return,
             },
@@ -68,6 +71,17 @@ pub async fn run(
             Ok(()) = enforced.changed() => sync.reconfigure(&gateway.load()),
         };
     }
+}
+
+/// Adds what the queued notifications have touched, so that a takeover waits for at most one update of the networks.
+/// Returns `None` after a snapshot or lost notifications.
+fn with_queued(first: &[Touched], applied: &mut broadcast::Receiver<Applied>) -> Option<Vec<Touched>> {
+    let mut all = first.to_vec();
+    for _ in 0..applied.len() {
+        let Ok(Applied::Command { touched, .. }) = applied.try_recv() else { return None };
+        all.extend(touched.iter().copied());
+    }
+    Some(all)
 }
 
 struct FilterSync {
@@ -150,7 +164,9 @@ impl FilterSync {
     }
 
     fn sync_networks(&mut self, state: &State, spis: impl Iterator<Item = Spi>) -> io::Result<()> {
-        let sas: BTreeMap<_, _> = spis.map(|spi| (spi, self.routes.destinations(state, spi))).collect();
+        let spis: BTreeSet<Spi> = spis.collect();
+        let sas: BTreeMap<_, _> =
+            spis.into_iter().map(|spi| (spi, self.routes.destinations(state, spi))).collect();
         for (spi, remote) in &sas {
             if remote.is_empty() {
                 self.known.remove(spi)

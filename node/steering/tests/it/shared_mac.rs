@@ -206,6 +206,37 @@ fn inner_packet_enters_only_its_owners_tun() {
         ("10.99.0.5", Some(0)),
     ];
     check_inner(&env, &nodes, &table);
+    // Adjacent, nested and open-ended networks come and go. The kernel gets only the differences.
+    let mut rng = crypto::rng::SeededRng::new(1);
+    let mut draw = |below: u64| crypto::rng::Rng::u64(&mut rng) % below;
+    let mut random_network = || match draw(20) {
+        0 => "0.0.0.0/0".to_owned(),
+        _ => [format!("10.98.{}.0/24", draw(8)), format!("10.98.{}.0/22", 4 * draw(2))][draw(2) as usize]
+            .clone(),
+    };
+    let mut steps: Vec<_> =
+        (0..250).map(|at| (spi(at % 3), vec![random_network(), random_network()])).collect();
+    // These take several transactions to come and to go.
+    steps.insert(
+        100,
+        (spi(0), (0..3_000).map(|at| format!("10.98.{}.{}/31", at / 64, at % 64 * 4)).collect()),
+    );
+    steps.extend(
+        [(0, "10.98.0.0/22"), (1, "10.98.1.0/24"), (2, "10.98.2.0/24")]
+            .map(|(at, it)| (spi(at), vec![it.to_owned()])),
+    );
+    for node in &nodes {
+        let steps = steps.clone();
+        node.call(move |inner| {
+            for (spi, networks) in steps {
+                let remote: Vec<_> = networks.iter().map(|it| Selector::network(network(it))).collect();
+                inner.filter.as_mut().unwrap().set_remote_selectors([(spi, remote)].into_iter()).unwrap();
+            }
+            assert_eq!(inner.filter.as_ref().unwrap().rewrites(), 0);
+        });
+    }
+    let table = [("10.98.0.9", Some(0)), ("10.98.2.9", Some(2)), ("10.98.3.9", Some(0)), ("10.98.4.9", None)];
+    check_inner(&env, &nodes, &table);
     // Without the filter nothing is forwarded at all.
     nodes.truncate(1);
     nodes[0].call(|inner| inner.filter = None);
