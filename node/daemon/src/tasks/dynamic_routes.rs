@@ -43,9 +43,10 @@ const PERIOD: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter lapse of the lease restarts no BGP session.
 const LEASE_GRACE: Duration = Duration::from_secs(1);
-/// After a long pass, that delay is this many times its duration, up to a limit.
-const PAUSE_FACTOR: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A pass reads all kernel routes, also those that are refused. The task therefore rests for this many times its duration,
+/// up to a limit, unless its duties change.
+const REST_FACTOR: u32 = 3;
+const REST_MAX: Duration = Duration::from_secs(1);
 /// What a change of routes costs besides them: as much as allows a login's rate of commits.
 const COMMIT_US: u64 = WORK_US.per_second / COMMITS.per_second;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,7 +144,7 @@ impl Task<'_> {
     async fn follow(&mut self, mut watch: LinkWatch) {
         let mut applied = self.cluster.applied();
         let (mut duties, mut due, mut is_outdated) = (Duties::default(), Instant::now(), true);
-        let mut pause = PAUSE;
+        let mut rests_until = Instant::now();
         loop {
             if std::mem::take(&mut is_outdated)
                 || self.gateway.revision != self.context.gateway.load().revision
@@ -152,11 +153,12 @@ impl Task<'_> {
                 (self.published, due) = (Published::of(&self.cluster.state(), &self.gateway), Instant::now());
             }
             let state = self.cluster.state();
-            if std::mem::replace(&mut duties, self.duties(&state)) != duties || Instant::now() >= due {
+            let has_new_duties = std::mem::replace(&mut duties, self.duties(&state)) != duties;
+            if has_new_duties || Instant::now() >= due.max(rests_until) {
                 due = Instant::now() + PERIOD;
                 let started_at = Instant::now();
                 let passed = self.pass(&state, &duties).await;
-                pause = (PAUSE_FACTOR * started_at.elapsed()).clamp(PAUSE, PAUSE_MAX);
+                rests_until = Instant::now() + (REST_FACTOR * started_at.elapsed()).min(REST_MAX);
                 let problems = match passed {
                     Ok((mut proposals, mut problems)) => {
                         let cost_us = |proposal: &LearnRoutes| cost_us(proposal, &state, &self.gateway);
@@ -185,10 +187,10 @@ impl Task<'_> {
                     notification => notification.ok(),
                 },
                 () = watch.changed() => {
-                    due = due.min(Instant::now() + pause);
+                    due = due.min(Instant::now() + PAUSE);
                     continue;
                 }
-                () = sleep(due.saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
+                () = sleep(due.max(rests_until).saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
             };
             let queued: Vec<Option<Applied>> = (0..applied.len()).map(|_| applied.try_recv().ok()).collect();
             match self.on_applied([first].into_iter().chain(queued)) {
