@@ -43,8 +43,8 @@ const PERIOD: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter lapse of the lease restarts no BGP session.
 const LEASE_GRACE: Duration = Duration::from_secs(1);
-/// A pass reads all kernel routes, also those that are refused. The task therefore rests for this many times its duration,
-/// up to a limit, unless its duties change.
+/// A pass reads all kernel routes, also those that are refused. After one, the task therefore learns nothing for this many
+/// times its duration, up to a limit. Committed routes are installed without that delay (I8).
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// What a change of routes costs besides them: as much as allows a login's rate of commits.
@@ -92,8 +92,22 @@ pub async fn route(
     context: &SteeringContext,
 ) -> Result<(), SteeringError> {
     let state = context.member.get().map(|cluster| cluster.state()).unwrap_or_default();
+    route_learned(routes, gateway, &state, context).await
+}
+
+async fn route_learned(
+    routes: &mut RouteManager,
+    gateway: &Gateway,
+    state: &State,
+    context: &SteeringContext,
+) -> Result<(), SteeringError> {
     let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
-    routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(&state)).await
+    routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(state)).await
+}
+
+/// Returns the learned prefixes of each child.
+fn prefixes(state: &State) -> Vec<(ChildName, Vec<Network>)> {
+    state.learned().iter().map(|(name, all)| (name.clone(), all.keys().copied().collect())).collect()
 }
 
 struct Task<'a> {
@@ -154,13 +168,20 @@ impl Task<'_> {
             }
             let state = self.cluster.state();
             let has_new_duties = std::mem::replace(&mut duties, self.duties(&state)) != duties;
-            if has_new_duties || Instant::now() >= due.max(rests_until) {
+            if has_new_duties || Instant::now() >= due {
                 due = Instant::now() + PERIOD;
                 let started_at = Instant::now();
                 let passed = self.pass(&state, &duties).await;
-                rests_until = Instant::now() + (REST_FACTOR * started_at.elapsed()).min(REST_MAX);
+                let is_resting = started_at < rests_until && !has_new_duties;
+                if !is_resting {
+                    rests_until = Instant::now() + (REST_FACTOR * started_at.elapsed()).min(REST_MAX);
+                }
                 let problems = match passed {
                     Ok((mut proposals, mut problems)) => {
+                        if is_resting && !proposals.is_empty() {
+                            proposals.clear();
+                            due = rests_until;
+                        }
                         let cost_us = |proposal: &LearnRoutes| cost_us(proposal, &state, &self.gateway);
                         let now = SystemClock.now();
                         if let Some(wait) = pace(&mut proposals, &mut self.work, cost_us, now) {
@@ -187,10 +208,10 @@ impl Task<'_> {
                     notification => notification.ok(),
                 },
                 () = watch.changed() => {
-                    due = due.min(Instant::now() + PAUSE);
+                    due = due.min(rests_until.max(Instant::now() + PAUSE));
                     continue;
                 }
-                () = sleep(due.max(rests_until).saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
+                () = sleep(due.saturating_duration_since(Instant::now()).min(POLL_INTERVAL)) => continue,
             };
             let queued: Vec<Option<Applied>> = (0..applied.len()).map(|_| applied.try_recv().ok()).collect();
             match self.on_applied([first].into_iter().chain(queued)) {
@@ -263,14 +284,13 @@ impl Task<'_> {
         self.learners.retain(|ip, _| links.iter().any(|link| link.remote == *ip));
         tables.hold(&links, &mut self.held, |link| drop(self.learners.remove(&link.remote))).await?;
 
-        let learned = state.learned().iter().map(|(name, all)| (name.clone(), all.keys().copied().collect()));
-        let learned = Some(learned.collect());
-        if self.routed != learned {
+        if self.routed != Some(prefixes(state)) {
             let mut routes = self.routes.lock().await;
-            // Another revision may have been routed during the wait for the lock.
+            // Another revision may have been routed, and more routes committed, during the wait for the lock.
             let gateway = self.context.gateway.load().clone();
-            route(&mut routes, &gateway, self.context).await?;
-            self.routed = learned;
+            let current = self.cluster.state();
+            route_learned(&mut routes, &gateway, &current, self.context).await?;
+            self.routed = Some(prefixes(&current));
         }
         tables.publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published).await?;
 
