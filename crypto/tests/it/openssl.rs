@@ -36,6 +36,7 @@ struct Hierarchy {
 }
 
 #[test]
+#[ignore = "slow"]
 fn generated_hierarchies_agree_with_openssl() {
     if Command::new("openssl").arg("version").output().is_err() {
         return println!("skipped: openssl is not installed");

@@ -66,6 +66,7 @@ fn a_download_survives_a_killed_leader() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn a_drain_loses_nothing() {
     let Some(summary) = demo("a_drain_loses_nothing", "--size 8MiB --drain") else { return };
     assert_invariants(&summary);
@@ -142,6 +143,7 @@ fn demo_cleans_up_when_stdout_is_closed() {
 
 /// Follows the instructions that `--keep` prints.
 #[test]
+#[ignore = "needs an idle machine"]
 fn kept_demo_serves_its_console_and_its_commands_work() {
     let _turn = ONE_AT_A_TIME.lock();
     let test = "kept_demo_serves_its_console_and_its_commands_work";

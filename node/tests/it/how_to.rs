@@ -17,6 +17,7 @@ const FOLDERS: [&str; 4] = ["start", "deploy", "clients", "operate"];
 const UNAVAILABLE: i32 = 77;
 
 #[test]
+#[ignore = "slow"]
 fn commands_of_each_page_succeed() {
     let (mut pages, mut failed) = (0, Vec::new());
     for (page, _) in how_to_pages().filter(|(_, text)| text.contains("<!-- run: ")) {

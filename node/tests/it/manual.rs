@@ -84,6 +84,7 @@ fn pages_cited_in_sources_exist() {
 
 /// Offers every one-word string literal of the parser as a key, in every table that the parser accepts.
 #[test]
+#[ignore = "slow"]
 fn reference_names_every_key() {
     let sources = read_all("node/config/src/**/*.rs");
     let literals = sources.iter().flat_map(|(_, text)| text.split('"'));

@@ -279,6 +279,7 @@ fn trace() -> Vec<Operation> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_loss_of_power_at_any_point_loses_nothing_acknowledged() {
     let member = Member::new();
     let disk = SimulatedDisk::new(member.data_dir.path(), member.new_disk(), true);

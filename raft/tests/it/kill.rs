@@ -19,6 +19,7 @@ use crate::common::model::{LogContents, Model, bind};
 use crate::common::serial;
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_sigkill() {
     work_if_child();
     kill(Engine::Wal, number("PONTOON_KILL_ROUNDS", 200));

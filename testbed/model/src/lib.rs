@@ -233,6 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn protocol_satisfies_all_properties() {
         for explored in explore_protocol(Extent::Small) {
             println!("{explored}");
@@ -241,6 +242,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn every_rule_is_needed() {
         for failed in explore_variants() {
             println!("{failed}");

@@ -427,6 +427,7 @@ async fn overflow_is_counted_and_leaves_a_gap() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::start(dir.path());

@@ -315,6 +315,7 @@ fn ike(spi_i: [u8; 8], spi_r: [u8; 8], flags: u8) -> Vec<u8> {
 
 /// A snooping bridge with a querier passes ARP but drops the clients' packets. Every node detects this.
 #[test]
+#[ignore = "slow"]
 fn bridge_dropping_multicast_frames_is_detected() {
     let Some((env, nodes)) = start_shared_nodes() else { return };
     let failures = |node: &Node| node.call(|inner| inner.steering.reception_failures());

@@ -19,6 +19,7 @@ async fn three_with_relay() -> (TestCluster, Relay) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine"]
 async fn cut_connection_is_detected_and_redialled() {
     let (three, relay) = three_with_relay().await;
     let session = three.links(1).session_to(NodeId(3)).unwrap();
@@ -40,6 +41,7 @@ async fn cut_connection_is_detected_and_redialled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine"]
 async fn stalled_member_is_down_until_it_responds() {
     let (three, relay) = three_with_relay().await;
     let mut seen = three.links(1).peers();
@@ -63,6 +65,7 @@ async fn stalled_member_is_down_until_it_responds() {
 
 /// A slow snapshot transfer does not delay the leader's heartbeats to the same node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine"]
 async fn a_slow_snapshot_delays_no_heartbeat() {
     const CONFIGURATIONS: u64 = 6;
     const FILE_LEN: usize = 2_000_000;

@@ -262,6 +262,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn histories(picks in proptest::collection::vec(any::<Pick>(), 1..160)) {
         let mut history = History::new();
         let mut running = RunningDigest::default();

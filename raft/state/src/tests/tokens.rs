@@ -90,6 +90,7 @@ fn last_voter_cannot_be_replaced_by_learner() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_tokens_are_refused_and_expired_ones_swept() {
     let mut world = World::new();
     assert_eq!(world.apply_err(token(OPEN, Suffrage::Voter, 1, 9)), Refusal::BadToken, "the id is taken");

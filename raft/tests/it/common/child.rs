@@ -42,7 +42,7 @@ pub fn run_child(
     moment: impl FnOnce(&mut Child, &Receiver<()>),
 ) -> ChildHistory {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
         .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())

@@ -29,7 +29,10 @@ pub fn configure_child<'a>(
     if engine == Engine::Sled {
         command.env(IN_SLED, "1");
     }
-    command.args(["--exact", test, "--nocapture"]).env(CHILD, dir).env("RUST_BACKTRACE", "0")
+    command
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
+        .env(CHILD, dir)
+        .env("RUST_BACKTRACE", "0")
 }
 
 /// If this process is a child, runs the node and never returns.

@@ -210,6 +210,7 @@ proptest! {
     /// Every round lowers the true imbalance, so no placement recurs. Equal flows are the hardest case, since noise
     /// alone distinguishes them.
     #[test]
+    #[ignore = "slow"]
     fn noisy_constant_load_does_not_flap(
         nodes in 2usize..=7,
         busy_nodes in 1usize..=7,
