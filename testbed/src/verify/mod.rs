@@ -1,9 +1,9 @@
 //! `cargo verify`: the steps of the three test tiers.
 //!
 //! ```text
-//!   build ─┬─ tests, scenarios, [other numbers of workers, mutants] or compose ─┬─ [compose, exclusive tests, VMs, demo]
-//!          ├─ at low priority: [release build, earlier releases, disk images] ──┤
-//!          └─ at the lowest: lints, docs, spec, simulation ─────────────────────┘
+//!   build ─┬─ tests ───────────┬─ scenarios, [other numbers of workers, mutants] ─┬─ [exclusive tests, VMs, demo]
+//!          ├─ [release build] ─┴─ at low priority: [earlier releases, images] ────┤
+//!          └─ at low priority: lints, docs, spec, simulation ─────────────────────┘
 //! ```
 //!
 //! `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. Of these,
@@ -14,7 +14,8 @@
 mod deny;
 mod run;
 
-use std::path::{Path, PathBuf};
+use std::panic::resume_unwind;
+use std::path::Path;
 use std::process::Command;
 
 use clap::Args;
@@ -30,11 +31,6 @@ use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 const TESTS: &str = "not binary(scenarios) - group(exclusive)";
 const SCENARIOS: &str = "binary(scenarios) - group(exclusive)";
 const EXCLUSIVE: &str = "group(exclusive)";
-
-/// The nice values of the steps that use the CPU time that the tests leave. The release build goes first: it is the
-/// longest, and its last crates keep only one core busy.
-const RELEASE_NICE: i32 = 12;
-const CHECKS_NICE: i32 = 19;
 
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
@@ -79,15 +75,20 @@ pub fn verify(options: Options) -> Result<bool> {
     let _ = images.join();
     let Some(suite) = suite else { return run.finish() };
 
-    let mut release = None;
-    std::thread::scope(|scope| {
-        if !options.is_quick() && options.shard.is_last() {
-            scope.spawn(|| release = build_releases(&run, options));
-        }
+    let release = std::thread::scope(|scope| {
         if options.shard.is_first() {
             scope.spawn(|| check_sources_and_simulate(&run, options));
         }
-        run_parallel_tests(&run, &suite, options);
+        let needs_release = !options.is_quick() && options.shard.is_last();
+        let building =
+            needs_release.then(|| scope.spawn(|| run.prepare("release build", package::release_program)));
+        run_tests(&run, &suite, options);
+        let release = building.and_then(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        if needs_release && options.full && !options.without_scenarios {
+            scope.spawn(|| build_earlier_releases_and_images(&run));
+        }
+        run_scenarios(&run, &suite, options, release.as_deref());
+        release
     });
     if let Some(program) = release {
         run_on_idle_machine(&run, &suite, options, &program);
@@ -98,14 +99,28 @@ pub fn verify(options: Options) -> Result<bool> {
     run.finish()
 }
 
-/// Runs the tests and scenarios that tolerate other work beside them.
-fn run_parallel_tests(run: &Run, suite: &Suite, options: Options) {
+/// Runs the tests that tolerate other work beside them.
+fn run_tests(run: &Run, suite: &Suite, options: Options) {
+    let Some(part) = options.shard.parallel_part(options.is_quick()) else { return };
+    let select = |filter| Selection { part: Some(part), ..Selection::new(options.tier(), filter) };
+    run.tests("tests", suite, select(TESTS), &[]);
+    let upgrades = select("binary_id(raft::it) & test(#upgrade::*)");
+    run.tests("next version", suite, upgrades, &[("PONTOON_NEXT_VERSION", "1")]);
+}
+
+/// Runs the scenarios that tolerate other work beside them.
+fn run_scenarios(run: &Run, suite: &Suite, options: Options, release: Option<&Path>) {
     let Some(part) = options.shard.parallel_part(options.is_quick()) else { return };
     let select = |profile, filter| Selection { part: Some(part), ..Selection::new(profile, filter) };
-    run.tests("tests", suite, select(options.tier(), TESTS), &[]);
-    let upgrades = select(options.tier(), "binary_id(raft::it) & test(#upgrade::*)");
-    run.tests("next version", suite, upgrades, &[("PONTOON_NEXT_VERSION", "1")]);
-    run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &[]);
+    match release.filter(|_| options.extended) {
+        // The nodes of a development build would fill both cores. The full tier takes that time for their assertions.
+        Some(release) => {
+            run.tests("quick scenarios", suite, select("quick", SCENARIOS), &[]);
+            let variables = [("PONTOON_PROGRAM", &*release.to_string_lossy())];
+            run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &variables);
+        }
+        None => run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &[]),
+    }
     if options.full {
         run.tests("with one worker", suite, select("quick", SCENARIOS), &[("PONTOON_WORKERS", "1")]);
         run.tests("with four workers", suite, select("quick", SCENARIOS), &[("PONTOON_WORKERS", "4")]);
@@ -130,23 +145,19 @@ fn run_on_idle_machine(run: &Run, suite: &Suite, options: Options, release: &Pat
     }
 }
 
-/// Builds what `run_on_idle_machine` needs, and returns the release binary.
-fn build_releases(run: &Run, options: Options) -> Option<PathBuf> {
-    lower_priority(RELEASE_NICE);
-    let program = run.prepare("release build", package::release_program);
-    if options.full && !options.without_scenarios {
-        run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
-        run.step("disk images", || {
-            distributions::ALL.into_iter().try_for_each(|it| it.image().map(drop))?;
-            tools::cargo_deb().map(drop)
-        });
-    }
-    program
+/// Builds what the full tier's `run_on_idle_machine` needs besides the release build.
+fn build_earlier_releases_and_images(run: &Run) {
+    lower_priority();
+    run.prepare("earlier releases", || Release::ALL.into_iter().try_for_each(Release::build));
+    run.step("disk images", || {
+        distributions::ALL.into_iter().try_for_each(|it| it.image().map(drop))?;
+        tools::cargo_deb().map(drop)
+    });
 }
 
 /// Runs the steps that need only CPU time.
 fn check_sources_and_simulate(run: &Run, options: Options) {
-    lower_priority(CHECKS_NICE);
+    lower_priority();
     let quietly = |command: &mut Command| exec::run(command).map(drop);
     run.step("format", || quietly(&mut cargo::command(&["fmt", "--all", "--check"])));
     run.step("spec", cover);
@@ -165,9 +176,9 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
     run.step("simulation", || simulate(!options.is_quick()));
 }
 
-/// On Linux the priority belongs to the calling thread, and its child processes inherit it.
-fn lower_priority(nice: i32) {
-    if let Err(error) = rustix::process::nice(nice) {
+/// Leaves this thread and its child processes the CPU time that the tests do not use. On Linux, each thread has a priority.
+fn lower_priority() {
+    if let Err(error) = rustix::process::nice(19) {
         println!("   the background steps run at normal priority: {error}");
     }
 }
