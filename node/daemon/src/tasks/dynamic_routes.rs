@@ -44,7 +44,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter lapse of the lease restarts no BGP session.
 const LEASE_GRACE: Duration = Duration::from_secs(1);
 /// A pass reads all kernel routes, also those that are refused. After one, the task therefore learns nothing for this many
-/// times its duration, up to a limit. Committed routes are installed without that delay (I8).
+/// times its duration, up to a limit, unless its duties change. Committed routes are installed without that delay (I8).
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// What a change of routes costs besides them: as much as allows a login's rate of commits.
