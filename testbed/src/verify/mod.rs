@@ -32,6 +32,9 @@ const TESTS: &str = "not binary(scenarios) - group(exclusive)";
 const SCENARIOS: &str = "binary(scenarios) - group(exclusive)";
 const EXCLUSIVE: &str = "group(exclusive)";
 
+/// The number of scenarios with a release build that two cores can run in parallel.
+const RELEASE_JOBS: &str = "5";
+
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
     /// Run the full tier: also mutants, real-time tests and all scenarios
@@ -116,7 +119,8 @@ fn run_scenarios(run: &Run, suite: &Suite, options: Options, release: Option<&Pa
         // The nodes of a development build would fill both cores. The full tier takes that time for their assertions.
         Some(release) => {
             run.tests("quick scenarios", suite, select("quick", SCENARIOS), &[]);
-            let variables = [("PONTOON_PROGRAM", &*release.to_string_lossy())];
+            let variables =
+                [("PONTOON_PROGRAM", &*release.to_string_lossy()), ("NEXTEST_TEST_THREADS", RELEASE_JOBS)];
             run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &variables);
         }
         None => run.tests("scenarios", suite, select(options.tier(), SCENARIOS), &[]),
