@@ -87,13 +87,14 @@ impl Endpoint {
         let dpd_ms = ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
         let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
         let silence_ms = |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
-        others.sort_by_key(|other| (Reverse(silence_ms(other)), other.established_at));
+        let is_live = |it: &IkeRecord| it.phase == Phase::Established;
+        others.sort_by_key(|other| (is_live(other), Reverse(silence_ms(other)), other.established_at));
         others.truncate(excess);
         let reason =
             Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
         let steps = others.iter().map(|old| Step::Supersede { spi: old.spi, silently: false }).collect();
-        let events =
-            others.iter().map(|old| Failure::from(reason).of_sa(old).abandoned(old.path.peer)).collect();
+        let replaced = others.iter().filter(|old| is_live(old));
+        let events = replaced.map(|old| Failure::from(reason).of_sa(old).abandoned(old.path.peer)).collect();
         sa.busy = true;
         Some(self.commit(record, steps, Vec::new(), events, ctx))
     }
@@ -148,9 +149,9 @@ fn others_in_excess(record: &IkeRecord, ctx: &Context<'_>) -> Option<(Vec<Arc<Ik
     let mut others = ctx.view.of_peer(&record.connection, &record.peer_id);
     // During a rekey collision, one login has two established IKE SAs.
     let provisional: BTreeSet<Spi> = others.iter().filter_map(|other| colliding_ike_sa(other)).collect();
-    others.retain(|it| {
-        it.phase == Phase::Established && it.spi != record.spi && !provisional.contains(&it.spi)
-    });
+    // An IKE SA that began to close while the new login was being committed has kept its addresses.
+    let counts = |it: &IkeRecord| it.phase == Phase::Established || !it.inner_addresses.is_empty();
+    others.retain(|it| counts(it) && it.spi != record.spi && !provisional.contains(&it.spi));
     let excess = (others.len() + 1).checked_sub(limit).filter(|excess| *excess > 0)?;
     Some((others, excess))
 }

@@ -398,6 +398,25 @@ fn concurrent_logins_do_not_exceed_max_tunnels() {
 }
 
 #[test]
+fn login_frees_the_address_of_one_that_closed_during_its_commit() {
+    let mut lab = lab_with_max_tunnels(2);
+    let [oldest, closing] = [(); 2].map(|()| spi_of(&lab.connect(client_config("anna"))));
+    let (_, request) = lab.complete_init(client_config("anna"));
+    lab.hold = true;
+    lab.deliver_all(&request);
+    lab.hold = false;
+    let login = lab.held.pop().unwrap();
+    lab.command(SaCommand::Terminate(closing));
+    assert!(!lab.records[&closing].inner_addresses.is_empty());
+
+    lab.commit(login).unwrap();
+    lab.sleep(0);
+    assert!(lab.records[&closing].inner_addresses.is_empty());
+    assert!(established(&lab).len() == 2 && established(&lab).contains(&oldest));
+    assert_eq!(causes(&lab), []);
+}
+
+#[test]
 fn loser_of_a_collision_that_we_win_is_removed() {
     let (mut lab, mut client) = connected();
     lab.gateway.connections[0].dpd_ms = 0;
