@@ -51,7 +51,8 @@ pub(crate) fn routing_work_us(connection: &Connection, record: &IkeRecord) -> u6
     (listed.min(CHARGED_ROUTES_MAX) + repeated) as u64
 }
 
-/// Returns the microseconds to charge when `record` has inherited its Child SAs in a rekey. The tables enter each anew.
+/// Returns the microseconds to charge when `record` has inherited its Child SAs in a rekey. The tables index the routes
+/// of each Child SA again.
 pub(crate) fn inheriting_work_us(connection: &Connection, record: &IkeRecord) -> u64 {
     let of_policy =
         |(policy, children): (&Child, Vec<_>)| routes_max(policy).min(CHARGED_ROUTES_MAX) * children.len();

@@ -5,7 +5,8 @@ use raft::ProposeError;
 use raft::state::{BlockRequest, Command, Reserve};
 use raft::task::SpawnBoxed;
 
-use super::{Completion, SegmentActor, resolve_unknown};
+use super::SegmentActor;
+use super::commits::{Completion, resolve_unknown};
 
 /// Maximum Child SAs in one request for sequence numbers.
 const RESERVE_BATCH_MAX: usize = 256;

@@ -4,10 +4,11 @@ use crypto::Secret;
 use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
+use ipsec::ike::Decision;
 use ipsec::policy::{AdditionalKe, IkeProposal};
 use ipsec::record::{
-    Block, ChildRecord, CloseReason, IkeKeys, IkeRecord, NewChild, Outstanding, PeerSupports, Phase, Purpose,
-    Side,
+    Block, Change, ChildRecord, CloseReason, IkeKeys, IkeRecord, NewChild, Outstanding, PeerSupports, Phase,
+    Purpose, Sealed, Side, Step,
 };
 use ipsec::types::{MessageId, Revision};
 use raft::Cluster;
@@ -250,7 +251,7 @@ async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
         let change = Change { guard, spi, revision, at: now, steps: vec![Step::Remove { why }] };
         let events =
             vec![Event::Recovered { ike: (&record).into() }, Event::Down { ike: (&record).into(), why }];
-        actor.commit(Decision { change: change.clone(), replies: record::Sealed::new(Vec::new()), events });
+        actor.commit(Decision { change: change.clone(), replies: Sealed::new(Vec::new()), events });
         actor.commits.shutdown().await;
         let actor = (!stops_first).then_some(actor);
         assert_eq!(cluster.propose(Command::Sa(change)).await.is_err(), is_stale);

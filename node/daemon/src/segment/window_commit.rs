@@ -3,8 +3,11 @@
 //! They are by far the most frequent ones, and need none of the work of other changes: no reserved addresses, no receipt,
 //! and normally no install. The supervisor is not notified of them either (`raft::Applied`).
 
-use ipsec::ike::Event;
+use std::time::Instant;
 
+use ipsec::ike::{Decision, Event};
+
+use super::commits::{CommitOutcome, commit};
 use super::*;
 
 /// Returns whether the decision changes only the window, and reports nothing but a counter.
