@@ -8,8 +8,8 @@
 //!
 //! `--full` runs the steps in brackets, the longer simulation and the checks of advisories and the fuzzer. Of these,
 //! `--extended` runs the simulation, and the tests and scenarios that need no VM, release or package.
-//! `nextest.toml` assigns the tests to the tiers. A step that fails does not stop later ones. The last line is
-//! `N passed, N failed, N skipped`.
+//! `nextest.toml` assigns the tests to the tiers. A step that fails stops only those that need its build.
+//! The last line is `N passed, N failed, N skipped`.
 
 mod deny;
 mod run;
@@ -78,14 +78,15 @@ pub fn verify(options: Options) -> Result<bool> {
     let _ = images.join();
     let Some(suite) = suite else { return run.finish() };
 
+    let needs_release = !options.is_quick() && options.shard.is_last();
     let release = std::thread::scope(|scope| {
         if options.shard.is_first() {
             scope.spawn(|| check_sources_and_simulate(&run, options));
         }
-        let needs_release = !options.is_quick() && options.shard.is_last();
         let building =
             needs_release.then(|| scope.spawn(|| run.prepare("release build", package::release_program)));
         run_tests(&run, &suite, options);
+        // The scenarios wait for the compiler, which would take the CPU time that their nodes need to keep a lease.
         let release = building.and_then(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)));
         if needs_release && options.full && !options.without_scenarios {
             scope.spawn(|| build_earlier_releases_and_images(&run));
@@ -95,6 +96,8 @@ pub fn verify(options: Options) -> Result<bool> {
     });
     if let Some(program) = release {
         run_on_idle_machine(&run, &suite, options, &program);
+    } else if needs_release {
+        run.step("real-time tests", || Err(Stop::Skipped("they need the release build".into())));
     }
     if options.full && !options.without_scenarios && options.shard.is_last() {
         run.step("demo", demo);

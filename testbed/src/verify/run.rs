@@ -72,7 +72,7 @@ impl Run {
     /// Runs the selected tests with these variables.
     pub fn tests(&self, name: &'static str, suite: &Suite, selection: Selection, variables: Variables) {
         // A test that runs in several steps has a result in each.
-        let label = |id: String| if variables.is_empty() { id } else { format!("{id} ({name})") };
+        let label = |id: String| format!("{id} ({name})");
         self.record(name, || {
             let results = suite.list(&selection).and_then(|listed| {
                 ensure!(
@@ -121,6 +121,7 @@ impl Run {
                 "this was the quick tier; `cargo verify --extended` runs all scenarios, and `--full` everything"
             );
         }
+        items.extend(unrepeated(&mut self.failed, &items, self.options));
         self.failed.retain(|name| !items.iter().any(|item| item.name == *name && item.result.is_ok()));
         self.failed.extend(items.iter().filter(|item| item.failed()).map(|item| item.name.clone()));
         let passed = summarise(&items);
@@ -175,6 +176,20 @@ impl FromStr for Shard {
     }
 }
 
+/// Handles the earlier failures that have no result among `items`. Returns those that `--failed` should have run.
+fn unrepeated(failed: &mut BTreeSet<String>, items: &[Item], options: Options) -> Vec<Item> {
+    let has_result = |name: &String| items.iter().any(|item| item.name == *name);
+    let is_whole_tier = options.shard.count == 1 && !options.without_scenarios;
+    if !options.failed {
+        // The whole tier has run, so these tests no longer exist.
+        failed.retain(|name| has_result(name) || !is_whole_tier);
+        return Vec::new();
+    }
+    let why = || "it failed earlier, and is not part of this run".to_owned();
+    let stop = || if is_whole_tier { Stop::Failed(why()) } else { Stop::Skipped(why()) };
+    failed.iter().filter(|name| !has_result(name)).map(|name| Item::new(name, Err(stop()))).collect()
+}
+
 /// Runs `tests`, and repeats those that failed if the host stalled meanwhile. Scenarios decide that themselves.
 fn run_repeating_after_stall(
     suite: &Suite,
@@ -216,6 +231,21 @@ fn process_age() -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn earlier_failure_that_did_not_run_is_reported_until_the_whole_tier_has_run() {
+        let shard = "1/1".parse().unwrap();
+        let options = Options { full: false, extended: true, without_scenarios: false, shard, failed: true };
+        let mut failed = BTreeSet::from(["ran".to_owned(), "renamed".to_owned()]);
+        let items = [Item::new("ran", Ok(()))];
+        let missing = unrepeated(&mut failed, &items, options);
+        assert!(matches!(&missing[..], [item] if item.name == "renamed" && item.failed()));
+        let in_shard = unrepeated(&mut failed, &items, Options { shard: "1/2".parse().unwrap(), ..options });
+        assert!(in_shard[0].skipped());
+
+        assert!(unrepeated(&mut failed, &items, Options { failed: false, ..options }).is_empty());
+        assert!(!failed.contains("renamed"));
+    }
 
     #[test]
     fn shards_cover_the_parallel_tests_once() {
