@@ -14,7 +14,7 @@ use std::sync::Arc;
 use crate::limits::REOPENED_MAX;
 use crate::limits::login::ENDED_PER_IDENTITY;
 use crate::policy::{Connection, Identity, Unique};
-use crate::record::{IkeRecord, Phase, Step};
+use crate::record::{IkeRecord, Phase, Side, Step};
 use crate::types::Spi;
 
 use super::diagnosis::{Cause, Failure};
@@ -23,6 +23,9 @@ use super::{Action, Context, Endpoint};
 
 /// The logins that `unique = "replace"` can leave on purpose: the new one, those of a site that reopens them, and ours.
 const REPLACING_LOGINS_MAX: usize = REOPENED_MAX + 2;
+
+/// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
+const RECOUNTED_MS: u64 = 10 * 60_000;
 
 /// Asks how long the peers of the IKE SAs `others` have been silent, on behalf of the new IKE SA `spi`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +49,22 @@ impl Count {
         if others_in_excess(record, ctx).is_some() { Count::Due } else { Count::Done }
     }
 
+    /// Returns the state of a login that a new owner finds. The previous one may not have counted a recent login. Only
+    /// those count that the limit leaves room for, or two could replace each other.
+    fn of_inherited(record: &IkeRecord, ctx: &Context<'_>) -> Count {
+        let is_recent = record.initiator == Side::Peer && ctx.utc.since(record.established_at) < RECOUNTED_MS;
+        let has_room = |(others, excess): (Vec<Arc<IkeRecord>>, usize)| {
+            let is_older =
+                |it: &&Arc<IkeRecord>| (it.established_at, it.spi) < (record.established_at, record.spi);
+            others.iter().filter(is_older).count() >= excess
+        };
+        if is_recent && others_in_excess(record, ctx).is_some_and(has_room) {
+            Count::Due
+        } else {
+            Count::Done
+        }
+    }
+
     pub fn is_done(&self) -> bool {
         matches!(self, Count::Done)
     }
@@ -56,6 +75,17 @@ impl Count {
 }
 
 impl Endpoint {
+    /// Resumes the count of a login that the previous owner has committed.
+    pub(super) fn resume_count(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        let count = Count::of_inherited(record, ctx);
+        if count.is_due()
+            && let Some(sa) = self.sas.get_mut(&record.spi)
+        {
+            sa.count = count;
+            sa.wake();
+        }
+    }
+
     /// Returns the milliseconds since the peer of this IKE SA has sent an authentic message or packet.
     pub fn silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
         let (sa, record) = self.sas.get(&spi).zip(ctx.view.record(spi))?;

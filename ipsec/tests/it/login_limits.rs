@@ -398,6 +398,20 @@ fn concurrent_logins_do_not_exceed_max_tunnels() {
 }
 
 #[test]
+fn new_owner_counts_the_logins_that_the_previous_one_has_not() {
+    let mut lab = lab_with_max_tunnels(0);
+    let log_in = |_| {
+        lab.now += 1_000;
+        spi_of(&lab.connect(client_config("anna")))
+    };
+    let [_, _, newest] = [(); 3].map(log_in);
+    lab.gateway.connections[0].max_tunnels = 1;
+    lab.take_over();
+    lab.sleep(0);
+    assert_eq!(established(&lab), [newest]);
+}
+
+#[test]
 fn login_frees_the_address_of_one_that_closed_during_its_commit() {
     let mut lab = lab_with_max_tunnels(2);
     let [oldest, closing] = [(); 2].map(|()| spi_of(&lab.connect(client_config("anna"))));
