@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use crypto::certificate::ChainError;
 
+use crate::peer_address;
 use crate::policy::{Auth, Connection, Gateway, Routing, SecretKind, Selector};
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, UsedSecret};
 use crate::types::{ChildSpi, Millis};
@@ -112,7 +113,7 @@ pub fn restricted(
         return Some(Default::default());
     };
     let local = &*policy.local_selectors(&[record.path.local.ip()]);
-    let remote = &*policy.remote_selectors(&peer_addresses(record, &record.inner_addresses));
+    let remote = &*policy.remote_selectors(&peer_addresses(connection, record));
     let within = |used: &[Selector], allowed| used.iter().all(|selector| is_covered(selector, allowed));
     if within(&child.local_ts, local) && within(&child.remote_ts, remote) {
         return None;
@@ -162,9 +163,13 @@ pub(crate) fn secrets_for(
     wanted.filter_map(|(kind, id)| UsedSecret::select(gateway, kind, record, id).into_iter().next()).collect()
 }
 
-/// Returns the addresses for which a `dynamic` remote selector stands: the leased ones, or else the peer's outer address.
-pub(crate) fn peer_addresses(record: &IkeRecord, leases: &[IpAddr]) -> Vec<IpAddr> {
-    if leases.is_empty() { vec![record.path.peer.ip().to_canonical()] } else { leases.to_vec() }
+/// Returns the addresses that a `dynamic` remote selector may keep: the leased ones, or without a pool the outer one.
+fn peer_addresses(connection: &Connection, record: &IkeRecord) -> Vec<IpAddr> {
+    if connection.pools.is_empty() {
+        vec![record.path.peer.ip().to_canonical()]
+    } else {
+        record.inner_addresses.clone()
+    }
 }
 
 fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial> {
@@ -176,13 +181,7 @@ fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial>
     if !connection.admits(peer) || !kind_fits {
         return Err(Denial::Identity);
     }
-    // Without MOBIKE the path follows a NAT mapping to any address, which says nothing about the configuration.
-    let pinned =
-        if record.mobility.is_some() { !connection.criteria.roams } else { !record.path.peer_behind_nat };
-    if pinned
-        && !record.peer_supports.redirect_target
-        && !connection.remote_address.keeps(record.ike_path().peer.ip())
-    {
+    if !peer_address::admits(connection, record, record.ike_path().peer.ip()) {
         return Err(Denial::Address);
     }
     if !connection.is_served_at(record.ike_path().local.ip()) {

@@ -268,6 +268,9 @@ pub mod relocation {
     pub const REDIRECT_PERIOD_MS: u64 = 300_000;
 }
 
+/// After TEMPORARY_FAILURE a return routability check waits this long. The tunnel may have no traffic until it succeeds.
+pub const ROUTABILITY_RETRY_MS: u64 = 500;
+
 /// After TEMPORARY_FAILURE a rekey waits this long (RFC 7296, 2.25).
 pub const TEMPORARY_FAILURE_WAIT_MS: u64 = 5_000;
 

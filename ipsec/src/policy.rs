@@ -71,6 +71,8 @@ pub struct Gateway {
     pub access: Arc<access::Rules>,
     /// The kernel table that gets the networks of the tunnels that are up.
     pub publish_table: Option<u8>,
+    /// `verify_source = false`: the source of cleartext from the outside is not checked.
+    pub trusts_sources: bool,
     pub secrets: Vec<SharedSecret>,
     /// Post-quantum pre-shared keys (RFC 8784). Their identities are PPK_IDs.
     pub ppks: Vec<SharedSecret>,
@@ -142,6 +144,8 @@ pub struct Connection {
     pub unique: Unique,
     /// The most logins of one identity; 0 means no limit.
     pub max_tunnels: usize,
+    /// ESP is put into UDP even without a NAT.
+    pub encap: bool,
     pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,

@@ -78,6 +78,8 @@ pub struct Child {
     pub(super) spi_in: ChildSpi,
     pub(super) spi_out: ChildSpi,
     pub(super) path: Path,
+    /// The earliest time at which to report a packet whose addresses `path` has not followed.
+    pub(super) next_move_report: Millis,
     pub(super) open: OpenKey,
     pub(super) window: Window,
     /// `None`: `replay = "bounded"`.
@@ -153,6 +155,7 @@ impl Child {
             spi_in: record.spi_in,
             spi_out: record.spi_out,
             path: install.path,
+            next_move_report: Millis(0),
             open,
             window,
             claim: record.claimed.map(|_| Claim::new()),

@@ -46,6 +46,8 @@ labelled! {
         NoLease = "no_lease",
         /// The access rules do not allow the inner packet.
         Access = "access",
+        /// The inner packet is IKE or ESP of this gateway.
+        Nested = "nested",
     }
     /// Returns the metric label.
     pub fn label;

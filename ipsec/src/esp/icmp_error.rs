@@ -9,8 +9,8 @@
 
 use std::net::IpAddr;
 
-use super::checksum;
 use super::flow::{Flow, IPV6_HEADER, Ports, protocol};
+use super::{access, checksum};
 
 const ICMP_HEADER: usize = 8;
 
@@ -45,6 +45,27 @@ impl IcmpError {
             // The checksum of ICMPv6 covers the addresses.
             IpAddr::V6(source) => replace(packet, 8, &source.octets(), IPV6_HEADER + 2),
         }
+    }
+}
+
+/// Returns true if `flow` is that of an ICMP message which quotes a packet, or of its first fragment.
+#[inline]
+pub(super) fn quotes_packet(flow: &Flow) -> bool {
+    let Ports::Visible { source: kind, .. } = flow.ports else { return false };
+    matches!(
+        (flow.source, flow.protocol, kind >> 8),
+        (IpAddr::V4(_), protocol::ICMP, 3 | 4 | 5 | 11 | 12) | (IpAddr::V6(_), protocol::ICMPV6, 1..=4)
+    )
+}
+
+/// Returns the destination of the packet that such a message quotes, unless it is cut off or hidden.
+pub(super) fn quoted_destination(packet: &[u8], flow: &Flow) -> Option<IpAddr> {
+    if flow.source.is_ipv4() {
+        let quote = usize::from(*packet.first()? & 15) * 4 + ICMP_HEADER;
+        packet.get(quote + 16..)?.first_chunk::<4>().copied().map(IpAddr::from)
+    } else {
+        let quote = access::payload_at(packet)? + ICMP_HEADER;
+        packet.get(quote + 24..)?.first_chunk::<16>().copied().map(IpAddr::from)
     }
 }
 

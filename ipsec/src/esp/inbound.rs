@@ -18,11 +18,16 @@ use super::lifetime::Age;
 use super::mss::Clamp;
 use super::table::{Event, Table, raise};
 use super::tunnel;
-use super::{DropReason, Flow, IcmpError, access};
+use super::{DropReason, Flow, IcmpError, access, icmp_error};
 use crate::policy::access::Target;
+use crate::policy::snat::is_alias;
+use crate::record::Path;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
 use crate::types::{EspSeq, Millis, Segment};
 use crate::wire;
+
+/// The interval at which a Child SA reports packets that it does not follow.
+const MOVE_REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// One packet of a batch. `range` is its location in the arena, starting at the SPI.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +102,7 @@ impl Table {
         if self.served(spi.segment()).is_none() {
             return Err(DropReason::NotOwner);
         }
-        let index = self.by_spi.get(&spi.0).ok_or(DropReason::UnknownSpi)?;
+        let index = *self.by_spi.get(&spi.0).ok_or(DropReason::UnknownSpi)?;
         let Some(Some(child)) = self.children.get_mut(index.0 as usize) else {
             return Err(DropReason::UnknownSpi);
         };
@@ -133,6 +138,14 @@ impl Table {
         let inner = tunnel::read_trailer(plain)?;
         let inner = &mut plain[..inner];
         let own = Flow::of(inner).map_err(|_| DropReason::Malformed)?;
+        // An alias of `snat` stands for a service address, which the selectors or the access rules may exclude.
+        if is_alias(own.source) || is_alias(own.destination) {
+            return Err(DropReason::Selectors);
+        }
+        // With the peer's outer address as its source, the packet moves nothing that the peer could not move anyway.
+        if self.own.would_receive(&own, child.path.local.ip()) && own.source != child.path.peer.ip() {
+            return Err(DropReason::Nested);
+        }
         let mut flow = own;
         if child.installed.permit.is_some() && access::payload_at(inner).is_none() {
             return Err(child.stats.denied.record(&flow));
@@ -158,6 +171,16 @@ impl Table {
                 return Err(child.stats.denied.record(&flow));
             }
         }
+        // An error about another peer's packet could lower the path MTU to that peer (RFC 4301, 6.2). A site's router
+        // reports on all its networks, so each Child SA of the IKE SA counts.
+        if icmp_error::quotes_packet(&own) {
+            let ike = child.ike;
+            let quoted = icmp_error::quoted_destination(inner, &own);
+            quoted.filter(|&address| self.is_behind(ike, address)).ok_or(DropReason::Selectors)?;
+        }
+        let Some(Some(child)) = self.children.get_mut(index.0 as usize) else {
+            return Err(DropReason::UnknownSpi);
+        };
         tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
         while is_tracked && let Some(fragment) = self.fragments.release(Some(child.ike), &flow) {
             if let Some(group_counters) = &child.installed.group_counters {
@@ -235,15 +258,35 @@ fn record_inbound(
         child.confirmed = raise(events, Event::FirstInbound { ike, child: spi_in });
     }
     let Some((origin, peer)) = moves else { return };
-    let path = child.path;
-    let learns = origin.udp && path.encapsulates() && !path.we_behind_nat && origin.local == path.local;
-    if !learns || peer == path.peer {
+    if origin.udp && (origin.local, peer) != (child.path.local, child.path.peer) {
+        report_move(child, now, events, (origin.local, peer));
+    }
+}
+
+/// Reports a packet from outside the path, and follows it if that needs no decision of the IKE engine.
+#[cold]
+fn report_move(
+    child: &mut Child,
+    now: Millis,
+    events: &mut Vec<Event>,
+    (local, peer): (SocketAddr, SocketAddr),
+) {
+    let (path, spi_in) = (child.path, child.spi_in);
+    let follows = path.encapsulates()
+        && local == path.local
+        && child.installed.following.needs_no_decision(path.peer, peer);
+    if !follows && now < child.next_move_report {
         return;
     }
     // Only the latest address counts, so a peer that changes its port with each packet does not fill the queue.
     events.pop_if(|last| matches!(last, Event::PeerMoved { child, .. } if *child == spi_in));
-    if raise(events, Event::PeerMoved { ike, child: spi_in, peer }) {
-        child.set_path(crate::record::Path { peer, ..path });
+    if !raise(events, Event::PeerMoved { ike: child.ike, child: spi_in, local, peer }) {
+        return;
+    }
+    if follows {
+        child.set_path(Path { peer, ..path });
+    } else {
+        child.next_move_report = now.after(MOVE_REPORT_INTERVAL_MS);
     }
 }
 

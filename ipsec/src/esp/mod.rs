@@ -17,6 +17,7 @@
 //! | `lifetime` | the volume limits of an SA |
 //! | `flow`, `selectors`, `routes`, `selection` | inner header parsing, selector matching, SA lookup |
 //! | `fragments`, `icmp_error` | matching by the first fragment, and by the quoted packet |
+//! | `nesting` | keeps the gateway's own IKE and ESP out of its tunnels |
 //! | `access`, `denied` | the access rules, and the packets that they deny |
 //! | `tunnel`, `pmtu` | trailer, ECN, lengths, fragmentation, ICMP errors |
 //! | `probe` | which outer packets have DF |
@@ -48,6 +49,7 @@ mod group_counters;
 mod icmp_error;
 mod inbound;
 mod mss;
+mod nesting;
 mod outbound;
 mod pace;
 mod probe;

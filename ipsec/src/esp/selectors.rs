@@ -62,6 +62,12 @@ impl Selectors {
         fit.into_result()
     }
 
+    /// Returns true if a remote selector contains `address`, with any protocol and port.
+    pub fn has_remote(&self, address: IpAddr) -> bool {
+        let (ipv4, address) = (address.is_ipv4(), number(address));
+        self.remote.iter().any(|rule| rule.ipv4 == ipv4 && (rule.start..=rule.end).contains(&address))
+    }
+
     /// Checks an outbound inner packet: its source must match a local selector, its destination a remote one.
     //= ES-16
     pub fn admit_outbound(&self, flow: &Flow) -> Result<(), DropReason> {

@@ -15,7 +15,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -26,10 +26,12 @@ use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, Preference, 
 use super::claim::Claim;
 use super::hash::NumberHasher;
 use super::lifetime::{Age, Limits};
+use super::nesting::OwnAddresses;
 use super::replay::WindowState;
 use super::selection::{Selection, Sources};
 use super::selectors::Selectors;
 use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters, Prefix};
+use crate::peer_address::Following;
 use crate::policy::Sizing;
 use crate::policy::access::Permit;
 use crate::policy::{Routing, Selector};
@@ -58,6 +60,7 @@ pub struct Install {
     pub child: ChildRecord,
     pub routing: Routing,
     pub path: Path,
+    pub following: Following,
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
     pub rekey_octets: u64,
     pub sizing: Sizing,
@@ -79,6 +82,7 @@ impl Install {
             child,
             routing: Routing::default(),
             path,
+            following: if path.peer_behind_nat { Following::Anywhere } else { Following::Never },
             rekey_octets: 0,
             sizing: Sizing::default(),
             permit: None,
@@ -139,8 +143,9 @@ pub enum Event {
     FirstInbound { ike: Spi, child: ChildSpi },
     /// A packet was sent or received after `ChildStats::watch`.
     Active { child: ChildSpi },
-    /// A valid packet that advanced the window came from a new address, which is now used for sending (CL-33).
-    PeerMoved { ike: Spi, child: ChildSpi, peer: SocketAddr },
+    /// A valid packet in UDP that advanced the window had other addresses than the path (CL-33). Unless the Child SA has
+    /// followed it, this is repeated once a second.
+    PeerMoved { ike: Spi, child: ChildSpi, local: SocketAddr, peer: SocketAddr },
     /// The soft limit on packets or bytes was reached; the SA should be rekeyed.
     SoftLimit { ike: Spi, child: ChildSpi },
     /// The hard limit was reached; the SA passes no traffic and should be deleted.
@@ -174,6 +179,7 @@ pub struct Table {
     /// The held fragments that the last `open` has admitted.
     pub(super) released: Vec<(Segment, Box<[u8]>)>,
     pub(super) device_mtu: usize,
+    pub(super) own: OwnAddresses,
     installs: u64,
 }
 
@@ -201,6 +207,7 @@ impl Table {
             fragments: FragmentTracker::default(),
             released: Vec::new(),
             device_mtu: usize::MAX,
+            own: OwnAddresses::default(),
             installs: 0,
         }
     }
@@ -208,6 +215,11 @@ impl Table {
     /// Sets the MTU of the device that inner packets pass, in bytes. The MSS of TCP is clamped to fit it, and each SA's path.
     pub fn set_device_mtu(&mut self, mtu: usize) {
         self.device_mtu = mtu;
+    }
+
+    /// Sets the addresses of the gateway's sockets. Their IKE and ESP packets pass through no Child SA.
+    pub fn set_own_addresses(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+        self.own = OwnAddresses::new(addresses);
     }
 
     /// Starts serving a segment assigned to the running incarnation under `epoch`. A higher epoch invalidates all
@@ -398,6 +410,9 @@ impl Table {
     /// Selects the Child SA for an outbound packet: the longest prefix, then the priority, then the newest usable SA.
     //= ES-16
     pub fn select(&self, flow: &Flow) -> Result<ChildIndex, DropReason> {
+        if self.own.has_sent(flow) {
+            return Err(DropReason::Nested);
+        }
         let mut reason = DropReason::NoPolicy;
         let selected = self.routes.select(flow, |index| {
             let child = self.child(index)?;
@@ -428,6 +443,13 @@ impl Table {
             || record.initiator == Side::Us
             || record.replaces.is_none_or(|old| self.find(old).is_none_or(|old| !old.is_live()));
         confirmed && child.is_live()
+    }
+
+    /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors.
+    pub(super) fn is_behind(&self, ike: Spi, address: IpAddr) -> bool {
+        let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
+        let mut children = self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child));
+        children.any(|child| child.selectors.has_remote(address))
     }
 
     fn of_segment(&self, segment: Segment) -> Vec<ChildSpi> {

@@ -130,7 +130,7 @@ pub(super) fn authenticate_peer<'a>(
         None => None,
     };
     let claims = Claims {
-        address: datagram.peer.ip(),
+        address: half_open.path.peer.ip(),
         local: datagram.local.ip(),
         suite: half_open.suite.into(),
         id_i: &peer_id,

@@ -20,8 +20,9 @@ use std::net::IpAddr;
 use crypto::Secret;
 use crypto::kex::{Group, PrivateKey};
 
-use crate::admission::{peer_addresses, selector_budget};
+use crate::admission::selector_budget;
 use crate::limits;
+use crate::peer_address::ProvenAddress;
 use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, Selector};
 use crate::record::{
     AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, IkeRecord, NewChild, PendingSa,
@@ -163,12 +164,7 @@ impl Endpoint {
         let agreed = match request.replaces {
             Some(old) => agree_rekey(connection, old, offer, ts_i, ts_r, request.create_child_sa)?,
             None => {
-                let peer = dynamic_addresses(
-                    ctx.gateway,
-                    connection,
-                    record,
-                    (request.inner_addresses, request.create_child_sa),
-                );
+                let peer = dynamic_addresses(ctx.gateway, connection, record, request.inner_addresses);
                 agree_new(
                     connection,
                     offer,
@@ -361,22 +357,18 @@ pub(super) fn with_leases(requested: &Ts, leased: &[IpAddr]) -> Ts {
     Ts::new(requested.selectors.iter().map(resolve).collect())
 }
 
-/// Returns the addresses that a peer may select as its own in a new Child SA. An outer address that the configuration
-/// does not list gets a route, so it must be proven to be the peer's, and must not belong to another tunnel.
+/// Returns the addresses that a peer may select as its own in a new Child SA: its leases or, on a connection without a
+/// pool, its proven outer address.
 pub(super) fn dynamic_addresses(
     gateway: &Gateway,
     connection: &Connection,
     record: &IkeRecord,
-    (leases, create_child_sa): (&[IpAddr], bool),
+    leases: &[IpAddr],
 ) -> Vec<IpAddr> {
-    let mut addresses = peer_addresses(record, leases);
-    if connection.routes_unknown_peers(gateway.dialect) {
-        // Without MOBIKE the path follows a NAT mapping to any source address, with no check of the return path.
-        let may_have_moved = create_child_sa && record.mobility.is_none() && record.path.peer_behind_nat;
-        let is_proven = !may_have_moved || record.selects_outer_address();
-        addresses.retain(|&peer| is_proven && !gateway.routes_elsewhere(peer, &connection.name));
+    match ProvenAddress::of(connection, record) {
+        Some(proven) => Vec::from_iter(proven.as_selector(connection, gateway)),
+        None => leases.to_vec(),
     }
-    addresses
 }
 
 fn agree_new(

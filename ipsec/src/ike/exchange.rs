@@ -11,13 +11,17 @@ use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::limits;
-use crate::record::{CloseReason, IkeRecord, Outstanding, Path, Phase, Purpose, Side, Step};
+use crate::peer_address::{InputKind, Verdict};
+use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Purpose, Side, Step};
 use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType, ParseError, Payloads};
 
 use super::diagnosis::child::Requested;
 use super::diagnosis::{self, Cause};
 use super::fragments::Decrypted;
-use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, fragments, mobike};
+use super::{
+    Action, Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, fragments, mobike,
+    path_change,
+};
 
 /// The result of processing a peer's request.
 pub(super) struct RequestOutcome {
@@ -180,6 +184,13 @@ impl Endpoint {
         }
         login.charge_work(decrypted.work_us(), ctx.now);
         let Decrypted { payloads, longest, .. } = decrypted;
+        let ends = (datagram.local, datagram.peer);
+        let is_update = payloads.as_ref().is_ok_and(|it| mobike::is_update(record, header, it));
+        let verdict =
+            if is_update { Verdict::Stay } else { path_change::judge(record, InputKind::Request, ends, ctx) };
+        if verdict == Verdict::Refuse {
+            return Err(DropReason::NoConnection);
+        }
         let outcome = match payloads {
             Ok(payloads) if mobike::has_oversized_cookie(&payloads) => protocol_violation(record),
             Ok(payloads) => match header.exchange {
@@ -203,11 +214,12 @@ impl Endpoint {
         let octets = fragments::seal(&reply, datagram.local, fragmentation, longest, &mut sa.seal);
         let octets = octets.ok_or(DropReason::Internal)?;
         sa.busy = true;
+        sa.stray_request = (datagram.peer != record.ike_path().peer).then(|| Box::new(ends));
         let mut steps = vec![Step::Responded { message_id: header.message_id, octets: octets.clone() }];
         let mut events = vec![exchange_event(header, outcome.result)];
-        if let Some(path) = new_path(record, datagram) {
-            events.push(Event::Moved { ike: (&**record).into(), from: record.path.peer, to: path.peer });
-            steps.push(Step::Moved(path));
+        if let Some((step, event)) = path_change::change(record, verdict) {
+            steps.push(step);
+            events.extend(event);
         }
         steps.extend(outcome.steps);
         events.extend(outcome.events);
@@ -295,6 +307,13 @@ impl Endpoint {
             Purpose::AddressUpdate => self.relocation.conclude_update(record).unwrap_or_default(),
             // The peer deletes the IKE SA if it follows.
             Purpose::Redirect => Conclusion::default(),
+            // Android answers so while a request of its own is outstanding.
+            Purpose::Routability { .. } if payloads.has_notify(NotifyType::TEMPORARY_FAILURE) => {
+                if let Some(sa) = self.sas.get_mut(&record.spi) {
+                    sa.timers.routability = Some(ctx.now.after(limits::ROUTABILITY_RETRY_MS));
+                }
+                Conclusion { refused: true, ..Conclusion::default() }
+            }
             Purpose::Routability { cookie } => {
                 mobike::conclude_routability_check(record, outstanding.message_id, cookie, payloads)
             }
@@ -374,16 +393,6 @@ fn protocol_violation(record: &IkeRecord) -> RequestOutcome {
 
 pub(super) fn down_event(record: &IkeRecord, why: CloseReason) -> Event {
     Event::Down { ike: record.into(), why }
-}
-
-/// Returns the new path if the NAT mapping of the peer has changed (RFC 7296, 2.23). A MOBIKE peer announces its moves
-/// explicitly, and other messages may only be testing a path (RFC 4555, 3.8).
-//= IK-99
-//= CL-34
-fn new_path(record: &IkeRecord, datagram: &Datagram) -> Option<Path> {
-    let moved = datagram.peer != record.path.peer || datagram.local != record.path.local;
-    let follows = record.path.peer_behind_nat && !record.path.we_behind_nat && record.mobility.is_none();
-    (moved && follows).then_some(Path { local: datagram.local, peer: datagram.peer, ..record.path })
 }
 
 pub(super) fn exchange_event(header: &Header, result: ExchangeResult) -> Event {

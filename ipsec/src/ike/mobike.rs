@@ -10,7 +10,7 @@
 //! can run it.
 //!
 //! Between two updates, a NAT may change the peer's port without the peer's knowledge. Only ESP traffic follows such a
-//! change (RFC 4555, 3.8); our unanswered requests are retransmitted on both paths.
+//! change (`peer_address`); our unanswered requests are retransmitted on both paths.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,6 +18,7 @@ use crypto::hash::ct_eq;
 
 use crate::datagram::Datagram;
 use crate::limits::ADDITIONAL_ADDRESSES_MAX;
+use crate::peer_address;
 use crate::policy::Connection;
 use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Path, Phase, Purpose, Step};
 use crate::spec::{COOKIE2_LEN_MAX, COOKIE2_LEN_MIN};
@@ -26,6 +27,7 @@ use crate::wire::{ExchangeType, Header, Notify, NotifyType, Payloads};
 
 use super::diagnosis::{Cause, Failure, Reason};
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome};
+use super::nat::Faking;
 use super::nodes::{Nodes, digest};
 use super::{Context, Event, ExchangeResult, nat};
 
@@ -108,8 +110,8 @@ pub(super) fn handle_informational(
         }
     }
     if has_nat_detection(payloads) {
-        let (spi_i, spi_r) = (header.spi_i, header.spi_r);
-        for notify in nat::notifies(spi_i, spi_r, nat::source(datagram.local, ctx), datagram.peer) {
+        let source = Faking::of_sa(record, datagram.local, ctx).source(datagram.local);
+        for notify in nat::notifies(header.spi_i, header.spi_r, source, datagram.peer) {
             outcome.payloads.push(notify);
         }
     }
@@ -133,12 +135,11 @@ fn address_update(
     if has_forbidden_nat(payloads, datagram) {
         return Err((NotifyType::UNEXPECTED_NAT_DETECTED, FORBIDDEN_NAT));
     }
-    let Some(before) = record.mobility.filter(|_| payloads.has_notify(NotifyType::UPDATE_SA_ADDRESSES))
-    else {
+    let Some(before) = record.mobility.filter(|_| is_update(record, header, payloads)) else {
         return Ok(None);
     };
     let connection = ctx.gateway.connection(&record.connection);
-    if connection.is_some_and(|it| !it.criteria.roams && !it.remote_address.keeps(datagram.peer.ip())) {
+    if connection.is_some_and(|it| !peer_address::admits(it, record, datagram.peer.ip())) {
         return Err((
             NotifyType::UNACCEPTABLE_ADDRESSES,
             Cause::AddressUnknown.because("the new address does not match remote.address"),
@@ -151,13 +152,20 @@ fn address_update(
         ));
     }
     let (peer_behind_nat, we_behind_nat) = match has_nat_detection(payloads) {
-        true => nat::on_path(header, payloads, datagram, ctx),
+        true => Faking::of_sa(record, datagram.local, ctx).on_path(header, payloads, datagram),
         false => (before.path.peer_behind_nat, before.path.we_behind_nat),
     };
     let path = Path { local: datagram.local, peer: datagram.peer, peer_behind_nat, we_behind_nat };
     // A repeated update starts no second check, unless ESP traffic has since moved to another path.
     let new = before.path != path || before.unverified.is_none() && record.path != path;
     Ok(new.then_some(Mobility { path, unverified: Some(record.next_request), ..before }))
+}
+
+/// Returns true if a request announces its source as the peer's new address.
+pub(super) fn is_update(record: &IkeRecord, header: &Header, payloads: &Payloads) -> bool {
+    record.mobility.is_some()
+        && header.exchange == ExchangeType::INFORMATIONAL
+        && payloads.has_notify(NotifyType::UPDATE_SA_ADDRESSES)
 }
 
 fn has_nat_detection(payloads: &Payloads) -> bool {
@@ -177,7 +185,8 @@ pub(super) fn routability_request(record: &IkeRecord, ctx: &mut Context<'_>) -> 
     let mut cookie = vec![0; 2 * COOKIE2_LEN_MIN];
     ctx.rng.fill(&mut cookie);
     let ((spi_i, spi_r), path) = (record.spis(), record.ike_path());
-    let [source, destination] = nat::notifies(spi_i, spi_r, nat::source(path.local, ctx), path.peer);
+    let source = Faking::of_sa(record, path.local, ctx).source(path.local);
+    let [source, destination] = nat::notifies(spi_i, spi_r, source, path.peer);
     let payloads = Payloads::default().with(source).with(destination);
     OutgoingRequest {
         exchange: ExchangeType::INFORMATIONAL,

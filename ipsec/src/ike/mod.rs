@@ -25,6 +25,7 @@
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `dpd`, `expiry`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
 //! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision` and `tunnel_limit` (I14) |
+//! | peers that change their address | `path_change`, `mobike` |
 //! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
@@ -58,6 +59,7 @@ pub(crate) mod nat;
 mod negotiate;
 mod nodes;
 mod outline;
+mod path_change;
 mod port_selectors;
 mod ppk;
 mod quotas;
@@ -458,31 +460,6 @@ impl Endpoint {
                 true
             }
         }
-    }
-
-    /// Handles a packet from a new address that advanced the replay window (RFC 7296, 2.23; CL-33). With MOBIKE, IKE
-    /// messages do not follow such a move (RFC 4555, 3.8).
-    //= IK-99
-    //= CL-34
-    pub fn peer_moved(&mut self, spi: Spi, path: Path, ctx: &mut Context<'_>) -> Option<Action> {
-        let record = ctx.view.record(spi)?;
-        let sa = self.sas.get_mut(&spi)?;
-        if sa.stale || record.path.we_behind_nat {
-            return None;
-        }
-        if sa.busy || sa.login.room_to_move_at() > ctx.now {
-            // The datapath reports a move only once, so remember it.
-            sa.moved = Some(path);
-            sa.wake();
-            return None;
-        }
-        sa.moved = None;
-        if record.path == path {
-            return None;
-        }
-        sa.busy = true;
-        let event = Event::Moved { ike: (&*record).into(), from: record.path.peer, to: path.peer };
-        Some(self.commit(&record, vec![Step::Moved(path)], Vec::new(), vec![event], ctx))
     }
 
     /// Applies a new configuration: queues Deletes for SAs that it no longer admits, and starts its connections.

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use crypto::hash::sha1;
 
 use crate::datagram::Datagram;
+use crate::policy::Connection;
+use crate::record::IkeRecord;
 use crate::types::Spi;
 use crate::wire::{Header, Notify, NotifyType, Payloads};
 
@@ -48,20 +50,49 @@ pub(crate) fn notifies(spi_i: Spi, spi_r: Spi, local: SocketAddr, peer: SocketAd
     ]
 }
 
-/// Returns the source address to hash for `local`. Port zero makes the peer detect a NAT.
-pub(super) fn source(local: SocketAddr, ctx: &Context<'_>) -> SocketAddr {
-    if ctx.view.forces_encapsulation() { SocketAddr::new(local.ip(), 0) } else { local }
-}
+/// Whether we report a NAT of our own that may not exist, so that both sides put ESP into UDP.
+///
+/// Android ends its session when it detects a NAT over IPv6. There, only `encap` on a connection without a pool counts.
+#[derive(Clone, Copy)]
+pub(super) struct Faking(bool);
 
-/// Like `detect`, but includes the NAT that `source` reports. That one is static, so it is omitted beside a NAT of the
-/// peer, whose changes must still be followed.
-pub(super) fn on_path(
-    header: &Header,
-    payloads: &Payloads,
-    datagram: &Datagram,
-    ctx: &Context<'_>,
-) -> (bool, bool) {
-    let (peer, we) = detect(header, payloads, datagram.local, datagram.peer);
-    let can_encapsulate = payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP);
-    (peer, we || !peer && can_encapsulate && ctx.view.forces_encapsulation())
+impl Faking {
+    /// For a peer's IKE_SA_INIT. Its connection is not known yet, so each one that accepts these addresses counts.
+    pub fn of_request(request: &Datagram, ctx: &Context<'_>) -> Faking {
+        let mut connections = ctx.gateway.offers_for(request.peer.ip());
+        connections.retain(|it| it.is_served_at(request.local.ip()));
+        Faking::of(connections, request.local, ctx)
+    }
+
+    /// For an established IKE SA. A NAT that its IKE_SA_INIT has reported must not seem to disappear.
+    pub fn of_sa(record: &IkeRecord, local: SocketAddr, ctx: &Context<'_>) -> Faking {
+        let mut connections = ctx.gateway.offers_for(record.ike_path().peer.ip());
+        connections.retain(|it| it.is_served_at(local.ip()));
+        connections.extend(ctx.gateway.connection(&record.connection));
+        Faking::of(connections, local, ctx)
+    }
+
+    /// For a message from `local` that belongs to one of `connections`.
+    pub fn of<'a>(
+        connections: impl IntoIterator<Item = &'a Connection>,
+        local: SocketAddr,
+        ctx: &Context<'_>,
+    ) -> Faking {
+        let is_ipv4 = local.ip().to_canonical().is_ipv4();
+        let requires_udp = |it: &Connection| it.encap && (is_ipv4 || it.pools.is_empty());
+        Faking(is_ipv4 && ctx.view.forces_encapsulation() || connections.into_iter().any(requires_udp))
+    }
+
+    /// Returns the source address to hash for `local`. Port zero makes the peer detect a NAT.
+    pub fn source(self, local: SocketAddr) -> SocketAddr {
+        if self.0 { SocketAddr::new(local.ip(), 0) } else { local }
+    }
+
+    /// Like `detect`, but includes the NAT that `source` reports. It needs no keepalives beside a NAT of the peer, and is
+    /// omitted there.
+    pub fn on_path(self, header: &Header, payloads: &Payloads, datagram: &Datagram) -> (bool, bool) {
+        let (peer, we) = detect(header, payloads, datagram.local, datagram.peer);
+        let can_encapsulate = payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP);
+        (peer, we || !peer && can_encapsulate && self.0)
+    }
 }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::datagram::Datagram;
+use crate::limits::RETRANSMIT_TRIES_MOBIKE;
 use crate::limits::relocation::{BACKGROUND_SPACING_MS, DIRECT_TRIES, MOVE_BURST, MOVE_SPACING_MS};
 use crate::policy::GatewayId;
 use crate::record::{IkeRecord, Mobility, Path, Phase, Purpose, Step};
@@ -160,6 +161,9 @@ impl Relocation {
         let is_down = self.nodes.state(record.ike_path().local.ip()) == NodeState::Down;
         // Without MOBIKE, a response to another address would keep an SA alive that cannot carry traffic.
         let may_differ = record.mobility.is_some() || is_down && record.phase != Phase::Established;
+        if is_down && would_delay_reconnection(record, tries) {
+            return Vec::new();
+        }
         let update = self.progress.get_mut(&record.spi).and_then(|progress| progress.update.as_mut());
         let mut datagrams = Vec::new();
         if let Some(source) = self.nodes.destination(record, ctx).filter(|_| may_differ) {
@@ -293,6 +297,15 @@ impl Endpoint {
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, datagrams, events, ctx))
     }
+}
+
+/// Returns true if a retransmission from a new address would keep the peer from noticing that its node is down.
+///
+/// Android responds to the old address, and each copy restarts its liveness timer of 120 s. The last copy comes after
+/// that timer has fired. Android does not support redirects, so a peer that does gets all copies.
+fn would_delay_reconnection(record: &IkeRecord, tries: u32) -> bool {
+    let is_between = DIRECT_TRIES < tries && tries < RETRANSMIT_TRIES_MOBIKE;
+    is_between && record.mobility.is_some() && !record.peer_supports.redirect
 }
 
 fn with_source(path: Path, source: IpAddr) -> Path {

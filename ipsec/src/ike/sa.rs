@@ -10,12 +10,13 @@ use crypto::cipher::{OpenKey, SealKey};
 use crate::datagram::Datagram;
 use crate::limits::WAITING_PER_IKE_SA;
 use crate::rate::Bucket;
-use crate::record::{IkeKeys, IkeRecord, Path, Side};
+use crate::record::{IkeKeys, IkeRecord, Side};
 use crate::types::{Epoch, Millis, Revision};
 
 use super::initiator::child::Round;
 use super::ke_retry::KeRetry;
 use super::login::{Login, Successor};
+use super::path_change::Ends;
 use super::timer::Timers;
 use super::tunnel_limit::Count;
 use super::{Context, SaCommand};
@@ -29,8 +30,10 @@ pub(super) struct Sa {
     pub busy: bool,
     /// Datagrams that arrived while busy.
     waiting: VecDeque<Datagram>,
-    /// A new path of the peer that the datapath reported while the SA was busy or its login had no room.
-    pub moved: Option<Path>,
+    /// The addresses of a packet that the datapath reported while the SA was busy or its login had no room.
+    pub moved: Option<Ends>,
+    /// The addresses of the peer's last request, if they are not those of the IKE SA. Boxed, because that is rare.
+    pub stray_request: Option<Box<Ends>>,
     pub timers: Timers,
     pub login: Login,
     pub successor: Option<Box<Successor>>,
@@ -69,6 +72,7 @@ impl Sa {
             busy: false,
             waiting: VecDeque::new(),
             moved: None,
+            stray_request: None,
             timers: Timers::new(record, ctx),
             login: Login::default(),
             successor: None,

@@ -13,7 +13,9 @@ use crate::wire::ExchangeType;
 use super::exchange::{OutgoingRequest, down_event};
 use super::informational::{delete_children, delete_ike};
 use super::terminate::closing_steps;
-use super::{Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike};
+use super::{
+    Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike, path_change,
+};
 
 impl Endpoint {
     pub(super) fn sa_timeout(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
@@ -44,8 +46,8 @@ impl Endpoint {
             return None;
         }
         let Some(datagram) = sa.take_waiting() else {
-            let path = sa.moved.take()?;
-            return self.peer_moved(record.spi, path, ctx);
+            let ends = sa.moved.take()?;
+            return self.peer_moved(record.spi, ends, ctx);
         };
         let action = self.handle(&datagram, ctx);
         // Another datagram may be queued.
@@ -120,7 +122,10 @@ impl Endpoint {
         let tries = timer.tries;
         sa.schedule(record, ctx);
         self.starts.retransmitted(record, tries, ctx);
-        let datagrams = self.relocation.retransmissions(record, tries, ctx);
+        let mut datagrams = self.relocation.retransmissions(record, tries, ctx);
+        datagrams.extend(
+            sa.stray_request.iter().flat_map(|ends| path_change::retransmission_to(**ends, record, ctx)),
+        );
         Some(Action::Send { datagrams, events: vec![Event::Retransmit { spi: record.spi, tries }] })
     }
 
@@ -151,7 +156,7 @@ impl Endpoint {
             sa.busy = true;
             return Some(self.commit(record, vec![Step::Await(None)], Vec::new(), Vec::new(), ctx));
         }
-        if mobike::needs_routability_check(record) {
+        if passed(sa.timers.routability) {
             return self.request_with(record, Vec::new(), mobike::routability_request(record, ctx), ctx);
         }
         if let Some(command) = (!sa.timers.commands.is_empty()).then(|| sa.timers.commands.remove(0)) {

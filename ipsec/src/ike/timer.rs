@@ -3,7 +3,7 @@
 //! | timer | starts at | action | source |
 //! |---|---|---|---|
 //! | retransmit | commit of our request | retransmit, and finally declare the peer dead | RFC 7296, 2.1 |
-//! | routability | the peer's address update | immediate return routability check | RFC 4555, 3.7 |
+//! | routability | the peer's address update | return routability check: at once, and again after TEMPORARY_FAILURE | RFC 4555, 3.7 |
 //! | liveness | the last protected message or packet | empty INFORMATIONAL | 2.4 |
 //! | rekey (IKE, Child) | establishment; up to 10 % early | CREATE_CHILD_SA | 2.8 |
 //! | expiry (IKE, Child) | establishment; 10 % late | Delete; see `expiry` | 2.8 |
@@ -55,7 +55,8 @@ pub(super) struct Timers {
     pub removal: Option<Millis>,
     /// The IKE SA has lost a rekey collision, and its record does not show that yet.
     pub has_lost: bool,
-    needs_routability_check: bool,
+    /// The time of the next return routability check, if the peer's address needs one.
+    pub routability: Option<Millis>,
 }
 
 pub(super) struct Retransmit {
@@ -125,7 +126,7 @@ impl Timers {
             close: None,
             removal: None,
             has_lost: false,
-            needs_routability_check: false,
+            routability: None,
         };
         timers.refresh(record, ctx);
         timers
@@ -133,7 +134,8 @@ impl Timers {
 
     /// Updates the timers from the record: starts them for new SAs and requests, and drops them for removed ones.
     pub fn refresh(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
-        self.needs_routability_check = mobike::needs_routability_check(record);
+        self.routability =
+            mobike::needs_routability_check(record).then(|| self.routability.unwrap_or(Millis(0)));
         self.refresh_retransmit(record, ctx);
         let session =
             record.session.as_ref().and_then(|session| Some((session.until?, CloseReason::Expired)));
@@ -308,14 +310,14 @@ impl Timers {
         if let Some(leftover) = self.ike.leftover.filter(|_| matches!(phase, Phase::Replaced { .. })) {
             return leftover;
         }
-        if self.close.is_some() || self.needs_routability_check || !self.commands.is_empty() {
+        if self.close.is_some() || !self.commands.is_empty() {
             return Millis(0);
         }
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness.not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
         let liveness = liveness.map(|at| load.align(at));
-        let others = [self.ike.next(), self.reauth, self.follow_up, liveness];
+        let others = [self.routability, self.ike.next(), self.reauth, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

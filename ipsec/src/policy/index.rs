@@ -29,7 +29,7 @@ pub(super) struct Tables {
     pub named: PatternIndex,
     /// The connections that accept any identity.
     pub unnamed: AddressIndex,
-    /// One connection for each set of proposals and CAs. IKE_SA_INIT needs no more.
+    /// One connection for each set of proposals, CAs and `encap`. IKE_SA_INIT needs no more.
     pub offers: AddressIndex,
     /// One connection for each way to start EAP, among those that `named` finds only by a user name.
     pub eap_starts: AddressIndex,
@@ -100,6 +100,7 @@ impl Tables {
                 && old.criteria.preference == new.criteria.preference
                 && old.criteria.local_addresses == new.criteria.local_addresses
                 && old.ike == new.ike
+                && (old.encap, old.pools.is_empty()) == (new.encap, new.pools.is_empty())
         };
         self.offers.add(at, all, |old| same_offer(old) && old.requested_cas() == new.requested_cas());
 

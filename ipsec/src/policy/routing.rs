@@ -124,10 +124,12 @@ impl Connection {
 
     /// Returns true if a peer's outer address is routed into its tunnel, and is known only once the peer connects.
     pub fn routes_unknown_peers(&self, dialect: Dialect) -> bool {
-        dialect >= Dialect::V2
-            && self.pools.is_empty()
-            && !self.has_fixed_peers()
-            && self.children.iter().any(Child::has_dynamic_remote)
+        dialect >= Dialect::V2 && !self.has_fixed_peers() && self.selects_outer_addresses()
+    }
+
+    /// Returns true if a remote selector stands for the peer's outer address.
+    pub(crate) fn selects_outer_addresses(&self) -> bool {
+        self.pools.is_empty() && self.children.iter().any(Child::has_dynamic_remote)
     }
 }
 
@@ -141,6 +143,15 @@ impl Gateway {
         };
         self.pools.iter().flat_map(|pool| &pool.addresses).any(|network| network.contains(ip))
             || self.connections.iter().filter(|other| other.name != connection).any(is_routed)
+    }
+
+    /// Returns true if `ip` is in a `local_ts` that is not a default route, or one of the two halves that stand for one.
+    pub(crate) fn protects(&self, ip: IpAddr) -> bool {
+        let is_default = |it: &Selector| super::prefix_of(it.start, it.end).is_some_and(|prefix| prefix <= 1);
+        let children = self.connections.iter().flat_map(|connection| &connection.children);
+        children
+            .flat_map(|child| &child.local_ts)
+            .any(|it| (it.start..=it.end).contains(&ip) && !is_default(it))
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Criteria {
     pub groups: Vec<String>,
     /// The service addresses at which the connection is served. Empty for all.
     pub local_addresses: Vec<IpAddr>,
-    /// Whether MOBIKE may take a peer out of `remote.address`.
+    /// Whether a peer may leave `remote.address` after its login.
     pub roams: bool,
     /// Added to the rank of the address.
     pub preference: u32,
@@ -36,6 +36,7 @@ pub struct Criteria {
 /// What a peer has sent so far.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claims<'a> {
+    /// The source of its IKE_SA_INIT. Only there it has proven to receive packets (I15).
     pub address: IpAddr,
     /// The service address that the peer has called.
     pub local: IpAddr,

@@ -134,7 +134,7 @@ fn nat_rebinding_during_commit_is_replicated_afterwards() {
     lab.hold = true;
     lab.deliver(&request[0]);
     let moved = Path { peer: std::net::SocketAddr::new(path.peer.ip(), 61_000), ..path };
-    assert!(lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, moved, ctx)).is_none());
+    assert!(lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, (moved.local, moved.peer), ctx)).is_none());
     let decision = lab.held.pop().unwrap();
     lab.hold = false;
     lab.commit(decision).unwrap();

@@ -7,7 +7,7 @@ use ipsec::ike::{Cause, DropReason, Event, SaCommand};
 use ipsec::limits::login::{COMMITS, IKE_SAS_MAX};
 use ipsec::limits::{CHOSEN_PREFIXES_MAX, CLOSING_MS, LEFTOVER_MS};
 use ipsec::policy::{Selector, Unique};
-use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Path, Phase, Purpose};
+use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Phase, Purpose};
 use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
 use ipsec::wire::{
     Delete, ExchangeType, Header, Message, MessageIdSync, Nonce, Notify, NotifyType, Payload, Payloads,
@@ -77,8 +77,7 @@ fn synchronise(lab: &mut Lab, client: &Client) {
 fn move_peer(lab: &mut Lab, spi: Spi) {
     let Some(record) = lab.records.get(&spi).cloned() else { return };
     let peer = (record.path.peer.ip(), 1_024 + record.path.peer.port() % 50_000).into();
-    let action =
-        lab.engine(|endpoint, ctx| endpoint.peer_moved(record.spi, Path { peer, ..record.path }, ctx));
+    let action = lab.engine(|endpoint, ctx| endpoint.peer_moved(record.spi, (record.path.local, peer), ctx));
     action.into_iter().for_each(|action| drop(lab.execute(action)));
 }
 

@@ -34,6 +34,7 @@ mod login_limits;
 mod login_names;
 mod managed_users;
 mod mobike;
+mod peer_address;
 mod ppk;
 mod radius;
 mod radius_policy;

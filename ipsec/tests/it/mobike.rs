@@ -8,7 +8,7 @@ use ipsec::datagram::Datagram;
 use ipsec::ike::{self, Action, DropReason, Event};
 use ipsec::limits;
 use ipsec::policy::Gateway;
-use ipsec::record::{CloseReason, IkeRecord, Path, Phase};
+use ipsec::record::{CloseReason, IkeRecord, Phase};
 use ipsec::types::{MessageId, Millis};
 use ipsec::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
@@ -381,8 +381,7 @@ fn esp_follows_new_nat_mapping_and_requests_try_both() {
     let (mut lab, mut client) = mobile();
     let (spi, path) = (lab.only().spi, lab.only().path);
     let mapped = SocketAddr::new(path.peer.ip(), 61_000);
-    let moved = Path { peer: mapped, ..path };
-    let action = lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, moved, ctx));
+    let action = lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, (path.local, mapped), ctx));
     let Some(Action::Commit(decision)) = action else { panic!("{action:?}") };
     lab.commit(decision).unwrap();
     assert_eq!(destinations(&lab.only()), (path.peer, mapped));

@@ -150,7 +150,9 @@ fn requests_and_moves_change_nothing_on_a_stale_sa() {
     assert_eq!(lab.drops, [DropReason::Stale]);
     let record = lab.only();
     let path = Path { peer: "203.0.113.9:4500".parse().unwrap(), ..record.path };
-    assert!(lab.engine(|endpoint, ctx| endpoint.peer_moved(record.spi, path, ctx)).is_none());
+    assert!(
+        lab.engine(|endpoint, ctx| endpoint.peer_moved(record.spi, (path.local, path.peer), ctx)).is_none()
+    );
     assert_eq!(lab.records, backup.0);
 }
 

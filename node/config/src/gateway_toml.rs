@@ -161,7 +161,7 @@ impl<'a> Compiler<'a> {
         let pool_names: BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
         let Secrets { psks: secrets, ppks, users } = self.secrets(&mut file);
         let radius = self.radius(&mut file);
-        let publish_table = self.publish_table(&mut file);
+        let (publish_table, verifies_source) = self.routing_section(&mut file);
         let connections: Vec<(Range<usize>, Connection)> = file
             .named_tables("connections")
             .into_iter()
@@ -185,6 +185,7 @@ impl<'a> Compiler<'a> {
             snat,
             access,
             publish_table,
+            trusts_sources: !verifies_source,
             secrets,
             ppks,
             users,
@@ -265,6 +266,7 @@ impl<'a> Compiler<'a> {
         let words = [("replace", Unique::Replace), ("keep", Unique::Keep), ("never", Unique::Never)];
         let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
         let max_tunnels = if self.is_v5() { table.integer("max_tunnels", 0..=MAX_TUNNELS_MAX) } else { None };
+        let encap = self.is_v5() && table.flag("encap").is_some_and(|flag| flag.value);
         let dpd = table.duration_ms("dpd");
         self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
         if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
@@ -345,6 +347,7 @@ impl<'a> Compiler<'a> {
             pools,
             unique,
             max_tunnels: max_tunnels.unwrap_or(0),
+            encap,
             sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
             idle_ms: idle.map_or(0, |idle| idle.value),

@@ -104,6 +104,7 @@ impl Notes {
             "reauth_time" => &["reauthentication"],
             "mark_in" | "mark_out" => &["the mark"],
             "policies" => &["installpolicy"],
+            "encap" => &["forceencaps"],
             "eap_id" => &["eap_identity"],
             "ocsp_uris" => &["ocspuri"],
             _ => &[key],

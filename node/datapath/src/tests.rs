@@ -65,18 +65,7 @@ pub(crate) fn block(last: u64) -> Block {
 }
 
 fn install(child: ChildRecord, path: Path) -> Install {
-    Install {
-        ike: IKE,
-        child,
-        path,
-        routing: Default::default(),
-        rekey_octets: 0,
-        sizing: Default::default(),
-        permit: None,
-        replay: Replay::Fresh,
-        stats: Arc::default(),
-        group_counters: None,
-    }
+    Install::new(IKE, child, path)
 }
 
 fn install_command(block: Block) -> WorkerCommand {

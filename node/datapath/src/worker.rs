@@ -145,9 +145,11 @@ impl<C: Clock> EventLoop<C> {
             }
         }
         let coalescer = Coalescer::new(inside.offload());
+        let mut table = Table::new();
+        table.set_own_addresses(ports.iter().map(|port| port.local.ip()));
         Ok(EventLoop {
             core: WorkerCore {
-                table: Table::new(),
+                table,
                 backlog: Backlog::new(queues.directory.clone()),
                 ports,
                 waiting: WaitQueues::default(),

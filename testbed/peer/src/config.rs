@@ -87,7 +87,18 @@ pub fn gateway(dials: bool, random: &mut Random) -> Gateway {
             format!("pool = 'devices'\nunique = 'never'\nmax_tunnels = {MAX_TUNNELS}\n{never}"),
             local_ts.clone(),
         ),
-        ("sites", "*.sites.test", sites, format!("{local_ts}\nremote_ts = {SITES_TS:?}")),
+        (
+            "sites",
+            "*.sites.test",
+            format!("remote.address = '198.51.100.0/24'\n{sites}"),
+            format!("{local_ts}\nremote_ts = {SITES_TS:?}"),
+        ),
+        (
+            "host",
+            "host.test",
+            String::new(),
+            format!("{local_ts}\nremote_ts = ['dynamic', '{}']", SITES_TS[0]),
+        ),
         ("dialled", "dialled.test", dialled, format!("{local_ts}\nremote_ts = {DIALLED_TS:?}")),
     ] {
         let dpd = random.pick(&[0, 5, 30]);

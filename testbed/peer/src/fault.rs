@@ -10,6 +10,8 @@ pub enum Fault {
     SharedAddress,
     /// The engines do not know `reauth`
     NoReauth,
+    /// The engines let peers leave `remote.address`
+    Roaming,
     /// Packets from the inside are lost
     LostPackets,
     /// The administrator terminates the bystander

@@ -26,6 +26,7 @@ fn checkers_find_planted_faults() {
         ("any-source", "I8: a leased address uses its holder's SA"),
         ("shared-address", "I9: an address has one holder"),
         ("no-reauth", "I14: a login ends at `reauth`"),
+        ("roaming", "I15: a peer stays within `remote.address`"),
         ("lost-packets", "the bystander is served"),
         ("terminated-bystander", "the bystander keeps its tunnel"),
     ] {

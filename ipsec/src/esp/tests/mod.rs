@@ -15,6 +15,7 @@ use crate::record::{Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
 mod access;
+mod inner;
 mod owning;
 mod vectors;
 

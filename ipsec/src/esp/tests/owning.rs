@@ -178,7 +178,12 @@ fn peer_address_follows_only_newest_packet() {
     us.open_from(&third, "198.51.100.9:61000", 0).unwrap();
     assert_eq!(at(&us), "198.51.100.9:61000");
     let moved = "198.51.100.9:61000".parse().unwrap();
-    assert!(us.events().contains(&Event::PeerMoved { ike: IKE, child: OURS, peer: moved }));
+    assert!(us.events().contains(&Event::PeerMoved {
+        ike: IKE,
+        child: OURS,
+        local: path().local,
+        peer: moved
+    }));
     // A record with the old path does not undo the change; a record with a new path does.
     us.install(child(gcm(), 5), path());
     assert_eq!(at(&us), "198.51.100.9:61000");

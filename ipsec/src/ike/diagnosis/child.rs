@@ -78,11 +78,11 @@ fn addresses<'a>(
     requested: Requested<'a>,
     gateway: &Gateway,
 ) -> (&'a [IpAddr], Vec<IpAddr>) {
-    let (leases, create_child_sa) = match requested {
-        Requested::FirstChild(leases) => (leases, false),
-        _ => (&record.inner_addresses[..], true),
+    let leases = match requested {
+        Requested::FirstChild(leases) => leases,
+        _ => &record.inner_addresses[..],
     };
-    (leases, dynamic_addresses(gateway, connection, record, (leases, create_child_sa)))
+    (leases, dynamic_addresses(gateway, connection, record, leases))
 }
 
 /// Returns the child that is rekeyed, or else the first whose selectors match the request.
@@ -120,11 +120,12 @@ fn selectors(
             format::selectors(&old.local_ts, &old.remote_ts),
         ),
         _ => {
-            let reason = match peer.is_empty() {
-                true => {
-                    "no traffic selectors in common: the peer's outer address is unproven or routed elsewhere"
-                }
-                false => "no traffic selectors in common",
+            let reason = if !peer.is_empty() || !connection.children.iter().any(Child::has_dynamic_remote) {
+                "no traffic selectors in common"
+            } else if connection.pools.is_empty() {
+                "no traffic selectors in common: the peer's outer address is routed elsewhere or lies in a local_ts"
+            } else {
+                "no traffic selectors in common: the connection has a pool, and the peer has leased no address"
             };
             (reason, format::list(connection.children.iter().map(describe), "; "))
         }

@@ -348,7 +348,7 @@ fn initial_state<'a>(
     };
     let claimed_id = id_i.identity().unwrap_or(Identity::ANY);
     let claims = Claims {
-        address: datagram.peer.ip(),
+        address: half_open.path.peer.ip(),
         local: datagram.local.ip(),
         suite: half_open.suite.into(),
         id_i: &claimed_id,

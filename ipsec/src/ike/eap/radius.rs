@@ -163,7 +163,7 @@ impl Endpoint {
             gateway: connection.local_id.to_string(),
             address: ctx.gateway.addresses.first().copied(),
             called: datagram.local.ip(),
-            calling: datagram.peer.ip(),
+            calling: half_open.path.peer.ip(),
         };
         let ticket = Ticket { spi: half_open.spi, message_id: header.message_id };
         //= RA-5
@@ -386,7 +386,7 @@ pub(in crate::ike) fn connections<'a>(
     let first_request = half_open.progress.eap.as_ref().map(|eap| &eap.first_request);
     let id_i = first_request.and_then(|request| request.id_i()?.identity()).unwrap_or(Identity::ANY);
     let claims = Claims {
-        address: datagram.peer.ip(),
+        address: half_open.path.peer.ip(),
         local: datagram.local.ip(),
         suite: half_open.suite.into(),
         id_i: &id_i,

@@ -10,6 +10,7 @@
 use std::net::IpAddr;
 
 use crate::admission::secrets_for;
+use crate::peer_address;
 use crate::policy::{Childless, Connection, Dialect, SecretKind};
 use crate::record::{Change, IkeRecord, Mobility, Path, PeerSupports, Phase, Reply, Sealed, Side, Step};
 use crate::types::{Epoch, MessageId, Millis, Revision};
@@ -172,9 +173,12 @@ fn admit(
 ) -> Result<Admission, Reason> {
     // Only IKE_SA_INIT has shown that the peer receives packets at its address.
     let has_moved = record.path.peer.ip() != half_open.path.peer.ip();
-    if has_moved && connection.routes_unknown_peers(ctx.gateway.dialect) {
+    if has_moved && connection.selects_outer_addresses() {
         return Err(Cause::AddressChanged
             .because("the peer's address is a traffic selector, and changed after IKE_SA_INIT"));
+    }
+    if !peer_address::admits(connection, record, record.path.peer.ip()) {
+        return Err(Cause::AddressChanged.because("the peer has left remote.address after IKE_SA_INIT"));
     }
     let replaced = Replaced::by(record, connection, auth, ctx)?;
     add_credentials(record, connection, &auth.peer, epoch, ctx);

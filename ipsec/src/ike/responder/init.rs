@@ -152,7 +152,8 @@ impl Endpoint {
         let (seal, open) =
             sa::keys(&sk, suite.protection, Side::Peer, self.guard.epoch, ctx).ok_or(DropReason::Internal)?;
 
-        let (peer_behind_nat, we_behind_nat) = nat::on_path(header, &message.payloads, datagram, ctx);
+        let faking = nat::Faking::of_request(datagram, ctx);
+        let (peer_behind_nat, we_behind_nat) = faking.on_path(header, &message.payloads, datagram);
         let mut reply = Message::new(Header { spi_r: spi, ..header.reply() })
             .with(Sa::response(answer))
             .with(Ke::new(suite.group, public))
@@ -162,7 +163,7 @@ impl Endpoint {
             reply = reply.with(payload);
         }
         if message.payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
-            for notify in nat::notifies(header.spi_i, spi, nat::source(datagram.local, ctx), datagram.peer) {
+            for notify in nat::notifies(header.spi_i, spi, faking.source(datagram.local), datagram.peer) {
                 reply = reply.with(notify);
             }
         }

@@ -48,6 +48,7 @@ pub fn policy() -> Gateway {
             pools: vec!["staff".into()],
             unique: Unique::Replace,
             max_tunnels: 0,
+            encap: false,
             dpd_ms: 30_000,
             idle_ms: 0,
             rekey_ms: 0,

@@ -1,4 +1,4 @@
-//! Reads the keys for routing daemons: a child's `link` and `learn`, and `routing.publish_table`.
+//! Reads the keys for routing daemons: a child's `link` and `learn`, and `[routing]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -86,11 +86,15 @@ impl<'a> Compiler<'a> {
         Some(Box::new(Link { network, local, remote, learn }))
     }
 
-    pub(super) fn publish_table(&self, file: &mut Reader<'a>) -> Option<u8> {
-        let mut routing = self.is_v3().then(|| file.table("routing"))??;
+    /// Returns `publish_table` and `verify_source` of `[routing]`.
+    pub(super) fn routing_section(&self, file: &mut Reader<'a>) -> (Option<u8>, bool) {
+        let Some(mut routing) = self.is_v3().then(|| file.table("routing")).flatten() else {
+            return (None, true);
+        };
         let table = kernel_table(&mut routing, "publish_table");
+        let verifies_source = !self.is_v5() || routing.flag("verify_source").is_none_or(|flag| flag.value);
         routing.finish();
-        table
+        (table, verifies_source)
     }
 
     /// Compares the links with each other, the pools and the published table. `spans` are those of the connections.

@@ -25,11 +25,10 @@ const MARGIN_S: u64 = 9 * 60;
 const DPD_DELAY_S: u64 = 30;
 
 /// Keywords that have no effect here but keep two sections apart in strongSwan, with their defaults.
-const DISTINCTIONS: [(&str, &str); 6] = [
+const DISTINCTIONS: [(&str, &str); 5] = [
     ("keyexchange", "ike"),
     ("keyingtries", "3"),
     ("mobike", "yes"),
-    ("forceencaps", "no"),
     ("fragmentation", "yes"),
     ("leftsendcert", "ifasked"),
 ];
@@ -193,6 +192,10 @@ impl<'a> Translator<'a> {
         }
         keys.extend(conn.get("ike").map(|ike| ("proposals", value(values::proposals(&ike.text), &ike.span))));
         keys.extend(conn.get("mobike").filter(|it| it.text == "no").map(|it| ("mobike", copy(it))));
+        match conn.get("forceencaps") {
+            Some(forced) if forced.text == "yes" => keys.push(("encap", copy(forced))),
+            other => self.implied.extend(other.map(|it| it.span.clone())),
+        }
         let unique = self.setup.as_ref().and_then(|setup| setup.get("uniqueids"));
         let word = unique.map(|it| it.text.as_str()).filter(|word| matches!(*word, "no" | "never" | "keep"));
         keys.push(("unique", value(word.unwrap_or("replace"), unique.map_or(&conn.span, |it| &it.span))));

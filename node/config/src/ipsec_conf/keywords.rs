@@ -91,7 +91,7 @@ const CONN: Table = &[
     ("leftdns", Ignored(&[], "the gateway does not request name servers")),
     ("*firewall *hostaccess *updown", Ignored(&["no"], SCRIPT)),
     ("compress", Ignored(&["no"], "packets are not compressed")),
-    ("forceencaps", Ignored(&["no"], "ESP is encapsulated in UDP when a NAT is detected")),
+    ("forceencaps", FLAG),
     ("mobike", Ignored(&["yes"], "MOBIKE is always enabled")),
     ("fragmentation", Ignored(&["yes", "force"], "long IKE messages are always fragmented if the peer supports it")),
     ("ikedscp", Ignored(&["000000"], "IKE packets carry no DSCP")),

@@ -108,6 +108,17 @@ fn settings_are_translated() {
 }
 
 #[test]
+fn forceencaps_becomes_encap() {
+    let dir = tempfile::tempdir().unwrap();
+    crate::testing::write(dir.path(), &[("ipsec.secrets", SECRETS)]);
+    for (word, is_set) in [("yes", true), ("no", false)] {
+        let text = format!("{SITE} forceencaps={word}\n");
+        let loaded = load_on(&dir.path().join("ipsec.conf"), &text, Dialect::V5, &[], &[]);
+        assert_eq!(loaded.source.toml.contains("encap = true"), is_set, "{}", loaded.source.toml);
+    }
+}
+
+#[test]
 fn left_selects_the_service_address() {
     let dir = tempfile::tempdir().unwrap();
     crate::testing::write(dir.path(), &[("ipsec.conf", SITE), ("ipsec.secrets", SECRETS)]);

@@ -46,7 +46,7 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.aggressive", &["no"], IKEV1),
     ("connections.*.pull", &["yes"], IKEV1),
     ("connections.*.dscp", &["000000"], Ignored("IKE packets carry no DSCP")),
-    ("connections.*.encap", &["no"], Ignored("ESP is encapsulated in UDP when a NAT is detected")),
+    ("connections.*.encap", &["no"], Mapped("encap")),
     ("connections.*.mobike", &["yes"], Ignored("MOBIKE is always enabled")),
     ("connections.*.dpd_delay", &[], Mapped("dpd")),
     ("connections.*.dpd_timeout", &["0"], Ignored("it applies only to IKEv1")),

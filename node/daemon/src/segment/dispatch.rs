@@ -109,8 +109,8 @@ impl Dispatcher {
                     let wanted = BlockRequest { ike, child, count: 0, upto };
                     needs.entry(child.segment()).or_default().push(wanted);
                 }
-                esp::Event::PeerMoved { ike, peer, .. } => {
-                    self.send(ike.segment(), Message::PeerMoved { ike, peer }).await;
+                esp::Event::PeerMoved { ike, local, peer, .. } => {
+                    self.send(ike.segment(), Message::PeerMoved { ike, local, peer }).await;
                 }
                 esp::Event::SoftLimit { ike, child } | esp::Event::Stranded { ike, child } => {
                     self.send(ike.segment(), Message::Command(SaCommand::RekeyChild(ike, child), None)).await;

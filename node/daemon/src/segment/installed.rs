@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use ipsec::admission::{self, Denial};
 use ipsec::esp::{Install, Replay};
+use ipsec::peer_address::Following;
 use ipsec::policy::access::{Peer, Permit};
 use ipsec::policy::{Gateway, Routing, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
@@ -23,6 +24,7 @@ pub(super) struct Installed {
     restricted: Vec<(ChildRecord, &'static str)>,
     /// The routing of the children that do not have the default, by name. Many Child SAs may share thousands of routes.
     routed: BTreeMap<String, Routing>,
+    following: Following,
     sizing: Sizing,
     permit: Option<Permit>,
 }
@@ -53,6 +55,9 @@ impl Installed {
             permit,
             routed: names.into_iter().filter_map(route).collect(),
             record: record.clone(),
+            following: connection
+                .and_then(Result::ok)
+                .map_or(Following::Never, |it| Following::of(it, record)),
             sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
             restricted: record.children.iter().filter_map(restrict).collect(),
         }
@@ -108,6 +113,7 @@ impl Installed {
                 && before.is_some_and(|before| {
                     before.record.path == record.path
                         && !rerouted.contains(&child.name)
+                        && before.following == self.following
                         && before.sizing == self.sizing
                         && before.permit == self.permit
                 })
@@ -123,6 +129,7 @@ impl Installed {
                 child: child.clone(),
                 routing: self.routed.get(&child.name).cloned().unwrap_or_default(),
                 path: record.path,
+                following: self.following,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
                 sizing: self.sizing,
                 permit: self.permit.clone(),

@@ -19,8 +19,10 @@ pub enum Message {
     NeedNumbers(Vec<BlockRequest>),
     /// These Child SAs, whose accounting sessions were idle, carry packets again.
     Active(Vec<ChildSpi>),
+    /// The addresses of an ESP packet that are not those of its path.
     PeerMoved {
         ike: Spi,
+        local: std::net::SocketAddr,
         peer: std::net::SocketAddr,
     },
     /// The SPI of a sampled ESP packet for which the worker has no SA.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crypto::rng::OsRng;
 use ipsec::ike::{Action, Context, CrlWait, Endpoint, RadiusQuery, SilenceQuery};
-use ipsec::record::{Guard, Path};
+use ipsec::record::Guard;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::WorkerCommand;
 use node_datapath::relay::Owner;
@@ -157,7 +157,9 @@ impl SegmentActor {
         for record in state.records_of(self.guard.segment) {
             let carried = record.children.iter().filter_map(|child| migrated.children.get(&child.spi_in));
             if let Some(moved) = carried.filter(|it| it.confirmed).find(|it| it.peer != record.path.peer) {
-                self.handle_message(Message::PeerMoved { ike: record.spi, peer: moved.peer }).await;
+                let moved =
+                    Message::PeerMoved { ike: record.spi, local: record.path.local, peer: moved.peer };
+                self.handle_message(moved).await;
             }
         }
     }
@@ -283,11 +285,8 @@ impl SegmentActor {
                 needs.into_iter().for_each(|wanted| self.queue_reservation(wanted));
                 self.reserve();
             }
-            Message::PeerMoved { ike, peer } => {
-                let action = self.engine(|endpoint, ctx| {
-                    let path = ctx.view.record(ike)?.path;
-                    endpoint.peer_moved(ike, Path { peer, ..path }, ctx)
-                });
+            Message::PeerMoved { ike, local, peer } => {
+                let action = self.engine(|endpoint, ctx| endpoint.peer_moved(ike, (local, peer), ctx));
                 if let Some(action) = action {
                     self.execute(action).await;
                 }

@@ -5,11 +5,10 @@
 //! excluded.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::Arc;
 
 use crypto::rng::OsRng;
 use ipsec::client::Client;
-use ipsec::esp::{Arrival, Flow, Install, Origin, Replay, Table};
+use ipsec::esp::{Arrival, Flow, Install, Origin, Table};
 use ipsec::policy::{EspProposal, suites};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{EspSeq, Millis};
@@ -203,18 +202,7 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
     let mut table = Table::new();
     let refused = |refused: ipsec::esp::TableError| format!("cannot install the Child SA: {refused:?}");
     table.serve(child.spi_in.segment(), epoch).map_err(refused)?;
-    let install = Install {
-        ike: record.spi,
-        child: ChildRecord { block, ..child.clone() },
-        path: record.path,
-        routing: Default::default(),
-        rekey_octets: 0,
-        sizing: Default::default(),
-        permit: None,
-        replay: Replay::Fresh,
-        stats: Arc::default(),
-        group_counters: None,
-    };
+    let install = Install::new(record.spi, ChildRecord { block, ..child.clone() }, record.path);
     table.install(install, &mut OsRng).map_err(refused)?;
     Ok(table)
 }

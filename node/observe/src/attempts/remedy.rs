@@ -163,7 +163,7 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         Cause::Superseded => format!(
             "none if the peer is connected; if several devices share this identity, set {table}.unique = \"never\""
         ),
-        Cause::AddressChanged => format!("connect from one stable address, or give {table} a pool"),
+        Cause::AddressChanged => format!("connect from one stable address, or give {table} a pool and a remote.address with all of them"),
         Cause::NatForbidden => "allow NAT traversal on the peer, or remove the NAT from the path".into(),
         Cause::Unresolved => format!(
             "check that every node resolves {table}.remote.address, to a family of which it has a service address"

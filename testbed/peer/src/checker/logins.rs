@@ -9,7 +9,7 @@ use ipsec::record::{Change, ChildRecord, IkeRecord, Phase, Purpose, Side, Step};
 use ipsec::types::{Millis, Spi};
 use raft_state::State;
 
-use super::Bucket;
+use super::{Bucket, addresses};
 use crate::config::{MAX_TUNNELS, number};
 use crate::fault::Fault;
 use crate::gateway::utc;
@@ -130,6 +130,7 @@ impl Logins {
         );
         let Some(record) = state.record(spi) else { return };
         login.was_behind_nat |= record.path.peer_behind_nat;
+        self.policy.connection(&record.connection).into_iter().for_each(|it| addresses::check(it, record));
         if change.steps.iter().any(|step| matches!(step, Step::Establish(_) | Step::AddChild(_))) {
             let selectors = record.children.iter().flat_map(|it| it.local_ts.iter().chain(&it.remote_ts));
             let count: usize = selectors.map(prefixes).sum();

@@ -2,6 +2,7 @@
 //!
 //! The bounds are written here as numbers, and not taken from `ipsec::limits`, so that a changed limit is noticed.
 
+mod addresses;
 mod inputs;
 mod logins;
 

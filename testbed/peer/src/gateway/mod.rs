@@ -14,7 +14,7 @@ use ipsec::datagram::Datagram;
 use ipsec::esp;
 use ipsec::ike::{self, Action, Context, Decision, Endpoint, Quotas, SaCommand, SilenceQuery};
 use ipsec::policy::{self, Identity};
-use ipsec::record::{self, Path};
+use ipsec::record;
 use ipsec::types::{Millis, Segment, Spi};
 use node_daemon::segment::view::{AddressReservations, SegmentView};
 use raft_state::{Command, Refusal, Selection, State, Terminate, Touched};
@@ -66,6 +66,9 @@ impl Gateway {
         let checker = Checker::new(policy.clone());
         if Fault::NoReauth.is_planted() {
             policy.connections.iter_mut().for_each(|connection| connection.reauth_ms = 0);
+        }
+        if Fault::Roaming.is_planted() {
+            policy.connections.iter_mut().for_each(|connection| connection.criteria.roams = true);
         }
         let mut gateway = Gateway {
             now: Millis(1),
@@ -155,11 +158,8 @@ impl Gateway {
         let (delivered, events) = self.owner.tables.open(packet, from, self.now);
         let ike = self.checker.on_inbound(&self.state, spi_in, &delivered, self.now);
         for event in events {
-            let esp::Event::PeerMoved { ike, peer, .. } = event else { continue };
-            let action = self.engine(ike.segment(), |engine, ctx| {
-                let path = ctx.view.record(ike)?.path;
-                engine.peer_moved(ike, Path { peer, ..path }, ctx)
-            });
+            let esp::Event::PeerMoved { ike, local, peer, .. } = event else { continue };
+            let action = self.engine(ike.segment(), |engine, ctx| engine.peer_moved(ike, (local, peer), ctx));
             action.into_iter().for_each(|action| self.execute(action));
         }
         Some((ike?, delivered.len()))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 use ipsec::admission;
 use ipsec::esp::{Arrival, Event, Flow, Install, Origin, Table};
+use ipsec::peer_address::Following;
 use ipsec::policy::{Gateway, Selector};
 use ipsec::record::{ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
@@ -51,6 +52,7 @@ impl Tables {
     fn install(&mut self, state: &State, spi: Spi, policy: (&Gateway, Millis), rng: &mut dyn Rng) {
         let before = self.installed.remove(&spi);
         if let Some(record) = state.record(spi) {
+            let connection = policy.0.connection(&record.connection);
             let known =
                 before.as_ref().filter(|before| (before.path, before.phase) == (record.path, record.phase));
             for child in
@@ -58,6 +60,7 @@ impl Tables {
             {
                 let install = Install {
                     routing: admission::routing(None, record),
+                    following: connection.map_or(Following::Never, |it| Following::of(it, record)),
                     stats: self.worker.stats(child.spi_in),
                     ..Install::new(spi, admitted(record, child, policy), record.path)
                 };

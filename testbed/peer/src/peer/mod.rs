@@ -220,6 +220,7 @@ fn connection(role: Role) -> &'static str {
         Role::Replace => "replace",
         Role::Never => "never",
         Role::Sites => "sites",
+        Role::Host => "host",
         Role::Dialled | Role::Impostor => "dialled",
     }
 }

@@ -80,6 +80,14 @@ impl Peer {
                 self.actor(role).address.set_port(port);
                 return self.exchange_packets(role, child?, gateway);
             }
+            SaMove::ForgeSource => {
+                let action = random.pick(&[SaMove::Traffic, SaMove::NewChild, SaMove::Inform]);
+                let spoofed = config::spoofed(random);
+                let own = std::mem::replace(&mut self.actor(role).address, spoofed);
+                let result = self.move_on_sa(action, role, shape, record, gateway);
+                self.actor(role).address = own;
+                return result;
+            }
             SaMove::Fragments => {
                 let child = child?;
                 let (own, far) = self.ends(child)?;

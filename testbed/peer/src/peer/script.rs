@@ -17,6 +17,8 @@ pub enum Role {
     Never,
     /// Eight sites with the same `remote_ts`.
     Sites,
+    /// A peer without a pool, whose outer address can be a selector.
+    Host,
     /// The responder that the gateway dials.
     Dialled,
     /// The same, without the pre-shared key.
@@ -53,6 +55,8 @@ pub enum SaMove {
     Traffic,
     /// An ESP packet from another port.
     ChangePort,
+    /// An ESP packet or a request from a spoofed address.
+    ForgeSource,
     /// Many inner fragments without their first ones.
     Fragments,
     /// The header of the last request alone, from a spoofed address.
@@ -108,11 +112,10 @@ impl Scripts {
     pub fn new(random: &mut Random) -> Scripts {
         use {AnonymousMove::*, SaMove::*};
         let dialled = random.pick(&[Role::Dialled, Role::Impostor]);
-        let mut roles = vec![random.pick(&[Role::Replace, Role::Never, Role::Sites, dialled])];
-        roles.extend(
-            [Role::Replace, Role::Never, Role::Sites, dialled].into_iter().filter(|_| random.one_in(6)),
-        );
-        let children = [NewChild, RekeyChild, DeleteChild, Traffic, ChangePort, Fragments];
+        let all = [Role::Replace, Role::Never, Role::Sites, Role::Host, dialled];
+        let mut roles = vec![random.pick(&all)];
+        roles.extend(all.into_iter().filter(|_| random.one_in(6)));
+        let children = [NewChild, RekeyChild, DeleteChild, Traffic, ChangePort, ForgeSource, Fragments];
         let ike = [RekeyIke, DeleteIke, Inform, Synchronise, UpdateAddress, Answer, GatewayRekey, BareHeader];
         let cheap_init = |is_spoofed| Init { is_spoofed, is_expensive: false };
         let anonymous = [

@@ -41,8 +41,9 @@ impl Shape {
     pub fn selectors(self, role: Role, random: &mut Random) -> [Vec<Selector>; 2] {
         let own = match (role, self) {
             (Role::Sites, _) => self.within(SITES_TS, random),
+            (Role::Host, _) if random.one_in(2) => self.within(SITES_TS, random),
             (Role::Dialled | Role::Impostor, _) => self.within(DIALLED_TS, random),
-            // The gateway narrows these to the leased address, which a smaller range would miss.
+            // The gateway narrows these to the leased or outer address, which a smaller range would miss.
             (_, Shape::Ports { count, is_ipv6, .. }) => {
                 Shape::Ports { count, is_ipv6, addresses: Addresses::All }
                     .within(["0.0.0.0/0", "::/0"], random)

@@ -71,6 +71,7 @@ fn local_addrs_selects_service_addresses() {
     ];
     check(Dialect::V3, "", &cases.map(|(lines, outcome)| (site(lines), outcome)));
     check(Dialect::V2, "", &[(site("local_addrs = 192.0.2.2"), Warns("cluster version 3"))]);
+    check(Dialect::V5, "", &[(site("encap = yes"), Writes("encap = true"))]);
 }
 
 #[test]
@@ -289,6 +290,7 @@ fn version_1_gets_its_own_keys_and_names_the_upgrade() {
         ("children.n.start_action = start".to_owned(), Writes("start = \"always\"\n\n[connections.a.local]")),
         ("children.n.start_action = start\nchildren.m : connections.a.children.n {\nstart_action = none\n}".to_owned(), Warns(UPGRADE)),
         ("reauth_time = 1h".to_owned(), Warns(UPGRADE)),
+        ("encap = yes".to_owned(), Warns(UPGRADE)),
         ("remote.id = \"O=Example, CN=*\"".to_owned(), Warns(UPGRADE)),
         ("remote.id = %any\n}\nconnections.b : connections.a {\nremote.id = b".to_owned(), Warns("first connection")),
         ("}\nsecrets.ike-own {\nid = gw.example.org\nsecret = a".to_owned(), Warns("names only the gateway")),

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
+use ipsec::policy::Dialect;
+
 use super::children::is_tunnel;
 use super::output::string;
 use super::secrets::ANY;
@@ -85,6 +87,7 @@ impl Writer<'_> {
         self.timers(connection);
         self.ppk(connection);
         self.copy_df(connection);
+        self.encap(connection);
         self.childless(connection);
         let starts = self.starts(connection);
         // A gateway that authenticates through EAP uses no other method.
@@ -193,6 +196,18 @@ impl Writer<'_> {
             Some(value) if self.is_v2() => self.out.flag("copy_df", is_yes(&value.text), &value.span),
             Some(value) if !is_yes(&value.text) => self.differs_in_v1(&value.span, "copy_df is ignored"),
             _ => {}
+        }
+    }
+
+    fn encap(&mut self, connection: &Section) {
+        let Some(value) = connection.value("encap") else { return };
+        if !is_yes(&value.text) {
+            self.out.implies([value]);
+        } else if self.dialect >= Dialect::V5 {
+            self.out.flag("encap", true, &value.span);
+        } else {
+            let text = format!("{} is ignored", self.notes.key("encap", &value.span));
+            self.notes.advice(&value.span, text).help("run `pontoon upgrade` and apply the file again");
         }
     }
 

@@ -1,0 +1,94 @@
+//! Inner packets that match their selectors and are dropped all the same, and packets from outside the path.
+
+use super::*;
+use crate::esp::flow::protocol;
+use crate::esp::samples::{ipv4, ipv6};
+use crate::peer_address::Following;
+
+/// Returns both ends of a Child SA whose `local_ts` is a full tunnel.
+fn full_tunnel() -> (Endpoint, Endpoint) {
+    let (mut us, mut peer) = pair(gcm());
+    let ours = ChildRecord { local_ts: vec![net("0.0.0.0/0"), net("::/0")], ..child(gcm(), 5) };
+    let back = peer.table.find(PEERS).unwrap().path;
+    peer.install(mirror(&ours), back);
+    us.install(ours, path());
+    us.table.set_own_addresses([path().local.ip(), "192.0.2.2".parse().unwrap()]);
+    (us, peer)
+}
+
+fn send((us, peer): &mut (Endpoint, Endpoint), inner: &[u8]) -> Result<(), DropReason> {
+    us.open(&peer.seal(inner).unwrap()).map(drop)
+}
+
+#[test]
+fn own_ike_and_esp_pass_through_no_tunnel() {
+    let mut ends = full_tunnel();
+    for (gateway, expected) in
+        [("192.0.2.1", Err(DropReason::Nested)), ("192.0.2.2", Err(DropReason::Nested)), ("10.1.2.3", Ok(()))]
+    {
+        for port in [500, 4_500] {
+            assert_eq!(send(&mut ends, &udp("10.9.0.7", gateway, (9, port), 40)), expected);
+            assert_eq!(ends.0.seal(&udp(gateway, "10.9.0.7", (port, 9), 40)).map(drop), expected);
+        }
+        assert_eq!(send(&mut ends, &ipv4("10.9.0.7", gateway, protocol::ESP, &[1; 40])), expected);
+        assert_eq!(ends.0.seal(&ipv4(gateway, "10.9.0.7", protocol::ESP, &[1; 40])).map(drop), expected);
+        assert_eq!(send(&mut ends, &udp("10.9.0.7", gateway, (4_500, 53), 40)), Ok(()));
+        assert!(ends.0.seal(&udp(gateway, "10.9.0.7", (53, 4_500), 40)).is_ok());
+    }
+}
+
+#[test]
+fn decrypted_packet_never_uses_an_alias() {
+    let mut ends = full_tunnel();
+    assert_eq!(send(&mut ends, &udp("10.9.0.7", "255.0.39.16", (9, 53), 40)), Err(DropReason::Selectors));
+    assert_eq!(send(&mut ends, &udp("10.9.0.7", "255.255.255.255", (68, 67), 40)), Ok(()));
+}
+
+#[test]
+fn icmp_error_must_quote_a_packet_to_its_own_peer() {
+    let mut ends = full_tunnel();
+    for (ike, spi, network) in [(IKE, 1, "10.20.0.0/16"), (Spi(IKE.0 + 1), 2, "10.9.0.8/32")] {
+        let other =
+            ChildRecord { spi_in: ChildSpi(OURS.0 + spi), remote_ts: vec![net(network)], ..child(gcm(), 6) };
+        ends.0.table.install(Install::new(ike, other, path()), &mut ends.0.rng).unwrap();
+    }
+    let error = |kind: u8, quote: &[u8]| [&[kind, 4, 0, 0, 0, 0, 2, 64], quote].concat();
+    for (quoted, expected) in
+        [("10.9.0.7", Ok(())), ("10.20.0.1", Ok(())), ("10.9.0.8", Err(DropReason::Selectors))]
+    {
+        // A host acts on the quoted packet even if another host has sent it.
+        for (kind, sender) in [(3, "10.1.2.3"), (3, "10.1.2.4"), (5, "10.1.2.3"), (11, "10.1.2.3")] {
+            let message = error(kind, &udp(sender, quoted, (53, 9), 0));
+            assert_eq!(send(&mut ends, &ipv4("10.9.0.7", "10.1.2.3", protocol::ICMP, &message)), expected);
+        }
+    }
+    let cut_off = error(3, &down()[..19]);
+    let cut_off = ipv4("10.9.0.7", "10.1.2.3", protocol::ICMP, &cut_off);
+    assert_eq!(send(&mut ends, &cut_off), Err(DropReason::Selectors));
+
+    for (quoted, expected) in [("2001:db8:9::7", Ok(())), ("2001:db8:9::8", Err(DropReason::Selectors))] {
+        let message = error(2, &udp("2001:db8:1::3", quoted, (53, 9), 0));
+        let behind_option = [&[protocol::ICMPV6, 0, 1, 4, 0, 0, 0, 0], &message[..]].concat();
+        for (next, payload) in [(protocol::ICMPV6, message), (protocol::DESTINATION, behind_option)] {
+            assert_eq!(send(&mut ends, &ipv6("2001:db8:9::7", "2001:db8:1::3", next, &payload)), expected);
+        }
+    }
+}
+
+#[test]
+fn move_that_needs_a_decision_is_reported_once_and_not_followed() {
+    for (following, source, is_followed) in [
+        (Following::Restricted, "198.51.100.9:61000", true),
+        (Following::Restricted, "203.0.113.5:4500", false),
+        (Following::Never, "198.51.100.9:61000", false),
+    ] {
+        let (mut us, mut peer) = pair(gcm());
+        us.table.install(Install { following, ..install(child(gcm(), 5), path()) }, &mut us.rng).unwrap();
+        let mut reports = 0;
+        for _ in 0..3 {
+            us.open_from(&peer.seal(&up()).unwrap(), source, 0).unwrap();
+            reports += us.events().iter().filter(|it| matches!(it, Event::PeerMoved { .. })).count();
+        }
+        assert_eq!((us.table.find(OURS).unwrap().path != path(), reports), (is_followed, 1), "{following:?}");
+    }
+}
