@@ -6,6 +6,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_daemon::daemon::prepare::prepare;
 use node_observe::stderr::{self, Level};
+use node_steering::tcp_tracking;
 
 #[derive(Debug, Args)]
 pub struct PrepareArgs {
@@ -19,5 +20,8 @@ pub fn execute(args: &PrepareArgs) -> Result<Exit, UserError> {
     let invalid = || UserError::usage(format!("{}: {}", report.name, report.summary()));
     let config = config.ok_or_else(|| invalid().hint(format!("pontoon check {}", report.name)))?;
     let file = std::path::absolute(&args.config).map_err(|error| invalid().why(error))?;
+    if !config.is_witness() {
+        tcp_tracking::relax().into_iter().for_each(|change| stderr::print(Level::INFO, &change));
+    }
     prepare(&file, &config, &|change| stderr::print(Level::INFO, &change)).map(|()| Exit::Done)
 }

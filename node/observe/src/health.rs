@@ -64,6 +64,7 @@ health_codes! {
     FirewallDrops, "firewall-drops", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept packets from and to the TUN device in that table, for Docker in DOCKER-USER (docs/deploy/firewalls.md)";
     FirewallBlocks, "firewall-blocks", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept these packets in that chain (docs/deploy/firewalls.md)";
     AsymmetricRouting, "asymmetric-routing", Warning, "exempt the peer's networks from connection tracking on every node (docs/deploy/firewalls.md#redundant-tunnels), or let the peer prefer the same tunnel";
+    ForgedSources, "forged-sources", Warning, "find the sender on the outside link; if your routes are asymmetric on purpose, set `verify_source = false` in [routing] of gateway.toml";
     Removed, "removed", Critical, "run `pontoon leave` on this node to delete its state; it can then join again";
     NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";
     NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";

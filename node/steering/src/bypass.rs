@@ -1,14 +1,13 @@
 //! Policy routing for addresses that are both behind a tunnel and reached without one (docs/clients/routing.md).
 //!
 //! ```text
-//!   rule 32763   own IKE, ESP and packets to members ─> table 213   the main table as it is without pontoon's routes
-//!   rule 32764   the same packets ────────────────────> main        so that they never reach table 214
-//!   rule 32765   packets from a `local_ts` ───────────> table 214   the outer addresses of connected peers: TUN, blackhole
+//!   own IKE, ESP and packets to members ─> table 213   the main table as it is without pontoon's routes
+//!   the same packets ────────────────────> main        so that they never reach table 214
+//!   packets from a `local_ts` ───────────> table 214   the outer addresses of connected peers: TUN, blackhole
 //! ```
 //!
-//! The rules come just before the main table, or before those of `default_route`, so an administrator's rules with lower
-//! numbers apply first. Like the blackholes, rules and tables outlive the process. Nothing is installed unless the
-//! configuration needs it.
+//! The rules of `default_route` follow these. Like the blackholes, rules and tables outlive the process. Nothing is installed
+//! unless the configuration needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,18 +20,16 @@ use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, Via};
 
 use super::ranges::{Ranges, host, supernets};
 use super::route_plan::RoutePlan;
-use super::{METRIC_BLACKHOLE, METRIC_OPEN, default_route};
+use super::{METRIC_BLACKHOLE, METRIC_OPEN, default_route, rules};
 
 const TABLE_DIRECT: u8 = 213;
 const TABLE_PEERS: u8 = 214;
-const PRIORITY_DIRECT: u32 = 32_763;
-const PRIORITY_MAIN: u32 = 32_764;
-const PRIORITY_PEERS: u32 = 32_765;
 
 /// The rules and tables that should exist. The default is none.
 #[derive(Debug, Default)]
 pub(super) struct Bypass {
-    rules: BTreeSet<Rule>,
+    /// In order.
+    rules: Vec<Rule>,
     /// The destinations of table 213.
     direct: BTreeSet<Network>,
     /// The destinations of table 214; `None` keeps those that it has.
@@ -49,17 +46,16 @@ impl Bypass {
         members: &[IpAddr],
         peers: Option<&BTreeSet<IpAddr>>,
     ) -> Bypass {
-        let members = if plan.bypasses { members } else { &[] };
+        // The order of the rules must not depend on that of the members.
+        let mut members = if plan.bypasses { members.to_vec() } else { Vec::new() };
+        members.sort_unstable();
         let mut bypass = Bypass {
-            rules: default_route::rules(&plan.default_sources).collect(),
             peers: peers.cloned(),
             default_sources: plan.default_sources.clone(),
             ..Bypass::default()
         };
-        let ahead = if bypass.rules.is_empty() { 0 } else { default_route::PRIORITIES };
-        let mut add = |priority: u32, table, packets: &[Packets]| {
-            let (priority, action) = (priority - ahead, Action::Lookup(table));
-            bypass.rules.extend(packets.iter().map(|&packets| Rule { priority, action, packets }));
+        let mut add = |table, packets: &[Packets]| {
+            bypass.rules.extend(packets.iter().map(|&packets| rules::rule(packets, Action::Lookup(table))));
         };
         let inside: Vec<IpAddr> = members.iter().copied().filter(|member| routed.contains(*member)).collect();
         for ipv6 in [false, true] {
@@ -69,17 +65,18 @@ impl Bypass {
             };
             let outer = [(UDP, Some(PORT_IKE)), (UDP, Some(PORT_NAT_T)), (ESP, None)]
                 .map(|(protocol, port)| Packets::Own { ipv6, protocol, port });
-            add(PRIORITY_DIRECT, TABLE_DIRECT, &to(&inside));
+            add(TABLE_DIRECT, &to(&inside));
             if plan.peer_networks.iter().any(|network| of_family(&network.address)) {
-                add(PRIORITY_DIRECT, TABLE_DIRECT, &outer);
+                add(TABLE_DIRECT, &outer);
             }
             let sources = plan.peer_sources.iter().filter(|network| of_family(&network.address));
             let sources: Vec<Packets> = sources.copied().map(Packets::From).collect();
             if !sources.is_empty() {
-                add(PRIORITY_MAIN, TABLE_MAIN, &[&outer[..], &to(members)].concat());
-                add(PRIORITY_PEERS, TABLE_PEERS, &sources);
+                add(TABLE_MAIN, &[&outer[..], &to(&members)].concat());
+                add(TABLE_PEERS, &sources);
             }
         }
+        bypass.rules.extend(default_route::rules(&plan.default_sources));
         bypass.direct = plan.peer_networks.iter().copied().chain(inside.into_iter().map(host)).collect();
         bypass
     }
@@ -105,8 +102,8 @@ impl Bypass {
         netlink: &Netlink,
         tun: Option<u32>,
     ) -> Result<Vec<NetlinkError>, NetlinkError> {
-        let rules: BTreeSet<Rule> = netlink.rules().await?.into_iter().collect();
-        if rules.is_empty() && self.rules.is_empty() {
+        let found_rules = netlink.rules().await?;
+        if found_rules.is_empty() && self.rules.is_empty() {
             return Ok(Vec::new());
         }
         let direct = Ranges::of(self.direct.iter().copied());
@@ -133,17 +130,12 @@ impl Bypass {
         for route in wanted.difference(&found) {
             errors.extend(netlink.put_table_route(*route).await.err());
         }
-        for rule in self.rules.difference(&rules) {
-            errors.extend(netlink.add_rule(*rule).await.err());
-        }
+        errors.extend(rules::replace(netlink, &found_rules, &self.rules).await.err());
         // A route that has changed its next hop was replaced above.
         let key = |route: &TableRoute| (route.table, route.route.to, route.route.metric);
         let kept: BTreeSet<_> = wanted.iter().map(key).collect();
         for route in found.iter().filter(|route| !kept.contains(&key(route))) {
             errors.extend(netlink.remove_table_route(*route).await.err());
-        }
-        for rule in rules.difference(&self.rules) {
-            errors.extend(netlink.remove_rule(*rule).await.err());
         }
         Ok(errors)
     }

@@ -11,6 +11,9 @@
 //!
 //! With a default route into a tunnel, the `direct` sets hold all other routes of the host. What is left is dropped if it
 //! is forwarded from one of the route's sources, or is an ICMP error that quotes a packet to one.
+//!
+//! The guard also keeps a part of `source_check` in force after a stop or crash: it drops forwarded packets from the outside
+//! whose source is protected. It is not saved for the next boot.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -34,20 +37,20 @@ const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// The sets of one address family, and the positions of the addresses in its headers.
-struct Family {
+pub(super) struct Family {
     protected: &'static str,
     direct_forward: &'static str,
     direct_output: &'static str,
-    key: Key,
+    pub(super) key: Key,
     protocol: libc::c_int,
-    source: Expression,
-    destination: Expression,
+    pub(super) source: Expression,
+    pub(super) destination: Expression,
     /// The protocol and types of ICMP errors and redirects, and the position of the quoted destination in one.
-    errors: (libc::c_int, &'static [u8], Expression),
+    pub(super) errors: (libc::c_int, &'static [u8], Expression),
     highest: IpAddr,
 }
 
-const FAMILIES: [Family; 2] = [
+pub(super) const FAMILIES: [Family; 2] = [
     Family {
         protected: "protected4",
         direct_forward: "direct_forward4",
@@ -138,6 +141,34 @@ impl Policy {
         self.own = Ranges::of(own.networks().filter(|it| sources.overlaps(it.first(), it.last())));
     }
 
+    /// Returns the `foreign` routes by which packets of a default route into a tunnel leave in clear through the device
+    /// `outside`. Its own networks, which contain one of the addresses `own`, and routes to the `expected` hosts do not count.
+    pub(super) fn leaks(
+        &self,
+        foreign: &[Route],
+        outside: u32,
+        (own, expected): (&Ranges, &BTreeSet<IpAddr>),
+    ) -> Vec<Route> {
+        let defaults = Ranges::of(default_route::networks(&self.default_sources));
+        let is_leak = |Route { to, via, .. }: &&Route| {
+            let is_host = to.first() == to.last();
+            let is_link_local = matches!(to.address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+            let is_distant = match *via {
+                Via::Gateway(link) => link == outside && !(is_host && expected.contains(&to.address)),
+                // A point-to-point link needs no router's address.
+                Via::Link(link) => {
+                    link == outside && !is_host && !is_link_local && !own.overlaps(to.first(), to.last())
+                }
+                _ => false,
+            };
+            is_distant
+                && to.prefix > 0
+                && defaults.contains(to.address)
+                && self.direct_forward.overlaps(to.first(), to.last())
+        };
+        foreign.iter().filter(is_leak).copied().collect()
+    }
+
     /// Returns the destinations to which the kernel may forward packets through the TUN.
     pub(super) fn tunnelled(&self) -> Ranges {
         let mut ranges = Ranges::of(default_route::networks(&self.default_sources));
@@ -158,6 +189,8 @@ impl Policy {
 #[derive(Debug)]
 pub(super) struct Guard {
     tun: String,
+    /// The device from which no protected source is forwarded.
+    outside: Option<String>,
     /// Opened on first use and again after an error, since nf_tables may be loaded later.
     table: Option<Table>,
     /// The policy last written, and the kernel's description of the chains and rules at that time.
@@ -166,7 +199,15 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(tun: &str) -> Guard {
-        Guard { tun: tun.to_owned(), table: None, written: None }
+        Guard { tun: tun.to_owned(), outside: None, table: None, written: None }
+    }
+
+    /// From the next `enforce` on, drops the protected sources that arrive on the device `outside`.
+    pub(super) fn check_sources_on(&mut self, outside: Option<&str>) {
+        if self.outside.as_deref() != outside {
+            self.outside = outside.map(str::to_owned);
+            self.written = None;
+        }
     }
 
     /// Deletes the table if it exists.
@@ -191,7 +232,7 @@ impl Guard {
                 })
         });
         if !is_intact {
-            table.replace(&content(&policy, &self.tun))?;
+            table.replace(&content(&policy, &self.tun, self.outside.as_deref()))?;
             if written.is_some() {
                 tracing::warn!(table = TABLE, "nftables guard was changed or removed; restored it");
             }
@@ -208,7 +249,7 @@ pub(super) fn remove_table(name: &str) -> io::Result<()> {
     if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
 }
 
-pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
+pub(super) fn content(policy: &Policy, tun: &str, outside: Option<&str>) -> Vec<Change> {
     let rule = |chain, matches: &[Expression], verdict| Change::Rule {
         chain,
         expressions: [matches, &[verdict]].concat(),
@@ -249,6 +290,20 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
             content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
             content.push(Change::Put { set: name, elements: family.elements(ranges) });
         }
+        if let Some(outside) = outside {
+            let is_protected = [
+                family.source.clone(),
+                Expression::In(family.protected),
+                family.source.clone(),
+                Expression::NotIn(family.direct_output),
+            ];
+            let from_outside = Expression::device(libc::NFT_META_IIFNAME, outside);
+            content.push(rule(
+                FORWARD,
+                &[&from_outside[..], &family.matches(), &is_protected].concat(),
+                Expression::Drop,
+            ));
+        }
         for (chain, direct) in [(FORWARD, family.direct_forward), (OUTPUT, family.direct_output)] {
             content.push(rule(chain, &family.destination_in(direct), Expression::Accept));
             content.push(rule(chain, &family.destination_in(family.protected), Expression::Drop));
@@ -283,7 +338,7 @@ fn read(table: &mut Table) -> io::Result<Policy> {
 }
 
 impl Family {
-    fn matches(&self) -> [Expression; 2] {
+    pub(super) fn matches(&self) -> [Expression; 2] {
         [Expression::Meta(libc::NFT_META_NFPROTO as u32), Expression::Is(vec![self.protocol as u8])]
     }
 
@@ -301,7 +356,7 @@ impl Family {
 
     /// Encodes each range as its first address and the address after its last. A range at the top of the address space
     /// has no end element.
-    fn elements(&self, ranges: &Ranges) -> Vec<Element> {
+    pub(super) fn elements(&self, ranges: &Ranges) -> Vec<Element> {
         let element = |ip: IpAddr, is_end| Element { key: octets(ip), value: None, is_end };
         let own = ranges.iter().filter(|(first, _)| first.is_ipv4() == self.highest.is_ipv4());
         let bounds = own.map(|(first, last)| {

@@ -29,6 +29,8 @@ pub struct ReconcileReport {
     pub guard: Option<io::Error>,
     /// Routes of other programs that divert traffic from a tunnel.
     pub conflicts: Vec<Route>,
+    /// Routes that take packets of a default route into a tunnel to a router on the outside.
+    pub leaks: Vec<Route>,
 }
 
 impl ReconcileReport {
@@ -75,7 +77,9 @@ impl Reconciler {
                     tracing::warn!(routes = outcome.added, "routes were missing; restored them");
                 }
                 report.faults.extend(outcome.errors.into_iter().map(SteeringError::from));
-                (report.guard, report.conflicts) = (outcome.guard, outcome.conflicts);
+                report.guard = outcome.guard;
+                report.conflicts = outcome.conflicts;
+                report.leaks = outcome.leaks;
             }
             Err(error) => report.faults.push(error.into()),
         }

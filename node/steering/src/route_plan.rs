@@ -9,6 +9,7 @@ use node_config::active::host::Host;
 use node_config::networks::{cover, masked};
 use raft_state::{ChildName, LearnedRoutes};
 
+use super::ForgedSource;
 use super::ranges::{Ranges, host};
 
 #[derive(Clone, Debug, Default)]
@@ -24,6 +25,10 @@ pub struct RoutePlan {
     pub(super) peer_sources: BTreeSet<Network>,
     /// The sources whose forwarded packets take a default route into a tunnel.
     pub(super) default_sources: Ranges,
+    /// The hosts in `remote.address`, if there is a default route.
+    pub(super) remote_hosts: Vec<IpAddr>,
+    /// What the configuration alone prescribes. `RouteManager::drop_forged_sources` also upgrades an older revision.
+    pub(super) forged_source: ForgedSource,
     /// The local addresses of the links, which only a tunnel's owner has.
     pub(super) link_addresses: Vec<IpAddr>,
 }
@@ -36,6 +41,11 @@ impl RoutePlan {
     /// Like `of`, with the learned prefixes, announced or withdrawn, except those within a network of `machine`.
     pub fn with_learned(gateway: &Gateway, learned: &LearnedRoutes, machine: &Host) -> RoutePlan {
         let mut plan = RoutePlan { bypasses: gateway.dialect >= Dialect::V2, ..RoutePlan::default() };
+        plan.forged_source = match gateway.dialect {
+            _ if gateway.trusts_sources => ForgedSource::Ignore,
+            Dialect::V5 => ForgedSource::Drop,
+            Dialect::V1 | Dialect::V2 | Dialect::V3 | Dialect::V4 => ForgedSource::Count,
+        };
         let mut of_pool: BTreeMap<&str, BTreeSet<Selector>> = BTreeMap::new();
         let mut sources = Ranges::default();
         for connection in &gateway.connections {
@@ -55,6 +65,9 @@ impl RoutePlan {
             }
         }
         plan.add_links(gateway, learned, machine);
+        if !plan.default_sources.is_empty() {
+            plan.remote_hosts = gateway.connections.iter().flat_map(|it| it.remote_address.hosts()).collect();
+        }
         plan.peer_sources = sources.rule_sources().collect();
         if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
             plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());

@@ -23,6 +23,7 @@ use super::guard::{Guard, Policy};
 use super::ranges::{Ranges, host};
 use super::route_plan::RoutePlan;
 use super::saved_guard::{SavedGuard, has_member};
+use super::source_check::{ForgedSource, SourceCheck};
 use super::{Config, SteeringError, check, default_route, log_cleanup_error, sysctl};
 
 /// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
@@ -41,6 +42,9 @@ pub struct RouteManager {
     netlink: Netlink,
     config: Config,
     guard: Guard,
+    source_check: SourceCheck,
+    /// The cluster has version 5, so that packets are dropped whichever version has applied the configuration.
+    drops_forged_sources: bool,
     /// The directory of the saved guard, and the content of that file if it is known.
     data_dir: Option<PathBuf>,
     saved: Option<SavedGuard>,
@@ -74,6 +78,8 @@ pub(super) struct Outcome {
     pub(super) guard: Option<io::Error>,
     /// Routes of other programs that divert traffic from a tunnel.
     pub(super) conflicts: Vec<Route>,
+    /// Routes that take packets of a default route into a tunnel to a router on the outside.
+    pub(super) leaks: Vec<Route>,
 }
 
 impl RouteManager {
@@ -81,6 +87,8 @@ impl RouteManager {
         RouteManager {
             netlink,
             guard: Guard::new(&config.tun),
+            source_check: SourceCheck::default(),
+            drops_forged_sources: false,
             config,
             data_dir: None,
             saved: None,
@@ -134,6 +142,24 @@ impl RouteManager {
             (self.members, self.peers) = (members, peers);
             let _ = self.repair().await;
         }
+    }
+
+    /// From the next reconciliation on, drops the packets that a revision from before cluster version 5 only counts.
+    pub fn drop_forged_sources(&mut self) {
+        self.drops_forged_sources = true;
+    }
+
+    /// Returns what happens to cleartext from the outside that claims a source behind another device.
+    pub fn forged_source(&self) -> ForgedSource {
+        match self.plan.forged_source {
+            ForgedSource::Count if self.drops_forged_sources => ForgedSource::Drop,
+            configured => configured,
+        }
+    }
+
+    /// Returns the number of such packets since the last call.
+    pub fn take_forged_count(&mut self) -> io::Result<u64> {
+        self.source_check.take_count()
     }
 
     /// Returns the name of the TUN device.
@@ -229,8 +255,16 @@ impl RouteManager {
         let own = addresses.iter().map(|own| own.ip).chain(self.plan.link_addresses.iter().copied());
         let own = Ranges::of(own.map(host));
         policy.protect_default(&self.plan.default_sources, &foreign, &own);
+        let expected = self.plan.remote_hosts.iter().chain(&self.members).copied().collect();
+        let leaks = outside.map(|link| policy.leaks(&foreign, link, (&own, &expected))).unwrap_or_default();
         if open {
-            self.publish_tunnel_routes(&policy, &own);
+            let tunnelled = self.tunnelled(&policy, &own);
+            let action = self.forged_source();
+            self.source_check.enforce(&self.config, action, &tunnelled);
+            let drops = action == ForgedSource::Drop && outside.is_some();
+            self.guard.check_sources_on(drops.then_some(&self.config.outside.device));
+            let routes = TunnelRoutes(tunnelled.iter().collect());
+            self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
         }
         if self.plan.bypasses || !open {
             policy.exempt_own(&self.members);
@@ -246,7 +280,7 @@ impl RouteManager {
             policy: policy.clone(),
         });
         let mut outcome =
-            Outcome { guard: self.guard.enforce(policy).err(), conflicts, ..Outcome::default() };
+            Outcome { guard: self.guard.enforce(policy).err(), conflicts, leaks, ..Outcome::default() };
 
         if open {
             let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
@@ -299,12 +333,12 @@ impl RouteManager {
         Ok(outcome)
     }
 
-    fn publish_tunnel_routes(&self, policy: &Policy, own: &Ranges) {
+    /// Returns the destinations to which the kernel forwards packets through the TUN.
+    fn tunnelled(&self, policy: &Policy, own: &Ranges) -> Ranges {
         let mut ranges = policy.tunnelled();
         self.peers.iter().flatten().for_each(|&peer| ranges.insert(peer, peer));
         ranges.remove_all(own);
-        let routes = TunnelRoutes(ranges.iter().collect());
-        self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
+        ranges
     }
 
     async fn save(&mut self, next: SavedGuard) -> io::Result<()> {

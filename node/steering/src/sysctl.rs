@@ -234,7 +234,7 @@ pub(super) fn read(key: &str) -> Option<u32> {
 }
 
 /// Returns the /proc/sys path of `key`. In sysctl(8) notation, dots in a device name are written as slashes.
-fn path(key: &str) -> String {
+pub(super) fn path(key: &str) -> String {
     let parts: Vec<String> = key.split('.').map(|part| part.replace('/', ".")).collect();
     format!("/proc/sys/{}", parts.join("/"))
 }

@@ -1,5 +1,6 @@
 //! Three nodes behind the firewalls of docs/deploy/firewalls.md, with a full tunnel and source NAT.
 
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
@@ -113,7 +114,27 @@ fn managed(env: &TestEnv, product: &Product) -> Result {
     stream.check().context("after a reload")?;
 
     masquerade(&fixture)?;
-    check_ports(&fixture, false)
+    check_ports(&fixture, false)?;
+    check_return(&fixture)
+}
+
+/// Checks that a connection without source NAT survives when its tunnel returns to a node that has tracked it before.
+fn check_return(fixture: &ClusterFixture) -> Result {
+    /// More than the sockets buffer.
+    const UNSEEN: usize = 16 << 20;
+    let cluster = &fixture.cluster;
+    let without_snat = gateway_toml(SMALL_POOL, "node").replace("snat", "# snat");
+    cluster.any()?.apply(&without_snat)?;
+    let segment = cluster.segment_of(&fixture.client.only_sa(ALICE)?)?.to_string();
+    let mut connection = cluster.client.within(|| TcpStream::connect((SERVER, http::PORT)))??;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.write_all(format!("GET /bytes/{}/1 HTTP/1.1\r\n\r\n", 3 * UNSEEN).as_bytes())?;
+    let first = fixture.owner()?;
+    for owner in cluster.edges().filter(|edge| *edge != first).chain([first]) {
+        cluster.any()?.cli_ok(&["segments", "move", &segment, &owner.to_string()])?;
+        connection.read_exact(&mut vec![0; UNSEEN]).context(format!("a download through {owner}"))?;
+    }
+    Ok(())
 }
 
 fn nftables(env: &TestEnv) -> Result {
@@ -127,6 +148,10 @@ fn nftables(env: &TestEnv) -> Result {
         .replace("{ 198.18.0.0/24", "{ 198.19.0.0/24, 198.18.0.0/24")
         .replace("\"eth2\"", "{ eth2, eth3 }");
     cluster.edges().try_for_each(|edge| cluster.machine(edge).load_ruleset(&ruleset))?;
+    for edge in cluster.edges() {
+        expect_text(&doctor(cluster, edge)?.1, &["when its tunnel returns"])?;
+        cluster.machine(edge).sysctl("net.netfilter.nf_conntrack_tcp_be_liberal", "1")?;
+    }
     check_ports(&fixture, false)?;
     check_datagrams(&fixture, &remote)?;
     wait_no_findings(cluster)

@@ -162,6 +162,7 @@ pub fn all() -> Vec<Scenario> {
         health::LIST,
         health::status_reports::LIST,
         host::guard::LIST,
+        host::sources::LIST,
         host::requirements::LIST,
         host_firewall::LIST,
         host_reconcile::LIST,

@@ -8,7 +8,7 @@ use node_api::Status;
 use node_config::NodeConfig;
 use node_daemon::daemon::steering_config;
 use node_observe::HealthCode;
-use node_steering::{FirewallCheck, FirewallFindings, FirewallNeeds};
+use node_steering::{FirewallCheck, FirewallFindings, FirewallNeeds, tcp_tracking};
 
 use super::{Check, State, ok};
 
@@ -21,7 +21,7 @@ pub fn check(config: &NodeConfig, status: Option<&Status>) -> io::Result<Vec<Che
     }
     let mut firewall = FirewallCheck::new(steering_config(config));
     firewall.update(&needs)?;
-    let FirewallFindings { forwarded, ike, esp, cluster, .. } = firewall.findings().clone();
+    let FirewallFindings { forwarded, ike, esp, cluster, invalid, .. } = firewall.findings().clone();
     let has_peers = config.is_witness() || status.is_some_and(|status| status.nodes.len() > 1);
     let mut checks = Vec::new();
     for (texts, state, code) in [
@@ -40,6 +40,10 @@ pub fn check(config: &NodeConfig, status: Option<&Status>) -> io::Result<Vec<Che
     }
     if checks.is_empty() {
         checks.push(ok("firewall", "no input chain blocks this node's ports for all hosts"));
+    }
+    if let Some((chain, fix)) = invalid.zip(tcp_tracking::missing_setting()) {
+        let text = format!("{chain} drops a TCP connection when its tunnel returns to this node");
+        checks.push(Check { name: "firewall", state: State::Warn, text, fix: Some(fix) });
     }
     Ok(checks)
 }

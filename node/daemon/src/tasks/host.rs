@@ -98,7 +98,14 @@ fn publish(report: &ReconcileReport, observe: &Observe) {
     let conflicts = report.conflicts.iter().map(|route| {
         format!("the route to {} with metric {} overrides the route into the tunnel", route.to, route.metric)
     });
-    show(HealthCode::RouteConflict, conflicts.collect());
+    let leaks = report.leaks.iter().map(|route| {
+        format!(
+            "the route to {} overrides the default route into the tunnel, and its packets leave in clear through the \
+             outside (if only the node needs it, move it to a table that `ip rule add iif lo` selects)",
+            route.to
+        )
+    });
+    show(HealthCode::RouteConflict, conflicts.chain(leaks).collect());
     let missing = requirements::capabilities().into_iter().filter_map(|check| match check {
         Requirement::Unmet { text, fatal: true, .. } => Some(text),
         _ => None,

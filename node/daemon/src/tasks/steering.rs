@@ -33,7 +33,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::segment::supervisor::Mailboxes;
 use crate::snat::SourceNat;
 use crate::tasks::dynamic_routes;
-use crate::tasks::health::firewall;
+use crate::tasks::health::{firewall, sources};
 use crate::tasks::hook;
 use crate::tasks::hook_runner::HookRunner;
 use crate::tasks::host::HostMonitor;
@@ -97,6 +97,7 @@ pub async fn run(
         never = dynamic_routes::run(&routes, &context) => match never {},
         never = host.run(&routes, &context.worker, &context.observe) => match never {},
         never = firewall::watch(firewall_check, &routes, &context) => match never {},
+        never = sources::watch(&routes, &context) => match never {},
         never = tunnel_routes => match never {},
         never = hooks => match never {},
         never = task.run() => match never {},

@@ -48,6 +48,18 @@ pub enum Packets {
     From(Network),
     /// Packets with exactly this mark.
     Marked { ipv6: bool, mark: u32 },
+    /// Packets from a network with exactly this mark.
+    MarkedFrom { from: Network, mark: u32 },
+}
+
+impl Packets {
+    pub fn is_ipv6(self) -> bool {
+        match self {
+            Packets::Own { ipv6, .. } | Packets::AllOwn { ipv6 } | Packets::Marked { ipv6, .. } => ipv6,
+            Packets::OwnTo(ip) => ip.is_ipv6(),
+            Packets::From(from) | Packets::MarkedFrom { from, .. } => from.address.is_ipv6(),
+        }
+    }
 }
 
 /// A unicast or blackhole route with one next hop.
@@ -60,27 +72,47 @@ pub struct TableRoute {
 }
 
 impl Netlink {
-    /// Returns pontoon's rules.
+    /// Returns pontoon's rules, those of IPv4 first. Within a family they are in the order in which they apply.
     pub async fn rules(&self) -> Result<Vec<Rule>, NetlinkError> {
-        let read = |message| match message {
-            NewRule(message) => read_rule(&message),
-            _ => None,
-        };
-        match self.dump("routing rules", GetRule(RuleMessage::default()), read).await {
-            // A kernel without policy routing has no rules.
-            Err(error) if error.source.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
-            result => result,
-        }
+        Ok(self.all_rules().await?.iter().filter_map(read_rule).collect())
     }
 
-    pub async fn add_rule(&self, rule: Rule) -> Result<(), NetlinkError> {
-        let mut request = self.handle.rule().add();
+    /// Returns true if another program's rule with this priority comes after one of pontoon's with the same.
+    pub async fn has_later_foreign_rule(&self, priority: u32) -> Result<bool, NetlinkError> {
+        let mut rules = self.all_rules().await?;
+        rules.retain(|rule| rule.attributes.contains(&RuleAttribute::Priority(priority)));
+        let follows_ours = |[before, after]: &[RuleMessage; 2]| {
+            before.header.family == after.header.family
+                && read_rule(before).is_some()
+                && read_rule(after).is_none()
+        };
+        Ok(rules.array_windows().any(follows_ours))
+    }
+
+    async fn all_rules(&self) -> Result<Vec<RuleMessage>, NetlinkError> {
+        let read = |message| match message {
+            NewRule(message) => Some(message),
+            _ => None,
+        };
+        let mut rules = match self.dump("routing rules", GetRule(RuleMessage::default()), read).await {
+            // A kernel without policy routing has no rules.
+            Err(error) if error.source.raw_os_error() == Some(libc::EOPNOTSUPP) => Vec::new(),
+            result => result?,
+        };
+        rules.sort_by_key(|rule| u8::from(rule.header.family));
+        Ok(rules)
+    }
+
+    /// Adds a rule after all others with its priority, even if one of them is the same.
+    pub async fn append_rule(&self, rule: Rule) -> Result<(), NetlinkError> {
+        // The kernel replaces no rule. The flag only takes the place of NLM_F_EXCL.
+        let mut request = self.handle.rule().add().replace();
         *request.message_mut() = write_rule(rule);
         let operation = || format!("add a routing rule with priority {}", rule.priority);
         request.execute().await.map_err(|error| request_error(operation(), error))
     }
 
-    /// Removes a rule. Succeeds if the rule does not exist.
+    /// Removes the first rule that has all attributes of this one, and maybe more. Succeeds if there is none.
     pub async fn remove_rule(&self, rule: Rule) -> Result<(), NetlinkError> {
         match self.handle.rule().del(write_rule(rule)).execute().await {
             Err(error) if errno(&error) != Some(libc::ENOENT) => {
@@ -156,34 +188,29 @@ fn write_rule(Rule { priority, action, packets }: Rule) -> RuleMessage {
     };
     attributes.extend([RuleAttribute::Priority(priority), RuleAttribute::Protocol(ROUTE_PROTOCOL.into())]);
     let own = RuleAttribute::Iifname("lo".into());
-    let ipv6 = match packets {
-        Packets::Own { ipv6, protocol, port } => {
+    match packets {
+        Packets::Own { protocol, port, .. } => {
             attributes.extend([own, RuleAttribute::IpProtocol(protocol.into())]);
             attributes.extend(
                 port.map(|port| RuleAttribute::SourcePortRange(RulePortRange { start: port, end: port })),
             );
-            ipv6
         }
         Packets::OwnTo(ip) => {
             header.dst_len = host_prefix(ip);
             attributes.extend([own, RuleAttribute::Destination(ip)]);
-            ip.is_ipv6()
         }
-        Packets::AllOwn { ipv6 } => {
-            attributes.push(own);
-            ipv6
+        Packets::AllOwn { .. } => attributes.push(own),
+        Packets::Marked { mark, .. } => attributes.push(RuleAttribute::FwMark(mark)),
+        Packets::From(from) => {
+            header.src_len = from.prefix;
+            attributes.push(RuleAttribute::Source(from.address));
         }
-        Packets::Marked { ipv6, mark } => {
-            attributes.push(RuleAttribute::FwMark(mark));
-            ipv6
+        Packets::MarkedFrom { from, mark } => {
+            header.src_len = from.prefix;
+            attributes.extend([RuleAttribute::Source(from.address), RuleAttribute::FwMark(mark)]);
         }
-        Packets::From(network) => {
-            header.src_len = network.prefix;
-            attributes.push(RuleAttribute::Source(network.address));
-            network.address.is_ipv6()
-        }
-    };
-    header.family = if ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
+    }
+    header.family = if packets.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
     message
 }
 
@@ -193,12 +220,13 @@ fn read_rule(message: &RuleMessage) -> Option<Rule> {
     let (mut is_ours, mut priority, mut packets, mut protocol, mut port) = (false, 0, None, None, None);
     let (ipv6, mut action, mut own) =
         (header.family == AddressFamily::Inet6, Action::Lookup(header.table), None);
+    let mut mark = None;
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::SuppressPrefixLen(0) => action = Action::LookupSpecific(header.table),
             RuleAttribute::Goto(target) => action = Action::Goto(*target),
             RuleAttribute::Iifname(_) => own = Some(Packets::AllOwn { ipv6 }),
-            RuleAttribute::FwMark(mark) => packets = Some(Packets::Marked { ipv6, mark: *mark }),
+            RuleAttribute::FwMark(value) => mark = Some(*value),
             RuleAttribute::Protocol(origin) => is_ours = u8::from(*origin) == ROUTE_PROTOCOL,
             RuleAttribute::Priority(value) => priority = *value,
             RuleAttribute::IpProtocol(number) => protocol = Some(u8::from(*number)),
@@ -210,7 +238,13 @@ fn read_rule(message: &RuleMessage) -> Option<Rule> {
             _ => {}
         }
     }
-    let packets = packets.or(protocol.map(|protocol| Packets::Own { ipv6, protocol, port })).or(own)?;
+    let packets = match (packets, mark) {
+        (Some(Packets::From(from)), Some(mark)) => Packets::MarkedFrom { from, mark },
+        (_, Some(mark)) => Packets::Marked { ipv6, mark },
+        (packets, None) => {
+            packets.or(protocol.map(|protocol| Packets::Own { ipv6, protocol, port })).or(own)?
+        }
+    };
     is_ours.then_some(Rule { priority, action, packets })
 }
 

@@ -41,6 +41,8 @@ pub enum Expression {
     DestinationDevice,
     /// The same for the packet's mark.
     MarkedDestinationDevice,
+    /// Loads zero unless a route to the source leads through the input device. A forward chain needs Linux 5.19 for this.
+    ReversePath,
     /// Loads the bits of `ct state`.
     TrackingState,
     /// Replaces the register with `(register & keep) ^ flip`.
@@ -193,6 +195,11 @@ impl Expression {
             Expression::MarkedDestinationDevice => {
                 put("fib", &|body| route(body, FIB_RESULT_OIFNAME, FIB_F_MARK))
             }
+            Expression::ReversePath => put("fib", &|body| {
+                body.number(FIB_DREG, REGISTER);
+                body.number(FIB_RESULT, FIB_RESULT_OIF);
+                body.number(FIB_FLAGS, FIB_F_SADDR | FIB_F_MARK | FIB_F_IIF);
+            }),
             Expression::TrackingState => put("ct", &|body| {
                 body.number(CT_DREG, REGISTER);
                 body.number(CT_KEY, libc::NFT_CT_STATE as u32);
@@ -309,10 +316,13 @@ const LOOKUP_FLAGS: u16 = 5;
 const FIB_DREG: u16 = 1;
 const FIB_RESULT: u16 = 2;
 const FIB_FLAGS: u16 = 3;
+const FIB_RESULT_OIF: u32 = 1;
 const FIB_RESULT_OIFNAME: u32 = 2;
 const FIB_RESULT_ADDRTYPE: u32 = 3;
+const FIB_F_SADDR: u32 = 1;
 const FIB_F_DADDR: u32 = 2;
 const FIB_F_MARK: u32 = 4;
+const FIB_F_IIF: u32 = 8;
 const BITWISE_SREG: u16 = 1;
 const BITWISE_DREG: u16 = 2;
 const BITWISE_LEN: u16 = 3;

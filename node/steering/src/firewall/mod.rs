@@ -9,7 +9,7 @@ mod asymmetry;
 mod packet;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub use asymmetry::AsymmetryWatch;
 use ipsec::esp::flow::protocol::{ESP, TCP, UDP};
@@ -57,6 +57,8 @@ pub struct FirewallFindings {
     pub cluster: Vec<String>,
     /// Applies only if the packet is tracked, which `AsymmetryWatch` finds out.
     pub asymmetric: Option<String>,
+    /// A chain that drops TCP segments which connection tracking finds out of window; see `tcp_tracking`.
+    pub invalid: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +136,7 @@ impl FirewallCheck {
             }
         }
         found.forwarded.dedup();
+        found.invalid = blocked_invalid(tables, &devices);
         found.asymmetric = inputs.asymmetric.and_then(|flow| blocked_asymmetric(tables, &devices, flow));
         found
     }
@@ -199,6 +202,16 @@ fn blocked_asymmetric(
          packets as invalid",
         packet.dropped_by(tables)?
     ))
+}
+
+/// Reports a chain that drops a tunnel's TCP segments only if they are invalid.
+fn blocked_invalid(tables: &[FilterTable], [tun, inside, _]: &[Interface; 3]) -> Option<String> {
+    // Not all addresses, because a rule for the aliases of `snat` would then seem to accept the packet.
+    let any = masked(Ipv4Addr::UNSPECIFIED.into(), 1);
+    [(tun, inside), (inside, tun)].into_iter().find_map(|(from, to)| {
+        let dropped_by = |state| Packet { state, ..packet_to(any, from, Some(to)) }.dropped_by(tables);
+        dropped_by(INVALID).filter(|_| dropped_by(ESTABLISHED).is_none())
+    })
 }
 
 /// Reports a chain that lets no connection of the `peers` pass.

@@ -19,7 +19,7 @@ fn tables_are_validated_beside_a_daemon_without_a_commit() {
         let before = ruleset::generation().unwrap();
         for (mode, feature) in [(Mode::Announce, "forwarding between nodes"), (Mode::SharedMac, "shared-mac")]
         {
-            let expected = ["the guard", feature, "snat, with an example pool"]
+            let expected = ["the guard", "verify_source", feature, "snat, with an example pool"]
                 .map(|it| Requirement::Met { text: format!("the kernel accepts the rules for {it}") });
             assert_eq!(
                 rulesets::validate(Some(&config(mode)), Duration::from_secs(1), &Snat::default()),

@@ -179,9 +179,20 @@ fn default_route(env: &TestEnv) -> Result {
     const ANY: [&str; 2] = ["0.0.0.0/0", "::/0"];
     let world = World::new(env)?;
     let routed = site(&ANY).replace("esp  ", &format!("routes = {ANY:?}\nesp  "));
-    let mut node = Pontoon::start(&world, &routed)?;
+    // Rules without a priority, and with pontoon's own, lead the node's packets to a management network.
     let (gateway, wire) = (&world.gateway, Wire::watch(&world)?);
+    let manage =
+        |host: u8, priority: &str| gateway.ip(&format!("rule add {priority} to 192.0.2.{host} lookup 50"));
+    gateway.ip(&format!("route add default via {SERVER} table 50"))?;
+    (1..=4).try_for_each(|host| manage(host, "").map(drop))?;
+    let mut node = Pontoon::start(&world, &routed)?;
+    manage(5, "pref 32765")?;
+    manage(6, "")?;
     let check = |when: &str| {
+        for host in 1..=6 {
+            let route = || gateway.ip(&format!("route get 192.0.2.{host}"));
+            eventually(TIMEOUT, || expect_text(&route()?, &["table 50"])).context(when)?;
+        }
         INTERNET.iter().try_for_each(|address| {
             let leaked = wire.leaked(&world.server, address)?;
             ensure!(leaked == 0, "{when}, {leaked} forwarded packets to {address} left in clear");
@@ -200,6 +211,10 @@ fn default_route(env: &TestEnv) -> Result {
         "-6 route add 2001:db8:8::/48 via 2001:db8:1::10",
     ])?;
     wire.expect_forwarded(&["203.0.113.70", "2001:db8:8::9"])?;
+    for route in ["203.0.113.64/26", "2001:db8:8::/48"] {
+        wait_warning(&node, "route-conflict", route)?;
+        gateway.ip(&format!("route del {route}"))?;
+    }
     world.server.address("lo", "10.11.0.9/32")?;
     gateway.ip(&format!("route add 10.11.0.0/24 via {SERVER}"))?;
     world.server.ip("route add 203.0.113.10 via 10.10.0.2 src 10.11.0.9")?;

@@ -102,6 +102,10 @@ impl Firewall {
             })?;
         }
         self.configured = !self.active.is_empty();
+        if self.configured {
+            // `pontoon prepare` repeats this at each start.
+            self.notes.extend(node_steering::tcp_tracking::relax());
+        }
         Ok(())
     }
 

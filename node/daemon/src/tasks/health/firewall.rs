@@ -32,7 +32,7 @@ pub async fn watch(
             Ok(Err(error)) => tracing::debug!(%error, "cannot read the host's firewall"),
             Err(error) => tracing::debug!(%error, "the firewall check was cancelled"),
         }
-        let FirewallFindings { forwarded, ike, esp, cluster, asymmetric } = check.findings();
+        let FirewallFindings { forwarded, ike, esp, cluster, asymmetric, .. } = check.findings();
         // Without the counter, the rules alone decide.
         let has_drops = asymmetry.has_drops(asymmetric.is_some(), Instant::now()).unwrap_or(true);
         context

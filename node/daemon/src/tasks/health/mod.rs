@@ -9,6 +9,7 @@ mod paths;
 mod pools;
 mod replication;
 mod restore;
+pub mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,0 +1,56 @@
+//! Counts the cleartext from the outside that fails the check of its source, and raises `forged-sources`.
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use ipsec::policy::Dialect;
+use node_api::output::counted;
+use node_observe::HealthCode;
+use node_steering::{ForgedSource, RouteManager};
+use tokio::sync::Mutex;
+
+use crate::tasks::steering::SteeringContext;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the code outlasts the last such packet.
+const HOLD: Duration = Duration::from_secs(60);
+
+/// Runs until dropped.
+pub async fn watch(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infallible {
+    let mut total = 0;
+    let mut seen_at = Instant::now();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let version = context.member.get().and_then(|it| Some(it.state().cluster()?.version));
+        let mut routes = routes.lock().await;
+        if version.is_some_and(|version| Dialect::of_cluster_version(version) >= Dialect::V5) {
+            routes.drop_forged_sources();
+        }
+        let action = routes.forged_source();
+        let packets = routes.take_forged_count().unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot read the counter of forged sources");
+            0
+        });
+        drop(routes);
+
+        if packets > 0 {
+            total += packets;
+            seen_at = Instant::now();
+            if action == ForgedSource::Drop {
+                context.observe.metrics().esp_dropped("forged_source", packets);
+            }
+        } else if seen_at.elapsed() > HOLD || action == ForgedSource::Ignore {
+            total = 0;
+        }
+        context.observe.check(HealthCode::ForgedSources, total > 0, || describe(total, action));
+    }
+}
+
+fn describe(packets: u64, action: ForgedSource) -> String {
+    let outcome = if action == ForgedSource::Drop { "dropped" } else { "forwarded until `pontoon upgrade`" };
+    let packets = counted(packets, "packet");
+    format!(
+        "{packets} from the outside claimed a source behind a tunnel or another device; such packets are {outcome}"
+    )
+}
