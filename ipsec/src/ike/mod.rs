@@ -250,7 +250,7 @@ impl Endpoint {
         let records = ctx.view.records();
         records.iter().for_each(|record| endpoint.load_sa(record, ctx));
         endpoint.spread_liveness(&records, ctx);
-        records.iter().for_each(|record| endpoint.resume_count(record, ctx));
+        endpoint.resume_counts(&records, ctx);
         endpoint.starts.reconfigure(guard.segment, ctx);
         endpoint
     }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use crate::limits::REOPENED_MAX;
 use crate::limits::login::ENDED_PER_IDENTITY;
 use crate::policy::{Connection, Identity, Unique};
-use crate::record::{IkeRecord, Phase, Side, Step};
-use crate::types::Spi;
+use crate::record::{IkeRecord, Phase, Step};
+use crate::types::{MessageId, Spi};
 
 use super::diagnosis::{Cause, Failure};
 use super::informational::colliding_ike_sa;
@@ -49,22 +49,6 @@ impl Count {
         if others_in_excess(record, ctx).is_some() { Count::Due } else { Count::Done }
     }
 
-    /// Returns the state of a login that a new owner finds. The previous one may not have counted a recent login. Only
-    /// those count that the limit leaves room for, or two could replace each other.
-    fn of_inherited(record: &IkeRecord, ctx: &Context<'_>) -> Count {
-        let is_recent = record.initiator == Side::Peer && ctx.utc.since(record.established_at) < RECOUNTED_MS;
-        let has_room = |(others, excess): (Vec<Arc<IkeRecord>>, usize)| {
-            let is_older =
-                |it: &&Arc<IkeRecord>| (it.established_at, it.spi) < (record.established_at, record.spi);
-            others.iter().filter(is_older).count() >= excess
-        };
-        if is_recent && others_in_excess(record, ctx).is_some_and(has_room) {
-            Count::Due
-        } else {
-            Count::Done
-        }
-    }
-
     pub fn is_done(&self) -> bool {
         matches!(self, Count::Done)
     }
@@ -75,14 +59,31 @@ impl Count {
 }
 
 impl Endpoint {
-    /// Resumes the count of a login that the previous owner has committed.
-    pub(super) fn resume_count(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        let count = Count::of_inherited(record, ctx);
-        if count.is_due()
-            && let Some(sa) = self.sas.get_mut(&record.spi)
-        {
-            sa.count = count;
-            sa.wake();
+    /// Counts the identities of a new owner's `records` again, because the previous owner may have committed a login without
+    /// counting it. Only an identity's newest login counts: several would each choose other tunnels to close.
+    pub(super) fn resume_counts(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
+        let order = |record: &IkeRecord| (record.established_at, record.spi);
+        let is_candidate = |record: &&Arc<IkeRecord>| {
+            record.phase == Phase::Established
+                && ctx.utc.since(record.established_at) < RECOUNTED_MS
+                && !self.is_provisional(record.spi)
+                && !may_have_lost_collision(record)
+        };
+        let mut recent: Vec<_> = records.iter().filter(is_candidate).collect();
+        recent.sort_by_key(|record| order(record));
+        let newest: BTreeMap<_, _> =
+            recent.into_iter().map(|it| ((&it.connection, &it.peer_id), it)).collect();
+
+        for record in newest.into_values() {
+            let Some((others, excess)) = others_in_excess(record, ctx) else { continue };
+            let (losers, logins): (Vec<_>, Vec<_>) =
+                others.iter().partition(|it| may_have_lost_collision(it));
+            let is_newest =
+                logins.iter().all(|it| it.phase != Phase::Established || order(it) < order(record));
+            if let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| is_newest && excess > losers.len()) {
+                sa.count = Count::Due;
+                sa.wake();
+            }
         }
     }
 
@@ -163,6 +164,11 @@ pub(super) fn limited_identity<'a>(
     ctx: &Context<'_>,
 ) -> Option<(&'a Identity, usize)> {
     Some((&record.peer_id, logins_max(ctx.gateway.connection(&record.connection)?, &record.peer_id)?))
+}
+
+/// Returns true for an IKE SA from a rekey that has inherited nothing. A takeover can leave the loser of a collision so.
+fn may_have_lost_collision(record: &IkeRecord) -> bool {
+    record.expected == MessageId(0) && record.children.is_empty() && record.inner_addresses.is_empty()
 }
 
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {

@@ -403,11 +403,27 @@ fn new_owner_counts_the_logins_that_the_previous_one_has_not() {
         lab.now += 1_000;
         spi_of(&lab.connect(client_config("anna")))
     };
-    let [_, _, newest] = [(); 3].map(log_in);
-    lab.gateway.connections[0].max_tunnels = 1;
+    let [active, _, newest] = [(); 3].map(log_in);
+    lab.gateway.connections[0].max_tunnels = 2;
+    lab.take_over();
+    lab.now += 1_000;
+    lab.last_inbound.insert(lab.records[&active].children[0].spi_in, Millis(lab.now));
+    lab.sleep(0);
+    assert!(established(&lab).len() == 2 && [active, newest].iter().all(|it| established(&lab).contains(it)));
+}
+
+#[test]
+fn new_owner_does_not_count_a_colliding_rekey_as_a_login() {
+    let mut lab = lab_with_max_tunnels(1);
+    let mut client = lab.connect(client_config("anna"));
+    let ours = lab.command(SaCommand::RekeyIke(spi_of(&client)));
+    lab.now += 100;
+    let theirs = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.deliver_all(&theirs);
+    assert_eq!((ours.len(), established(&lab).len()), (1, 2));
     lab.take_over();
     lab.sleep(0);
-    assert_eq!(established(&lab), [newest]);
+    assert_eq!((established(&lab).len(), causes(&lab)), (2, Vec::new()));
 }
 
 #[test]
