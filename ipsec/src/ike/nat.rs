@@ -11,6 +11,7 @@ use crate::types::Spi;
 use crate::wire::{Header, Notify, NotifyType, Payloads};
 
 use super::Context;
+use super::responder::half_open::Announced;
 
 /// SHA-1(SPIi | SPIr | address | port), with the SPIs of the message that carries it.
 //= EX-4
@@ -52,16 +53,17 @@ pub(crate) fn notifies(spi_i: Spi, spi_r: Spi, local: SocketAddr, peer: SocketAd
 
 /// Whether we report a NAT of our own that may not exist, so that both sides put ESP into UDP.
 ///
-/// Android ends its session when it detects a NAT over IPv6. There, only `encap` on a connection without a pool counts.
+/// Android ends its session when it detects a NAT over IPv6. It needs a pool and does not support redirects, so such a
+/// peer is told of none there.
 #[derive(Clone, Copy)]
 pub(super) struct Faking(bool);
 
 impl Faking {
     /// For a peer's IKE_SA_INIT. Its connection is not known yet, so each one that accepts these addresses counts.
-    pub fn of_request(request: &Datagram, ctx: &Context<'_>) -> Faking {
+    pub fn of_request(request: &Datagram, payloads: &Payloads, ctx: &Context<'_>) -> Faking {
         let mut connections = ctx.gateway.offers_for(request.peer.ip());
         connections.retain(|it| it.is_served_at(request.local.ip()));
-        Faking::of(connections, request.local, ctx)
+        Faking::of(connections, request.local, Announced::of(payloads).redirect, ctx)
     }
 
     /// For an established IKE SA. A NAT that its IKE_SA_INIT has reported must not seem to disappear.
@@ -69,18 +71,26 @@ impl Faking {
         let mut connections = ctx.gateway.offers_for(record.ike_path().peer.ip());
         connections.retain(|it| it.is_served_at(local.ip()));
         connections.extend(ctx.gateway.connection(&record.connection));
-        Faking::of(connections, local, ctx)
+        Faking::of(connections, local, record.peer_supports.redirect, ctx)
     }
 
-    /// For a message from `local` that belongs to one of `connections`.
-    pub fn of<'a>(
+    /// For our own IKE_SA_INIT, which no connection with a pool sends.
+    pub fn of_call(connection: &Connection, local: SocketAddr, ctx: &Context<'_>) -> Faking {
+        Faking::of([connection], local, false, ctx)
+    }
+
+    fn of<'a>(
         connections: impl IntoIterator<Item = &'a Connection>,
         local: SocketAddr,
+        follows_redirects: bool,
         ctx: &Context<'_>,
     ) -> Faking {
         let is_ipv4 = local.ip().to_canonical().is_ipv4();
-        let requires_udp = |it: &Connection| it.encap && (is_ipv4 || it.pools.is_empty());
-        Faking(is_ipv4 && ctx.view.forces_encapsulation() || connections.into_iter().any(requires_udp))
+        let requires_udp = |it: &Connection| {
+            let may_be_android = !it.pools.is_empty() && !follows_redirects;
+            (it.encap || ctx.view.forces_encapsulation()) && (is_ipv4 || !may_be_android)
+        };
+        Faking(connections.into_iter().any(requires_udp))
     }
 
     /// Returns the source address to hash for `local`. Port zero makes the peer detect a NAT.

@@ -222,13 +222,15 @@ fn encap_puts_esp_into_udp_without_a_nat() {
 }
 
 #[test]
-fn no_nat_is_reported_to_a_client_over_ipv6() {
-    for (own_addresses, encap) in [(true, false), (false, true)] {
+fn over_ipv6_no_nat_is_reported_to_a_client_that_may_be_android() {
+    for (own_addresses, encap, follows_redirects) in
+        [(true, false, false), (false, true, false), (true, false, true)]
+    {
         let mut gateway = policy();
         gateway.connections[0].encap = encap;
         let mut lab = Lab::with(gateway);
         lab.cluster.behind_nat = own_addresses;
-        let mut config = client::Config { encapsulate: false, ..client_config("anna") };
+        let mut config = client::Config { encapsulate: false, follows_redirects, ..client_config("anna") };
         for local in [&mut config.local, &mut config.local_nat_t] {
             local.set_ip(ip("2001:db8:7::7"));
         }
@@ -236,7 +238,7 @@ fn no_nat_is_reported_to_a_client_over_ipv6() {
             gateway.set_ip(ip("2001:db8::1"));
         }
         lab.connect(config);
-        assert!(!lab.only().path.encapsulates());
+        assert_eq!(lab.only().path.encapsulates(), follows_redirects);
     }
 }
 

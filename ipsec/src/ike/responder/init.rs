@@ -152,7 +152,7 @@ impl Endpoint {
         let (seal, open) =
             sa::keys(&sk, suite.protection, Side::Peer, self.guard.epoch, ctx).ok_or(DropReason::Internal)?;
 
-        let faking = nat::Faking::of_request(datagram, ctx);
+        let faking = nat::Faking::of_request(datagram, &message.payloads, ctx);
         let (peer_behind_nat, we_behind_nat) = faking.on_path(header, &message.payloads, datagram);
         let mut reply = Message::new(Header { spi_r: spi, ..header.reply() })
             .with(Sa::response(answer))
