@@ -298,9 +298,14 @@ pub(super) fn content(policy: &Policy, tun: &str, outside: Option<&str>) -> Vec<
                 Expression::NotIn(family.direct_output),
             ];
             let from_outside = Expression::device(libc::NFT_META_IIFNAME, outside);
+            // A router may send an error from any address.
+            let is_not_icmp = [
+                Expression::Meta(libc::NFT_META_L4PROTO as u32),
+                Expression::IsNot(vec![family.errors.0 as u8]),
+            ];
             content.push(rule(
                 FORWARD,
-                &[&from_outside[..], &family.matches(), &is_protected].concat(),
+                &[&from_outside[..], &family.matches(), &is_not_icmp, &is_protected].concat(),
                 Expression::Drop,
             ));
         }
