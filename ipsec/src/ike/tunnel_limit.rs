@@ -60,7 +60,8 @@ impl Count {
 
 impl Endpoint {
     /// Counts the identities of a new owner's `records` again, because the previous owner may have committed a login without
-    /// counting it. Only an identity's newest login counts: several would each choose other tunnels to close.
+    /// counting it. Only an identity's newest login counts: several would each choose other tunnels to close. If that
+    /// login is in a segment that has not moved, an excess stays until the identity's next login.
     pub(super) fn resume_counts(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
         let order = |record: &IkeRecord| (record.established_at, record.spi);
         let is_candidate = |record: &&Arc<IkeRecord>| {
@@ -119,7 +120,8 @@ impl Endpoint {
         let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
         let silence_ms = |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
         let is_live = |it: &IkeRecord| it.phase == Phase::Established;
-        others.sort_by_key(|other| (is_live(other), Reverse(silence_ms(other)), other.established_at));
+        let is_tunnel = |it: &IkeRecord| is_live(it) && !may_have_lost_collision(it);
+        others.sort_by_key(|other| (is_tunnel(other), Reverse(silence_ms(other)), other.established_at));
         others.truncate(excess);
         let reason =
             Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
