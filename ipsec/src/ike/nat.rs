@@ -63,7 +63,7 @@ impl Faking {
     pub fn of_request(request: &Datagram, payloads: &Payloads, ctx: &Context<'_>) -> Faking {
         let mut connections = ctx.gateway.offers_for(request.peer.ip());
         connections.retain(|it| it.is_served_at(request.local.ip()));
-        Faking::of(connections, request.local, Announced::of(payloads).redirect, ctx)
+        Faking::of(&connections, request.local, Announced::of(payloads).redirect, ctx)
     }
 
     /// For an established IKE SA. A NAT that its IKE_SA_INIT has reported must not seem to disappear.
@@ -71,26 +71,33 @@ impl Faking {
         let mut connections = ctx.gateway.offers_for(record.ike_path().peer.ip());
         connections.retain(|it| it.is_served_at(local.ip()));
         connections.extend(ctx.gateway.connection(&record.connection));
-        Faking::of(connections, local, record.peer_supports.redirect, ctx)
+        Faking::of(&connections, local, record.peer_supports.redirect, ctx)
     }
 
     /// For our own IKE_SA_INIT, which no connection with a pool sends.
     pub fn of_call(connection: &Connection, local: SocketAddr, ctx: &Context<'_>) -> Faking {
-        Faking::of([connection], local, false, ctx)
+        Faking::of(&[connection], local, false, ctx)
     }
 
-    fn of<'a>(
-        connections: impl IntoIterator<Item = &'a Connection>,
+    fn of(
+        connections: &[&Connection],
         local: SocketAddr,
         follows_redirects: bool,
         ctx: &Context<'_>,
     ) -> Faking {
-        let is_ipv4 = local.ip().to_canonical().is_ipv4();
-        let requires_udp = |it: &Connection| {
-            let may_be_android = !it.pools.is_empty() && !follows_redirects;
-            (it.encap || ctx.view.forces_encapsulation()) && (is_ipv4 || !may_be_android)
+        let is_forced = ctx.view.forces_encapsulation();
+        let may_be_android = local.ip().to_canonical().is_ipv6()
+            && !follows_redirects
+            && connections.iter().any(|it| !it.pools.is_empty());
+        let requires_udp = |it: &&Connection| {
+            if may_be_android {
+                // A site that may call from anywhere must not decide for all phones, unless it asks for that.
+                it.pools.is_empty() && (it.encap || is_forced && !it.remote_address.is_any())
+            } else {
+                it.encap || is_forced
+            }
         };
-        Faking(connections.into_iter().any(requires_udp))
+        Faking(connections.iter().any(requires_udp))
     }
 
     /// Returns the source address to hash for `local`. Port zero makes the peer detect a NAT.

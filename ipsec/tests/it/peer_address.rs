@@ -228,6 +228,9 @@ fn over_ipv6_no_nat_is_reported_to_a_client_that_may_be_android() {
     {
         let mut gateway = policy();
         gateway.connections[0].encap = encap;
+        let mut site = without_pool().connections.remove(0);
+        site.name = "site".into();
+        gateway.connections.push(site);
         let mut lab = Lab::with(gateway);
         lab.cluster.behind_nat = own_addresses;
         let mut config = client::Config { encapsulate: false, follows_redirects, ..client_config("anna") };

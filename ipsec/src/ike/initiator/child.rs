@@ -7,7 +7,7 @@ use std::slice::from_ref;
 
 use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::{Child, EspProposal};
-use crate::record::{AgreedSa, CloseReason, IkeRecord, NewChild, Phase, Purpose, Side, Step};
+use crate::record::{AgreedSa, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
 use crate::types::Spi;
 use crate::wire::{ExchangeType, NotifyType, Payloads};
 
@@ -68,8 +68,7 @@ impl Endpoint {
         // A rekey needs room for one more Child SA.
         let has_room = record.children.len() + 1 < CHILDREN_PER_IKE_SA;
         // Our request must not give the peer an address that its own request would be refused.
-        let admits_address = record.initiator == Side::Us
-            || !dynamic_addresses(ctx.gateway, connection, record, &[]).is_empty();
+        let admits_address = !dynamic_addresses(ctx.gateway, connection, record, &[]).is_empty();
         let is_eligible = |policy: &&Child| {
             has_room
                 && round.children.contains(&policy.name)
