@@ -1,7 +1,7 @@
 //! Decides where a peer is: the address to which we send, and the address that gives it rights (I15).
 //!
 //! A peer can put any source on an authentic packet, and so can a host on its path. The `Path` of a record follows such a
-//! source behind a NAT, so it only says where to send. Only a [`ProvenAddress`] becomes a traffic selector. A connection
+//! source behind a NAT, so it only says where to send. Only a `ProvenAddress` becomes a traffic selector. A connection
 //! that has such selectors follows only other ports, so that no record needs a second address.
 //!
 //! | the authentic input has another source | without MOBIKE | with MOBIKE (RFC 4555, 3.8) |

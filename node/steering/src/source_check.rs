@@ -2,8 +2,7 @@
 //!
 //! ```text
 //!   forwarded from the outside device, which has no route to the source:
-//!     an ICMP error into the TUN ───────> accept      a router may have any address
-//!     one about a packet sent in clear ─> accept
+//!     an ICMP error ────────────────────> accept      a router may have any address
 //!     a reply to another node's `snat` ─> accept      the owner's connection tracking checks it
 //!     anything else into the TUN ───────> count, drop
 //!     from an address behind a tunnel ──> count, drop
@@ -16,9 +15,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use ipsec::policy::snat::ALIASES;
-use node_io::nftables::Expression::{
-    Accept, AtLeast, AtMost, Count, In, Is, Meta, NotIn, ReversePath, Transport,
-};
+use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Count, In, Is, Meta, ReversePath, Transport};
 use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
 
 use super::Config;
@@ -113,17 +110,11 @@ pub(super) fn content(config: &Config, action: ForgedSource, tunnelled: &Ranges)
     for (family, name) in FAMILIES.iter().zip(TUNNELLED) {
         content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
         content.push(Change::Put { set: name, elements: family.elements(tunnelled) });
-        let (icmp, kinds, quoted) = &family.errors;
+        let (icmp, kinds, _) = &family.errors;
         let is_icmp = [Meta(libc::NFT_META_L4PROTO as u32), Is(vec![*icmp as u8])];
         for &kind in kinds.iter().filter(|kind| **kind != ICMP_REDIRECT) {
             let is_kind = [Transport { at: 0, len: 1 }, Is(vec![kind])];
-            content.push(rule(&[&into_tunnel, &family.matches(), &is_icmp, &is_kind, &[Accept]]));
-            content.push(rule(&[
-                &family.matches(),
-                &is_icmp,
-                &is_kind,
-                &[quoted.clone(), NotIn(name), Accept],
-            ]));
+            content.push(rule(&[&family.matches(), &is_icmp, &is_kind, &[Accept]]));
         }
     }
     let [ipv4, _] = &FAMILIES;
