@@ -5,8 +5,9 @@ use std::sync::Arc;
 use crypto::certificate::{Credential, CredentialError, PeerRules, RawKey, TrustStore};
 use ipsec::policy::{Auth, IdKind, IdPatterns};
 
+use super::Compiler;
 use super::certificates::Trust;
-use super::{Compiler, Local};
+use super::connections::Local;
 use crate::diagnostic::{Code, InvalidValue, invalid};
 use crate::reader::Reader;
 

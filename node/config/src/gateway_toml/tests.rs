@@ -1,6 +1,7 @@
 //! Tests for compiling `gateway.toml` and for reporting all of its errors in one pass.
 
-use ipsec::policy::Ppk;
+use ipsec::policy::suites::{modern_esp, modern_ike};
+use ipsec::policy::{Identity, Ppk, Start, Unique};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests for certificates, keys and CAs: valid combinations, and the diagnostics for invalid ones.
 
 use crypto::Secret;
-use ipsec::policy::IdKind;
+use ipsec::policy::{Auth, IdKind};
 
 use super::super::*;
 use crate::Report;

@@ -1,6 +1,7 @@
 //! Tests for password users, the setup that built-in clients expect, and its diagnostics.
 
 use crypto::mschapv2::PasswordHash;
+use ipsec::policy::{Auth, Identity};
 
 use super::super::*;
 use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};

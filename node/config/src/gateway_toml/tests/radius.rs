@@ -1,5 +1,7 @@
 //! Tests for RADIUS authentication settings and their diagnostics.
 
+use ipsec::policy::Auth;
+
 use super::super::*;
 use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
 
