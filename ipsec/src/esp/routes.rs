@@ -120,6 +120,15 @@ impl Prefix {
         prefixes
     }
 
+    /// Like `distinct`, without the prefixes that lie within another.
+    pub(super) fn outermost<'a>(selectors: impl IntoIterator<Item = &'a Selector>) -> Vec<Prefix> {
+        let mut prefixes = Prefix::distinct(selectors);
+        // Within a family, a prefix then directly precedes those that it contains.
+        prefixes.sort_by_key(|it| it.is_ipv4);
+        prefixes.dedup_by(|next, kept| next.is_ipv4 == kept.is_ipv4 && kept.joined(*next) == *kept);
+        prefixes
+    }
+
     /// Returns, for each family among `prefixes`, the longest prefix that covers all of them.
     pub(super) fn covering(prefixes: &[Prefix]) -> Vec<Prefix> {
         let of_family = |is_ipv4| prefixes.iter().copied().filter(move |it| it.is_ipv4 == is_ipv4);

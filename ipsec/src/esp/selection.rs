@@ -12,7 +12,7 @@
 //! one with many of both is entered under a single prefix that covers its sources. The test of the SA is exact anyway.
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Flow;
 use super::routes::{Prefix, Routes};
@@ -20,6 +20,9 @@ use crate::policy::Selector;
 
 /// The most SAs of one prefix that are tested one by one.
 const SCANNED_MAX: usize = 4;
+
+/// The most nested routes under which one packet tests the same SA again.
+const RETESTS_MAX: usize = 4;
 
 /// An SA is entered with a covering source if its pairs exceed both this number and this multiple of its prefixes.
 const PAIRS_MAX: usize = 1_024;
@@ -47,7 +50,7 @@ impl<R> Sources<R> {
         routes: impl IntoIterator<Item = &'a Selector>,
         local: impl IntoIterator<Item = &'a Selector>,
     ) -> Sources<R> {
-        let prefixes = Prefix::distinct(local);
+        let prefixes = Prefix::outermost(local);
         let is_large = prefixes.len() > FACTOR_MAX && {
             let (sources, routes) = (prefixes.len(), Prefix::distinct(routes).len());
             sources * routes > PAIRS_MAX.max(FACTOR_MAX * (sources + routes))
@@ -105,8 +108,14 @@ impl<T: Copy + Ord, R: Copy + Ord> Selection<T, R> {
 
     /// Returns the SA for `flow`. `admit` returns the rank with which an SA would carry the packet, if it would.
     pub fn select(&self, flow: &Flow, mut admit: impl FnMut(T) -> Option<R>) -> Option<T> {
-        self.routes.matches(flow.destination).find_map(|(prefix, sas)| {
-            let mut ranked = |sa| Some((admit(sa)?, sa));
+        // A peer can nest a hundred routes, and a test reads all its selectors. Only then does this set allocate.
+        let mut tested = BTreeSet::new();
+        self.routes.matches(flow.destination).enumerate().find_map(|(depth, (prefix, sas))| {
+            let mut ranked = |sa| {
+                // An SA that was tested under a longer route has refused the packet.
+                let has_refused = depth >= RETESTS_MAX && !tested.insert(sa);
+                if has_refused { None } else { Some((admit(sa)?, sa)) }
+            };
             let mut best = None;
             if sas.len() <= SCANNED_MAX {
                 best = sas.iter().copied().filter_map(ranked).max();
@@ -183,6 +192,21 @@ mod tests {
         assert_eq!(describe(0).unwrap().prefixes.len(), 1);
         assert_eq!(selection.select(&flow((1 << 20) + 508, 508), Some), Some(7));
         assert_eq!(selection.select(&flow(1 << 21, 508), Some), None);
+    }
+
+    #[test]
+    fn nested_selectors_do_not_multiply_the_tests() {
+        let nested = Vec::from_iter((0..24).map(|bits| Selector::addresses(ip(0), ip((1 << bits) - 1))));
+        // Only SA 0 admits the packet, and it has only the widest route.
+        let routes = |sa: usize| if sa == 0 { &nested[23..] } else { &nested[..] };
+        let describe = |sa: usize| Some(Sources::new(sa, routes(sa), &nested));
+        let (mut selection, mut tests) = (Selection::default(), [0; 20]);
+        (0..tests.len()).for_each(|sa| selection.insert(&Prefix::distinct(routes(sa)), sa, describe));
+        let found = selection.select(&flow(0, 0), |sa| {
+            tests[sa] += 1;
+            (sa == 0).then_some(sa)
+        });
+        assert_eq!((found, tests.into_iter().max()), (Some(0), Some(RETESTS_MAX + 1)));
     }
 
     proptest! {
