@@ -8,6 +8,7 @@ use crypto::Secret;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::message::{self, Outcome, RefusalKind, Request, Response, VERSION, WITNESS_VERSION};
 use super::pin;
@@ -21,6 +22,11 @@ use crate::transport::ALPN_JOIN;
 
 /// The timeout for connecting, and for the handshake. The response may take longer, because it waits for a commit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A member closes most connections from a network that floods it (`transport::slots`), and a node without a cluster closes
+/// all. So a closed connection is retried often, but only for 3 s.
+const CLOSED_RETRIES: u32 = 75;
+const CLOSED_RETRY_INTERVAL: Duration = Duration::from_millis(40);
 
 /// The joining node's attributes, key and token.
 #[derive(Debug)]
@@ -40,6 +46,11 @@ pub enum JoinError {
     OtherCluster { address: String },
     #[error("TLS handshake with {address} failed: {why}")]
     Tls { address: String, why: String },
+    #[error(
+        "{address} closed the connection during the TLS handshake: {why}; that node may not be a member of a cluster \
+         yet, or gets too many connections from this network"
+    )]
+    Closed { address: String, why: String },
     #[error("the cluster refused the join: {why}")]
     Refused { kind: RefusalKind, why: String },
     #[error("the connection to {address} failed before the response: {why}")]
@@ -65,7 +76,22 @@ pub async fn request_admission(
     applicant: &Applicant<'_>,
     timeout: Duration,
 ) -> Result<Admission, JoinError> {
-    let config = pin::client_config(applicant.token.ca_fingerprint, ALPN_JOIN)
+    let stream = connect(address, applicant.token).await?;
+    request_admission_over(stream, address, applicant, timeout).await
+}
+
+async fn connect(address: &str, token: &JoinToken) -> Result<TlsStream<TcpStream>, JoinError> {
+    for _ in 0..CLOSED_RETRIES {
+        match connect_once(address, token).await {
+            Err(JoinError::Closed { .. }) => tokio::time::sleep(CLOSED_RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+    connect_once(address, token).await
+}
+
+async fn connect_once(address: &str, token: &JoinToken) -> Result<TlsStream<TcpStream>, JoinError> {
+    let config = pin::client_config(token.ca_fingerprint, ALPN_JOIN)
         .map_err(|error| JoinError::Tls { address: address.to_owned(), why: error.to_string() })?;
     let unreachable = |why: String| JoinError::Unreachable { address: address.to_owned(), why };
     let tcp = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
@@ -73,11 +99,10 @@ pub async fn request_admission(
         Err(_) => return Err(unreachable(format!("no response within {CONNECT_TIMEOUT:?}"))),
     };
     let handshake = TlsConnector::from(Arc::new(config)).connect(pin::any_member(), tcp);
-    let stream = match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
-        Ok(stream) => stream.map_err(|error| handshake_error(address, &error))?,
-        Err(_) => return Err(unreachable(format!("no handshake within {CONNECT_TIMEOUT:?}"))),
-    };
-    request_admission_over(stream, address, applicant, timeout).await
+    match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
+        Ok(stream) => stream.map_err(|error| handshake_error(address, &error)),
+        Err(_) => Err(unreachable(format!("no handshake within {CONNECT_TIMEOUT:?}"))),
+    }
 }
 
 /// Sends a join request over `stream`, whose peer is already authenticated as a member.
@@ -144,9 +169,31 @@ fn handshake_error(address: &str, error: &io::Error) -> JoinError {
     match inner {
         Some(rustls::Error::InvalidCertificate(_)) => JoinError::OtherCluster { address },
         Some(inner) => JoinError::Tls { address, why: inner.to_string() },
-        None => JoinError::Tls {
-            address,
-            why: format!("{error}; that node may not be a member of a cluster yet"),
-        },
+        None => JoinError::Closed { address, why: error.to_string() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_that_is_closed_before_the_handshake_is_retried() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = tokio::spawn(async move {
+            for _ in 0..3 {
+                drop(listener.accept().await.unwrap());
+            }
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"this is no TLS record").await.unwrap();
+            stream
+        });
+        let error = connect(&address, &JoinToken::generate([0; 32])).await.unwrap_err();
+        assert!(matches!(error, JoinError::Tls { .. }), "{error}");
+        server.await.unwrap();
     }
 }

@@ -322,7 +322,7 @@ fn join_error(error: &JoinError, witness: bool) -> UserError {
             failure(Exit::Failed)
                 .hint("give this node another `name` in node.toml, restart it, and join again")
         }
-        JoinError::Unreachable { .. } | JoinError::Tls { .. } => {
+        JoinError::Unreachable { .. } | JoinError::Tls { .. } | JoinError::Closed { .. } => {
             failure(Exit::Failed).hint("the `advertise` address of a member, as HOST:PORT")
         }
         JoinError::OtherCluster { .. } => failure(Exit::Failed).hint(
