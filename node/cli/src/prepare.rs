@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
-use node_daemon::daemon::prepare::prepare;
+use node_daemon::daemon::prepare::{prepare, runtime_dir};
 use node_observe::stderr::{self, Level};
 use node_steering::tcp_tracking;
 
@@ -20,8 +20,10 @@ pub fn execute(args: &PrepareArgs) -> Result<Exit, UserError> {
     let invalid = || UserError::usage(format!("{}: {}", report.name, report.summary()));
     let config = config.ok_or_else(|| invalid().hint(format!("pontoon check {}", report.name)))?;
     let file = std::path::absolute(&args.config).map_err(|error| invalid().why(error))?;
-    if !config.is_witness() {
-        tcp_tracking::relax().into_iter().for_each(|change| stderr::print(Level::INFO, &change));
+    let report = |change: String| stderr::print(Level::INFO, &change);
+    // The unit starts the daemon even if a path cannot be prepared, so the setting does not wait for that.
+    if runtime_dir().is_some() && !config.is_witness() {
+        tcp_tracking::relax().into_iter().for_each(report);
     }
-    prepare(&file, &config, &|change| stderr::print(Level::INFO, &change)).map(|()| Exit::Done)
+    prepare(&file, &config, &report).map(|()| Exit::Done)
 }

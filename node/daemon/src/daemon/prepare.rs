@@ -82,7 +82,8 @@ pub(super) fn create_key(config: &NodeConfig) -> io::Result<()> {
     }
 }
 
-fn runtime_dir() -> Option<PathBuf> {
+/// Returns the runtime directory of the systemd unit, or `None` outside the unit.
+pub fn runtime_dir() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("RUNTIME_DIRECTORY")?).next()
 }
 

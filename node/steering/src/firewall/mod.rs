@@ -9,7 +9,7 @@ mod asymmetry;
 mod packet;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub use asymmetry::AsymmetryWatch;
 use ipsec::esp::flow::protocol::{ESP, TCP, UDP};
@@ -205,10 +205,12 @@ fn blocked_asymmetric(
 }
 
 /// Reports a chain that drops a tunnel's TCP segments only if they are invalid.
-fn blocked_invalid(tables: &[FilterTable], [tun, inside, _]: &[Interface; 3]) -> Option<String> {
+fn blocked_invalid(tables: &[FilterTable], [tun, inside, outside]: &[Interface; 3]) -> Option<String> {
     // Not all addresses, because a rule for the aliases of `snat` would then seem to accept the packet.
-    let any = masked(Ipv4Addr::UNSPECIFIED.into(), 1);
-    [(tun, inside), (inside, tun)].into_iter().find_map(|(from, to)| {
+    let families = [masked(Ipv4Addr::UNSPECIFIED.into(), 1), masked(Ipv6Addr::UNSPECIFIED.into(), 1)];
+    let directions = [(tun, inside), (inside, tun), (tun, outside), (outside, tun)];
+    let mut flows = families.into_iter().flat_map(|any| directions.map(|(from, to)| (any, from, to)));
+    flows.find_map(|(any, from, to)| {
         let dropped_by = |state| Packet { state, ..packet_to(any, from, Some(to)) }.dropped_by(tables);
         dropped_by(INVALID).filter(|_| dropped_by(ESTABLISHED).is_none())
     })
