@@ -132,7 +132,8 @@ impl Run {
 
     fn is_wanted(&self, name: &str) -> bool {
         // After a failed build, the tests that need it have not run.
-        !self.options.failed || [name, "build", "release build"].iter().any(|it| self.failed.contains(*it))
+        !self.options.failed
+            || [name, "build", "release build", "earlier releases"].iter().any(|it| self.failed.contains(*it))
     }
 
     fn record(&self, name: &'static str, work: impl FnOnce() -> Vec<Item>) {
