@@ -15,6 +15,10 @@ const PORT: u16 = 5_005;
 const OTHER_CLIENT: &str = "10.99.0.77";
 const OTHER_SERVER: &str = "10.10.0.77";
 const INTERNET: &str = "203.0.113.9";
+const OTHER_CLIENT6: &str = "fd00:99::77";
+const OTHER_SERVER6: &str = "fd00:10::77";
+/// The node's address on the outside link.
+const NODE6: &str = "2001:db8:7::2";
 
 fn forged_sources(env: &TestEnv) -> Result {
     let Connected { client: _client, mut node, world } = Connected::new(env)?;
@@ -25,6 +29,15 @@ fn forged_sources(env: &TestEnv) -> Result {
         outsider.address("lo", &format!("{source}/32"))?;
         outsider.ip(&format!("rule add pref 1 from {source} lookup 50"))?;
     }
+    world.gateway.address(OUTER_DEVICE, &format!("{NODE6}/64"))?;
+    outsider.address(OUTER_DEVICE, "2001:db8:7::10/64")?;
+    // With the neighbour known, no later packet waits for it.
+    outsider.run("ping", &["-nqc1", "-W5", NODE6])?;
+    outsider.ip(&format!("-6 route add default via {NODE6} table 50"))?;
+    for source in [OTHER_CLIENT6, OTHER_SERVER6] {
+        outsider.address("lo", &format!("{source}/128"))?;
+        outsider.ip(&format!("-6 rule add pref 1 from {source} lookup 50"))?;
+    }
     let chain = format!("type filter hook postrouting priority 0; udp dport {PORT} counter drop");
     world.gateway.run("nft", &[&format!("table inet passed {{ chain out {{ {chain}; }}; }}")])?;
     let is_forwarded = |from: &'static str, to: &'static str| -> Result<bool> {
@@ -34,15 +47,20 @@ fn forged_sources(env: &TestEnv) -> Result {
         outsider.within(move || UdpSocket::bind((from, 0))?.send_to(b"knock", (to, PORT)))??;
         Ok(passed()? > before)
     };
-    let forged = [(OTHER_CLIENT, "10.10.0.78"), (OTHER_SERVER, "10.99.0.78")];
+    let forged = [
+        (OTHER_CLIENT, "10.10.0.78"),
+        (OTHER_SERVER, "10.99.0.78"),
+        (OTHER_CLIENT6, "fd00:10::78"),
+        (OTHER_SERVER6, "fd00:99::78"),
+    ];
 
     wait_until!(TIMEOUT, is_forwarded(INTERNET, "10.99.0.78")?, "a reply to a full tunnel is not forwarded")?;
     for (from, to) in forged {
         ensure!(!is_forwarded(from, to)?, "cleartext from {from} to {to} was forwarded");
     }
-    wait_warning(&node, "forged-sources", "2 packets")?;
+    wait_warning(&node, "forged-sources", "4 packets")?;
     let dropped = node.metric("pontoon_esp_dropped_packets_total", "forged_source")?;
-    ensure!(dropped == 2.0, "{dropped} drops are counted");
+    ensure!(dropped == 4.0, "{dropped} drops are counted");
     world.client.run("ping", &["-nqc1", "-W5", &SERVER.to_string()])?;
 
     node.kill()?;
