@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::datagram::Datagram;
 use crate::limits;
 use crate::peer_address::{InputKind, Verdict};
-use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Purpose, Side, Step};
+use crate::record::{AgreedSa, CloseReason, IkeRecord, Outstanding, Phase, Purpose, Side, Step};
 use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType, ParseError, Payloads};
 
 use super::diagnosis::child::Requested;
@@ -300,7 +300,10 @@ impl Endpoint {
         payloads: &Payloads,
         ctx: &mut Context<'_>,
     ) -> Conclusion {
+        let is_closing = matches!(record.phase, Phase::Closing { .. });
         match &outstanding.purpose {
+            // The Delete of the IKE SA comes next, and also removes the Child SA that the peer has created.
+            purpose if is_closing && creates_child(purpose) => Conclusion::default(),
             Purpose::Liveness | Purpose::DeleteIke | Purpose::DeleteChildren { .. } => {
                 self.conclude_informational(record, &outstanding.purpose)
             }
@@ -369,6 +372,14 @@ impl Endpoint {
         let datagrams = Datagram::split(path.local, path.peer, &octets);
         let outstanding = Outstanding { message_id: record.next_request, octets, purpose: outgoing.purpose };
         Some((Step::Requested(Box::new(outstanding)), datagrams))
+    }
+}
+
+fn creates_child(purpose: &Purpose) -> bool {
+    match purpose {
+        Purpose::NewChild(_) | Purpose::RekeyChild(_) => true,
+        Purpose::FollowUp(ours) => matches!(ours.pending.sa, AgreedSa::Child(_)),
+        _ => false,
     }
 }
 

@@ -6,7 +6,7 @@ use ipsec::record::ChildRecord;
 use ipsec::wire::NotifyType;
 
 use crate::common::lab::selectors;
-use crate::start::Sites;
+use crate::start::{NAME, Sites};
 
 /// Returns sites with the children `lab`, `office` and `voice`, which Lyon starts as given.
 pub fn three_children(connection: Start, starts: [Option<Start>; 3]) -> Sites {
@@ -144,4 +144,22 @@ fn backoff_of_a_refused_pair_does_not_delay_a_closed_one() {
     sites.paris.submit(SaCommand::TerminateChild(record.spi, record.children[1].spi_in));
     sites.pass(0);
     assert_pairs(&sites, &PAIRS[..3]);
+}
+
+#[test]
+fn response_after_terminate_adds_no_child() {
+    let mut sites = Sites::initiating(|lyon, paris| {
+        add_child(lyon, "10.11.0.0/24", "10.21.0.0/24").start = Some(Start::None);
+        add_child(paris, "10.21.0.0/24", "10.11.0.0/24");
+    })
+    .connect();
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, StartTrigger::Administrator, ctx)));
+    let request = sites.lyon.sleep(0).remove(0);
+    let response = sites.paris.deliver(&request.reversed()).remove(0);
+    assert_eq!(sites.paris.only().children.len(), 2);
+    sites.lyon.command(SaCommand::Terminate(sites.lyon.only().spi));
+    sites.lyon.deliver(&response.reversed());
+    assert!(sites.lyon.records.values().all(|it| it.children.is_empty()));
+    sites.pass_in_steps(500);
+    assert!(sites.paris.records.values().all(|it| it.children.len() < 2), "the Delete has reached the peer");
 }
