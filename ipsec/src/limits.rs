@@ -92,8 +92,11 @@ pub mod unauthenticated {
     /// The unproven sources together must leave this many times their own use free. Cookies are required beyond that.
     pub const UNPROVEN_WORK_RESERVE: u64 = 8;
     pub const UNPROVEN_HALF_OPEN_RESERVE: u64 = 3;
-    /// An attempt that has begun continues until its source has used this many times the free work.
-    pub const CONTINUATION_FACTOR: u64 = 3;
+    /// An attempt that has begun continues until its source has used this percentage of the free work. A new one needs
+    /// less than 100.
+    pub const CONTINUATION_PERCENT: u64 = 300;
+    /// The same for the request that begins EAP.
+    pub const BEGIN_EAP_PERCENT: u64 = 120;
 }
 
 /// Estimates of CPU time, in microseconds. `Group::cost_us` has those of key exchanges.
@@ -261,6 +264,8 @@ pub mod relocation {
     pub const BACKGROUND_SPACING_MS: u64 = 100;
     /// Retransmissions of an address update from the new address alone. The next also uses the old one.
     pub const DIRECT_TRIES: u32 = 1;
+    /// A new owner waits this long before it moves or deletes the IKE SAs of a service address that it lacks.
+    pub const GONE_GRACE_MS: u64 = 10_000;
     /// Half-open IKE SAs at which new peers are redirected to another node.
     pub const HALF_OPEN_BEFORE_REDIRECT: usize = 16;
     /// Redirects that a connection follows in one period (RFC 5685, 7).

@@ -18,8 +18,9 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::limits::unauthenticated::{
-    CONTINUATION_FACTOR, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_ATTEMPT_US, LIGHT_RESERVE_US, LIGHT_USE_US,
-    MIRRORED_BYTES, UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE, WORK_US,
+    BEGIN_EAP_PERCENT, CONTINUATION_PERCENT, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_ATTEMPT_US,
+    LIGHT_RESERVE_US, LIGHT_USE_US, MIRRORED_BYTES, UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE,
+    WORK_US,
 };
 use crate::limits::{login, work};
 use crate::policy::Identity;
@@ -58,6 +59,15 @@ pub(super) enum Source {
     #[default]
     Unproven,
     Proven(IpAddr),
+}
+
+/// What an authentic request does for its attempt. One that begins EAP gets less of the share, so that a burst of them from
+/// one address does not stop the attempts that are about to succeed and refund their work.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Stage {
+    /// The response has our signature, and several more exchanges follow.
+    BeginsEap,
+    Continues,
 }
 
 /// One attempt's use of the quotas. It holds a half-open SA until it is dropped. The default is not limited.
@@ -175,7 +185,7 @@ impl Permit {
     }
 
     /// Admits and charges an authentic request of the attempt. It proves `address`, to which the keys were sent.
-    pub fn continue_with(&mut self, address: IpAddr, work_us: u64, now: Millis) -> bool {
+    pub fn continue_with(&mut self, address: IpAddr, stage: Stage, work_us: u64, now: Millis) -> bool {
         let Some(quotas) = &self.quotas else { return true };
         let mut tables = quotas.lock();
         let proven = Source::proven(address);
@@ -191,8 +201,12 @@ impl Permit {
         let held_us = shares.held(proven);
         let is_light = held_us.saturating_sub(self.charged_us) <= LIGHT_USE_US
             && self.charged_us + work_us <= LIGHT_ATTEMPT_US;
-        let has_room =
-            (is_light || held_us < CONTINUATION_FACTOR * shared_free(shares)) && fits(shares, work_us);
+        let percent = match stage {
+            Stage::BeginsEap => BEGIN_EAP_PERCENT,
+            Stage::Continues => CONTINUATION_PERCENT,
+        };
+        let has_share = 100 * held_us < percent * shared_free(shares);
+        let has_room = (is_light || has_share) && fits(shares, work_us);
         if has_room {
             shares.add(proven, work_us);
             self.charged_us += work_us;
@@ -272,7 +286,7 @@ mod tests {
         assert!(18_000 * admitted as u64 <= WORK_US.burst, "{admitted} attempts");
         let mut permit = quotas.admit(Source::proven(host(255)), 200, Millis(0)).unwrap();
         permit.charge(200);
-        assert!(permit.continue_with(host(255), 2_000, Millis(0)));
+        assert!(permit.continue_with(host(255), Stage::BeginsEap, 2_000, Millis(0)));
     }
 
     #[test]
@@ -285,11 +299,37 @@ mod tests {
             let log_in = |_| {
                 let mut permit = quotas.admit(Source::proven(host(1)), 18_000, Millis(0))?;
                 permit.charge(18_000);
-                permit.continue_with(host(1), 5_000, Millis(0)).then(|| permit.refund(limited, Millis(0)))
+                permit
+                    .continue_with(host(1), Stage::Continues, 5_000, Millis(0))
+                    .then(|| permit.refund(limited, Millis(0)))
             };
             let logins = (0..10_000).map_while(log_in).count();
             assert!(expected.contains(&logins), "{logins} logins");
             assert_eq!(quotas.lock().half_open.free(), HALF_OPEN);
+        }
+    }
+
+    #[test]
+    fn burst_of_eap_logins_from_one_address_leaves_room_to_finish() {
+        // EAP-TLS with a key of RSA-4096, after X25519 or after MODP-3072, whose key exchanges fill the share.
+        // All attempts advance together, and no time passes.
+        for exchange_us in [200, 9_000] {
+            let (quotas, now) = (Quotas::default(), Millis(0));
+            let mut waiting = flood(&quotas, Source::proven(host(1)), exchange_us);
+            while !waiting.is_empty() {
+                let begins = |it: &mut Permit| it.continue_with(host(1), Stage::BeginsEap, 8_300, now);
+                let mut begun: Vec<Permit> = waiting.extract_if(.., begins).collect();
+                assert!(!begun.is_empty(), "{} attempts cannot begin", waiting.len());
+                for work_us in [100, 1_200, 1_200, 100] {
+                    assert!(begun.iter_mut().all(|it| it.continue_with(
+                        host(1),
+                        Stage::Continues,
+                        work_us,
+                        now
+                    )));
+                }
+                begun.into_iter().for_each(|it| it.refund(None, now));
+            }
         }
     }
 
@@ -309,7 +349,9 @@ mod tests {
     fn one_long_attempt_stays_within_the_share_of_its_source() {
         let quotas = Quotas::default();
         let mut permit = quotas.admit(Source::proven(host(1)), 200, Millis(0)).unwrap();
-        (100..15_000).rev().for_each(|work_us| _ = permit.continue_with(host(1), work_us, Millis(0)));
+        (100..15_000)
+            .rev()
+            .for_each(|work_us| _ = permit.continue_with(host(1), Stage::Continues, work_us, Millis(0)));
         assert!(quotas.admit(Source::proven(host(2)), 18_000, Millis(0)).is_some());
     }
 
@@ -323,7 +365,8 @@ mod tests {
     fn collected_attempts_cannot_spend_more_than_their_share_later() {
         let quotas = Quotas::default();
         let mut collected = flood(&quotas, Source::proven(host(1)), 100);
-        let continued = collected.iter_mut().map(|it| it.continue_with(host(1), 10_000, Millis(0)));
+        let continued =
+            collected.iter_mut().map(|it| it.continue_with(host(1), Stage::Continues, 10_000, Millis(0)));
         assert_eq!(continued.filter(|is_admitted| *is_admitted).count(), 130);
         assert!(quotas.admit(Source::proven(host(2)), 200, Millis(0)).is_some());
     }

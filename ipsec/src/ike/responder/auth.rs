@@ -16,6 +16,7 @@ use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType, Payloads};
 use super::half_open::{HalfOpen, Progress, VerifiedAuth};
 use crate::ike::diagnosis::abandoned::Arrived;
 use crate::ike::diagnosis::{Cause, Failure, authentication as explain};
+use crate::ike::quotas::Stage;
 use crate::ike::{
     Action, Context, DropReason, Endpoint, Event, ExchangeResult, authentication, fragments, mobike,
 };
@@ -60,7 +61,10 @@ impl Endpoint {
         let decrypted = self.fragments.open(header, &datagram.octets, &half_open.open, ctx.now)?;
         half_open.trace.unanswered = if decrypted.is_some() { Arrived::Request } else { Arrived::Fragments };
         let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
-        if !half_open.permit.continue_with(half_open.path.peer.ip(), decrypted.work_us(), ctx.now) {
+        let lacks_auth = decrypted.payloads.as_ref().is_ok_and(|payloads| payloads.auth().is_none());
+        let begins_eap = due == ExchangeType::IKE_AUTH && half_open.progress.eap.is_none() && lacks_auth;
+        let stage = if begins_eap { Stage::BeginsEap } else { Stage::Continues };
+        if !half_open.permit.continue_with(half_open.path.peer.ip(), stage, decrypted.work_us(), ctx.now) {
             return Err(DropReason::Quota);
         }
         half_open.longest = decrypted.longest.or(half_open.longest);
