@@ -11,6 +11,7 @@ use crate::types::Spi;
 use crate::wire::{Header, Notify, NotifyType, Payloads};
 
 use super::Context;
+use super::path_change::Ends;
 use super::responder::half_open::Announced;
 
 /// SHA-1(SPIi | SPIr | address | port), with the SPIs of the message that carries it.
@@ -63,36 +64,39 @@ impl Faking {
     pub fn of_request(request: &Datagram, payloads: &Payloads, ctx: &Context<'_>) -> Faking {
         let mut connections = ctx.gateway.offers_for(request.peer.ip());
         connections.retain(|it| it.is_served_at(request.local.ip()));
-        Faking::of(&connections, request.local, Announced::of(payloads).redirect, ctx)
+        Faking::of(&connections, (request.local, request.peer), Announced::of(payloads).redirect, ctx)
     }
 
     /// For an established IKE SA. A NAT that its IKE_SA_INIT has reported must not seem to disappear.
     pub fn of_sa(record: &IkeRecord, local: SocketAddr, ctx: &Context<'_>) -> Faking {
-        let mut connections = ctx.gateway.offers_for(record.ike_path().peer.ip());
+        let peer = record.ike_path().peer;
+        let mut connections = ctx.gateway.offers_for(peer.ip());
         connections.retain(|it| it.is_served_at(local.ip()));
-        connections.extend(ctx.gateway.connection(&record.connection));
-        Faking::of(&connections, local, record.peer_supports.redirect, ctx)
+        let own = ctx.gateway.connection(&record.connection);
+        connections.extend(own);
+        let is_site = own.is_some_and(|it| it.pools.is_empty());
+        Faking::of(&connections, (local, peer), is_site || record.peer_supports.redirect, ctx)
     }
 
     /// For our own IKE_SA_INIT, which no connection with a pool sends.
-    pub fn of_call(connection: &Connection, local: SocketAddr, ctx: &Context<'_>) -> Faking {
-        Faking::of(&[connection], local, false, ctx)
+    pub fn of_call(connection: &Connection, ctx: &Context<'_>) -> Faking {
+        Faking(connection.encap || ctx.view.forces_encapsulation())
     }
 
     fn of(
         connections: &[&Connection],
-        local: SocketAddr,
-        follows_redirects: bool,
+        (local, peer): Ends,
+        is_not_android: bool,
         ctx: &Context<'_>,
     ) -> Faking {
         let is_forced = ctx.view.forces_encapsulation();
         let may_be_android = local.ip().to_canonical().is_ipv6()
-            && !follows_redirects
+            && !is_not_android
             && connections.iter().any(|it| !it.pools.is_empty());
         let requires_udp = |it: &&Connection| {
             if may_be_android {
                 // A site that may call from anywhere must not decide for all phones, unless it asks for that.
-                it.pools.is_empty() && (it.encap || is_forced && !it.remote_address.is_any())
+                it.pools.is_empty() && (it.encap || is_forced && it.remote_address.singles_out(peer.ip()))
             } else {
                 it.encap || is_forced
             }

@@ -70,6 +70,12 @@ impl RemoteAddress {
         self.rank(peer).is_some()
     }
 
+    /// Returns true if an entry matches `peer`, other than one for all addresses such as `::/0`.
+    pub(crate) fn singles_out(&self, peer: IpAddr) -> bool {
+        let is_all = |entry: &PeerAddress| matches!(entry, PeerAddress::Range(first, last) if prefix_of(*first, *last) == Some(0));
+        self.0.iter().any(|entry| !is_all(entry) && entry.rank(peer.to_canonical()).is_some())
+    }
+
     /// Returns how specifically the best entry matches `peer`, or `None` if none does. Higher is better, in
     /// strongSwan's order: an address or a name, then networks by prefix length, then other ranges and any address.
     pub fn rank(&self, peer: IpAddr) -> Option<u8> {

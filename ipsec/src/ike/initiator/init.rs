@@ -71,7 +71,7 @@ impl Endpoint {
         payloads.push(Ke::new(init.private.group(), init.private.public()));
         payloads.push(init.nonce.clone());
         //= IK-27
-        nat::notifies(init.spi, Spi(0), nat::Faking::of_call(connection, local, ctx).source(local), peer)
+        nat::notifies(init.spi, Spi(0), nat::Faking::of_call(connection, ctx).source(local), peer)
             .into_iter()
             .for_each(|it| payloads.push(it));
         //= IK-29
@@ -227,7 +227,7 @@ fn accept_response(
     let keys = keys::initial(suite, &shared, nonces, init.spi, header.spi_r);
     let (local, peer) = (datagram.local, datagram.peer);
     let (peer_behind_nat, we_behind_nat) =
-        nat::Faking::of_call(connection, local, ctx).on_path(header, payloads, datagram);
+        nat::Faking::of_call(connection, ctx).on_path(header, payloads, datagram);
     let port = if peer_behind_nat || we_behind_nat { PORT_NAT_T } else { PORT_IKE };
     let [local, peer] = [local, peer].map(|end| SocketAddr::new(end.ip(), port));
     Ok(Negotiated {
