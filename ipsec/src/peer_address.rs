@@ -61,10 +61,10 @@ pub(crate) enum Verdict {
 }
 
 impl ProvenAddress {
-    /// Returns the peer's address, if the connection makes it a selector. IKE_AUTH must then have kept the address of
+    /// Returns the peer's address on the path of an IKE SA, if the connection makes it a selector. IKE_AUTH must then have kept the address of
     /// IKE_SA_INIT, and only a return routability check changes it.
-    pub fn of(connection: &Connection, record: &IkeRecord) -> Option<ProvenAddress> {
-        connection.selects_outer_addresses().then(|| ProvenAddress(record.path.peer.ip().to_canonical()))
+    pub fn of(connection: &Connection, path: Path) -> Option<ProvenAddress> {
+        connection.selects_outer_addresses().then(|| ProvenAddress(path.peer.ip().to_canonical()))
     }
 
     /// Returns the address, unless routing it into a tunnel of `connection` would take the traffic of another host.

@@ -25,8 +25,8 @@ use crate::limits;
 use crate::peer_address::ProvenAddress;
 use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, Selector};
 use crate::record::{
-    AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, IkeRecord, NewChild, PendingSa,
-    Phase, Purpose, SharedSecrets, Side,
+    AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, IkeRecord, NewChild, Path,
+    PendingSa, Phase, Purpose, SharedSecrets, Side,
 };
 use crate::types::{ChildSpi, EspSeq};
 use crate::wire::{GroupId, Ke, Nonce, Notify, NotifyType, Payload, Payloads, Proposal, ProtocolId, Sa, Ts};
@@ -277,14 +277,21 @@ pub(super) struct RequestedChild<'a> {
 
 impl<'a> RequestedChild<'a> {
     /// Describes a request for a new Child SA with the selectors of `policy`.
-    pub fn new(requested: &'a NewChild, policy: &'a Child, record: &IkeRecord) -> RequestedChild<'a> {
+    pub fn new(
+        requested: &'a NewChild,
+        policy: &'a Child,
+        record: &IkeRecord,
+        gateway: &Gateway,
+    ) -> RequestedChild<'a> {
+        let connection = gateway.connection(&record.connection);
+        let remote_ts = connection.map(|it| remote_ts_to_request(gateway, it, policy, record.path));
         RequestedChild {
             name: &requested.name,
             spi_in: requested.spi_in,
             private: requested.private.as_ref(),
             additional: requested.additional,
             local_ts: policy.local_selectors(&[record.path.local.ip()]),
-            remote_ts: policy.remote_selectors(&[record.path.peer.ip()]),
+            remote_ts: remote_ts.unwrap_or_default(),
             replaces: None,
         }
     }
@@ -365,10 +372,22 @@ pub(super) fn dynamic_addresses(
     record: &IkeRecord,
     leases: &[IpAddr],
 ) -> Vec<IpAddr> {
-    match ProvenAddress::of(connection, record) {
+    match ProvenAddress::of(connection, record.path) {
         Some(proven) => Vec::from_iter(proven.as_selector(connection, gateway)),
         None => leases.to_vec(),
     }
+}
+
+/// Returns the remote selectors of our request for `policy`. They have the peer's outer address only if the peer's own
+/// request would get it (I15).
+pub(super) fn remote_ts_to_request<'a>(
+    gateway: &Gateway,
+    connection: &Connection,
+    policy: &'a Child,
+    path: Path,
+) -> Cow<'a, [Selector]> {
+    let proven = ProvenAddress::of(connection, path).filter(|_| policy.has_dynamic_remote());
+    policy.remote_selectors(proven.and_then(|it| it.as_selector(connection, gateway)).as_slice())
 }
 
 fn agree_new(

@@ -7,10 +7,11 @@ use ipsec::client::{self, Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, SaCommand};
 use ipsec::limits::ROUTABILITY_RETRY_MS;
-use ipsec::policy::{Dialect, Gateway, PeerAddress, Selector};
+use ipsec::policy::{Dialect, Gateway, PeerAddress, PeerName, Selector};
 use ipsec::record::{CloseReason, IkeRecord, Phase, Purpose};
 use ipsec::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
+use crate::children::add_child;
 use crate::common::crafted;
 use crate::common::lab::{CLIENT, GATEWAY, Lab, client_config, net, policy};
 use crate::start::Sites;
@@ -223,13 +224,18 @@ fn encap_puts_esp_into_udp_without_a_nat() {
 
 #[test]
 fn over_ipv6_no_nat_is_reported_to_a_client_that_may_be_android() {
-    for (own_addresses, encap, follows_redirects) in
-        [(true, false, false), (false, true, false), (true, false, true)]
-    {
+    // The last column is the `remote.address` of a site beside the clients.
+    for (own_addresses, encap, follows_redirects, site_range) in [
+        (true, false, false, None),
+        (true, false, false, Some(("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"))),
+        (false, true, false, None),
+        (true, false, true, None),
+    ] {
         let mut gateway = policy();
         gateway.connections[0].encap = encap;
         let mut site = without_pool().connections.remove(0);
         site.name = "site".into();
+        site.remote_address.0.extend(site_range.map(|(first, last)| PeerAddress::Range(ip(first), ip(last))));
         gateway.connections.push(site);
         let mut lab = Lab::with(gateway);
         lab.cluster.behind_nat = own_addresses;
@@ -329,6 +335,37 @@ fn outer_address_in_a_local_ts_is_a_selector_only_if_it_is_listed() {
         }
         let (lab, _) = log_in(gateway, without_address(), false);
         assert_eq!(lab.only().selects_outer_address(), expected, "{local_ts}, listed: {is_listed}");
+    }
+}
+
+#[test]
+fn dialled_name_that_resolves_into_a_local_ts_gets_no_child_for_its_address() {
+    for position in ["only", "first", "last", "beside a network"] {
+        let mut sites = Sites::initiating(|lyon, paris| {
+            let name = PeerName::new("paris.example.org");
+            name.finish_lookup(u64::MAX, paris.addresses.clone());
+            lyon.connections[0].remote_address.0 = vec![PeerAddress::Name(name)];
+            let host = add_child(lyon, "198.51.100.0/24", "10.30.0.0/16");
+            host.remote_ts.clear();
+            host.dynamic.remote = vec![Selector::network(net("0.0.0.0/0"))];
+            add_child(paris, "198.51.100.40/32", "0.0.0.0/0");
+            lyon.connections[0].children[0].local_ts.push(Selector::network(net("198.51.100.0/24")));
+            match position {
+                "only" => drop(lyon.connections[0].children.remove(0)),
+                "first" => lyon.connections[0].children.reverse(),
+                "beside a network" => {
+                    let host = lyon.connections[0].children.remove(1);
+                    lyon.connections[0].children[0].dynamic = host.dynamic;
+                }
+                _ => {}
+            }
+        });
+        sites.pass_in_steps(3_000);
+        assert!(sites.lyon.records.values().all(|it| !it.selects_outer_address()));
+        let children: usize = sites.lyon.records.values().map(|it| it.children.len()).sum();
+        assert_eq!(children, usize::from(position != "only"), "{position}");
+        let is_reported = sites.failures().iter().any(|(reason, _)| reason.contains("lies in a local_ts"));
+        assert_eq!(is_reported, position != "beside a network", "{position}");
     }
 }
 

@@ -19,8 +19,9 @@ use crate::wire::{
     Proposal, Sa, Ts,
 };
 
+use super::child::ADDRESS_LEFT_OUT;
 use crate::ike::authentication::AuthInput;
-use crate::ike::create_child::{RequestedChild, child_from_response};
+use crate::ike::create_child::{RequestedChild, child_from_response, remote_ts_to_request};
 use crate::ike::diagnosis::authentication::with_ppk;
 use crate::ike::diagnosis::{Cause, Failure, Reason, format, peer_error};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
@@ -91,10 +92,16 @@ impl Endpoint {
         let local_id = connection.own_identity(None, path.local.ip());
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
         let (mut seal, open) = made.ok_or(Cause::Internal.because("the keys do not fit the suite"))?;
-        let policy = self.starts.wanted(connection).next();
+        // `maintain` reports a child that is passed over.
+        let remote_ts_of = |policy| remote_ts_to_request(ctx.gateway, connection, policy, path);
+        let policy = self.starts.wanted(connection).min_by_key(|policy| remote_ts_of(policy).is_empty());
         let policy = policy
             .or(connection.children.first())
             .ok_or(Cause::Reconfigured.because("the connection has no child"))?;
+        let remote_ts = remote_ts_of(policy).into_owned();
+        if remote_ts.is_empty() {
+            return Err(ADDRESS_LEFT_OUT);
+        }
         let spi_in = self.fresh_child_spi(ctx).ok_or(Cause::Internal.because("no free SPI"))?;
 
         let id_i = Id::new(&local_id);
@@ -128,7 +135,7 @@ impl Endpoint {
         if connection.childless != Childless::Force {
             payloads.push(Sa::new(proposals.collect()));
             payloads.push(Payload::TsI(Ts::new(policy.local_selectors(&[path.local.ip()]).into_owned())));
-            payloads.push(Payload::TsR(Ts::new(policy.remote_selectors(&[path.peer.ip()]).into_owned())));
+            payloads.push(Payload::TsR(Ts::new(remote_ts)));
         }
         announce_fragments(&mut payloads);
         ppk_notifies.into_iter().chain(message_id_sync::offer()).for_each(|notify| payloads.push(notify));
@@ -269,7 +276,7 @@ impl Endpoint {
         let policy = connection.children.iter().find(|policy| policy.name == ours.child.name);
         let nonces = Nonces { initiator: &ours.child.nonce, responder: &ours.nonce_r };
         let made = policy.and_then(|policy| {
-            let requested = RequestedChild::new(&ours.child, policy, record);
+            let requested = RequestedChild::new(&ours.child, policy, record, ctx.gateway);
             keyed_child(record, &child_from_response(record, &requested, nonces, payloads, ctx)?)
         });
         match made {

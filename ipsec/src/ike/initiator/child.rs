@@ -13,8 +13,8 @@ use crate::wire::{ExchangeType, NotifyType, Payloads};
 
 use super::failure_event;
 use super::gap::{Gap, Pair, gaps, serves, with_siblings};
-use crate::ike::create_child::{RequestedChild, child_from_response, dynamic_addresses};
-use crate::ike::diagnosis::{Cause, peer_error};
+use crate::ike::create_child::{RequestedChild, child_from_response, remote_ts_to_request};
+use crate::ike::diagnosis::{Cause, Reason, peer_error};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::{keyed_child, new_child};
 use crate::ike::informational::delete_ike;
@@ -34,6 +34,10 @@ pub(in crate::ike) struct Round {
     /// The pairs for which the peer has created a Child SA with other networks. Only an administrator repeats them.
     abandoned: BTreeSet<Pair>,
 }
+
+/// The failure of a child whose only remote selector stands for an address that the peer may not have (I15).
+pub(super) const ADDRESS_LEFT_OUT: Reason =
+    Cause::Selectors.because("the peer's outer address is routed elsewhere or lies in a local_ts");
 
 impl Endpoint {
     /// Begins a round for these children, or adds them to the current one.
@@ -67,15 +71,13 @@ impl Endpoint {
         let sas = with_siblings(record, ctx);
         // A rekey needs room for one more Child SA.
         let has_room = record.children.len() + 1 < CHILDREN_PER_IKE_SA;
-        // Our request must not give the peer an address that its own request would be refused.
-        let admits_address = !dynamic_addresses(ctx.gateway, connection, record, &[]).is_empty();
         let is_eligible = |policy: &&Child| {
             has_room
                 && round.children.contains(&policy.name)
-                && (admits_address || !policy.has_dynamic_remote())
+                && !remote_ts_to_request(ctx.gateway, connection, policy, record.path).is_empty()
         };
         let next = connection.children.iter().filter(is_eligible).find_map(|policy| {
-            let gap = gaps(policy, record, &sas).into_iter().find(|gap| {
+            let gap = gaps(ctx.gateway, connection, policy, record, &sas).into_iter().find(|gap| {
                 !round.answered.contains(gap) && gap.pair.is_none_or(|pair| !round.abandoned.contains(&pair))
             })?;
             Some((policy, gap))
@@ -99,7 +101,8 @@ impl Endpoint {
         let allowed = |group: &_| esp.iter().any(|suite| suite.group.is_none_or(|own| own == *group));
         let group = preferred.filter(allowed).or(esp.first()?.group);
         let local = policy.local_selectors(&[record.path.local.ip()]);
-        let remote = policy.remote_selectors(&[record.path.peer.ip()]);
+        let connection = ctx.gateway.connection(&record.connection)?;
+        let remote = remote_ts_to_request(ctx.gateway, connection, policy, record.path);
         let selectors = (&local[..], &remote[..]);
         let selectors = pair.as_ref().map_or(selectors, |(ours, theirs)| (from_ref(ours), from_ref(theirs)));
         let wanted = (&esp[..], group, record.suite.additional);
@@ -160,7 +163,7 @@ impl Endpoint {
             let nonces = Nonces { initiator: &requested.nonce, responder: &nonce_r.0 };
             child_from_response(
                 record,
-                &RequestedChild::new(requested, policy, record),
+                &RequestedChild::new(requested, policy, record, ctx.gateway),
                 nonces,
                 payloads,
                 ctx,

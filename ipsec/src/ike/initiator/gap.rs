@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
+use crate::ike::create_child::remote_ts_to_request;
 use crate::ike::{Context, reauth};
 use crate::limits::CHILDREN_PER_IKE_SA;
-use crate::policy::{Child, Connection, Selector};
+use crate::policy::{Child, Connection, Gateway, Selector};
 use crate::record::{ChildPhase, ChildRecord, IkeRecord, Phase};
 
 /// One local and one remote selector of a configured child.
@@ -23,11 +24,15 @@ pub(super) struct Gap {
 /// Returns the names of the children that `sas` lack, wholly or in part. `record` is the one of them whose addresses
 /// stand for `dynamic` selectors.
 pub fn incomplete_children(
+    gateway: &Gateway,
     connection: &Connection,
     record: &IkeRecord,
     sas: &[Arc<IkeRecord>],
 ) -> Vec<String> {
-    let incomplete = connection.children.iter().filter(|policy| !gaps(policy, record, sas).is_empty());
+    let incomplete = connection
+        .children
+        .iter()
+        .filter(|policy| !gaps(gateway, connection, policy, record, sas).is_empty());
     incomplete.map(|policy| policy.name.clone()).collect()
 }
 
@@ -42,7 +47,13 @@ pub(super) fn with_siblings(record: &IkeRecord, ctx: &Context<'_>) -> Vec<Arc<Ik
 }
 
 /// Returns the gaps of one child in configuration order, up to the number that an IKE SA has room for.
-pub(super) fn gaps(policy: &Child, record: &IkeRecord, sas: &[Arc<IkeRecord>]) -> Vec<Gap> {
+pub(super) fn gaps(
+    gateway: &Gateway,
+    connection: &Connection,
+    policy: &Child,
+    record: &IkeRecord,
+    sas: &[Arc<IkeRecord>],
+) -> Vec<Gap> {
     let gap = |pair| Gap { child: policy.name.clone(), pair };
     let is_open =
         |sa: &&ChildRecord| sa.name == policy.name && !matches!(sa.phase, ChildPhase::Closing { .. });
@@ -51,7 +62,7 @@ pub(super) fn gaps(policy: &Child, record: &IkeRecord, sas: &[Arc<IkeRecord>]) -
         return vec![gap(None)];
     }
     let local = policy.local_selectors(&[record.path.local.ip()]);
-    let remote = policy.remote_selectors(&[record.path.peer.ip()]);
+    let remote = remote_ts_to_request(gateway, connection, policy, record.path);
     let has_all = |wanted: &[Selector], agreed: &[Selector]| {
         wanted == agreed || wanted.iter().all(|it| overlaps(it, agreed))
     };

@@ -40,6 +40,7 @@ use crate::record::{CloseReason, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment, Spi};
 use crate::wire::{ExchangeType, NotifyType};
 
+use super::create_child::remote_ts_to_request;
 use super::diagnosis::{Cause, Failure, Reason};
 use super::initiator::init::Init;
 use super::initiator::intermediate::Intermediate;
@@ -234,8 +235,15 @@ impl Endpoint {
         }
         let names = start.due_children(connection, up, ctx);
         if !names.is_empty() {
+            let mut due = connection.children.iter().filter(|policy| names.contains(&policy.name));
+            let is_left_out =
+                due.any(|policy| remote_ts_to_request(ctx.gateway, connection, policy, up.path).is_empty());
             self.starts.notify(up, NoticeKind::RequestChildren { names, by_administrator: false });
-            return None;
+            return is_left_out.then(|| {
+                let failure = (child::ADDRESS_LEFT_OUT.into(), None);
+                let event = failure_event(&connection.name, failure, Some(up.path.peer.ip()), None, ctx);
+                Action::Send { datagrams: Vec::new(), events: vec![event] }
+            });
         }
         // The old IKE SA stays while the new one acquires its remaining pairs of networks.
         if up.requested_child().is_some() || self.sas.get(&up.spi).is_some_and(|sa| sa.timers.has_commands())

@@ -34,7 +34,8 @@ impl Start {
             |child: &Child| connection.start_of(child) == When::Always || demanded.contains(&child.name);
         let compared =
             connection.children.iter().filter(|child| is_wanted(child) || !self.retries.is_empty());
-        let missing: Vec<Gap> = compared.flat_map(|child| gaps(child, up, &sas)).collect();
+        let missing: Vec<Gap> =
+            compared.flat_map(|child| gaps(ctx.gateway, connection, child, up, &sas)).collect();
         self.retries.retain(|gap, retry| now.since(retry.since) < CHILD_STABLE_MS || missing.contains(gap));
         // The side that opened the IKE SA requests first.
         let grace_ms = if up.initiator == Side::Peer { CHILD_GRACE_MS } else { 0 };

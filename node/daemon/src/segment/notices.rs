@@ -77,7 +77,7 @@ pub fn incomplete_children(state: &State, gateway: &Gateway, spi: Spi) -> Option
     let sas = sas_of(state, &record.connection, Some(&record.peer_id));
     let sas: Vec<_> =
         sas.filter(|sa| sa.phase == Phase::Established && !state.stale().has_ike(sa.spi)).cloned().collect();
-    Some(ike::incomplete_children(gateway.connection(&record.connection)?, record, &sas))
+    Some(ike::incomplete_children(gateway, gateway.connection(&record.connection)?, record, &sas))
 }
 
 /// Returns the reason if `event` reports a failed request of ours for this connection.

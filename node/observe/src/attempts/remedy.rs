@@ -138,7 +138,7 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         }
         Cause::Selectors => format!(
             "make the networks overlap on both sides: change them on the peer, or the child's local_ts and \
-             remote_ts in {table}"
+             remote_ts in {table}; an outer address that is routed elsewhere must be in remote.address"
         ),
         Cause::PoolFull => {
             "add addresses to the pool under [pools], or end unused tunnels (pontoon sas lists them)".into()
