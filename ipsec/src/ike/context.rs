@@ -63,6 +63,14 @@ pub trait View {
     fn node_addresses(&self) -> Vec<NodeAddress> {
         Vec::new()
     }
+    /// Returns true if this node lacks a service address that the cluster has, and so serves segments only in an emergency.
+    fn is_unfit(&self) -> bool {
+        false
+    }
+    /// Returns true if all members can store an address update of ours, which needs cluster version 3.
+    fn supports_address_updates(&self) -> bool {
+        true
+    }
     /// Returns true if ESP must be UDP-encapsulated because of a 1:1 NAT, which public addresses hide from NAT detection.
     fn forces_encapsulation(&self) -> bool {
         false

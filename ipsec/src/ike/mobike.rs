@@ -44,10 +44,9 @@ pub(super) fn announcements(
     ctx: &Context<'_>,
 ) -> Vec<Notify> {
     let nodes = Nodes::of(ctx);
-    let mut addresses = nodes.serving();
-    match nodes.share_addresses() {
-        true => addresses.extend(connection.service_addresses(ctx.gateway)),
-        false => mobility.announced = digest(&addresses),
+    let addresses = nodes.offered(connection, ctx.gateway);
+    if !nodes.share_addresses() {
+        mobility.announced = digest(&addresses);
     }
     let list = address_list(mobility.path.local.ip(), &addresses, connection);
     [vec![Notify::bare(NotifyType::MOBIKE_SUPPORTED)], list].concat()

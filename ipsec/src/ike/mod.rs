@@ -464,6 +464,7 @@ impl Endpoint {
 
     /// Applies a new configuration: queues Deletes for SAs that it no longer admits, and starts its connections.
     pub fn reconfigured(&mut self, ctx: &mut Context<'_>) {
+        self.addresses_changed(ctx);
         for record in ctx.view.records() {
             if let Some(sa) = self.sas.get_mut(&record.spi) {
                 sa.reconfigure(&record, ctx);

@@ -1,9 +1,10 @@
-//! The public addresses of a cluster in which each node has its own (`steering = "own"`).
+//! The addresses at which peers reach the gateway, above all if each node has its own (`steering = "own"`).
 
 use std::net::IpAddr;
 
 use crypto::hash::sha256;
 
+use crate::policy::{Connection, Gateway};
 use crate::record::IkeRecord;
 use crate::record::codec::ip_octets;
 
@@ -27,58 +28,79 @@ pub enum NodeState {
     Down,
 }
 
-/// The addresses of all nodes. Empty if the nodes share their addresses.
 #[derive(Default, PartialEq)]
-pub(super) struct Nodes(Vec<NodeAddress>);
+pub(super) struct Nodes {
+    /// The addresses of all nodes. Empty if the nodes share their addresses.
+    all: Vec<NodeAddress>,
+    /// The service addresses of this node. Empty until it has a configuration.
+    here: Vec<IpAddr>,
+}
 
 impl Nodes {
     pub fn of(ctx: &Context<'_>) -> Nodes {
-        Nodes(ctx.view.node_addresses())
+        Nodes { all: ctx.view.node_addresses(), here: ctx.gateway.addresses.clone() }
     }
 
     pub fn share_addresses(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
-    /// Returns the state of a local address. A shared one is always served, and that of a former member never.
+    /// Returns true if a local address is no longer configured: a node has left, or has restarted with another one.
+    pub fn is_gone(&self, ip: IpAddr) -> bool {
+        if self.share_addresses() {
+            !self.here.is_empty() && !self.here.contains(&ip)
+        } else {
+            self.all.iter().all(|node| node.ip != ip)
+        }
+    }
+
+    /// Returns the state of a local address. A shared one is served until it is gone.
     pub fn state(&self, ip: IpAddr) -> NodeState {
-        let unlisted = if self.share_addresses() { NodeState::Serving } else { NodeState::Down };
-        self.0.iter().find(|node| node.ip == ip).map_or(unlisted, |node| node.state)
+        let unlisted = if self.is_gone(ip) { NodeState::Down } else { NodeState::Serving };
+        self.all.iter().find(|node| node.ip == ip).map_or(unlisted, |node| node.state)
+    }
+
+    /// Returns the addresses to announce to a MOBIKE peer of `connection`.
+    pub fn offered(&self, connection: &Connection, gateway: &Gateway) -> Vec<IpAddr> {
+        if self.share_addresses() { connection.service_addresses(gateway).to_vec() } else { self.serving() }
     }
 
     pub fn serving(&self) -> Vec<IpAddr> {
-        self.0.iter().filter(|node| node.state == NodeState::Serving).map(|node| node.ip).collect()
+        self.all.iter().filter(|node| node.state == NodeState::Serving).map(|node| node.ip).collect()
     }
 
     /// Returns true if a peer that has the list with this digest needs no other. The list of all members qualifies, so
     /// that a node's failure causes no exchange with the peers of the other nodes.
     pub fn is_current(&self, announced: u32) -> bool {
-        let all: Vec<IpAddr> = self.0.iter().map(|node| node.ip).collect();
+        let all: Vec<IpAddr> = self.all.iter().map(|node| node.ip).collect();
         self.share_addresses() || announced == digest(&all) || announced == digest(&self.serving())
     }
 
-    /// Returns the address of this node that should replace the local address of `record`, if that is another node's.
+    /// Returns the address of this node that should replace the local address of `record`, if that is not its own.
     pub fn destination(&self, record: &IkeRecord, ctx: &Context<'_>) -> Option<IpAddr> {
-        let (local, own) = (record.ike_path().local.ip(), &ctx.gateway.addresses);
-        if self.share_addresses() || own.contains(&local) {
+        let local = record.ike_path().local.ip();
+        if self.here.contains(&local) {
             return None;
         }
         let connection = ctx.gateway.connection(&record.connection)?;
         let mut usable =
-            own.iter().filter(|ip| ip.is_ipv4() == local.is_ipv4() && connection.is_served_at(**ip));
+            self.here.iter().filter(|ip| ip.is_ipv4() == local.is_ipv4() && connection.is_served_at(**ip));
         usable
             .find(|ip| self.state(**ip) == NodeState::Serving || self.state(local) == NodeState::Down)
             .copied()
     }
 
-    /// Returns true if `record` loses its local address, and only a new IKE SA from this node can restore the tunnel.
+    /// Returns true if `record` loses a node's own address, and only a new IKE SA from this node can restore the tunnel.
     pub fn strands(&self, record: &IkeRecord, ctx: &Context<'_>) -> bool {
         let is_lost = match self.state(record.path.local.ip()) {
             NodeState::Serving => false,
             NodeState::Draining => !record.peer_supports.redirect,
             NodeState::CutOff | NodeState::Down => true,
         };
-        is_lost && record.mobility.is_none() && self.destination(record, ctx).is_some()
+        is_lost
+            && !self.share_addresses()
+            && record.mobility.is_none()
+            && self.destination(record, ctx).is_some()
     }
 }
 

@@ -4,6 +4,7 @@
 //!   SA at another node's address ─> address update from ours ─> response here: the SA has moved
 //!                                        └─ silence ─> same bytes from the old address ─> response there: filtered
 //!   filtered or without MOBIKE, and the old node drains ─> REDIRECT
+//!   without MOBIKE, and no node has the old address ─> Delete from ours
 //! ```
 //!
 //! A peer adopts the source of the first copy of an update, but responds to every copy. A response therefore shows where
@@ -16,9 +17,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::datagram::Datagram;
 use crate::limits::RETRANSMIT_TRIES_MOBIKE;
-use crate::limits::relocation::{BACKGROUND_SPACING_MS, DIRECT_TRIES, MOVE_BURST, MOVE_SPACING_MS};
+use crate::limits::relocation::{
+    BACKGROUND_SPACING_MS, DIRECT_TRIES, GONE_GRACE_MS, MOVE_BURST, MOVE_SPACING_MS,
+};
 use crate::policy::GatewayId;
-use crate::record::{IkeRecord, Mobility, Path, Phase, Purpose, Step};
+use crate::record::{CloseReason, IkeRecord, Mobility, Path, Phase, Purpose, Step};
 use crate::types::{MessageId, Millis, Spi};
 use crate::wire::{ExchangeType, Notify, Payload};
 
@@ -35,6 +38,8 @@ pub(super) struct Relocation {
     progress: BTreeMap<Spi, Progress>,
     /// The rate limit: each task advances this time.
     booked_until: Millis,
+    /// The earliest time for the tasks of `Priority::Gone`.
+    grace_until: Millis,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +47,8 @@ enum Priority {
     /// Ordered by the last inbound packet, and then by activity under the previous owner.
     Move(Reverse<(Option<Millis>, bool)>),
     Background,
+    /// The local address is gone. This may be a mistake in one node's configuration, which the nodes notice within the grace period.
+    Gone,
 }
 
 #[derive(Default)]
@@ -73,11 +80,17 @@ enum Task {
     /// Send the address list on the current path.
     Announce,
     Redirect(GatewayId),
+    /// Delete an IKE SA that can neither send nor move.
+    Close,
 }
 
 impl Relocation {
     pub fn new(ctx: &Context<'_>) -> Relocation {
-        Relocation { nodes: Nodes::of(ctx), ..Relocation::default() }
+        Relocation {
+            nodes: Nodes::of(ctx),
+            grace_until: ctx.now.after(GONE_GRACE_MS),
+            ..Relocation::default()
+        }
     }
 
     /// Queues a new or changed IKE SA, if it needs a message.
@@ -88,6 +101,8 @@ impl Relocation {
         }
         let children = || record.children.iter().map(|child| child.spi_in);
         let priority = match self.task(record, ctx) {
+            Some(Task::Close) => Priority::Gone,
+            Some(_) if self.has_lost_service_address(record) => Priority::Gone,
             Some(Task::Repeat | Task::Move(_)) => Priority::Move(Reverse((
                 children().filter_map(|child| ctx.view.last_inbound(child)).max(),
                 children().any(|child| ctx.view.was_active(child)),
@@ -113,16 +128,24 @@ impl Relocation {
     }
 
     pub fn next(&self) -> Option<Millis> {
-        let burst_ms = match self.queue.first()?.0 {
-            Priority::Move(_) => (MOVE_BURST - 1) * MOVE_SPACING_MS,
-            Priority::Background => 0,
-        };
-        Some(Millis(self.booked_until.0.saturating_sub(burst_ms)))
+        let burst_ms = (MOVE_BURST - 1) * MOVE_SPACING_MS;
+        Some(match self.queue.first()?.0 {
+            Priority::Move(_) => Millis(self.booked_until.0.saturating_sub(burst_ms)),
+            Priority::Background => self.booked_until,
+            Priority::Gone => self.booked_until.max(self.grace_until),
+        })
+    }
+
+    /// Returns true if the nodes share their addresses, and this one lacks that of `record`.
+    fn has_lost_service_address(&self, record: &IkeRecord) -> bool {
+        self.nodes.share_addresses() && self.nodes.is_gone(record.ike_path().local.ip())
     }
 
     fn task(&self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Task> {
         let redirect = record.peer_supports.redirect.then(|| ctx.view.redirect_of(Some(record))).flatten();
-        let is_unaffected = self.nodes.share_addresses() && redirect.is_none();
+        let local = record.ike_path().local.ip();
+        let is_gone = self.nodes.is_gone(local);
+        let is_unaffected = self.nodes.share_addresses() && !is_gone && redirect.is_none();
         if is_unaffected || ctx.view.is_stale_ike(record.spi) {
             return None;
         }
@@ -132,8 +155,12 @@ impl Relocation {
             // An update that a NAT filters must not delay the Delete.
             return (progress.update.is_some() && record.outstanding.is_some()).then_some(Task::Repeat);
         }
-        let local = record.ike_path().local.ip();
         let (state, destination) = (self.nodes.state(local), self.nodes.destination(record, ctx));
+        let can_move =
+            record.mobility.is_some() && destination.is_some() && ctx.view.supports_address_updates();
+        if is_gone && !can_move {
+            return Some(Task::Close);
+        }
         let may_follow = record.mobility.is_some() && (!progress.filtered || state == NodeState::Down);
         if let Some(outstanding) = &record.outstanding {
             let is_moving = may_follow && destination.is_some() || record.path.local.ip() != local;
@@ -215,7 +242,7 @@ impl Relocation {
 }
 
 impl Endpoint {
-    /// Reviews the IKE SAs and connections if `View::node_addresses` has changed.
+    /// Reviews the IKE SAs and connections if `View::node_addresses` or `Gateway::addresses` has changed.
     pub fn addresses_changed(&mut self, ctx: &mut Context<'_>) {
         let nodes = Nodes::of(ctx);
         if self.relocation.nodes != nodes {
@@ -241,6 +268,11 @@ impl Endpoint {
     /// Runs the next task that the rate limit allows.
     pub(super) fn relocate(&mut self, ctx: &Context<'_>) -> Option<Action> {
         while self.relocation.next()? <= ctx.now {
+            if self.relocation.queue.first()?.0 == Priority::Gone && ctx.view.is_unfit() {
+                // The tunnels resume when a node with their address returns.
+                self.relocation.grace_until = ctx.now.after(GONE_GRACE_MS);
+                return None;
+            }
             let (priority, spi) = self.relocation.queue.pop_first()?;
             // `resume` queues a busy SA again.
             let Some(sa) = self.sas.get(&spi).filter(|sa| !sa.busy) else { continue };
@@ -274,13 +306,20 @@ impl Endpoint {
                     events,
                 });
             }
+            Task::Close => {
+                self.relocation.forget(record.spi);
+                let sa = self.sas.get_mut(&record.spi)?;
+                sa.timers.close(CloseReason::Unconfigured);
+                sa.wake();
+                return Some(Action::Wait);
+            }
             Task::Redirect(to) => {
                 events.push(Event::Redirected { ike: record.into(), to: to.clone() });
                 (Purpose::Redirect, vec![Notify::redirect(progress.redirected.insert(to), &[])])
             }
             Task::Move(_) | Task::Announce => {
                 let connection = ctx.gateway.connection(&record.connection)?;
-                let mut list = self.relocation.nodes.serving();
+                let mut list = self.relocation.nodes.offered(connection, ctx.gateway);
                 // An initiator need not leave an address that is still listed.
                 list.retain(|ip| source == local || *ip != local);
                 progress.update =

@@ -6,8 +6,9 @@ use ipsec::client::{self, Client, ClientCommand, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::NodeState::{CutOff, Down, Draining, Serving};
 use ipsec::ike::{ExchangeResult, NodeAddress, NodeState, SaCommand};
-use ipsec::limits::relocation::{HALF_OPEN_BEFORE_REDIRECT, MOVE_BURST, MOVE_SPACING_MS};
+use ipsec::limits::relocation::{GONE_GRACE_MS, HALF_OPEN_BEFORE_REDIRECT, MOVE_BURST, MOVE_SPACING_MS};
 use ipsec::policy::{Dialect, Gateway, Start};
+use ipsec::record::{CloseReason, Phase};
 use ipsec::types::Millis;
 use ipsec::wire::{ExchangeType, Header, Notify, NotifyType, Payloads};
 
@@ -282,4 +283,48 @@ fn new_owner_initiates_to_a_site_at_once() {
         sites.pass_in_steps(10_000);
         sites.assert_one();
     }
+}
+
+#[test]
+fn tunnel_at_a_service_address_that_is_gone_moves_or_closes() {
+    for (has_mobike, is_before_version_3, moves) in
+        [(true, false, true), (false, false, false), (true, true, false)]
+    {
+        let mut lab = Lab::with(Gateway { addresses: vec![node(1)], ..policy() });
+        lab.cluster.is_before_version_3 = is_before_version_3;
+        let config = redirectable("anna");
+        let mut client = if has_mobike { connect_mobile(&mut lab, config) } else { lab.connect(config) };
+        lab.gateway.addresses = vec![node(2), node(3)];
+        lab.take_over();
+        assert!(lab.sleep(GONE_GRACE_MS - 1).is_empty(), "a misconfigured node loses its segments meanwhile");
+        lab.cluster.is_unfit = true;
+        assert!(lab.sleep(1).is_empty(), "or keeps the tunnels for the node that has their address");
+        lab.cluster.is_unfit = false;
+        for _ in 0..GONE_GRACE_MS / 100 + 30 {
+            let mut sent = lab.sleep(100);
+            sent.retain(|datagram| datagram.peer.ip() != node(1));
+            if moves && !sent.is_empty() {
+                assert_eq!(listed(&client, &sent[0]), [3]);
+            }
+            lab.continue_with(&mut client, &sent);
+        }
+        if moves {
+            assert_at(&lab, &client, 2);
+        } else {
+            assert!(lab.records.is_empty() && !client.is_up(), "MOBIKE: {has_mobike}");
+        }
+    }
+}
+
+#[test]
+fn tunnel_without_mobike_closes_when_its_node_returns_with_another_address() {
+    let mut lab = cluster();
+    lab.connect(client_config("anna"));
+    hand_over(&mut lab, 2, [Down, Serving, Serving]);
+    lab.sleep(GONE_GRACE_MS);
+    assert_eq!(lab.only().phase, Phase::Established, "the node may return with the same address");
+    lab.cluster.nodes[0] = NodeAddress { ip: node(4), state: Serving };
+    lab.engine(|endpoint, ctx| endpoint.addresses_changed(ctx));
+    lab.sleep(0);
+    assert!(lab.records.values().all(|it| it.phase == Phase::Closing { why: CloseReason::Unconfigured }));
 }

@@ -113,7 +113,9 @@ pub fn close_reason_text(why: CloseReason) -> &'static str {
         CloseReason::Expired => "reached its lifetime",
         CloseReason::AuthExpired => "not reauthenticated in time",
         CloseReason::Reauthenticated => "replaced by reauthentication",
-        CloseReason::Unconfigured => "its connection was removed or no longer admits it",
+        CloseReason::Unconfigured => {
+            "its connection or local address was removed, or the connection no longer admits it"
+        }
         CloseReason::Misbehaved => "protocol violation by the peer",
         CloseReason::Refused => "refused by the peer",
         CloseReason::NotAuthentic => "peer authentication failed",

@@ -14,7 +14,7 @@ use crate::prelude::*;
 use crate::steering::set_next_hops;
 
 scenarios! {
-    /// the manual's VM with one address, behind a 1:1 NAT: connect, kill, restart, stop
+    /// the manual's VM with one address, behind a 1:1 NAT: connect, a new port of the client, kill, restart with another address, stop
     "cloud::vm" => single_vm,
     /// every node has the service address on `lo`: takeover and stop
     "cloud::cluster" => cluster,
@@ -25,6 +25,8 @@ scenarios! {
 }
 
 const VM: &str = "10.0.0.5";
+/// The VM's address after a restart, as a container gets one.
+const NEXT_VM: &str = "10.0.0.6";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the first code block in `language` of a section of docs/deploy/networks.md.
@@ -38,11 +40,7 @@ fn single_vm(env: &TestEnv) -> Result {
     world.assign_service_addresses()?;
     netns::add_veth(&vm, "eth0", provider, "vm")?;
     provider.ip_all(&["address add 10.0.0.1/24 dev vm", &format!("route add {POOL} via {VM}")])?;
-    let nat = format!("ip daddr {SERVICE} dnat to {VM}");
-    provider.run(
-        "nft",
-        &[&format!("table ip nat {{ chain in {{ type nat hook prerouting priority -100; {nat}; }}; }}")],
-    )?;
+    translate(provider, VM, 4_500)?;
     // A small MTU shows that the TUN's is derived from this device, and not from the TUN's copy of the address.
     vm.ip_all(&[
         "link set eth0 mtu 1460",
@@ -70,7 +68,7 @@ fn single_vm(env: &TestEnv) -> Result {
             "{refusal}"
         );
     }
-    std::fs::write(&config, node_toml)?;
+    std::fs::write(&config, &node_toml)?;
     let start =
         || Daemon::start(vm.command(&program).args(["run", "--config"]).arg(&config), &world.path("log"));
     let mut daemon = start()?;
@@ -83,23 +81,57 @@ fn single_vm(env: &TestEnv) -> Result {
     ensure!(!findings.contains("ipv6"), "doctor mentions IPv6 on a node without it: {findings}");
 
     let client = world.start_client(&Settings::default())?;
-    client.connect(&Connection::ipv4_client(ALICE))?;
+    client.connect(&Connection { mobike: true, ..Connection::ipv4_client(ALICE) })?;
     ensure!(client.log().contains("remote host is behind NAT"), "the client detects no NAT");
     transfer_both_ways(&world.client, server(false), MIB / 4)?;
     client.rekey_ike(ALICE)?;
     expect_text(&vm.ip("link show pontoon0")?, &["mtu 1391 "])?;
+    translate(provider, VM, 61_000)?;
+    eventually(Duration::from_secs(10), || world.ping(server(false), 3))
+        .context("from the client's new port")?;
 
     daemon.kill()?;
     check_has_address(&vm, "eth0", VM)?;
     let mut daemon = start()?;
     eventually(TIMEOUT, || world.ping(server(false), 3)).context("after a restart")?;
+
+    daemon.kill()?;
+    vm.ip_all(&[
+        &format!("address del {VM}/24 dev eth0"),
+        &format!("address add {NEXT_VM}/24 dev eth0"),
+        "route replace default via 10.0.0.1",
+    ])?;
+    provider.ip(&format!("route replace {POOL} via {NEXT_VM}"))?;
+    translate(provider, NEXT_VM, 61_000)?;
+    std::fs::write(&config, node_toml.replace(VM, NEXT_VM))?;
+    let mut daemon = start()?;
+    eventually(TIMEOUT, || world.ping(server(false), 3)).context("after a restart with another address")?;
     ensure!(daemon.stop(TIMEOUT)?.success(), "the daemon did not stop cleanly");
-    check_has_address(&vm, "eth0", VM)?;
+    check_has_address(&vm, "eth0", NEXT_VM)?;
     world
         .client
         .run("ping", &["-nqc1", "-W3", &SERVICE.to_string()])
         .context("the VM after the stop")
         .map(drop)
+}
+
+/// Makes `provider` a stateless 1:1 NAT to `vm`, and also the client's NAT, which maps its port 4500 to `port`.
+fn translate(provider: &Netns, vm: &str, port: u16) -> Result {
+    provider.load_ruleset(&format!(
+        "table ip nat {{
+           chain in {{
+             type filter hook prerouting priority -300;
+             ip daddr {SERVICE} udp sport 4500 udp sport set {port}
+             ip daddr {SERVICE} ip daddr set {vm}
+           }}
+           chain out {{
+             type filter hook postrouting priority 100;
+             ip daddr {CLIENT} udp dport != {{ 500, {port} }} drop
+             ip daddr {CLIENT} udp dport {port} udp dport set 4500
+             ip daddr {CLIENT} ip saddr {vm} ip saddr set {SERVICE}
+           }}
+         }}"
+    ))
 }
 
 fn cluster(env: &TestEnv) -> Result {

@@ -17,6 +17,8 @@ use ipsec::types::*;
 pub struct Cluster {
     pub nodes: Vec<NodeAddress>,
     pub behind_nat: bool,
+    pub is_unfit: bool,
+    pub is_before_version_3: bool,
     pub throttle: Throttle,
     pub quotas: Quotas,
     pub redirect: Option<GatewayId>,
@@ -98,6 +100,12 @@ impl View for LabView<'_> {
     }
     fn node_addresses(&self) -> Vec<NodeAddress> {
         self.cluster.nodes.clone()
+    }
+    fn is_unfit(&self) -> bool {
+        self.cluster.is_unfit
+    }
+    fn supports_address_updates(&self) -> bool {
+        !self.cluster.is_before_version_3
     }
     fn forces_encapsulation(&self) -> bool {
         self.cluster.behind_nat

@@ -52,6 +52,11 @@ impl PeerMonitor {
         self.0.settings.get_or_init(|| settings);
     }
 
+    /// Returns true if the settings of this node were unfit at the last exchange.
+    pub fn is_unfit(&self) -> bool {
+        self.0.settings.get().is_some_and(ClusterSettings::is_unfit)
+    }
+
     /// Sets `Liveness::pinned`.
     pub fn set_pinned(&self, segments: BTreeSet<Segment>) {
         self.0.pinned.send_replace(segments);

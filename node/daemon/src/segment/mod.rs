@@ -412,6 +412,7 @@ fn engine<T>(
         is_congested: context.cluster.is_congested(),
         throttle: Some(&context.throttle),
         quotas: Some(&context.quotas),
+        monitor: Some(&context.monitor),
     };
     let now = SystemClock.now();
     let utc = context.cluster_clock.utc();

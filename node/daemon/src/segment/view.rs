@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ipsec::ike::{CookieSecrets, LogLoad, NodeAddress, Quotas, View};
-use ipsec::policy::{GatewayId, Identity, ManagedUser, Pool, UserName};
+use ipsec::policy::{Dialect, GatewayId, Identity, ManagedUser, Pool, UserName};
 use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::throttle::Throttle;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
@@ -16,6 +16,7 @@ use raft::state::State;
 use tokio::sync::Notify;
 
 use super::{NodeContext, own_addresses};
+use crate::failover::monitor::PeerMonitor;
 
 /// Inner addresses in this node's pending proposals. Without this reservation, two segments deciding concurrently could
 /// choose the same address, and one client would have to retry.
@@ -91,6 +92,7 @@ pub struct SegmentView<'a> {
     pub is_congested: bool,
     pub throttle: Option<&'a Throttle>,
     pub quotas: Option<&'a Quotas>,
+    pub monitor: Option<&'a PeerMonitor>,
     /// Only with `steering = "own"`.
     pub own: Option<&'a NodeContext>,
 }
@@ -180,6 +182,14 @@ impl View for SegmentView<'_> {
 
     fn node_addresses(&self) -> Vec<NodeAddress> {
         self.own.map(|node| own_addresses::list(&self.state, &node.monitor)).unwrap_or_default()
+    }
+
+    fn is_unfit(&self) -> bool {
+        self.monitor.is_some_and(PeerMonitor::is_unfit)
+    }
+
+    fn supports_address_updates(&self) -> bool {
+        self.state.cluster().is_some_and(|it| Dialect::of_cluster_version(it.version) >= Dialect::V3)
     }
 
     /// A tunnel can move to a node behind a NAT, even to one that joins later.

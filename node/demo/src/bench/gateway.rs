@@ -164,6 +164,7 @@ impl EngineEnv {
             reservations,
             requested,
             worker,
+            monitor: None,
             own: None,
             is_congested: false,
             throttle: None,

@@ -285,6 +285,7 @@ impl Gateway {
             is_congested: false,
             throttle: None,
             quotas: Some(quotas),
+            monitor: None,
             own: None,
         };
         let now = self.now;

@@ -89,6 +89,11 @@ impl ClusterSettings {
         differences.iter().filter(|it| it.is_lacking).map(|it| it.node).collect()
     }
 
+    /// Returns whether this node was among the `unfit` ones at the last exchange.
+    pub fn is_unfit(&self) -> bool {
+        self.known().is_unfit
+    }
+
     /// Returns the differences of all members.
     pub fn differences(&self, state: &State) -> Vec<Difference> {
         let mut differences = self.compare(state, state.members().gateways(), &GATEWAY_KEYS);
@@ -143,8 +148,7 @@ impl ClusterSettings {
     }
 
     fn message(&self) -> NodeSettings {
-        let is_unfit = self.known().is_unfit;
-        NodeSettings { is_unfit, ..NodeSettings::clone(&self.own) }
+        NodeSettings { is_unfit: self.is_unfit(), ..NodeSettings::clone(&self.own) }
     }
 
     async fn exchange_with(&self, rpc: &Rpc, node: NodeId, incarnation: Incarnation) {
