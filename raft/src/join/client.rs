@@ -7,6 +7,7 @@ use std::time::Duration;
 use crypto::Secret;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -24,8 +25,8 @@ use crate::transport::ALPN_JOIN;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member closes most connections from a network that floods it (`transport::slots`), and a node without a cluster closes
-/// all. So a closed connection is retried often, but only for 3 s.
-const CLOSED_RETRIES: u32 = 75;
+/// all. So a closed connection is retried often, but not for long.
+const CLOSED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSED_RETRY_INTERVAL: Duration = Duration::from_millis(40);
 
 /// The joining node's attributes, key and token.
@@ -81,13 +82,15 @@ pub async fn request_admission(
 }
 
 async fn connect(address: &str, token: &JoinToken) -> Result<TlsStream<TcpStream>, JoinError> {
-    for _ in 0..CLOSED_RETRIES {
+    let started = Instant::now();
+    loop {
         match connect_once(address, token).await {
-            Err(JoinError::Closed { .. }) => tokio::time::sleep(CLOSED_RETRY_INTERVAL).await,
+            Err(JoinError::Closed { .. }) if started.elapsed() < CLOSED_RETRY_TIMEOUT => {
+                tokio::time::sleep(CLOSED_RETRY_INTERVAL).await;
+            }
             result => return result,
         }
     }
-    connect_once(address, token).await
 }
 
 async fn connect_once(address: &str, token: &JoinToken) -> Result<TlsStream<TcpStream>, JoinError> {
