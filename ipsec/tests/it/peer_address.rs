@@ -7,7 +7,7 @@ use ipsec::client::{self, Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, SaCommand};
 use ipsec::limits::ROUTABILITY_RETRY_MS;
-use ipsec::policy::{Dialect, Gateway, PeerAddress, PeerName, Selector};
+use ipsec::policy::{Dialect, Gateway, PeerAddress, PeerName, Selector, Start};
 use ipsec::record::{CloseReason, IkeRecord, Phase, Purpose};
 use ipsec::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
@@ -340,7 +340,7 @@ fn outer_address_in_a_local_ts_is_a_selector_only_if_it_is_listed() {
 
 #[test]
 fn dialled_name_that_resolves_into_a_local_ts_gets_no_child_for_its_address() {
-    for position in ["only", "first", "last", "beside a network"] {
+    for position in ["only", "first", "last", "beside a trap", "beside a network"] {
         let mut sites = Sites::initiating(|lyon, paris| {
             let name = PeerName::new("paris.example.org");
             name.finish_lookup(u64::MAX, paris.addresses.clone());
@@ -353,6 +353,7 @@ fn dialled_name_that_resolves_into_a_local_ts_gets_no_child_for_its_address() {
             match position {
                 "only" => drop(lyon.connections[0].children.remove(0)),
                 "first" => lyon.connections[0].children.reverse(),
+                "beside a trap" => lyon.connections[0].children[0].start = Some(Start::Trap),
                 "beside a network" => {
                     let host = lyon.connections[0].children.remove(1);
                     lyon.connections[0].children[0].dynamic = host.dynamic;

@@ -8,7 +8,7 @@ use crypto::certificate::CertificationPath;
 use crate::admission::secrets_for;
 use crate::datagram::Datagram;
 use crate::limits::PROPOSALS_MAX;
-use crate::policy::{AdditionalKe, Childless, Connection, Identity};
+use crate::policy::{AdditionalKe, Child, Childless, Connection, Identity, Selector, Start};
 use crate::record::{
     Authentication, Change, CloseReason, IkeKeys, IkeRecord, IkeSuite, NewChild, Outstanding, Path,
     PeerSupports, Phase, Purpose, Sealed, Side, Step,
@@ -92,16 +92,7 @@ impl Endpoint {
         let local_id = connection.own_identity(None, path.local.ip());
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
         let (mut seal, open) = made.ok_or(Cause::Internal.because("the keys do not fit the suite"))?;
-        // `maintain` reports a child that is passed over.
-        let remote_ts_of = |policy| remote_ts_to_request(ctx.gateway, connection, policy, path);
-        let policy = self.starts.wanted(connection).min_by_key(|policy| remote_ts_of(policy).is_empty());
-        let policy = policy
-            .or(connection.children.first())
-            .ok_or(Cause::Reconfigured.because("the connection has no child"))?;
-        let remote_ts = remote_ts_of(policy).into_owned();
-        if remote_ts.is_empty() {
-            return Err(ADDRESS_LEFT_OUT);
-        }
+        let (policy, remote_ts) = self.first_child(connection, path, ctx)?;
         let spi_in = self.fresh_child_spi(ctx).ok_or(Cause::Internal.because("no free SPI"))?;
 
         let id_i = Id::new(&local_id);
@@ -191,6 +182,24 @@ impl Endpoint {
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };
         let replies = Sealed::new(datagrams);
         Ok(Action::Commit(Decision { change, replies, events: vec![answered] }))
+    }
+
+    /// Returns the child to request in IKE_AUTH, and its remote selectors. A child without any must not keep the others
+    /// down; `maintain` reports it.
+    fn first_child<'c>(
+        &self,
+        connection: &'c Connection,
+        path: Path,
+        ctx: &Context<'_>,
+    ) -> Result<(&'c Child, Vec<Selector>), Reason> {
+        let preferred = self.starts.wanted(connection).next().or(connection.children.first());
+        let preferred = preferred.ok_or(Cause::Reconfigured.because("the connection has no child"))?;
+        let automatic = connection.children.iter().filter(|child| connection.start_of(child) != Start::None);
+        let candidates = [preferred].into_iter().chain(self.starts.wanted(connection)).chain(automatic);
+        candidates
+            .map(|child| (child, remote_ts_to_request(ctx.gateway, connection, child, path).into_owned()))
+            .find(|(_, remote_ts)| !remote_ts.is_empty())
+            .ok_or(ADDRESS_LEFT_OUT)
     }
 
     /// Handles the IKE_AUTH response, which authenticates the responder or refuses the IKE SA.
