@@ -199,4 +199,21 @@ mod tests {
         assert!(matches!(error, JoinError::Tls { .. }), "{error}");
         server.await.unwrap();
     }
+
+    #[tokio::test]
+    async fn slow_closing_server_gets_fewer_retries() {
+        const DELAY: Duration = Duration::from_millis(500);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // After these connections the port is closed, which would be another error.
+        let server = tokio::spawn(async move {
+            for _ in 0..=CLOSED_RETRY_TIMEOUT.div_duration_f32(DELAY) as u32 {
+                let _stream = listener.accept().await.unwrap();
+                tokio::time::sleep(DELAY).await;
+            }
+        });
+        let error = connect(&address, &JoinToken::generate([0; 32])).await.unwrap_err();
+        assert!(matches!(error, JoinError::Closed { .. }), "{error}");
+        server.abort();
+    }
 }
