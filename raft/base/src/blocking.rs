@@ -12,11 +12,11 @@ pub const BACKGROUND_NICENESS: i32 = 10;
 type Work = Box<dyn FnOnce() -> Output + Send>;
 type Output = Box<dyn Any + Send>;
 
-/// Like `tokio::task::spawn_blocking`, but starts `work` only when awaited.
+/// Like `tokio::task::spawn_blocking`, but starts `work` only when awaited. An error is a panic of `work`.
 pub async fn run_on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    tokio::task::spawn_blocking(erase(work)).await.map(restore)
+    spawn(erase(work)).await.map(restore)
 }
 
 /// Runs `work` on a blocking thread. On a single-threaded runtime, which only tests and the simulation use, runs it
@@ -38,7 +38,15 @@ pub async fn run_in_background<T: Send + 'static>(
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(at_low_priority(erase(work))).await.map(restore)
+    spawn(at_low_priority(erase(work))).await.map(restore)
+}
+
+async fn spawn(work: Work) -> Result<Output, JoinError> {
+    match tokio::task::spawn_blocking(work).await {
+        // The runtime is shutting down, and drops the caller next. That is no failure to report.
+        Err(error) if error.is_cancelled() => std::future::pending().await,
+        result => result,
+    }
 }
 
 fn at_low_priority(work: Work) -> Work {
@@ -64,4 +72,21 @@ fn erase<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Work {
 
 fn restore<T: 'static>(output: Output) -> T {
     *output.downcast().expect("the output has the type that the work returned")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn shutdown_of_the_runtime_is_no_error() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _entered = handle.enter();
+        let work = std::pin::pin!(run_on_thread(|| ()));
+        assert!(work.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
 }
