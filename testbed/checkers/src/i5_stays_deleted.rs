@@ -37,7 +37,7 @@ pub fn check(packets: &[Packet], us: IpAddr, deleted: &[Deleted], views: &[View]
             _ => continue,
         };
         report.checked += 1;
-        if let Some(&gone_us) = gone_us.filter(|&&gone_us| packet.at_us > gone_us) {
+        if let Some(&gone_us) = gone_us.filter(|&&gone_us| packet.earliest_us() > gone_us) {
             report.add(format!("{what} was sent {} us after its deletion", packet.at_us - gone_us));
         }
     }

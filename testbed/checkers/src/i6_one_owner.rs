@@ -54,7 +54,7 @@ pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Re
     for (packet, AeadHeader { spi, epoch, .. }) in sent_aead(packets, us) {
         let newer = periods.iter().filter(|period| period.spi == spi && period.epoch > epoch);
         if let Some(since) =
-            newer.map(|period| period.first_us).filter(|&since| since + slack_us < packet.at_us).min()
+            newer.map(|period| period.first_us).filter(|&since| since + slack_us < packet.earliest_us()).min()
         {
             let late = late.entry((spi, epoch)).or_default();
             late.packets += 1;
@@ -96,5 +96,13 @@ mod tests {
         let late = [sent(1, 4, 1, 1), sent(9, 5, 2, 1), sent(10, 4, 1, 2)];
         assert!(check(&late, made::US, 0, 0).violations[0].contains("1 packets of epoch 1"));
         assert_eq!(check(&late, made::US, 1, 0).violations, Vec::<String>::new());
+    }
+
+    #[test]
+    fn packet_that_waited_for_its_timestamp_is_late_only_if_it_was_queued_late() {
+        for (queued_ms, violations) in [(0, 1), (139, 1), (140, 0)] {
+            let packets = [sent(10_000, 5, 2, 1), Packet { queued_ms, ..sent(150_000, 4, 1, 1) }];
+            assert_eq!(check(&packets, made::US, 0, 0).violations.len(), violations, "{queued_ms}");
+        }
     }
 }

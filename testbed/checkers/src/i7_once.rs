@@ -79,7 +79,7 @@ mod tests {
         ] {
             let mut checker = Checker::default();
             for ip in &frames {
-                checker.observe(&Frame { at_us: 1, via: 0, ip, whole: true }, ECHO);
+                checker.observe(&Frame { at_us: 1, queued_ms: 0, via: 0, ip, whole: true }, ECHO);
             }
             assert_eq!(!checker.finish(bound).violations.is_empty(), caught, "{frames:?}");
         }

@@ -63,7 +63,7 @@ mod tests {
 
     fn clear(source: &str, destination: &str) -> Packet {
         let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
-        Packet { at_us: 1, source, destination, payload: Payload::Other(6), via: 0 }
+        Packet { at_us: 1, queued_ms: 0, source, destination, payload: Payload::Other(6), via: 0 }
     }
 
     #[test]

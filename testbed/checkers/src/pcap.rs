@@ -16,11 +16,20 @@ use testbed_support::outcome::{Context, Result};
 pub struct Packet {
     /// Microseconds since 1970.
     pub at_us: u64,
+    /// As in `Frame`.
+    pub queued_ms: u16,
     pub source: IpAddr,
     pub destination: IpAddr,
     pub payload: Payload,
     /// The ingress interface index in a capture of several devices, otherwise 0.
     pub via: u32,
+}
+
+impl Packet {
+    /// Returns the earliest time at which the packet may have been sent. Only this proves that it was sent too late.
+    pub fn earliest_us(&self) -> u64 {
+        self.at_us.saturating_sub(1_000 * u64::from(self.queued_ms))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,6 +62,8 @@ pub fn for_each(path: &Path, mut use_packet: impl FnMut(Packet) -> Result) -> Re
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     pub at_us: u64,
+    /// The longest time for which the frame may have waited for its timestamp. Zero in the kernel's captures.
+    pub queued_ms: u16,
     pub via: u32,
     pub ip: &'a [u8],
     /// Whether the packet was captured in full.
@@ -83,7 +94,9 @@ pub fn for_each_frame(path: &Path, mut use_frame: impl FnMut(Frame<'_>) -> Resul
             return Ok(());
         }
         if let Some((via, ip)) = ip_of(link, &frame)? {
-            use_frame(Frame { at_us, via, ip, whole: kept == length })?;
+            // The userspace switch writes this into a reserved field.
+            let queued_ms = field(&frame, 2).filter(|_| link == LINK_SLL2).map_or(0, u16::from_be_bytes);
+            use_frame(Frame { at_us, queued_ms, via, ip, whole: kept == length })?;
         }
     }
 }
@@ -116,7 +129,7 @@ fn u32_at(octets: &[u8], at: usize) -> u32 {
 
 /// Parses an IP packet. Non-initial fragments count as `Other` of their protocol.
 pub(crate) fn packet(frame: &Frame<'_>) -> Option<Packet> {
-    let Frame { at_us, via, ip, whole } = *frame;
+    let Frame { at_us, queued_ms, via, ip, whole } = *frame;
     // A truncated packet is shorter than its length field.
     let until = |end: usize| if whole { end } else { end.min(ip.len()) };
     let (source, destination, protocol, payload) = match ip.first()? >> 4 {
@@ -142,7 +155,7 @@ pub(crate) fn packet(frame: &Frame<'_>) -> Option<Packet> {
         17 => udp(payload).unwrap_or(Payload::Other(17)),
         other => Payload::Other(other),
     };
-    Some(Packet { at_us, source, destination, payload: what, via })
+    Some(Packet { at_us, queued_ms, source, destination, payload: what, via })
 }
 
 /// RFC 3948, 2: after the UDP header of port 4500 four zero octets mark IKE; anything else is ESP.
@@ -256,7 +269,7 @@ pub mod made {
     pub fn esp(at_us: u64, spi: u32, seq: u32, iv: u64, body: &[u8]) -> Packet {
         let head = [spi.to_be_bytes(), seq.to_be_bytes()].concat();
         let esp = [head, iv.to_be_bytes().to_vec(), body.to_vec()].concat();
-        Packet { at_us, source: US, destination: PEER, payload: Payload::Esp(esp), via: 0 }
+        Packet { at_us, queued_ms: 0, source: US, destination: PEER, payload: Payload::Esp(esp), via: 0 }
     }
 
     pub fn sent(epoch: u64, seq: u32) -> Packet {
@@ -277,7 +290,7 @@ pub mod made {
         message.extend(sk_length.to_be_bytes());
         message.extend(iv.to_be_bytes());
         message.extend(body);
-        Packet { at_us, source: US, destination: PEER, payload: Payload::Ike(message), via: 0 }
+        Packet { at_us, queued_ms: 0, source: US, destination: PEER, payload: Payload::Ike(message), via: 0 }
     }
 }
 

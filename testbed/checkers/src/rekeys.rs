@@ -44,7 +44,7 @@ pub fn check(packets: &[Packet], us: IpAddr, rekeys: &[Rekey], grace_us: u64, la
             continue;
         };
         report.checked += 1;
-        if packet.at_us > at_us + grace_us {
+        if packet.earliest_us() > at_us + grace_us {
             let (packets, longest_us) = late.entry(spi).or_default();
             *packets += 1;
             *longest_us = (packet.at_us - at_us).max(*longest_us);

@@ -191,10 +191,10 @@ impl Fabric {
         Capture::start_on_all(&self.switch, file, snap_len)
     }
 
-    /// Returns the maximum delay between sending a frame and its capture timestamp. A kernel bridge has none; each port
-    /// of the userspace switch has a thread, which may wait for a CPU.
+    /// Returns the tolerated delay between sending a frame and its `Packet::earliest_us`. A kernel bridge has none. In front
+    /// of the userspace switch, a frame may wait in the sender's queueing discipline.
     pub fn stamp_slack_us(&self) -> u64 {
-        if self.impaired.is_some() { 20_000 } else { 0 }
+        if self.impaired.is_some() { 10_000 } else { 0 }
     }
 
     /// Stops the capture of an impaired fabric and returns its file and the corrupted packets.

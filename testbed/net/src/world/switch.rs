@@ -4,8 +4,10 @@
 //!   machine ─ TAP ─> captured ─> path (from, to): cut, loss, delay, rate, corruption, duplication ─> TAP ─ machine
 //! ```
 //!
-//! A frame is timestamped and captured when its port's thread reads it, which may be milliseconds after it was sent. It
-//! is forwarded to the port where its destination was last seen, or flooded. Each path between two ports has its own
+//! A frame is timestamped and captured when its port's thread reads it. On a busy host that is long after it was sent, so
+//! the capture also has the time since the port's queue was last empty.
+//!
+//! A frame is forwarded to the port where its destination was last seen, or flooded. Each path between two ports has its own
 //! generator, seeded from the switch's seed and both port names, so the seed alone decides what happens to the n-th
 //! frame on a path. Frame timing depends on real processes and differs between runs.
 
@@ -51,8 +53,8 @@ pub struct Impairment {
 /// The queue length of a rate-limited path, as time.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Interval at which threads check for shutdown.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which threads check for shutdown. It also bounds the uncertainty of a timestamp on a quiet port.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The largest frame: an MTU of 1,500 with room to spare.
 const FRAME_MAX: usize = 4_096;
@@ -226,23 +228,30 @@ impl Core {
 
     fn listen(&self, from: usize, device: &Device) {
         let mut frame = vec![0; FRAME_MAX];
+        let mut empty_at = Instant::now();
+        let mut timeout = POLL_INTERVAL;
         while !self.is_stopping() {
-            match device.recv_timeout(&mut frame, POLL_INTERVAL) {
-                Ok(len) if len >= ETHERNET_LEN => self.forward(from, &frame[..len]),
-                Err(error)
-                    if !matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::Interrupted) =>
-                {
-                    // The device is down, or its namespace is being removed.
-                    std::thread::sleep(POLL_INTERVAL);
+            let deadline = Instant::now() + timeout;
+            match device.recv_timeout(&mut frame, timeout) {
+                Ok(len) if len >= ETHERNET_LEN => {
+                    self.forward(from, &frame[..len], empty_at);
+                    timeout = Duration::ZERO;
                 }
-                Ok(_) | Err(_) => {}
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    empty_at = deadline;
+                    timeout = POLL_INTERVAL;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // The device is down, or its namespace is being removed.
+                Err(_) => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
-    fn forward(&self, from: usize, frame: &[u8]) {
+    fn forward(&self, from: usize, frame: &[u8], sent_after: Instant) {
         if let Some(recorder) = &mut *self.recorder.lock() {
-            recorder.write(FIRST_PORT_INDEX + from as u32, frame);
+            recorder.write(FIRST_PORT_INDEX + from as u32, frame, sent_after);
         }
         let mut now = Vec::new();
         let mut later = Vec::new();
@@ -430,24 +439,31 @@ impl Recorder {
     /// Returns the part of an Ethernet frame that the capture keeps.
     fn captured<'a>(&self, frame: &'a [u8]) -> Frame<'a> {
         let ip = &frame[ETHERNET_LEN..];
-        Frame { at_us: 0, via: 0, ip: &ip[..ip.len().min(self.octets)], whole: ip.len() <= self.octets }
+        Frame {
+            at_us: 0,
+            queued_ms: 0,
+            via: 0,
+            ip: &ip[..ip.len().min(self.octets)],
+            whole: ip.len() <= self.octets,
+        }
     }
 
     fn record_corruption(&mut self, sent: &[u8], delivered: &[u8]) {
         self.corrupted.record(&self.captured(sent), &self.captured(delivered));
     }
 
-    fn write(&mut self, via: u32, frame: &[u8]) {
+    fn write(&mut self, via: u32, frame: &[u8], sent_after: Instant) {
         let (packet, kept) = (&frame[ETHERNET_LEN..], self.captured(frame).ip);
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let queued_ms = u16::try_from(sent_after.elapsed().as_micros().div_ceil(1_000)).unwrap_or(u16::MAX);
         let [length, captured] = [packet.len(), kept.len()].map(|len| (SLL2_LEN + len) as u32);
         let mut head = Vec::with_capacity(16 + SLL2_LEN);
         for word in [at.as_secs() as u32, at.subsec_micros(), captured, length] {
             head.extend(word.to_le_bytes());
         }
-        // Protocol, reserved, interface index; then Ethernet, packet from another host, source address.
+        // Protocol, a reserved field, interface index; then Ethernet, packet from another host, source address.
         head.extend(&frame[12..14]);
-        head.extend([0, 0]);
+        head.extend(queued_ms.to_be_bytes());
         head.extend(via.to_be_bytes());
         head.extend([0, 1, 3, 6]);
         head.extend(&frame[6..12]);

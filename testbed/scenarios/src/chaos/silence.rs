@@ -24,7 +24,7 @@ pub fn check(env: &TestEnv, cluster: &Cluster, seen: &CapturedTraffic, rounds: &
         };
         let ours = seen.outside.iter().filter(|packet| packet.source == SERVICE);
         let theirs: Vec<(u64, Edge)> =
-            ours.filter_map(|packet| Some((packet.at_us, of_silent(packet.via)?))).collect();
+            ours.filter_map(|packet| Some((packet.earliest_us(), of_silent(packet.via)?))).collect();
         let name = injection.nemesis.name();
         let before = theirs
             .iter()

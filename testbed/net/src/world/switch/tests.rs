@@ -93,9 +93,9 @@ fn i1_excuses_only_what_the_switch_corrupted() {
     {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut recorder = Recorder::create(file.path(), 192).unwrap();
-        recorder.write(FIRST_PORT_INDEX, &sent);
+        recorder.write(FIRST_PORT_INDEX, &sent, Instant::now());
         recorder.record_corruption(&sent, &flipped(by_switch));
-        recorder.write(FIRST_PORT_INDEX + 1, &flipped(forwarded));
+        recorder.write(FIRST_PORT_INDEX + 1, &flipped(forwarded), Instant::now());
         let (path, corrupted) = recorder.finish().unwrap();
         let report = i1_no_repeats::check_except(&pcap::read(&path).unwrap(), &corrupted);
         assert_eq!(report.must_hold("I1").is_ok(), holds, "{by_switch}, {forwarded}: {report:?}");
@@ -110,10 +110,11 @@ fn capture_is_readable_by_checkers() {
     let mut frame = vec![2; ETHERNET_LEN];
     frame[12..14].copy_from_slice(&[8, 0]);
     frame.extend([0x45; 400]);
-    recorder.write(FIRST_PORT_INDEX + 3, &frame);
+    recorder.write(FIRST_PORT_INDEX + 3, &frame, Instant::now() - Duration::from_millis(140));
     assert_eq!(recorder.finish().unwrap().0, file);
     let mut seen = Vec::new();
     pcap::for_each_frame(&file, |frame| {
+        assert!(frame.queued_ms >= 140, "{}", frame.queued_ms);
         seen.push((frame.via, frame.ip.len(), frame.whole));
         Ok(())
     })
