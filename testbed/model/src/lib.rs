@@ -3,6 +3,8 @@
 //! ```text
 //!   takeover    leases, fence grants, unfencing, wait     I6   models time, not numbers
 //!     membership  the same while the voters change        I6
+//!     promises    the same with leases of variable length I6
+//!   lapses      packets that wait for the lease           I7   models one packet, not time
 //!   moves       planned moves: open, close, report        I7   models packets, not time
 //!   ownership   epochs and incarnations at apply          I6   models numbers, not time
 //!     numbers     blocks, IVs                             I1 I2
@@ -26,12 +28,14 @@
 //! messages, and any number of would-be leaders. `cargo model` uses `Extent::Full`; the tests use smaller bounds, and
 //! are equally exhaustive within them.
 
+pub mod lapses;
 pub mod lease;
 pub mod log;
 pub mod membership;
 pub mod moves;
 pub mod numbers;
 pub mod ownership;
+pub mod promises;
 pub mod records;
 pub mod recover;
 pub mod report;
@@ -41,9 +45,11 @@ pub mod takeover;
 pub mod upgrade;
 pub mod variants;
 
+use lapses::Lapses;
 use membership::Membership;
 use moves::Moves;
 use ownership::Ownership;
+use promises::Promises;
 use recover::Recover;
 use report::{Exploration, VariantResult};
 use restore::Restore;
@@ -51,8 +57,8 @@ use rotation::Rotation;
 use takeover::Takeover;
 use upgrade::Upgrade;
 use variants::{
-    OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RECOVER, OF_RESTORE, OF_ROTATION,
-    OF_TAKEOVER, OF_UPGRADE, Rule,
+    OF_LAPSES, OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_PROMISES, OF_RECOVER,
+    OF_RESTORE, OF_ROTATION, OF_TAKEOVER, OF_UPGRADE, Rule,
 };
 
 /// The size of the exploration.
@@ -91,6 +97,12 @@ pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
         std::iter::once_with(|| report::explore("rotation", "2 members".into(), Rotation { without: None }));
     takeovers
         .chain(memberships)
+        .chain(std::iter::once_with(|| {
+            report::explore("promises", "3 lengths".into(), Promises { without: None })
+        }))
+        .chain(std::iter::once_with(|| {
+            report::explore("lapses", "2 changes".into(), Lapses { without: None })
+        }))
         .chain(moves)
         .chain(ownerships)
         .chain(restores)
@@ -149,6 +161,8 @@ pub fn explore_variants() -> impl Iterator<Item = VariantResult> {
         .map(|variant| report::shortest(variant, Rotation { without: Some(variant.without) }));
     takeovers
         .chain(memberships)
+        .chain(OF_PROMISES.iter().map(|it| report::shortest(it, Promises { without: Some(it.without) })))
+        .chain(OF_LAPSES.iter().map(|it| report::shortest(it, Lapses { without: Some(it.without) })))
         .chain(moved)
         .chain(ownerships)
         .chain(restores)

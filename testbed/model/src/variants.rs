@@ -25,6 +25,15 @@ pub enum Rule {
     OwnerAppliedLosses,
     CommittedFirst,
     ClosedStaysClosed,
+    // Leases of variable length.
+    GrantReportsPromise,
+    LongestPromiseKept,
+    RestartAssumesCeiling,
+    ExpiryNeverEarlier,
+    ProbeEndsWithSession,
+    // Packets that wait during a lapse.
+    LossDiscardsQueue,
+    OwnerChangeEmptiesQueue,
     // Voter changes.
     VotersInClaim,
     VotersAcknowledge,
@@ -128,6 +137,19 @@ pub const OF_TAKEOVER: [Variant; 15] = [
     variant(Rule::OwnerAppliedLosses, "an owner that has not applied a loss is acknowledged", SILENT),
     variant(Rule::CommittedFirst, "a voter acknowledges before its incarnation is committed", SILENT),
     variant(Rule::ClosedStaysClosed, "a segment closed for a move is reopened", SILENT),
+];
+
+pub const OF_PROMISES: [Variant; 5] = [
+    variant(Rule::GrantReportsPromise, "the leader waits for the profile's lease", SILENT),
+    variant(Rule::LongestPromiseKept, "a voter remembers only the last probe", SILENT),
+    variant(Rule::RestartAssumesCeiling, "a restarted voter assumes the profile's lease", SILENT),
+    variant(Rule::ExpiryNeverEarlier, "the owner shortens its request at once", SILENT),
+    variant(Rule::ProbeEndsWithSession, "a restarted voter accepts a probe to its predecessor", SILENT),
+];
+
+pub const OF_LAPSES: [Variant; 2] = [
+    variant(Rule::LossDiscardsQueue, "regaining the lease releases the queue", moves::ONCE),
+    variant(Rule::OwnerChangeEmptiesQueue, "the queue outlasts the gain of a segment", moves::ONCE),
 ];
 
 pub const OF_MEMBERSHIP: [Variant; 9] = [
