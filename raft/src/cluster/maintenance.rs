@@ -22,9 +22,11 @@ use crate::store::credentials;
 use crate::store::seal::Superseded;
 
 /// Returns the number of entries after the last snapshot that trigger the next one, in a state with `sas` IKE SAs. It
-/// grows with the state, so that the cost of snapshots per entry does not.
-fn snapshot_threshold(sas: usize) -> u64 {
-    if ipsec::tiny::is_on() { 200 } else { (sas as u64 / 2).max(10_000) }
+/// grows with the state, so that the cost of snapshots per entry does not. It differs with the member's `rank`, because a
+/// snapshot slows its node, and a majority should stay fast.
+fn snapshot_threshold(sas: usize, rank: usize) -> u64 {
+    let entries = if ipsec::tiny::is_on() { 200 } else { (sas as u64 / 2).max(10_000) };
+    entries - entries / 16 * (rank as u64 % 5)
 }
 
 /// The bytes of batches that count as one entry towards that threshold: about those of a set-up.
@@ -61,7 +63,11 @@ pub async fn take_snapshots(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        let threshold = snapshot_threshold(inner.published.state().sas().len());
+        let threshold = {
+            let state = inner.published.state();
+            let rank = state.members().iter().filter(|member| member.id < status.node).count();
+            snapshot_threshold(state.sas().len(), rank)
+        };
         let batched = (inner.published.batch_bytes.load(Relaxed) / BYTES_PER_ENTRY) as u64;
         if behind.max(batched) < threshold || status.applied != status.committed {
             continue;
