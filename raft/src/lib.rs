@@ -46,7 +46,7 @@ mod test_support;
 pub mod transport;
 mod types;
 
-pub use adapter::{Applied, Journal, JournalEntry, Receipt};
+pub use adapter::{Applied, Journal, JournalEntry, Probes, Receipt};
 pub use cluster::bootstrap::Admission;
 pub use cluster::successor::Successor;
 pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};

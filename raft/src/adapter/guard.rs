@@ -2,24 +2,30 @@
 //! to outbound appends.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use openraft::RaftMetrics;
 use openraft::rt::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Instant as _, RaftMetrics};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::acknowledgements::Acknowledgements;
 use super::campaign_holdoff::CampaignHoldoff;
 use super::voter_logs::VoterLogs;
 use super::{Raft, TypeConfig, serve, vote};
 use crate::continuity::Continuity;
 use crate::store::Vote;
-use crate::transport::{LeaderProof, Reply, Request, RequestVote, RequestVoteReply};
+use crate::transport::{Append, LeaderProof, Reply, Request, RequestVote, RequestVoteReply};
 
 pub(super) struct ContinuityGuard {
     pub continuity: Arc<Continuity>,
     /// Set once openraft has started.
     pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     pub voter_logs: VoterLogs,
+    pub acknowledgements: Acknowledgements,
+    /// The newest confirmation in a leader's proof, and when it arrived.
+    leader_confirmed: Mutex<(Option<(Vote, u64)>, Instant)>,
     started: Instant,
 }
 
@@ -29,31 +35,46 @@ impl ContinuityGuard {
             continuity,
             metrics: OnceLock::new(),
             voter_logs: VoterLogs::default(),
+            acknowledgements: Acknowledgements::default(),
+            leader_confirmed: Mutex::new((None, Instant::now())),
             started: Instant::now(),
         })
     }
 
     /// Returns the proof for an append that is sent now under the vote `leader`.
     pub fn proof(&self, leader: Vote) -> LeaderProof {
-        let sent = self.started.elapsed();
+        let now = Instant::now();
         let confirmed = self.metrics.get().and_then(|metrics| {
             let metrics = metrics.borrow_watched();
             if vote(&metrics.vote) != leader {
                 return None;
             }
-            if metrics.membership_config.membership().voter_ids().eq([leader.node]) {
-                return Some(sent);
-            }
-            // Measured after `sent`, so the result is never too late.
-            let acked = sent.checked_sub(metrics.last_quorum_acked?.elapsed())?;
-            let assumed = self.voter_logs.answered_at().map(|at| at.duration_since(self.started));
-            (Some(acked) > assumed).then_some(acked)
+            let sets = metrics.membership_config.membership().get_joint_config();
+            self.acknowledgements.confirmed_at(leader, sets, now)
         });
-        let micros = |time: std::time::Duration| time.as_micros() as u64;
+        let micros = |time: Instant| time.duration_since(self.started).as_micros() as u64;
         LeaderProof {
-            sent_at: micros(sent),
+            sent_at: micros(now),
             confirmed_at: confirmed.map(micros),
             last: self.continuity.last(),
+        }
+    }
+
+    /// Returns this node's vote, once openraft has started.
+    pub fn vote(&self) -> Option<Vote> {
+        self.metrics.get().map(|metrics| vote(&metrics.borrow_watched().vote))
+    }
+
+    /// Returns the time since a leader last showed that a majority has accepted it anew, and so that it can commit.
+    pub fn since_leader_progress(&self) -> Duration {
+        self.leader_confirmed.lock().1.elapsed()
+    }
+
+    fn record_confirmation(&self, append: &Append) {
+        let confirmed = append.proof.and_then(|proof| proof.confirmed_at).map(|at| (append.vote, at));
+        let mut newest = self.leader_confirmed.lock();
+        if confirmed > newest.0 {
+            *newest = (confirmed, Instant::now());
         }
     }
 
@@ -68,7 +89,10 @@ impl ContinuityGuard {
             Request::Vote(vote_request) | Request::PreVote(vote_request) => {
                 return self.serve_vote(raft, holdoff, *vote_request, request).await.map(Reply::Vote);
             }
-            Request::Append(append) => self.continuity.admit_append(append)?,
+            Request::Append(append) => {
+                self.continuity.admit_append(append)?;
+                self.record_confirmation(append);
+            }
             Request::TransferLeader(_) if !self.continuity.may_campaign() => {
                 return Err("the node's log is not verified yet".into());
             }

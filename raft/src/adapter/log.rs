@@ -12,7 +12,9 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
+use super::tolerance::VoteFlush;
 use super::{OrEntry, OrLogId, OrVote, TypeConfig, entry, log_id, or_entry, or_log_id, or_vote, vote};
 use crate::store::{Completion, LogStore, StoreError};
 use crate::transport::APPEND_LEN_MAX;
@@ -23,11 +25,12 @@ const READ_STEP: u64 = 64;
 #[derive(Clone)]
 pub struct Log {
     pub(super) store: Arc<dyn LogStore>,
+    pub(super) vote_flush: VoteFlush,
 }
 
 impl Log {
     pub fn new(store: Arc<dyn LogStore>) -> Log {
-        Log { store }
+        Log { store, vote_flush: VoteFlush::default() }
     }
 }
 
@@ -92,7 +95,10 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, new: &OrVote) -> Result<(), io::Error> {
         let new = vote(new);
-        self.durable(|store, done| store.save_vote(new, done)).await
+        let started = Instant::now();
+        self.durable(|store, done| store.save_vote(new, done)).await?;
+        *self.vote_flush.lock() = Some(started..Instant::now());
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<OrLogId>) -> Result<(), io::Error> {

@@ -52,7 +52,7 @@ pub struct StateMachine {
     members: Members,
     members_at: Option<LogId>,
     snapshots: Arc<Snapshots>,
-    published: Arc<Published>,
+    pub(super) published: Arc<Published>,
     /// The journal entries that wait for the state to be published.
     unpublished: Vec<JournalEntry>,
     /// Ends a postponed snapshot when it is dropped, because the node may have left its cluster.

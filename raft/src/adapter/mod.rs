@@ -7,6 +7,7 @@
 //!                                   └── network   RaftNetworkV2     ──> transport::Links
 //! ```
 
+mod acknowledgements;
 mod campaign_holdoff;
 mod guard;
 mod heartbeat;
@@ -17,6 +18,7 @@ mod network;
 mod node;
 mod published;
 mod receipts;
+mod tolerance;
 mod voter_logs;
 
 #[cfg(test)]
@@ -32,6 +34,7 @@ pub use machine::StateMachine;
 pub use node::{MembershipWatch, RaftNode};
 pub use published::{Applied, Published};
 pub use receipts::Receipt;
+pub use tolerance::Probes;
 
 use network::Network;
 

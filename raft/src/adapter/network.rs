@@ -14,17 +14,20 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
+use tokio::time::Instant;
 
+use super::acknowledgements::Response;
 use super::guard::ContinuityGuard;
+use super::tolerance::Tolerance;
 use super::{
     OrVote, TypeConfig, append, or_appended, or_log_id, or_transferred, or_vote, or_vote_reply, request_vote,
     transfer, vote,
 };
 use crate::continuity::NOT_VERIFIED;
 use crate::state::NodeId;
-use crate::store::Peer;
 use crate::store::snapshot::SnapshotFile;
-use crate::transport::{Append, Lane, Link, LinkError, Links, Reply, Request};
+use crate::store::{Peer, Vote};
+use crate::transport::{Append, Appended, Lane, Link, LinkError, Links, Reply, Request, RequestVoteReply};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
@@ -32,22 +35,21 @@ type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotF
 pub(super) struct Network {
     pub links: Arc<dyn Links>,
     pub guard: Arc<ContinuityGuard>,
-    /// The timeout for appends. It is generous, because a slow remote disk is not a failure and a dead connection has
-    /// its own timeout.
-    pub append_timeout: Duration,
+    pub tolerance: Arc<Tolerance>,
 }
 
 /// openraft's client for one node and lane.
+#[derive(Clone)]
 pub(super) struct PeerClient {
     network: Network,
     to: NodeId,
-    peer: Peer,
+    peer: Arc<Peer>,
     lane: Lane,
 }
 
 impl Network {
     fn client(&self, to: u64, peer: &Peer, lane: Lane) -> PeerClient {
-        PeerClient { network: self.clone(), to: NodeId(to), peer: peer.clone(), lane }
+        PeerClient { network: self.clone(), to: NodeId(to), peer: Arc::new(peer.clone()), lane }
     }
 }
 
@@ -87,6 +89,66 @@ impl PeerClient {
             Err(_) => Err(rpc_error(LinkError::TimedOut)),
         }
     }
+
+    /// Sends entries or a heartbeat, and records the response.
+    async fn append(&self, append: Append, timeout: Duration) -> Result<Appended, RPCError<TypeConfig>> {
+        let (leader, sent) = (append.vote, Instant::now());
+        let Reply::Append(reply) = self.call(self.lane, Request::Append(append), timeout).await? else {
+            return Err(wrong_response());
+        };
+        let response = match (self.lane, matches!(reply, Appended::All | Appended::Part(_))) {
+            (Lane::Urgent, true) => Response::HeartbeatAccepted,
+            (Lane::Urgent, false) => Response::HeartbeatRefused,
+            (_, true) => Response::EntriesAccepted,
+            (_, false) => return Ok(reply),
+        };
+        self.network.guard.acknowledgements.record(self.to, leader, sent, response);
+        Ok(reply)
+    }
+
+    /// Sends a heartbeat. openraft sends the next one only after this returns, so a late response is awaited in the
+    /// background.
+    async fn heartbeat(&self, append: Append, fixed: Duration) -> Result<Appended, RPCError<TypeConfig>> {
+        let Network { guard, tolerance, .. } = &self.network;
+        let (leader, timeout) = (append.vote, tolerance.response_timeout(fixed));
+        // openraft must see a refusal, however long it takes.
+        if !tolerance.is_enabled() || guard.acknowledgements.of(self.to, leader).has_refused {
+            return self.append(append, timeout).await;
+        }
+        let client = self.clone();
+        let mut call = Box::pin(async move { client.append(append, timeout).await });
+        if let Ok(result) = tokio::time::timeout(tolerance.timing.heartbeat, &mut call).await {
+            return result;
+        }
+        crate::task::spawn(async move { drop(call.await) });
+        if tolerance.assumes_heartbeat(self.to, leader, &guard.acknowledgements) {
+            Ok(Appended::All)
+        } else {
+            Err(rpc_error(LinkError::TimedOut))
+        }
+    }
+
+    /// Sends a request for a vote or a pre-vote, and records the response.
+    async fn request_vote(
+        &self,
+        request: Request,
+        candidate: Vote,
+        fixed: Duration,
+    ) -> Result<RequestVoteReply, RPCError<TypeConfig>> {
+        let (is_binding, sent) = (matches!(request, Request::Vote(_)), Instant::now());
+        let timeout = self.network.tolerance.response_timeout(fixed);
+        let Reply::Vote(answer) = self.call(Lane::Urgent, request, timeout).await? else {
+            return Err(wrong_response());
+        };
+        // A pre-vote names the next term, which this node has not entered.
+        let held = if is_binding { Some(candidate) } else { self.network.guard.vote() };
+        let response =
+            if is_binding && answer.granted { Response::VoteGranted } else { Response::VoteDenied };
+        if let Some(held) = held {
+            self.network.guard.acknowledgements.record(self.to, held, sent, response);
+        }
+        Ok(answer)
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
@@ -97,8 +159,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft allows only one heartbeat interval, which a remote flush may exceed.
-        let timeout = if self.lane == Lane::Append { self.network.append_timeout } else { option.hard_ttl() };
         let (previous, last) = (request.prev_log_id, request.last_log_id());
         let append = Append { proof: Some(self.network.guard.proof(vote(&request.vote))), ..append(request) };
         if self.lane == Lane::Append
@@ -106,12 +166,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         {
             return Ok(Ok(Some(or_log_id(known))));
         }
-        let timeout =
-            timeout + crate::timing::transfer_time(append.entries.iter().map(|it| it.weight()).sum());
-        match self.call(self.lane, Request::Append(append), timeout).await? {
-            Reply::Append(reply) => or_appended(reply, previous, last).ok_or_else(wrong_response),
-            _ => Err(wrong_response()),
-        }
+        let reply = if self.lane == Lane::Append {
+            // openraft allows only one heartbeat interval. A slow remote disk is no failure, and a dead connection has its
+            // own timeout.
+            let bytes = append.entries.iter().map(|it| it.weight()).sum();
+            let timeout = self.network.tolerance.timing.proposal + crate::timing::transfer_time(bytes);
+            self.append(append, timeout).await?
+        } else {
+            self.heartbeat(append, option.hard_ttl()).await?
+        };
+        or_appended(reply, previous, last).ok_or_else(wrong_response)
     }
 
     async fn vote(
@@ -119,16 +183,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if !self.network.guard.continuity.may_request_vote(&request_vote(&request)) {
+        let request = request_vote(&request);
+        if !self.network.guard.continuity.may_request_vote(&request) {
             return Err(not_a_candidate());
         }
-        match self.call(Lane::Urgent, Request::Vote(request_vote(&request)), option.hard_ttl()).await? {
-            Reply::Vote(answer) => {
-                self.network.guard.voter_logs.record(self.to, &request_vote(&request), &answer);
-                Ok(or_vote_reply(answer))
-            }
-            _ => Err(wrong_response()),
-        }
+        let answer = self.request_vote(Request::Vote(request), request.vote, option.hard_ttl()).await?;
+        self.network.guard.voter_logs.record(self.to, &request, &answer);
+        Ok(or_vote_reply(answer))
     }
 
     async fn pre_vote(
@@ -142,10 +203,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if Mutant::NoPreVote.is_injected() {
             return Ok(VoteResponse::new(request.vote, request.last_log_id, true));
         }
-        match self.call(Lane::Urgent, Request::PreVote(request_vote(&request)), option.hard_ttl()).await? {
-            Reply::Vote(answer) => Ok(or_vote_reply(answer)),
-            _ => Err(wrong_response()),
+        let Network { guard, tolerance, .. } = &self.network;
+        let silence = guard.since_leader_progress();
+        if guard.vote().is_some_and(|held| tolerance.defers_campaign(held, silence, &guard.acknowledgements))
+        {
+            return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error(
+                "the campaign is deferred",
+            ))));
         }
+        let request = request_vote(&request);
+        self.request_vote(Request::PreVote(request), request.vote, option.hard_ttl()).await.map(or_vote_reply)
     }
 
     async fn full_snapshot(

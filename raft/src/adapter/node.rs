@@ -3,7 +3,7 @@
 //! Most futures are boxed, so that openraft is compiled once here instead of in every crate that awaits them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -19,6 +19,7 @@ use openraft::{ChangeMembers, Instant, ServerState};
 use super::campaign_holdoff::CampaignHoldoff;
 use super::guard::ContinuityGuard;
 use super::heartbeat::HeartbeatTicker;
+use super::tolerance::{Probes, Tolerance};
 use super::{
     Answer, Log, Network, Proposal, Raft, StateMachine, TypeConfig, config, log_id, members, or_log_id,
     or_membership, or_meta, or_vote, vote,
@@ -36,6 +37,7 @@ pub struct RaftNode {
     pub(super) raft: Raft,
     holdoff: CampaignHoldoff,
     guard: Arc<ContinuityGuard>,
+    tolerance: Arc<Tolerance>,
     _heartbeats: HeartbeatTicker,
 }
 
@@ -51,19 +53,35 @@ impl RaftNode {
         let (node, config) =
             (identity.node.0, config(&identity.cluster_name, timing, continuity.may_campaign()));
         let guard = ContinuityGuard::new(continuity);
-        let network = Network { links, guard: guard.clone(), append_timeout: timing.proposal };
+        let log = Log::new(log);
+        let tolerance = Arc::new(Tolerance {
+            timing: *timing,
+            published: machine.published.clone(),
+            vote_flush: log.vote_flush.clone(),
+            probes: OnceLock::new(),
+        });
+        let network = Network { links, guard: guard.clone(), tolerance: tolerance.clone() };
         let (holdoff, timing) = (CampaignHoldoff::new(timing.heartbeat), *timing);
         Box::pin(async move {
-            let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
+            let raft = Raft::new(node, config?, network, log, machine).await;
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
             let _heartbeats = HeartbeatTicker::start(&raft, timing.heartbeat);
-            Ok(RaftNode { raft, holdoff, guard, _heartbeats })
+            Ok(RaftNode { raft, holdoff, guard, tolerance, _heartbeats })
         })
     }
 
     pub(crate) fn continuity(&self) -> &Continuity {
         &self.guard.continuity
+    }
+
+    pub fn follow_probes(&self, probes: Box<dyn Probes>) {
+        self.tolerance.probes.get_or_init(|| probes);
+    }
+
+    /// Returns the timeout for a request to another node, which is `fixed` before cluster version 5.
+    pub fn response_timeout(&self, fixed: Duration) -> Duration {
+        self.tolerance.response_timeout(fixed)
     }
 
     /// Enables the election timer of a node that started with an unverified log, once it may campaign.

@@ -9,53 +9,36 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use parking_lot::Mutex;
 
 use crate::state::NodeId;
 use crate::store::{LogId, Vote};
 use crate::transport::{Append, RequestVote, RequestVoteReply};
 
+/// For each voter, the vote that it granted and its last entry, which is also in this node's log.
 #[derive(Debug, Default)]
-pub(super) struct VoterLogs(Mutex<Table>);
-
-#[derive(Debug, Default)]
-struct Table {
-    /// For each voter, the vote that it granted and its last entry, which is also in this node's log.
-    ends: BTreeMap<NodeId, (Vote, LogId)>,
-    answered_at: Option<Instant>,
-}
+pub(super) struct VoterLogs(Mutex<BTreeMap<NodeId, (Vote, LogId)>>);
 
 impl VoterLogs {
     /// Records the end of a voter's log, if it is known to be a prefix of the candidate's.
     pub fn record(&self, voter: NodeId, request: &RequestVote, reply: &RequestVoteReply) {
         let Some((ours, theirs)) = request.last.zip(reply.last).filter(|_| reply.granted) else { return };
         if (theirs.term, theirs.node) == (ours.term, ours.node) && theirs.index <= ours.index {
-            self.table().ends.insert(voter, (request.vote, theirs));
+            self.0.lock().insert(voter, (request.vote, theirs));
         }
     }
 
     /// Returns the last entry of `append` that the voter is known to have. After the first `None`, the append must be
     /// sent, and so must all later ones.
     pub fn known_part(&self, voter: NodeId, append: &Append) -> Option<LogId> {
-        let mut table = self.table();
-        let (vote, end) = table.ends.remove(&voter)?;
+        let mut ends = self.0.lock();
+        let (vote, end) = ends.remove(&voter)?;
         if (vote.term, vote.node) != (append.vote.term, append.vote.node) {
             return None;
         }
         let known = append.entries.iter().map(|entry| entry.id).rfind(|id| id.index <= end.index)?;
-        table.ends.insert(voter, (vote, end));
-        table.answered_at = Some(Instant::now());
+        ends.insert(voter, (vote, end));
         Some(known)
-    }
-
-    /// Returns the time of the last answer. openraft counts each as an acknowledgement, which proves no leadership.
-    pub fn answered_at(&self) -> Option<Instant> {
-        self.table().answered_at
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }
 
@@ -94,13 +77,11 @@ mod tests {
     #[test]
     fn search_is_answered_up_to_last_entry_of_voter() {
         let logs = after_vote(true, id(990));
-        assert_eq!(logs.answered_at(), None);
         for (indexes, known) in
             [(500..800, Some(799)), (900..1_001, Some(990)), (991..1_001, None), (500..800, None)]
         {
             assert_eq!(logs.known_part(VOTER, &append(5, indexes.clone())), known.map(id), "{indexes:?}");
         }
-        assert!(logs.answered_at().is_some());
     }
 
     #[test]

@@ -346,6 +346,11 @@ impl Cluster {
         self.inner.raft.status()
     }
 
+    /// Lets the probes between the nodes extend Raft's timeouts.
+    pub fn follow_probes(&self, probes: Box<dyn crate::adapter::Probes>) {
+        self.inner.raft.follow_probes(probes);
+    }
+
     /// Starts an election with a pre-vote. Has no effect during a leader's lease, or shortly after this node voted for
     /// another candidate.
     pub async fn campaign(&self) -> Result<(), String> {
@@ -353,7 +358,7 @@ impl Cluster {
     }
 
     /// Campaigns as if `leader` had transferred leadership, ignoring its lease. Use it when the leader's process is
-    /// known to be gone. A mistake costs an election but does not affect Raft's safety.
+    /// known to be gone, or a majority finds it silent. A mistake costs an election but does not affect Raft's safety.
     pub async fn replace_leader(&self, leader: NodeId) -> Result<(), String> {
         self.inner.raft.replace_leader(leader).await
     }

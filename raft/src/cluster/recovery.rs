@@ -86,7 +86,8 @@ async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
     let peers = node.raft.membership().nodes;
     let ask = async |voter: NodeId| {
         let link = node.links.link(voter, peers.get(&voter)?, Lane::Urgent)?;
-        match link.call(Request::PreVote(request), node.timing.election_max).await {
+        let timeout = node.raft.response_timeout(node.timing.election_max);
+        match link.call(Request::PreVote(request), timeout).await {
             Ok(Reply::Vote(answer)) => Some((voter, answer)),
             _ => None,
         }

@@ -392,6 +392,11 @@ impl State {
         self.cluster.as_ref()
     }
 
+    /// Returns whether every member accepts leases of variable length, and confirms a leader's silence.
+    pub fn has_adaptive_timing(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.version >= version::ADAPTIVE_TIMING_FROM)
+    }
+
     pub fn members(&self) -> &Members {
         &self.members
     }

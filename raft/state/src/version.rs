@@ -27,6 +27,9 @@ use super::outcome::Refusal;
 /// The highest cluster version of this release.
 pub const LATEST_VERSION: u32 = 5;
 
+/// The first cluster version in which leases and Raft's timeouts adapt to the machines.
+pub(super) const ADAPTIVE_TIMING_FROM: u32 = 5;
+
 /// Whether this build supports the unreleased next cluster version: see [`supported_version`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");
 
