@@ -17,7 +17,7 @@ groups:
         annotations: { summary: "no pontoon node is being scraped" }
       - alert: PontoonCritical
         expr: |
-          pontoon_health{code=~"no-quorum|no-leader|digest-mismatch|log-stopped|hung|disk-full|steering"} == 1
+          pontoon_health{code=~"no-quorum|no-leader|no-lease|digest-mismatch|log-stopped|hung|disk-full|steering"} == 1
           or pontoon_health{code=~"steering-filter|steering-reception|tun-down|cut-off|segments-unowned"} == 1
           or pontoon_health{code=~"config-unusable|certificate-expired|removed|evacuated|hook-failed"} == 1
         for: 10s

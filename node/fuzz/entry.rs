@@ -19,7 +19,7 @@ use node_datapath::relay::frame::{self, Header};
 use prost::Message;
 
 use crate::cluster::stats;
-use crate::failover::heartbeat::Probe;
+use crate::failover::probe::Probe;
 use crate::failover::replay_checkpoint;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::proto::FenceRequest;

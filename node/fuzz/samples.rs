@@ -16,7 +16,7 @@ use prost::Message;
 use raft::state::{Cause, NodeId, VotersAt};
 
 use crate::failover::fencing::{FenceTarget, ProbeClaim};
-use crate::failover::heartbeat::Probe;
+use crate::failover::probe::Probe;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::proto::FenceRequest;
 use crate::segment::half_open_sync;
@@ -43,9 +43,17 @@ pub fn write(fuzz: &Path) {
 
 fn mesh() -> Vec<Vec<u8>> {
     let voters_at = VotersAt { term: 3, node: 2, index: 40 };
-    let claim = ProbeClaim { incarnation: Incarnation(7), applied: 50, voters_at };
-    let probe =
-        Probe { claim, sequence: 9, fenced: true, isolated: false, restarts: false, slow: false }.encode();
+    let claim = ProbeClaim { incarnation: Incarnation(7), applied: 50, voters_at, lease_ms: None };
+    let probe = Probe {
+        claim,
+        sequence: 9,
+        fenced: true,
+        isolated: false,
+        restarts: false,
+        slow: false,
+        flapping: false,
+    }
+    .encode();
     let marks = mirrored::encode(&[(ChildSpi(0x0700_0001), EspSeq(9)), (ChildSpi(0x0700_0002), EspSeq(1))]);
     let header = |payload: RelayPayload, content: &[u8]| {
         let header = Header { payload, hops: HOPS_MAX, tos: 0, segment: Segment(7), epoch: Epoch(3) };

@@ -46,6 +46,9 @@ pub struct Timing {
     pub probe_ms: u64,
     pub suspect_ms: u64,
     pub lease_ms: u64,
+    /// The lease and the suspect time are lower bounds.
+    #[serde(default)]
+    pub adapt: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

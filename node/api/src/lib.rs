@@ -224,6 +224,23 @@ pub struct Member {
     pub snapshot: Option<SnapshotProgress>,
     #[serde(default)]
     pub witness: bool,
+    /// `None` if the member does not respond, has not started, or runs an older release.
+    #[serde(default)]
+    pub timing: Option<MemberTiming>,
+}
+
+/// A member's lease, and the measurements that decide its length.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MemberTiming {
+    pub lease_ms: u64,
+    /// Why the lease exceeds that of the timing profile: `distance`, `loss` or `pauses`.
+    pub grown_by: Option<String>,
+    /// The outage to expect if the member falls silent, without the time for flushes. A crash costs no lease.
+    pub takeover_ms: u64,
+    /// The longest delay of its probes in the last minutes.
+    pub pause_ms: u64,
+    /// The round trip to each member that responds, by name.
+    pub round_trips_ms: std::collections::BTreeMap<String, u64>,
 }
 
 /// One `advertise` address of a member.

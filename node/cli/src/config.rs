@@ -179,8 +179,9 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
 }
 
 pub fn show(shown: &ConfigShown) -> String {
-    let Timing { profile, heartbeat_ms, election_ms: [least, most], probe_ms, suspect_ms, lease_ms } =
+    let Timing { profile, heartbeat_ms, election_ms: [least, most], probe_ms, suspect_ms, lease_ms, adapt } =
         &shown.timing;
+    let bound = if *adapt { "at least " } else { "" };
     let mut text = match &shown.current {
         None => "# nothing has been applied yet:  pontoon config apply gateway.toml\n".to_owned(),
         Some(about) => format!("# {}\n", about_line(about)),
@@ -196,7 +197,7 @@ pub fn show(shown: &ConfigShown) -> String {
     }
     text.push_str(&format!(
         "# timing of this node, profile {profile}: heartbeat {heartbeat_ms} ms, election {least}-{most} ms, \
-         probe {probe_ms} ms, suspect {suspect_ms} ms, lease {lease_ms} ms\n"
+         probe {probe_ms} ms, suspect {bound}{suspect_ms} ms, lease {bound}{lease_ms} ms\n"
     ));
     if shown.current.is_some() {
         text.push('\n');

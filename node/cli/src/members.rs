@@ -1,4 +1,4 @@
-//! `pontoon members`: votes, Raft progress and state digests, from this node's own state.
+//! `pontoon members`: votes, Raft progress, state digests and leases, from this node's own state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +6,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, or_dash};
-use node_api::{Member, MemberPath, Members, Promoted, Removed, Vote, rows, table, variant_name};
+use node_api::{
+    Member, MemberPath, MemberTiming, Members, Promoted, Removed, Vote, rows, table, variant_name,
+};
 use node_control::call;
 use node_daemon::cluster::replication::Lag;
 
@@ -123,7 +125,30 @@ pub fn text(members: &Members) -> String {
     let witnesses = members.members.iter().filter(|member| member.witness);
     let witnesses: String = witnesses.map(|member| format!("{} is a witness\n", member.name)).collect();
     let paths: String = members.members.iter().filter_map(paths_note).collect();
-    table.table() + &witnesses + &paths + &notes + &summary(members)
+    table.table() + &timing_table(members) + &witnesses + &paths + &notes + &summary(members)
+}
+
+/// Lists each member's lease, between empty lines.
+fn timing_table(members: &Members) -> String {
+    let timings: Vec<(&str, &MemberTiming)> =
+        members.members.iter().filter_map(|it| Some((it.name.as_str(), it.timing.as_ref()?))).collect();
+    if timings.is_empty() {
+        return String::new();
+    }
+    let time = |ms: u64| if ms == 0 { "<1 ms".to_owned() } else { format!("{ms} ms") };
+    let round_trips = |timing: &MemberTiming| {
+        let each = timing.round_trips_ms.iter().map(|(name, ms)| format!("{name} {}", time(*ms)));
+        each.collect::<Vec<_>>().join(", ")
+    };
+    let table = table!(for it in &timings =>
+        "node" = it.0,
+        "lease>" = time(it.1.lease_ms),
+        "grown by" = or_dash(&it.1.grown_by),
+        "takeover>" = time(it.1.takeover_ms),
+        "longest pause>" = time(it.1.pause_ms),
+        "round trips" = round_trips(it.1),
+    );
+    format!("\n{}\n", table.table())
 }
 
 /// Lists the addresses of a member that has several, with the state of each.

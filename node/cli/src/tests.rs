@@ -121,6 +121,24 @@ staff: established, segment 31 on edge-1 (epoch 15)
 }
 
 #[test]
+fn members_shows_leases_and_round_trips() {
+    let mut one = fake::members();
+    one.members[0].timing = Some(api::MemberTiming {
+        lease_ms: 624,
+        grown_by: Some("pauses".into()),
+        takeover_ms: 834,
+        pause_ms: 400,
+        round_trips_ms: [("edge-2".into(), 0), ("edge-3".into(), 70)].into(),
+    });
+    let text = members::text(&one);
+    let expected = "\
+NODE     LEASE  GROWN BY  TAKEOVER  LONGEST PAUSE  ROUND TRIPS
+edge-1  624 ms  pauses      834 ms         400 ms  edge-2 <1 ms, edge-3 70 ms
+";
+    assert!(text.contains(expected), "{text}");
+}
+
+#[test]
 fn members_reports_digest_mismatch() {
     let mut two = fake::members();
     let mut other = two.members[0].clone();
@@ -169,7 +187,7 @@ fn json_keys_are_stable() {
     assert_eq!(
         keys(&members["members"][0]),
         "name id address paths state vote role term committed applied digest version speaks replicating \
-         snapshot witness"
+         snapshot witness timing"
     );
     assert_eq!(members["cluster_version"], json!(1));
     let segments = document(&fake::segments());

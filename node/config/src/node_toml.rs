@@ -106,18 +106,38 @@ pub struct Timing {
     pub lease_ms: u64,
     /// The time without progress on pending work after which a thread counts as hung.
     pub hang_ms: u64,
+    /// The lease and the suspect time are lower bounds, and grow with this node's distance and lapses.
+    pub adapts: bool,
 }
 
 impl Timing {
     /// For nodes on one LAN, a few hundred microseconds apart.
-    pub const LAN: Timing =
-        Timing { raft: raft_base::timing::LAN, probe_ms: 15, suspect_ms: 50, lease_ms: 60, hang_ms: 1_000 };
+    pub const LAN: Timing = Timing {
+        raft: raft_base::timing::LAN,
+        probe_ms: 15,
+        suspect_ms: 50,
+        lease_ms: 60,
+        hang_ms: 1_000,
+        adapts: true,
+    };
     /// For sites tens of milliseconds apart.
-    pub const WAN: Timing =
-        Timing { raft: raft_base::timing::WAN, probe_ms: 60, suspect_ms: 300, lease_ms: 400, hang_ms: 3_000 };
+    pub const WAN: Timing = Timing {
+        raft: raft_base::timing::WAN,
+        probe_ms: 60,
+        suspect_ms: 300,
+        lease_ms: 400,
+        hang_ms: 3_000,
+        adapts: true,
+    };
     /// For machines with fewer cores than processes, where scheduling delays are common.
-    pub const CI: Timing =
-        Timing { raft: raft_base::timing::CI, probe_ms: 20, suspect_ms: 150, lease_ms: 200, hang_ms: 3_000 };
+    pub const CI: Timing = Timing {
+        raft: raft_base::timing::CI,
+        probe_ms: 20,
+        suspect_ms: 150,
+        lease_ms: 200,
+        hang_ms: 3_000,
+        adapts: true,
+    };
 
     pub fn to_api(&self) -> api::Timing {
         api::Timing {
@@ -127,6 +147,7 @@ impl Timing {
             probe_ms: self.probe_ms,
             suspect_ms: self.suspect_ms,
             lease_ms: self.lease_ms,
+            adapt: self.adapts,
         }
     }
 }
@@ -224,6 +245,7 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
         if let Some(profile) = table.word("profile", &words, &[]) {
             timing = profile.value;
         }
+        timing.adapts = table.flag("adapt").is_none_or(|flag| flag.value);
         table.finish();
     }
     let is_own = interfaces.iter().flatten().any(|it| it.outside.steering == Steering::Own);
@@ -467,6 +489,7 @@ tun      = "pontoon7"
 
 [timing]
 profile  = "ci"
+adapt    = false
 
 [balance]
 by_load  = false
@@ -478,7 +501,7 @@ by_load  = false
         assert_eq!(config.http, None);
         assert_eq!(config.storage_key.as_deref(), Some(Path::new("/etc/pontoon/storage.key")));
         assert_eq!(config.engine, Engine::Sled);
-        assert!(!config.balance_by_load);
+        assert!(!config.balance_by_load && !config.timing.adapts);
         let Interfaces { outside, inside, tun } = config.interfaces.unwrap();
         assert_eq!((tun.as_str(), config.timing.raft.profile), ("pontoon7", "ci"));
         assert_eq!(outside.addresses.len(), 2);

@@ -39,9 +39,13 @@ pub trait Backend: ConsoleBackend + Send + Sync + 'static {
     fn restart_after_recover(&self);
     /// Returns once the condition holds. The caller bounds the time by dropping the future.
     fn wait(&self, condition: api::Condition) -> BoxFuture<'_, ()>;
-    /// For `/readyz`: checks that the node is a caught-up member, knows the leader, and has steering and the TUN device
-    /// up for its segments.
+    /// Checks that the node is a caught-up member, knows the leader, and has steering and the TUN device up for its
+    /// segments.
     fn ready(&self) -> BoxFuture<'_, Ready>;
+    /// For `/readyz`: like `ready`, but a node with a lease needs no leader.
+    fn ready_for_traffic(&self) -> BoxFuture<'_, Ready> {
+        self.ready()
+    }
     fn observe(&self) -> &Observe;
     /// Returns the key for secret fingerprints, which prevents guessing a weak secret from its fingerprint. It should
     /// be the same on all nodes, so that fingerprints are comparable.

@@ -103,7 +103,7 @@ async fn healthz(State(site): State<Arc<HttpState>>) -> (StatusCode, String) {
 }
 
 async fn readyz(State(site): State<Arc<HttpState>>) -> (StatusCode, String) {
-    match site.backend.ready().await {
+    match site.backend.ready_for_traffic().await {
         Ready::Yes => (StatusCode::OK, "ready\n".to_owned()),
         Ready::No(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }

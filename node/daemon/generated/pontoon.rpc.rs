@@ -228,6 +228,23 @@ pub struct NodeStats {
     pub unheard: ::prost::alloc::vec::Vec<u64>,
     #[prost(string, repeated, tag = "37")]
     pub failed_paths: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "38")]
+    pub lease: ::core::option::Option<LeaseStats>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeaseStats {
+    #[prost(uint64, tag = "1")]
+    pub lease_ms: u64,
+    #[prost(string, tag = "2")]
+    pub cause: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub pause_ms: u64,
+    #[prost(btree_map = "uint64, uint64", tag = "4")]
+    pub round_trips_ms: ::prost::alloc::collections::BTreeMap<u64, u64>,
+    #[prost(uint64, tag = "5")]
+    pub reach_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub flapping_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChildCounters {
@@ -327,6 +344,8 @@ pub struct FenceGrant {
     pub by: u64,
     #[prost(uint64, tag = "2")]
     pub ago_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub lease_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardRequest {
@@ -768,6 +787,8 @@ pub struct NodeSettings {
 pub struct SilenceRequest {
     #[prost(uint64, tag = "1")]
     pub node: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_log: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SilenceResponse {

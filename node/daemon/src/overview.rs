@@ -14,8 +14,12 @@ use tokio::time::Instant;
 use crate::cluster::replication::{Lag, ReplicationMonitor};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
-use crate::cluster::stats::{NodeStats, StatsRequest};
+use crate::cluster::stats::{LeaseStats, NodeStats, StatsRequest};
 use crate::failover::load::ClusterLoad;
+use crate::failover::witness;
+
+/// The round trips that a takeover adds to the lease: a commit, the fence grants and the assignment.
+const TAKEOVER_ROUND_TRIPS: u64 = 3;
 
 /// A snapshot of all inputs to one status document.
 #[derive(Debug)]
@@ -66,13 +70,49 @@ impl Overview {
         self.is_up(node) && !self.lagging.contains_key(&node)
     }
 
-    /// A voter counts as up if it responds, and as spare only if it also replicates.
+    /// A voter counts as up if it responds, and as spare only if it also replicates and is near enough to back a lease.
     pub fn quorum(&self) -> api::Quorum {
         let up = || self.raft.voters.iter().filter(|voter| self.is_up(**voter));
         let lagging = up().filter(|voter| !self.replicates(**voter)).count();
-        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32)
+        let quorum = api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32)
             .with_lagging(lagging as u32)
-            .with_gateways(self.gateways(up()))
+            .with_gateways(self.gateways(up()));
+        api::Quorum { spare: quorum.spare.min(self.spare_within_reach().unwrap_or(u32::MAX)), ..quorum }
+    }
+
+    /// Returns how many voters may fail before a gateway that has a lease is too far from the rest to keep it. Returns `None`
+    /// unless a voter is out of such a gateway's reach.
+    pub fn spare_within_reach(&self) -> Option<u32> {
+        let members = self.state.members();
+        let replicating = || self.raft.voters.iter().copied().filter(|voter| self.replicates(*voter));
+        let spare_of = |gateway: &Member| {
+            let lease = self.lease(gateway.id)?;
+            let is_too_far = |voter: &NodeId| {
+                let allowance_ms = witness::allowance_of(members, *voter, lease.lease_ms);
+                lease.round_trips_ms.get(&voter.0).is_some_and(|ms| *ms >= lease.reach_ms + allowance_ms)
+            };
+            let too_far = replicating().filter(is_too_far).count() as u32;
+            let near = api::Quorum::of(self.raft.voters.len() as u32, replicating().count() as u32 - too_far);
+            (too_far > 0 && near.has_quorum).then_some(near.spare)
+        };
+        members.gateways().filter_map(spare_of).min()
+    }
+
+    pub fn lease(&self, node: NodeId) -> Option<&LeaseStats> {
+        self.stats.get(&node)?.lease.as_ref()
+    }
+
+    fn timing(&self, node: NodeId) -> Option<api::MemberTiming> {
+        let lease = self.lease(node)?;
+        let longest_ms = lease.round_trips_ms.values().copied().max().unwrap_or(0);
+        let named = lease.round_trips_ms.iter().filter_map(|(id, ms)| Some((self.name(NodeId(*id))?, *ms)));
+        Some(api::MemberTiming {
+            lease_ms: lease.lease_ms,
+            grown_by: Some(lease.cause.clone()).filter(|cause| !cause.is_empty()),
+            takeover_ms: lease.lease_ms + TAKEOVER_ROUND_TRIPS * longest_ms,
+            pause_ms: lease.pause_ms,
+            round_trips_ms: named.collect(),
+        })
     }
 
     /// Returns the quorum of the replicating voters if `node` stops but remains a member.
@@ -139,6 +179,7 @@ impl Overview {
                 replicating: stats.map(|_| self.replicates(member.id)),
                 snapshot: self.snapshot(member.id),
                 witness: member.witness,
+                timing: self.timing(member.id),
             }
         };
         self.state.members().iter().map(member).chain(self.joining()).collect()
@@ -164,6 +205,7 @@ impl Overview {
             replicating: Some(false),
             snapshot: self.snapshot(node),
             witness: false,
+            timing: None,
         })
     }
 

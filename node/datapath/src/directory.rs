@@ -251,8 +251,8 @@ impl Index {
     }
 
     /// Returns true if a packet of `segment` may have come by the shared MAC address, so that its owner has a copy. One
-    /// that has come out of a tunnel has not.
-    pub fn may_be_shared(&self, flow: &Flow, segment: Segment, routes: &TunnelRoutes, now: Millis) -> bool {
+    /// that has come out of a tunnel has not. `since` is the earliest time at which it may have arrived.
+    pub fn may_be_shared(&self, flow: &Flow, segment: Segment, routes: &TunnelRoutes, since: Millis) -> bool {
         let has = |selectors: &[Selector], ip| selectors.iter().any(|it| (it.start..=it.end).contains(&ip));
         let accepts = |local: &[Selector], remote: &[Selector]| {
             has(remote, flow.source) && has(local, flow.destination)
@@ -263,7 +263,7 @@ impl Index {
                     .routed(flow.source)
                     .any(|spi| self.matching(spi, flow.source, accepts).next().is_some())
         };
-        self.admitted.contains(segment, now) && !is_alias(flow.destination) && !is_from_tunnel()
+        self.admitted.contains(segment, since) && !is_alias(flow.destination) && !is_from_tunnel()
     }
 
     /// Returns the Child SAs whose local selectors and routes pass `test`, which may get only routes that contain `remote`.

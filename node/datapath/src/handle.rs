@@ -152,6 +152,7 @@ impl UnspawnedWorker {
     pub fn run_once(&mut self) -> std::io::Result<Option<u32>> {
         match self.event_loop.run_once(Sources::All)? {
             Next::Wait(ms) => Ok(ms),
+            Next::Hold => Ok(Some(super::worker::HOLD_INTERVAL_MS)),
             Next::Exit => Ok(None),
         }
     }

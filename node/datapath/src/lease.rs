@@ -1,17 +1,18 @@
-//! The lease: permission to write to a socket or the TUN. It lasts `lease_ms` from the *sending* of heartbeats that a
-//! majority of the voters acknowledged (docs/internals/architecture.md). A node that gets no acknowledgements thus stops sending
-//! on its own.
+//! The lease: permission to write to a socket or the TUN. Each probe asks for an expiry, counted from its *sending*, and
+//! the lease lasts until the latest one that a majority of the voters has acknowledged (docs/internals/architecture.md). A
+//! node that gets no acknowledgements thus stops sending on its own.
 //!
 //! ```text
-//!   send time of the newest acknowledged heartbeat   V2: 130   V3: 110   V4: 145   this node: now, 150   (5 voters)
-//!   the third newest of 5 is 130                     lease until 130 + lease_ms
+//!   latest acknowledged expiry   V2: 190   V3: 170   V4: 205   this node: 210   (5 voters)
+//!   the third latest of 5 is 190, so the lease lasts until then
 //! ```
 //!
 //! The lease does not involve the leader, so an election does not interrupt traffic. `Renewals` computes it in the mesh
 //! thread. The datapath workers check `Lease` before each write, using two atomics and no queue.
 //!
-//! A lapse starts a new generation of the lease, even if it went unnoticed because the process was paused. Packets
-//! received in an earlier generation are discarded, since other nodes may have processed them.
+//! During a lapse, the workers leave their input in the kernel's buffers. If the node has kept all its segments, they then
+//! process it. Otherwise a new generation of the lease starts, even if the lapse went unnoticed because the process was
+//! paused. Packets received in an earlier generation are discarded, since other nodes may have processed them.
 //!
 //! No node can take over from a cluster's only member, so its lease has no expiry until it admits a second one.
 
@@ -25,6 +26,9 @@ use raft_state::NodeId;
 
 const NO_EXPIRY: u64 = u64::MAX;
 
+/// The longest lapse whose input is kept. Older packets are useless to their receivers.
+pub const HOLD_MAX_MS: u64 = 2_000;
+
 /// The lease of this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Lease(Arc<LeaseState>);
@@ -33,7 +37,7 @@ pub struct Lease(Arc<LeaseState>);
 struct LeaseState {
     /// The expiry time, on the scale of `Clock::now`. Initially zero, meaning no lease.
     until: AtomicU64,
-    /// Incremented whenever the lease is acquired after a lapse.
+    /// Incremented when the lease is acquired, and when it is regained after a lapse whose input is discarded.
     generation: AtomicU64,
 }
 
@@ -44,15 +48,31 @@ pub struct LeaseSnapshot {
     generation: u64,
 }
 
+/// What a worker does with its input in one loop iteration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input {
+    Process,
+    /// The lease has lapsed, and the node may still own its segments.
+    Hold,
+    Discard,
+}
+
+/// What happened to this node's segments since its lease was last valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Segments {
+    AllKept,
+    MaybeLost,
+}
+
 impl Lease {
-    /// Extends the lease to `until`. Returns true if it had lapsed, which starts a new generation.
-    pub fn extend(&self, until: Millis, now: Millis) -> bool {
+    /// Extends the lease to `until`. Returns true if it had lapsed.
+    pub fn extend(&self, until: Millis, now: Millis, segments: Segments) -> bool {
         let before = Millis(self.0.until.load(Ordering::Acquire));
         if until <= before || until <= now {
             return false;
         }
         let lapsed = now >= before;
-        if lapsed {
+        if lapsed && !(segments == Segments::AllKept && is_short_lapse(before, now)) {
             // Increment first, so that a reader of the new expiry also sees the new generation.
             self.0.generation.fetch_add(1, Ordering::AcqRel);
         }
@@ -60,7 +80,7 @@ impl Lease {
         lapsed
     }
 
-    /// Removes the expiry of a valid lease. A lapsed one must be regained first, which starts its new generation.
+    /// Removes the expiry of a valid lease. A lapsed one must be regained first, which decides about its input.
     pub fn remove_expiry(&self, now: Millis) {
         if self.holds(now) {
             self.0.until.store(NO_EXPIRY, Ordering::Release);
@@ -90,18 +110,25 @@ impl LeaseSnapshot {
     #[cfg(test)]
     pub fn until(until: Millis, now: Millis) -> (Lease, LeaseSnapshot) {
         let lease = Lease::default();
-        lease.extend(until, now);
+        lease.extend(until, now, Segments::MaybeLost);
         let mut snapshot = LeaseSnapshot::new(lease.clone());
         snapshot.refresh(now);
         (lease, snapshot)
     }
 
-    /// Updates the snapshot at the start of a loop iteration. Returns false if there is no lease, or if queued packets
-    /// belong to an earlier generation.
-    pub fn refresh(&mut self, now: Millis) -> bool {
-        let holds = self.lease.holds(now);
+    /// Updates the snapshot at the start of a loop iteration.
+    pub fn refresh(&mut self, now: Millis) -> Input {
+        let until = self.lease.until();
         let generation = self.lease.0.generation.load(Ordering::Acquire);
-        holds & (std::mem::replace(&mut self.generation, generation) == generation)
+        if std::mem::replace(&mut self.generation, generation) != generation {
+            Input::Discard
+        } else if now < until {
+            Input::Process
+        } else if is_short_lapse(until, now) {
+            Input::Hold
+        } else {
+            Input::Discard
+        }
     }
 
     /// Returns whether packets read since the last `refresh` may be written now.
@@ -110,22 +137,31 @@ impl LeaseSnapshot {
     }
 }
 
-/// The send time of the newest heartbeat that each voter acknowledged.
+/// Returns whether a lease existed, and ended at `until` so recently that the input since then is worth keeping.
+fn is_short_lapse(until: Millis, now: Millis) -> bool {
+    until > Millis(0) && now.since(until) < HOLD_MAX_MS
+}
+
+/// The latest time that each voter has acknowledged: the expiry that a probe asked for, or its send time.
 #[derive(Debug, Default)]
 pub struct Renewals {
     acknowledged: BTreeMap<NodeId, Millis>,
 }
 
 impl Renewals {
-    pub fn record_ack(&mut self, by: NodeId, sent: Millis) {
-        let newest = self.acknowledged.entry(by).or_default();
-        *newest = (*newest).max(sent);
+    pub fn record_ack(&mut self, by: NodeId, time: Millis) {
+        let latest = self.acknowledged.entry(by).or_default();
+        *latest = (*latest).max(time);
     }
 
-    /// Returns the newest send time that a majority of every voter set has acknowledged; there are two sets during a
-    /// membership change. `own_ack` is the time of this node's own acknowledgement, if it may give one. Returns `None`
-    /// without a majority.
-    pub fn since(&self, sets: &[BTreeSet<NodeId>], me: NodeId, own_ack: Option<Millis>) -> Option<Millis> {
+    /// Returns the latest time that a majority of every voter set has acknowledged; there are two sets during a membership
+    /// change. `own_ack` is this node's own acknowledgement, if it may give one. Returns `None` without a majority.
+    pub fn of_majority(
+        &self,
+        sets: &[BTreeSet<NodeId>],
+        me: NodeId,
+        own_ack: Option<Millis>,
+    ) -> Option<Millis> {
         let newest = |voter: &NodeId| {
             if *voter == me { own_ack } else { self.acknowledged.get(voter).copied() }
         };
@@ -143,6 +179,7 @@ impl Renewals {
 
 #[cfg(test)]
 mod tests {
+    use super::Segments::{AllKept, MaybeLost};
     use super::*;
 
     fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -178,7 +215,7 @@ mod tests {
             for &(voter, sent) in acknowledged {
                 renewals.record_ack(NodeId(voter), Millis(sent));
             }
-            let found = renewals.since(&sets, NodeId(1), own_ack);
+            let found = renewals.of_majority(&sets, NodeId(1), own_ack);
             assert_eq!(found, since.map(Millis), "{voters:?} {acknowledged:?} {own_ack:?}");
         }
     }
@@ -188,7 +225,7 @@ mod tests {
         let mut renewals = Renewals::default();
         renewals.record_ack(NodeId(2), Millis(100));
         renewals.record_ack(NodeId(2), Millis(80));
-        let since = |renewals: &Renewals| renewals.since(&[ids(&[1, 2])], NodeId(1), Some(Millis(500)));
+        let since = |renewals: &Renewals| renewals.of_majority(&[ids(&[1, 2])], NodeId(1), Some(Millis(500)));
         assert_eq!(since(&renewals), Some(Millis(100)));
     }
 
@@ -196,27 +233,55 @@ mod tests {
     fn lapse_starts_new_generation() {
         let lease = Lease::default();
         let mut snapshot = LeaseSnapshot::new(lease.clone());
-        assert!(!snapshot.refresh(Millis(5)) && !snapshot.holds(Millis(5)), "no lease initially");
-        assert!(lease.extend(Millis(60), Millis(5)));
-        assert!(!snapshot.refresh(Millis(6)), "packets queued before the first lease are discarded");
-        assert!(snapshot.refresh(Millis(7)) && snapshot.holds(Millis(59)) && !snapshot.holds(Millis(60)));
-        assert!(!lease.extend(Millis(90), Millis(30)), "a timely renewal keeps the generation");
-        assert!(snapshot.refresh(Millis(70)));
+        assert!(
+            snapshot.refresh(Millis(5)) == Input::Discard && !snapshot.holds(Millis(5)),
+            "no lease initially"
+        );
+        assert!(lease.extend(Millis(60), Millis(5), MaybeLost));
+        assert!(
+            snapshot.refresh(Millis(6)) == Input::Discard,
+            "packets queued before the first lease are discarded"
+        );
+        assert!(
+            snapshot.refresh(Millis(7)) == Input::Process
+                && snapshot.holds(Millis(59))
+                && !snapshot.holds(Millis(60))
+        );
+        assert!(!lease.extend(Millis(90), Millis(30), MaybeLost), "a timely renewal keeps the generation");
+        assert!(snapshot.refresh(Millis(70)) == Input::Process);
 
         // Paused from 75 to 500. The lease is renewed before the worker runs, but its packets are stale.
-        assert!(lease.extend(Millis(560), Millis(500)));
+        assert!(lease.extend(Millis(560), Millis(500), MaybeLost));
         assert!(!snapshot.holds(Millis(501)), "packets read before the lapse");
-        assert!(!snapshot.refresh(Millis(501)), "packets queued during the lapse");
-        assert!(snapshot.refresh(Millis(502)));
+        assert!(snapshot.refresh(Millis(501)) == Input::Discard, "packets queued during the lapse");
+        assert!(snapshot.refresh(Millis(502)) == Input::Process);
+    }
+
+    #[test]
+    fn input_of_a_short_lapse_is_processed_if_all_segments_were_kept() {
+        for (lapse_ms, segments, during, after) in [
+            (300, AllKept, Input::Hold, Input::Process),
+            (300, MaybeLost, Input::Hold, Input::Discard),
+            (HOLD_MAX_MS, AllKept, Input::Discard, Input::Discard),
+        ] {
+            let (lease, mut snapshot) = LeaseSnapshot::until(Millis(60), Millis(5));
+            let now = Millis(60 + lapse_ms);
+            assert_eq!(snapshot.refresh(now), during);
+            assert!(!snapshot.holds(now) && lease.extend(now.after(60), now, segments));
+            assert_eq!(snapshot.refresh(now), after, "{lapse_ms} ms, {segments:?}");
+        }
     }
 
     #[test]
     fn lease_without_expiry_survives_a_pause_until_the_expiry_is_restored() {
         let (lease, mut snapshot) = LeaseSnapshot::until(Millis(60), Millis(5));
         lease.remove_expiry(Millis(10));
-        assert!(!lease.extend(Millis(560), Millis(500)) && snapshot.refresh(Millis(900)));
+        assert!(
+            !lease.extend(Millis(560), Millis(500), MaybeLost)
+                && snapshot.refresh(Millis(900)) == Input::Process
+        );
         lease.restore_expiry(Millis(960));
-        assert!(snapshot.refresh(Millis(959)) && !snapshot.holds(Millis(960)));
+        assert!(snapshot.refresh(Millis(959)) == Input::Process && !snapshot.holds(Millis(960)));
         lease.restore_expiry(Millis(2_000));
         lease.remove_expiry(Millis(960));
         assert_eq!(lease.until(), Millis(960), "neither call renews a lease");
@@ -225,11 +290,11 @@ mod tests {
     #[test]
     fn lease_is_never_shortened_or_extended_retroactively() {
         let lease = Lease::default();
-        assert!(!lease.extend(Millis(60), Millis(60)));
-        lease.extend(Millis(100), Millis(50));
-        assert!(!lease.extend(Millis(90), Millis(60)));
+        assert!(!lease.extend(Millis(60), Millis(60), MaybeLost));
+        lease.extend(Millis(100), Millis(50), MaybeLost);
+        assert!(!lease.extend(Millis(90), Millis(60), MaybeLost));
         assert_eq!(lease.until(), Millis(100));
-        assert!(!lease.extend(Millis(130), Millis(140)), "too late to count");
+        assert!(!lease.extend(Millis(130), Millis(140), MaybeLost), "too late to count");
         assert!(!lease.holds(Millis(140)));
     }
 }

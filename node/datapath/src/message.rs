@@ -83,6 +83,14 @@ pub enum WorkerCommand {
 }
 
 impl WorkerCommand {
+    /// Returns whether this node starts or stops serving a segment.
+    pub(super) fn changes_owner(&self) -> bool {
+        matches!(
+            self,
+            WorkerCommand::Serve { .. } | WorkerCommand::Unserve { .. } | WorkerCommand::Close { .. }
+        )
+    }
+
     /// Returns whether all packets received so far must be processed first, in mode `shared-mac`. Before `Close`, the
     /// next owner has dropped its copies of them. Before `Release`, the previous owner may have forwarded its copies.
     pub(super) fn needs_catch_up(&self) -> bool {

@@ -52,7 +52,7 @@ impl<C: Clock> EventLoop<C> {
             let foreign =
                 segment.filter(|segment| self.core.shared_mac.inside && !self.core.serves(*segment));
             let seen_by_all = foreign.is_some_and(|segment| {
-                directory.may_be_shared(&flow, segment, &self.core.transit.routes, now)
+                directory.may_be_shared(&flow, segment, &self.core.transit.routes, self.inside_emptied_at)
             });
             Some((flow, segment, seen_by_all))
         }));

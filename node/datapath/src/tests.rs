@@ -22,11 +22,12 @@ use super::ports::{Port, PortKind};
 use super::relay::frame::{HOPS_MAX, Header, RelayPayload};
 use super::relay::{Inlet, Owner, RelayDrop, inlet};
 use super::worker::{EventLoop, Next, Queues, Sources};
-use crate::lease::{Lease, LeaseSnapshot};
+use crate::lease::{Lease, LeaseSnapshot, Segments};
 
 mod backlog;
 mod early;
 mod floods;
+mod lapses;
 mod moves;
 pub(crate) mod records;
 mod related;
@@ -180,7 +181,7 @@ impl TestWorker {
 
     /// Starts a new lease, which discards all packets queued so far.
     fn hold_lease(&mut self, until: Millis) {
-        assert!(self.lease.extend(until, self.clock.now()), "a new lease starts");
+        assert!(self.lease.extend(until, self.clock.now(), Segments::MaybeLost), "a new lease starts");
         self.run_once();
     }
 
@@ -459,8 +460,8 @@ fn no_packet_is_sent_without_lease() {
     env.execute(vec![WorkerCommand::Send(vec![reply])]);
     env.run_once();
     assert!(env.nat_t.take().is_empty() && env.inside.take().is_empty());
-    assert_eq!((env.dropped(DropReason::NoLease), env.dropped(DropReason::NotOwner)), (3, 0));
-    // A new lease recovers neither the dropped packets nor those queued before it began.
+    assert_eq!((env.dropped(DropReason::NoLease), env.dropped(DropReason::NotOwner)), (1, 0));
+    // After a loss of segments, a new lease recovers none of the packets that were queued before it began.
     env.inside.deliver(&downstream(3));
     env.nat_t.deliver(peer(), &packet);
     env.hold_lease(Millis(9_000));
@@ -469,22 +470,6 @@ fn no_packet_is_sent_without_lease() {
     assert_eq!(env.dropped(DropReason::NoLease), 5);
     env.receive_inner(&downstream(4));
     assert_eq!(env.client_opens().len(), 1);
-}
-
-/// The lease expires while the process is paused, and is renewed before the worker runs again.
-//= test CL-18
-#[test]
-fn packets_queued_during_pause_are_discarded() {
-    let mut env = TestWorker::serving(1_000);
-    (env.lease, env.event_loop.core.lease) = LeaseSnapshot::until(Millis(2_000), Millis(1_000));
-    env.run_once();
-    env.inside.deliver(&downstream(1));
-    let packet = env.client_seals(&upstream(1));
-    env.nat_t.deliver(peer(), &packet);
-    env.clock.advance(5_000);
-    env.hold_lease(Millis(6_060));
-    assert!(env.nat_t.take().is_empty() && env.inside.take().is_empty());
-    assert_eq!(env.dropped(DropReason::NoLease), 2);
 }
 
 /// The new owner starts serving before the previous owner's replay checkpoint arrives.
@@ -550,7 +535,7 @@ async fn worker_thread_executes_commands_from_handle() {
     let worker = Worker { ports, inside: Box::new(inside), shared_mac: SharedMacSides::default() };
     let (handle, mut reports, threads) = super::start(vec![worker]).unwrap();
     let message = Datagram::new(path().local, path().peer, vec![5; 30]);
-    handle.lease().extend(Millis(u64::MAX), Millis(0));
+    handle.lease().extend(Millis(u64::MAX), Millis(0), Segments::MaybeLost);
     handle.send(SEGMENT, vec![WorkerCommand::Send(vec![message])]).await.unwrap();
     for _ in 0..500 {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;

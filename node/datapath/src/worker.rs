@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Arrival, DropReason, Event, Flow, Table};
@@ -33,13 +34,25 @@ use super::tap::{Envelope, Taps};
 use super::transit::Transit;
 use super::traps::Traps;
 use super::waiting::WaitQueues;
-use crate::lease::{Lease, LeaseSnapshot};
+use crate::lease::{HOLD_MAX_MS, Input, Lease, LeaseSnapshot};
 
 /// Maximum command batches per loop iteration, so that packets are not starved.
 const COMMANDS_PER_ITERATION: usize = 64;
 
 /// Maximum wait between iterations while packets are queued or events wait for room in the report queue.
 const POLL_INTERVAL_MS: u32 = 10;
+
+/// The interval at which a worker that holds its input checks the lease. Its sources stay readable, so it cannot poll them.
+pub(super) const HOLD_INTERVAL_MS: u32 = 1;
+
+/// After a pause or a lapse of this length, a segment's previous owner may have processed its copies of the queued packets.
+const OLD_INPUT_MS: u64 = 20;
+
+/// The longest time for which a packet waits: a pause that the longest lease covers, and then a lapse.
+const INPUT_AGE_MAX_MS: u64 = 2 * HOLD_MAX_MS;
+
+/// Maximum wait between iterations in mode `shared-mac`, where a pause must not be mistaken for an idle time.
+const SHARED_IDLE_MS: u32 = 100;
 
 /// Minimum interval between audit events, so that a flood of bad packets yields one event and a count.
 const AUDIT_INTERVAL_MS: u64 = 100;
@@ -108,6 +121,8 @@ pub(super) struct EventLoop<C> {
     queues: Queues,
     counters: Arc<Counters>,
     audited: Option<Millis>,
+    /// No packet has waited in the TUN device since before this time.
+    pub inside_emptied_at: Millis,
 }
 
 /// The sources that may be readable.
@@ -123,6 +138,8 @@ pub(super) enum Sources<'a> {
 pub(super) enum Next {
     /// Wait for input, with an optional timeout in milliseconds.
     Wait(Option<u32>),
+    /// Sleep for `HOLD_INTERVAL_MS`, and leave the input unread.
+    Hold,
     /// Exit, because the command queue is closed.
     Exit,
 }
@@ -184,6 +201,7 @@ impl<C: Clock> EventLoop<C> {
             queues,
             counters,
             audited: None,
+            inside_emptied_at: Millis(0),
         })
     }
 
@@ -214,6 +232,10 @@ impl<C: Clock> EventLoop<C> {
             self.counters.progress.set_busy(true);
             match self.run_once(Sources::Some(ready.tokens()))? {
                 Next::Wait(ms) => timeout = ms,
+                Next::Hold => {
+                    std::thread::sleep(Duration::from_millis(HOLD_INTERVAL_MS.into()));
+                    timeout = Some(0);
+                }
                 Next::Exit => return Ok(()),
             }
             // The link is read last and has no intake, so the batch shows whether it has more.
@@ -237,14 +259,17 @@ impl<C: Clock> EventLoop<C> {
         self.counters.progress.step();
         let Some(more_commands) = self.process_commands(now)? else { return Ok(Next::Exit) };
         self.update_socket_filters(now)?;
-        self.process_released(now);
-        if self.core.lease.refresh(now) {
-            // Confirm `Open` only with a lease: otherwise the owner would close the segment while this node discards
-            // its packets.
-            self.core.held.notify_opened(now);
-            self.process_packets(sources, now)?;
-        } else {
-            self.discard_queued()?;
+        let input = self.core.lease.refresh(now);
+        match input {
+            Input::Process => {
+                self.process_released(now);
+                // Confirm `Open` only with a lease: otherwise the owner would close the segment while this node may discard
+                // its packets.
+                self.core.held.notify_opened(now);
+                self.process_packets(sources, now)?;
+            }
+            Input::Hold => {}
+            Input::Discard => self.discard_queued(now)?,
         }
         let has_backlog = self.core.install_backlog(now);
         let late = self.core.held.expire(now);
@@ -276,12 +301,17 @@ impl<C: Clock> EventLoop<C> {
         let is_behind = self.core.ports.iter().any(|port| port.intake.is_behind())
             || self.inside_intake.is_behind()
             || self.inlet_intake.is_behind();
+        if input == Input::Hold {
+            return Ok(Next::Hold);
+        }
         Ok(Next::Wait(if more_commands || is_behind {
             Some(0)
         } else if has_backlog {
             Some(1)
         } else if has_pending {
             Some(POLL_INTERVAL_MS)
+        } else if self.core.shared_mac.inside {
+            Some(SHARED_IDLE_MS)
         } else {
             None
         }))
@@ -299,18 +329,25 @@ impl<C: Clock> EventLoop<C> {
         if sources.contains(ports + 1) {
             self.process_link(now)?;
         }
-        if sources.contains(ports) || self.inside_intake.is_behind() {
+        let mut has_more = sources.contains(ports) || self.inside_intake.is_behind();
+        if has_more {
             self.process_outbound(now)?;
+            has_more = self.read.is_full() || self.inside_intake.is_behind();
         }
+        // Under a lasting overload the device is never empty, but its packets do not get older.
+        let oldest = Millis(now.0.saturating_sub(INPUT_AGE_MAX_MS));
+        self.inside_emptied_at = if has_more { self.inside_emptied_at.max(oldest) } else { now };
         Ok(())
     }
 
-    /// Discards all queued packets. Used without a lease and at the start of a new one, since other nodes may have
-    /// processed them.
+    /// Discards all queued packets, which other nodes may have processed.
     //= CL-48
-    fn discard_queued(&mut self) -> std::io::Result<()> {
+    fn discard_queued(&mut self, now: Millis) -> std::io::Result<()> {
+        self.inside_emptied_at = now;
         let mut discarded = self.core.waiting.clear() + self.core.traps.clear() + self.core.early.clear();
         discarded += self.core.table.fragments().discard();
+        let released = self.core.held.take_released().into_iter().chain(self.core.early.take_released());
+        discarded += released.map(|frames| frames.ranges.len() as u64).sum::<u64>();
         discarded += self.inside_intake.discard() + self.inlet_intake.discard();
         for port in &mut self.core.ports {
             discarded += port.intake.discard();
@@ -374,9 +411,7 @@ impl<C: Clock> EventLoop<C> {
         for _ in 0..COMMANDS_PER_ITERATION {
             match self.queues.commands.try_recv() {
                 Ok(commands) => {
-                    if commands.iter().any(WorkerCommand::needs_catch_up) {
-                        self.catch_up(now)?;
-                    }
+                    self.prepare_input_for(&commands, now)?;
                     for command in commands {
                         self.core.execute(command, now);
                         self.counters.progress.step();
@@ -387,6 +422,20 @@ impl<C: Clock> EventLoop<C> {
             }
         }
         Ok(Some(true))
+    }
+
+    /// Empties the sources before `commands` change which node processes their packets.
+    fn prepare_input_for(&mut self, commands: &[WorkerCommand], now: Millis) -> std::io::Result<()> {
+        if commands.iter().any(WorkerCommand::changes_owner) && !self.core.holds_lease() {
+            // The other owner may have processed the input that is being held, or may do so.
+            return self.discard_queued(now);
+        }
+        let gains_segment = commands.iter().any(|command| matches!(command, WorkerCommand::Serve { .. }));
+        let has_old_input = now.since(self.inside_emptied_at) >= OLD_INPUT_MS;
+        if (gains_segment && has_old_input) || commands.iter().any(WorkerCommand::needs_catch_up) {
+            self.catch_up(now)?;
+        }
+        Ok(())
     }
 
     /// Processes all packets received so far on the sides in mode `shared-mac`; see `WorkerCommand::needs_catch_up`.
@@ -414,6 +463,7 @@ impl<C: Clock> EventLoop<C> {
             self.counters.progress.step();
             left -= 1;
         }
+        self.inside_emptied_at = now;
         self.core.flush_relay();
         Ok(())
     }

@@ -35,8 +35,9 @@ macro_rules! health_codes {
 }
 
 health_codes! {
-    NoQuorum, "no-quorum", Critical, "repair the network or start the nodes that are down; if the majority is lost for good, run `pontoon recover`";
+    NoQuorum, "no-quorum", Critical, "if the voters respond, check their disks; otherwise repair the network or start the nodes that are down; only if the majority is lost for good, run `pontoon recover`";
     NoLeader, "no-leader", Critical, "wait for the election; if no leader appears, run `pontoon members` on every node";
+    NoLease, "no-lease", Critical, "check the round trips and pauses in `pontoon members`; to let the lease grow, run `pontoon upgrade` and remove `timing.adapt = false`";
     DigestMismatch, "digest-mismatch", Critical, "stop the node that differs, keep a copy of its data_dir, and join it again as a new node";
     LogStopped, "log-stopped", Critical, "restart the node; if the log stops again, run `pontoon doctor` and check the disk";
     Hung, "hung", Critical, "if it persists, restart the node, and report it with the log; check the host for swapping";
@@ -92,6 +93,8 @@ health_codes! {
     SettingsDiffer, "settings-differ", Warning, "correct node.toml on that node and restart it, or finish the change on the other nodes (docs/operate/operations.md)";
     Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";
     ClocksDiffer, "clocks-differ", Warning, "set that node's clock and synchronize it with NTP; tunnels are not affected";
+    LeaseGrown, "lease-grown", Info, "a takeover from that node takes as long as its lease; `pontoon members` shows the measurements";
+    Flapping, "flapping", Info, "check that node's host and its link to the other nodes; they serve meanwhile";
     MixedVersions, "mixed-versions", Info, "finish the upgrade so that all nodes run the same release";
     Relaying, "relaying", Info, "correct the reported problem (docs/deploy/deployment.md); until then the slower relay carries these packets";
     UpgradeDue, "upgrade-due", Info, "run `pontoon upgrade` once you no longer need to downgrade";
@@ -159,10 +162,11 @@ impl HealthSet {
             .collect()
     }
 
-    /// Returns the first raised code that blocks readiness, with its text.
-    pub fn unready(&self) -> Option<String> {
+    /// Returns the first raised code that blocks readiness and is not `ignored`, with its text.
+    pub fn unready(&self, ignored: Option<HealthCode>) -> Option<String> {
         let raised = self.raised.lock();
-        let (code, text) = raised.iter().find(|(code, _)| code.blocks_readiness())?;
+        let (code, text) =
+            raised.iter().find(|(code, _)| code.blocks_readiness() && Some(**code) != ignored)?;
         Some(format!("{}: {text}", code.name()))
     }
 }

@@ -97,9 +97,9 @@ impl Observe {
         self.shared.health.list()
     }
 
-    /// Returns the first raised code that makes this node unfit to receive traffic, with its text.
-    pub fn unready(&self) -> Option<String> {
-        self.shared.health.unready()
+    /// Returns the first raised code that makes this node unfit to receive traffic, with its text. Skips `ignored`.
+    pub fn unready(&self, ignored: Option<HealthCode>) -> Option<String> {
+        self.shared.health.unready(ignored)
     }
 
     /// Raises a health code. If it is already raised, only its text is updated.

@@ -24,6 +24,7 @@ use super::health::HealthCode;
 use super::usage::UsageMeter;
 
 type Label = [(&'static str, &'static str); 1];
+type SecondsGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 type WorkerLabel = [(&'static str, u64); 1];
 type TwoLabels = [(&'static str, &'static str); 2];
 
@@ -133,6 +134,13 @@ metrics! {
         plain("state_digest_mismatch", "Nodes whose digest differs from this node's at the same applied index");
     pub false_suspicions: Counter =
         plain("false_suspicions", "Times that this node suspected a peer that then responded without having restarted");
+    pub lease: SecondsGauge = plain("lease_seconds", "Length of the lease that this node asks for");
+    pub lease_lapses: Counter = plain("lease_lapses", "Times that this node regained its lease after it had expired");
+    pub longest_pause: SecondsGauge = plain("longest_pause_seconds", "Longest delay of this node's probes in the last minutes");
+    pub majority_round_trip: SecondsGauge =
+        plain("majority_round_trip_seconds", "Round trip from this node to the nearest majority of the voters");
+    pub longest_round_trip: SecondsGauge =
+        plain("longest_round_trip_seconds", "Round trip from this node to the most distant member that responds");
     revocations_fetched: Family<Label, Counter> = plain("revocations_fetched", "CRL download attempts, by result");
     pub snat_exhausted: Counter = plain("snat_exhausted", "First packets of connections that found no free port");
     pub snat_copy_failures: Counter = plain("snat_copy_failures", "Failed requests to copy translated connections to another node");

@@ -102,6 +102,7 @@ pub fn members() -> api::Members {
             replicating: Some(true),
             snapshot: None,
             witness: false,
+            timing: None,
         }],
         cluster_version: 1,
     }

@@ -59,7 +59,7 @@ methods! {
     LOAD = 10, LoadRequest => LoadReport, since 2;
     /// Exchanges the MAC addresses for forwarding in the kernel (`tasks::forwarding`).
     MAC_ADDRESSES = 11, MacAddresses => MacAddresses, since 2;
-    /// Asks a witness whether a node is silent there too (`failover::witness`).
+    /// Asks a voter whether a node is silent there too (`failover::election`). Before version 5, only witnesses respond.
     SILENCE = 12, SilenceRequest => SilenceResponse, since 2;
     /// Waits for a node's routes to connected peers (`segment::peer_routes`).
     ROUTED = 13, RoutedIndex => RoutedIndex, since 2;

@@ -16,7 +16,7 @@ use raft::{Cluster, Role};
 
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
-pub use crate::proto::{ChildCounters, NodeStats, StatsRequest};
+pub use crate::proto::{ChildCounters, LeaseStats, NodeStats, StatsRequest};
 
 /// Time that `status` waits for other nodes: enough for a healthy node, and short enough for interactive use.
 pub const RPC_TIMEOUT: Duration = Duration::from_millis(500);

@@ -101,6 +101,10 @@ impl Backend for Daemon {
         Box::pin(self.readiness())
     }
 
+    fn ready_for_traffic(&self) -> BoxFuture<'_, Ready> {
+        Box::pin(self.traffic_readiness())
+    }
+
     fn observe(&self) -> &Observe {
         &self.observe
     }

@@ -3,6 +3,7 @@
 use ipsec::types::Segment;
 use node_api as api;
 use node_control::Ready;
+use node_observe::HealthCode;
 use raft::state::Draining;
 
 use super::POLL_INTERVAL;
@@ -45,13 +46,24 @@ impl Daemon {
         }
     }
 
+    /// The condition of `pontoon wait --for ready`.
     pub(super) async fn readiness(&self) -> Ready {
+        self.check_readiness(true).await
+    }
+
+    /// The condition of `/readyz`. A gateway with a lease carries its tunnels without a leader, and a load balancer that
+    /// removed every node during an election would stop them.
+    pub(super) async fn traffic_readiness(&self) -> Ready {
+        self.check_readiness(self.config.is_witness() || !self.worker.holds_lease()).await
+    }
+
+    async fn check_readiness(&self, needs_leader: bool) -> Ready {
         let Some(cluster) = self.cluster() else { return Ready::No("not a member of a cluster".into()) };
         if self.is_stopping() {
             return Ready::No("the node is stopping".into());
         }
         let (state, raft) = (cluster.state(), cluster.status());
-        if raft.leader.is_none() {
+        if needs_leader && raft.leader.is_none() {
             return Ready::No("no leader is known".into());
         }
         if raft.applied < raft.committed {
@@ -74,8 +86,11 @@ impl Daemon {
         if !self.steering_up() && !self.config.is_witness() {
             return Ready::No("the service addresses are not up yet".into());
         }
-        if let Some(reason) = self.observe.unready() {
+        if let Some(reason) = self.observe.unready((!needs_leader).then_some(HealthCode::NoLeader)) {
             return Ready::No(reason);
+        }
+        if !needs_leader {
+            return Ready::Yes;
         }
         // Checked last, because it queries the other nodes: an isolated leader still considers itself the leader.
         match self.overview(StatsRequest::default()).await {

@@ -27,6 +27,7 @@ use crate::failover::checks::{self, CheckContext};
 use crate::failover::fencing::FenceTable;
 use crate::failover::hang::HangDetector;
 use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
+use crate::failover::lease_length::CEILING_MS;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::mirrored;
@@ -94,13 +95,14 @@ pub async fn start(
     let peer_monitor = ctx.monitor.clone();
     let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
     let me = cluster.node();
-    let fences = Arc::new(FenceTable::new(me, incarnation, SystemClock.now()));
+    let inherited_lease_ms = if cluster.state().has_adaptive_timing() { CEILING_MS } else { 0 };
+    let fences = Arc::new(FenceTable::new(me, incarnation, SystemClock.now(), inherited_lease_ms));
     let lease = worker.lease().clone();
     let (to_wake, forwarding) = (worker.clone(), node.forwarding.clone());
     let parts = HeartbeatParts {
         me,
         incarnation,
-        lease_ms: timing.lease_ms,
+        timing,
         lease,
         fences: fences.clone(),
         monitor: peer_monitor.clone(),
@@ -123,10 +125,12 @@ pub async fn start(
         mesh.connect_workers(&worker).await?;
     }
 
-    takeover::register_handler(&rpc, cluster.clone(), fences);
+    cluster.follow_probes(Box::new(peer_monitor.clone()));
+    takeover::register_handler(&rpc, cluster.clone(), fences.clone());
     let takeovers = Takeovers {
         cluster: cluster.clone(),
         monitor: peer_monitor.clone(),
+        fences,
         rpc,
         cluster_clock: ctx.cluster_clock.clone(),
         settings: node.settings.clone(),
@@ -194,7 +198,7 @@ async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor
     }
 }
 
-/// Exports the mesh's drop counters and the false suspicions as metrics.
+/// Exports the mesh's drop counters, the false suspicions and the lease as metrics.
 async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor) {
     let mut ticker = crate::runtime::aligned_ticker(METRICS_INTERVAL);
     let (mut dropped, mut suspected) = (BTreeMap::new(), 0);
@@ -209,6 +213,13 @@ async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor)
         }
         let now = peer_monitor.false_suspicions();
         metrics.false_suspicions.inc_by(now - std::mem::replace(&mut suspected, now));
+        let own = peer_monitor.own_status();
+        let seconds = |ms: u64| ms as f64 / 1e3;
+        metrics.lease_lapses.inc_by(own.lapses - metrics.lease_lapses.get());
+        metrics.lease.set(seconds(own.lease.lease_ms));
+        metrics.longest_pause.set(seconds(own.lease.pause_ms));
+        metrics.majority_round_trip.set(seconds(own.lease.distance_ms));
+        metrics.longest_round_trip.set(raft::Probes::longest_round_trip(&peer_monitor).as_secs_f64());
     }
 }
 

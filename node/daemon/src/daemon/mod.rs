@@ -365,6 +365,7 @@ impl Daemon {
             member: self.member.clone(),
             worker: self.worker.clone(),
             links: self.links.clone(),
+            monitor: self.peer_monitor.clone(),
             rpc: self.rpc.clone(),
             gateway: self.gateway.clone(),
             replication: self.replication.clone(),

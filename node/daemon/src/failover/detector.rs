@@ -7,9 +7,8 @@
 //!     └───────────────── datagram received ───┴───────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! After a pause of the local process, every peer's timeout restarts, so that a delayed node suspects no peer. If the
-//! same incarnation of a suspected peer is heard again, a false suspicion is counted. That counter guides the choice of
-//! timing profile.
+//! A peer whose lease has grown (`lease_length`) gets that much longer. A pause of the local process does not count, so that
+//! a delayed node suspects no peer. If the same incarnation of a suspected peer is heard again, a false suspicion is counted.
 //!
 //! A peer that reports itself *isolated*, because a majority does not acknowledge it, counts as silent even though its
 //! datagrams arrive: it has no lease, so its segments would go unserved (`cargo chaos one-way`).
@@ -27,15 +26,13 @@ use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 /// thread reads them.
 const IN_FLIGHT_MS: u64 = 5;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Detector {
     suspect_ms: u64,
     /// Maximum expected interval between calls of `poll`.
     poll_interval_ms: u64,
     nodes: BTreeMap<NodeId, PeerRecord>,
     polled_at: Option<Millis>,
-    /// The end of the last local pause. Silence before it is not counted.
-    awake_since: Millis,
     false_suspicions: u64,
 }
 
@@ -43,6 +40,8 @@ pub struct Detector {
 struct PeerRecord {
     /// Time of the last datagram received while the peer was not isolated.
     alive_at: Millis,
+    /// The start of the silence: `alive_at`, plus the time that does not count.
+    silent_since: Millis,
     /// Time of the last valid datagram.
     received_at: Millis,
     /// In state `Gone`, the time of the first refused connection.
@@ -54,6 +53,8 @@ struct PeerRecord {
     suspected: Option<Incarnation>,
     fenced: bool,
     isolated: bool,
+    flapping: bool,
+    growth_ms: u64,
     /// Time of the peer's last acknowledgement. `reconnects` counts those that followed a gap.
     acked_at: Millis,
     reconnects: u64,
@@ -68,6 +69,17 @@ pub struct PeerReport {
     pub fenced: bool,
     /// The peer is not acknowledged by a majority of the voters.
     pub isolated: bool,
+    /// The peer waits before it gets segments again.
+    pub flapping: bool,
+    /// The time by which the peer's lease exceeds that of this node's profile.
+    pub growth_ms: u64,
+}
+
+impl PeerRecord {
+    /// Returns when the peer becomes silent. The lease of an isolated one has ended already.
+    fn deadline(&self, suspect_ms: u64) -> Millis {
+        self.silent_since.after(if self.isolated { suspect_ms } else { suspect_ms + self.growth_ms })
+    }
 }
 
 impl Detector {
@@ -81,6 +93,7 @@ impl Detector {
         for &node in nodes {
             self.nodes.entry(node).or_insert(PeerRecord {
                 alive_at: now,
+                silent_since: now,
                 received_at: now,
                 refused_at: Millis(0),
                 state: PeerState::Alive,
@@ -89,6 +102,8 @@ impl Detector {
                 suspected: None,
                 fenced: false,
                 isolated: false,
+                flapping: false,
+                growth_ms: 0,
                 acked_at: now,
                 reconnects: 0,
             });
@@ -103,19 +118,22 @@ impl Detector {
             return false;
         }
         peer.alive_at = now;
+        peer.silent_since = now;
         std::mem::replace(&mut peer.state, PeerState::Alive) != PeerState::Alive
     }
 
-    /// Records a heartbeat's status, counting any false suspicion. Returns true if the peer has just become fenced.
+    /// Records a heartbeat's status, counting any false suspicion. Returns true if the peer has just become fenced, has
+    /// restarted, or starts or stops to decline segments.
     pub fn on_heartbeat(&mut self, node: NodeId, report: PeerReport) -> bool {
-        let PeerReport { incarnation, applied, fenced, isolated } = report;
+        let PeerReport { incarnation, applied, fenced, isolated, flapping, growth_ms } = report;
         let Some(peer) = self.nodes.get_mut(&node) else { return false };
-        peer.isolated = isolated;
         if peer.state != PeerState::Gone && peer.suspected.take() == Some(incarnation) {
             self.false_suspicions += 1;
         }
-        (peer.incarnation, peer.applied) = (incarnation, applied);
-        !std::mem::replace(&mut peer.fenced, fenced) && fenced
+        let has_changed =
+            (fenced && !peer.fenced) || incarnation != peer.incarnation || flapping != peer.flapping;
+        *peer = PeerRecord { incarnation, applied, fenced, isolated, flapping, growth_ms, ..*peer };
+        has_changed
     }
 
     /// Records an acknowledgement, which proves that `node` receives this node's datagrams. Returns true if the
@@ -153,15 +171,16 @@ impl Detector {
     /// Marks timed-out peers as silent, and returns true if there are any. Call at least every `poll_interval_ms`,
     /// after recording all received datagrams.
     pub fn poll(&mut self, now: Millis) -> bool {
-        let late = self.polled_at.is_some_and(|last| now.since(last) > 2 * self.poll_interval_ms);
-        self.polled_at = Some(now);
-        if late {
-            self.awake_since = now;
+        let interval_ms = self.polled_at.replace(now).map_or(0, |last| now.since(last));
+        if interval_ms > 2 * self.poll_interval_ms {
+            self.discount(interval_ms, now);
         }
         let mut changed = false;
         for peer in self.nodes.values_mut().filter(|peer| peer.state == PeerState::Alive) {
-            if now.since(peer.alive_at.max(self.awake_since)) >= self.suspect_ms {
+            if now >= peer.deadline(self.suspect_ms) {
                 peer.state = PeerState::Silent;
+                // Any datagram makes it alive again, but only a probe says whether it takes segments.
+                peer.flapping = true;
                 // Suspecting an isolated peer is correct even if its datagrams arrive.
                 peer.suspected = (!peer.isolated).then_some(peer.incarnation);
                 changed = true;
@@ -170,10 +189,18 @@ impl Detector {
         changed
     }
 
+    /// Leaves the last `ms` out of every peer's silence. The rest still counts, so a node that pauses often detects a failure
+    /// later, but does detect it.
+    pub fn discount(&mut self, ms: u64, now: Millis) {
+        for peer in self.nodes.values_mut() {
+            peer.silent_since = peer.silent_since.after(ms).min(now);
+        }
+    }
+
     /// Returns the earliest time at which a peer can become silent.
     pub fn next_deadline(&self) -> Option<Millis> {
         let alive = self.nodes.values().filter(|peer| peer.state == PeerState::Alive);
-        alive.map(|peer| peer.alive_at.max(self.awake_since).after(self.suspect_ms)).min()
+        alive.map(|peer| peer.deadline(self.suspect_ms)).min()
     }
 
     /// Returns the state of all peers. The caller adds this node.
@@ -185,8 +212,14 @@ impl Detector {
         };
         Liveness {
             nodes: self.nodes.iter().map(|(&node, peer)| (node, status(peer))).collect(),
+            flapping: self.nodes.iter().filter(|(_, peer)| peer.flapping).map(|(&node, _)| node).collect(),
             ..Liveness::default()
         }
+    }
+
+    /// Returns the `growth_ms` of a live peer.
+    pub fn growth_ms(&self, node: NodeId) -> Option<u64> {
+        self.nodes.get(&node).filter(|peer| peer.state == PeerState::Alive).map(|peer| peer.growth_ms)
     }
 
     pub fn state(&self, node: NodeId) -> Option<PeerState> {
@@ -231,7 +264,7 @@ mod tests {
     const RUN: Incarnation = Incarnation(7);
 
     fn report_of(incarnation: Incarnation) -> PeerReport {
-        PeerReport { incarnation, applied: 9, fenced: false, isolated: false }
+        PeerReport { incarnation, applied: 9, fenced: false, isolated: false, flapping: false, growth_ms: 0 }
     }
 
     fn detector() -> Detector {
@@ -275,6 +308,22 @@ mod tests {
         assert!(!detector.poll(Millis(5_110)));
         assert_eq!(detector.next_deadline(), Some(Millis(5_160)), "every peer's timeout restarts");
         assert_eq!(advance(&mut detector, 5_120, 5_300, &[A]), [B]);
+    }
+
+    #[test]
+    fn node_that_runs_a_tenth_of_the_time_still_detects_a_failure() {
+        let mut detector = detector();
+        let silent: Vec<_> =
+            (1..=6).map(|slice| advance(&mut detector, 100 * slice, 100 * slice + 10, &[A])).collect();
+        assert_eq!((&silent[3][..], &silent[4][..]), (&[][..], &[B][..]));
+    }
+
+    #[test]
+    fn longer_lease_delays_the_suspicion_of_that_peer_only() {
+        let mut detector = detector();
+        detector.on_heartbeat(A, PeerReport { growth_ms: 500, ..report_of(RUN) });
+        assert_eq!(advance(&mut detector, 100, 640, &[]), [B]);
+        assert_eq!(advance(&mut detector, 650, 650, &[]), [A, B]);
     }
 
     #[test]
@@ -349,7 +398,8 @@ mod tests {
         advance(&mut detector, 100, 200, &[]);
         assert_eq!(detector.fenced_peers(), [], "only live peers are listed");
         detector.on_datagram(A, Millis(210));
-        assert!(!detector.on_heartbeat(A, report_of(RUN)));
+        assert!(detector.liveness().flapping.contains(&A), "until its first probe");
+        assert!(detector.on_heartbeat(A, report_of(RUN)) && !detector.liveness().flapping.contains(&A));
         assert_eq!(detector.fenced_peers(), []);
     }
 

@@ -2,24 +2,32 @@
 //!
 //! ```text
 //!   leader gone    ──> the lowest live voter campaigns immediately as its successor: the leader's lease is moot
-//!   leader silent  ──> the lowest live voter campaigns as soon as the leader's lease has expired
-//!                      the next voter 15 ms later, and so on
+//!   leader silent  ──> so it does if a majority confirms the silence, and otherwise once the leader's lease has expired
+//!                      the next voter follows 15 ms and a round trip later, and so on
 //! ```
 //!
-//! Witnesses campaign after all gateways. If witnesses confirm the silence, a gateway does not wait for the lease.
+//! Without the confirmation, two nodes with a broken link between them would depose each other in turn. Before cluster
+//! version 5, only witnesses give it. Witnesses campaign after all gateways.
 //!
 //! Raft's own timeouts remain as a fallback, so a wrong decision here only costs time. Nothing in pontoon relies on the
 //! Raft leader's lease: owners have their own (`lease`), and all leader decisions go through the log.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use raft::state::{Members, NodeId};
-use raft::{Cluster, Role};
+use raft::{Cluster, Probes, Role};
+use tokio::time::Instant;
 
+use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::failover::liveness::{Liveness, PeerState};
 use crate::failover::monitor::PeerMonitor;
-use crate::failover::witness;
+use crate::proto::{SilenceRequest, SilenceResponse};
 
 /// Campaign delay for each successive voter.
 const RANK_DELAY: Duration = Duration::from_millis(15);
@@ -30,8 +38,43 @@ const WITNESS_RANKS: u32 = 6;
 /// Interval between campaign attempts while a silent leader's lease may still be valid.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The time that a voter waits for its own detector before it denies a silence. The last probe of a failed node may have
+/// reached it one probe interval later than the candidate.
+const SILENCE_WAIT: Duration = Duration::from_millis(20);
+
+/// The time beyond a round trip for which the confirmation delays an ordinary campaign.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The time that a voter leaves a candidate that it would elect. The candidate first flushes its own vote, and a second
+/// candidate would cost another flush.
+const CANDIDATE_WAIT: Duration = Duration::from_millis(100);
+
+/// When a candidate with a complete log last asked this node to confirm a silence.
+type CandidateSeen = Arc<Mutex<Option<Instant>>>;
+
+/// Registers the handler that tells a candidate whether a node is silent here too.
+fn register_handler(cluster: Cluster, rpc: &Rpc, monitor: PeerMonitor, candidate_seen: CandidateSeen) {
+    rpc.register(method::SILENCE, move |_, request: SilenceRequest| {
+        if Some(request.last_log) >= cluster.status().last_log {
+            *candidate_seen.lock() = Some(Instant::now());
+        }
+        let silence = until_silent(monitor.clone(), NodeId(request.node));
+        async move { SilenceResponse { silent: tokio::time::timeout(SILENCE_WAIT, silence).await.is_ok() } }
+    });
+}
+
+async fn until_silent(monitor: PeerMonitor, node: NodeId) {
+    let mut changes = monitor.subscribe();
+    while monitor.is_isolated() || monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
+        // The sender lives as long as `monitor`.
+        let _ = changes.changed().await;
+    }
+}
+
 /// Runs until the peer monitor stops.
 pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
+    let candidate_seen = CandidateSeen::default();
+    register_handler(cluster.clone(), &rpc, monitor.clone(), candidate_seen.clone());
     let mut changes = monitor.subscribe();
     while changes.changed().await.is_ok() {
         while let Some((leader, peer_state)) = dead_leader(&cluster, &monitor) {
@@ -41,11 +84,17 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
             else {
                 break;
             };
+            let is_adaptive = state.has_adaptive_timing();
             if rank > 0 {
-                tokio::time::sleep(RANK_DELAY * rank).await;
+                let vote_arrival = if is_adaptive { monitor.longest_round_trip() } else { Duration::ZERO };
+                tokio::time::sleep(RANK_DELAY * rank + vote_arrival).await;
+                let seen_at = *candidate_seen.lock();
+                if let Some(seen_at) = seen_at {
+                    tokio::time::sleep_until(seen_at + CANDIDATE_WAIT).await;
+                }
             }
             let is_certain = peer_state == PeerState::Gone
-                || rank == 0 && witness::confirm_silence(&cluster, &rpc, &liveness, leader).await;
+                || ((is_adaptive || rank == 0) && confirm_silence(&cluster, &rpc, &monitor, leader).await);
             if dead_leader(&cluster, &monitor) != Some((leader, peer_state)) {
                 continue;
             }
@@ -57,6 +106,34 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Returns whether a majority of the voters, including this node, finds `leader` silent.
+async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, monitor: &PeerMonitor, leader: NodeId) -> bool {
+    let (state, status) = (cluster.state(), cluster.status());
+    let is_majority = |nodes: &BTreeSet<NodeId>| {
+        status.voter_sets.iter().all(|set| set.intersection(nodes).count() > set.len() / 2)
+    };
+    let can_confirm = |voter: &NodeId| {
+        monitor.state(*voter) == Some(PeerState::Alive)
+            && (state.has_adaptive_timing() || state.members().is_witness(*voter))
+    };
+    let request = &SilenceRequest { node: leader.0, last_log: status.last_log.unwrap_or(0) };
+    let timeout = SILENCE_TIMEOUT + monitor.longest_round_trip();
+    let ask = |voter: NodeId| async move {
+        let response = rpc.call(voter, method::SILENCE, request, timeout).await;
+        response.is_ok_and(|response| response.silent).then_some(voter)
+    };
+    let mut responses: FuturesUnordered<_> =
+        status.voters.iter().copied().filter(can_confirm).map(ask).collect();
+    let mut confirmed = BTreeSet::from([status.node]);
+    while let Some(response) = responses.next().await {
+        confirmed.extend(response);
+        if is_majority(&confirmed) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns this follower's leader and its state, if the leader is considered dead.

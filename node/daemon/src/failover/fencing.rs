@@ -1,14 +1,18 @@
 //! Fence grants: a voter stops acknowledging a silent process, so that the process's segments can be reassigned.
 //!
 //! ```text
-//!   probe from X ──> acknowledge ──> time recorded         leader ──> fence ──> time since the last acknowledgement
+//!   probe from X ──> acknowledge ──> promise recorded      leader ──> fence ──> the promise, and its age
 //! ```
 //!
 //! Both paths take one lock, so an acknowledgement is either recorded before the grant and reported with it, or
 //! refused. A grant covers one incarnation of X in one fence generation. It ends when this voter applies a `Unfence` of
 //! X or a new incarnation of X. A takeover does not end it, because a takeover may be committed in several parts.
 //!
-//! The takeover model in `testbed` fails if any of these rules is removed.
+//! An acknowledgement promises the lease that the probe asks for. A restart loses the promises, so the voter assumes the
+//! longest lease until it acknowledges X again. That probe is newer than the restart, because its session is, and X never
+//! asks for an earlier expiry than before (`lease_length`).
+//!
+//! The models `takeover` and `promises` in `testbed` fail if any of these rules is removed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -31,6 +35,8 @@ pub struct ProbeClaim {
     pub incarnation: Incarnation,
     pub applied: u64,
     pub voters_at: VotersAt,
+    /// The lease that it asks for. `None` stands for that of its timing profile.
+    pub lease_ms: Option<u64>,
 }
 
 /// The response to a probe: an acknowledgement, or the reason for refusal.
@@ -63,6 +69,8 @@ pub struct FenceGrant {
     pub by: Incarnation,
     /// Milliseconds since this voter last acknowledged the target, or since a previous incarnation may have done so.
     pub ago_ms: u64,
+    /// The time after that for which this voter's promises hold, or zero if no probe has named a length.
+    pub lease_ms: u64,
 }
 
 /// The acknowledgements and fence grants of one voter process.
@@ -72,18 +80,24 @@ pub struct FenceTable {
     incarnation: Incarnation,
     /// The start of this process. The previous incarnation may have acknowledged any peer until then.
     started_at: Millis,
+    /// The longest lease beyond the profile's that it may have promised.
+    inherited_lease_ms: u64,
     entries: Mutex<BTreeMap<NodeId, FenceEntry>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct FenceEntry {
     last_acknowledged: Option<Millis>,
+    /// The end of the longest lease that this process has promised.
+    promised_until: Millis,
+    /// The first acknowledged probe with the sender's present incarnation and voters, and `promised_until` at that time.
+    first_with_voters: Option<(Incarnation, VotersAt, Millis)>,
     fenced: Option<(Incarnation, u64)>,
 }
 
 impl FenceTable {
-    pub fn new(me: NodeId, incarnation: Incarnation, now: Millis) -> FenceTable {
-        FenceTable { me, incarnation, started_at: now, entries: Mutex::default() }
+    pub fn new(me: NodeId, incarnation: Incarnation, now: Millis, inherited_lease_ms: u64) -> FenceTable {
+        FenceTable { me, incarnation, started_at: now, inherited_lease_ms, entries: Mutex::default() }
     }
 
     /// Decides whether to acknowledge a probe from `from`, which may be this node.
@@ -116,6 +130,13 @@ impl FenceTable {
         // Any remaining grant covers an earlier incarnation or generation, so it has ended for good.
         entry.fenced = None;
         entry.last_acknowledged = Some(now);
+        entry.promised_until = entry.promised_until.max(now.after(claim.lease_ms.unwrap_or(0)));
+        let is_first = entry.first_with_voters.is_none_or(|(incarnation, voters_at, _)| {
+            incarnation != claim.incarnation || voters_at < claim.voters_at
+        });
+        if is_first {
+            entry.first_with_voters = Some((claim.incarnation, claim.voters_at, entry.promised_until));
+        }
         ProbeStatus::Acknowledged
     }
 
@@ -133,8 +154,19 @@ impl FenceTable {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.entry(node).or_default();
         entry.fenced = Some((incarnation, generation));
-        let last = entry.last_acknowledged.unwrap_or(self.started_at);
-        Some(FenceGrant { by: self.incarnation, ago_ms: now.since(last) })
+        let (last, lease_ms) = match entry.last_acknowledged {
+            Some(last) => (last, entry.promised_until.since(last)),
+            None => (self.started_at, self.inherited_lease_ms),
+        };
+        Some(FenceGrant { by: self.incarnation, ago_ms: now.since(last), lease_ms })
+    }
+
+    /// Returns the end of all leases that `target` has asked for before it used the voters of `voters_at`, if this voter has
+    /// acknowledged it since then.
+    pub fn end_of_earlier_leases(&self, target: FenceTarget, voters_at: VotersAt) -> Option<Millis> {
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let (incarnation, claimed, until) = entries.get(&target.node)?.first_with_voters?;
+        (incarnation == target.incarnation && claimed == voters_at).then_some(until)
     }
 
     /// Returns whether a grant for `target` is in force.
@@ -204,7 +236,12 @@ mod tests {
         }
 
         fn claim(&self) -> ProbeClaim {
-            ProbeClaim { incarnation: THEIR_RUN, applied: self.state.applied(), voters_at: entry(5) }
+            ProbeClaim {
+                incarnation: THEIR_RUN,
+                applied: self.state.applied(),
+                voters_at: entry(5),
+                lease_ms: None,
+            }
         }
     }
 
@@ -213,7 +250,7 @@ mod tests {
     }
 
     fn new_table() -> FenceTable {
-        FenceTable::new(ME, OUR_RUN, Millis(1_000))
+        FenceTable::new(ME, OUR_RUN, Millis(1_000), 2_000)
     }
 
     #[test]
@@ -240,7 +277,7 @@ mod tests {
             ProbeStatus::NotRunning
         );
         // This voter's own incarnation is not applied yet.
-        let young = FenceTable::new(ME, Incarnation(0xa2), Millis(1));
+        let young = FenceTable::new(ME, Incarnation(0xa2), Millis(1), 0);
         assert_eq!(cluster.probe(&young, claim, 1), ProbeStatus::Starting);
         assert_eq!(young.fence(cluster.target(), cluster.view(), Millis(2)), None);
     }
@@ -253,7 +290,7 @@ mod tests {
         assert_eq!(probe(1_040), ProbeStatus::Acknowledged);
         assert_eq!(probe(1_060), ProbeStatus::Acknowledged);
         let grant = table.fence(cluster.target(), cluster.view(), Millis(1_075)).unwrap();
-        assert_eq!(grant, FenceGrant { by: OUR_RUN, ago_ms: 15 });
+        assert_eq!(grant, FenceGrant { by: OUR_RUN, ago_ms: 15, lease_ms: 0 });
         assert!(table.is_fenced(cluster.target()));
         assert_eq!(probe(1_080), ProbeStatus::Fenced);
         let again = table.fence(cluster.target(), cluster.view(), Millis(1_090)).unwrap();
@@ -265,7 +302,29 @@ mod tests {
     fn grant_without_acknowledgement_counts_from_process_start() {
         let cluster = TestCluster::new();
         let grant = new_table().fence(cluster.target(), cluster.view(), Millis(1_020)).unwrap();
-        assert_eq!(grant.ago_ms, 20);
+        assert_eq!((grant.ago_ms, grant.lease_ms), (20, 2_000));
+    }
+
+    #[test]
+    fn grant_reports_the_longest_promise_although_probes_are_reordered() {
+        let (cluster, table) = (TestCluster::new(), new_table());
+        for (at, lease_ms) in [(1_040, 600), (1_050, 60)] {
+            cluster.probe(&table, ProbeClaim { lease_ms: Some(lease_ms), ..cluster.claim() }, at);
+        }
+        let grant = table.fence(cluster.target(), cluster.view(), Millis(1_075)).unwrap();
+        assert_eq!((grant.ago_ms, grant.lease_ms), (25, 590));
+    }
+
+    #[test]
+    fn first_probe_with_new_voters_bounds_the_earlier_leases() {
+        let (cluster, table) = (TestCluster::new(), new_table());
+        let probe = |at, index| {
+            let claim = ProbeClaim { voters_at: entry(index), lease_ms: Some(600), ..cluster.claim() };
+            cluster.probe(&table, claim, at);
+            table.end_of_earlier_leases(cluster.target(), entry(6))
+        };
+        let ends = [probe(1_000, 5), probe(1_100, 6), probe(1_150, 5), probe(1_200, 6)];
+        assert_eq!(ends, [None, Some(Millis(1_700)), Some(Millis(1_700)), Some(Millis(1_700))]);
     }
 
     #[test]

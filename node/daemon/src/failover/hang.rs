@@ -328,9 +328,12 @@ pub(super) mod tests {
             assert_eq!(pass(&mut detector, 990), Condition::Slow, "overloaded");
         }
         assert_eq!(pass(&mut detector, 210), Condition::Hung);
-        assert_eq!(detector.observe.unready().unwrap(), "hung: packet worker 0 made no progress for 1000 ms");
+        assert_eq!(
+            detector.observe.unready(None).unwrap(),
+            "hung: packet worker 0 made no progress for 1000 ms"
+        );
         worker.run_once().unwrap();
-        assert_eq!((pass(&mut detector, 210), detector.observe.unready()), (Condition::Working, None));
+        assert_eq!((pass(&mut detector, 210), detector.observe.unready(None)), (Condition::Working, None));
     }
 
     #[tokio::test]
@@ -376,7 +379,7 @@ pub(super) mod tests {
             assert_eq!(pass(&mut detector, 900), Condition::Slow, "a long computation");
         }
         assert_eq!(pass(&mut detector, 450), Condition::Hung);
-        assert!(detector.observe.unready().unwrap().contains(&format!("segment {segment} ")));
+        assert!(detector.observe.unready(None).unwrap().contains(&format!("segment {segment} ")));
         drop(release);
         runtime.block_on(actor).unwrap_err();
         assert_eq!(pass(&mut detector, 210), Condition::Working);

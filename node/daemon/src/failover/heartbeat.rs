@@ -1,44 +1,43 @@
 //! The heartbeat protocol: probes and responses that renew leases and feed failure detection.
 //!
-//! ```text
-//!   probe     incarnation (8) | sequence (8) | applied (8) | voters at: term, leader, index (8 each) | flags (1)
-//!   response  sequence (8) | status (1)
-//! ```
-//!
-//! A probe from X requests an acknowledgement from every other member (`fencing`). Acknowledgements from a majority of
-//! voters extend X's lease (`lease`), counted from when that probe round was sent (see `witness` for an exception).
+//! A `probe` from X asks every other member to acknowledge a lease (`fencing`, `lease_length`). The response has the probe's
+//! sequence number (8 octets) and a status (1). Acknowledgements from a majority of voters extend X's lease (`lease`),
+//! counted from when that probe round was sent (see `witness` for an exception).
 //! Every valid datagram is a sign of life.
 //!
 //! A fenced node flags this in its probes, and the leader unfences it (`takeover`). A node with no responses from
 //! a majority for one lease duration flags itself as isolated, and other nodes must not rely on it. So does a
 //! node that gives up its lease because a thread hangs (`withdrawal`).
 //!
-//! Everything here runs on the mesh thread.
+//! Everything here runs on the mesh thread. It logs only after the probes and responses have left.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ipsec::mutants::Mutant;
 use ipsec::types::{Incarnation, Millis};
-use node_datapath::lease::{Lease, Renewals};
+use node_config::Timing;
+use node_datapath::lease::{Lease, Renewals, Segments};
 use raft::state::{NodeId, State, VotersAt};
 use raft::{Cluster, WeakCluster};
 
 use crate::cluster::mesh;
 use crate::failover::detector::PeerReport;
 use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
+use crate::failover::flapping::Flapping;
 use crate::failover::hang::{Condition, HangDetector};
-use crate::failover::monitor::PeerMonitor;
+use crate::failover::lease_length::LeaseLength;
+use crate::failover::monitor::{OwnStatus, PeerMonitor};
+use crate::failover::probe::Probe;
 use crate::failover::withdrawal::Withdrawal;
 use crate::failover::{takeover, witness};
 
 #[cfg(test)]
 mod tests;
 
-/// Number of rounds for which responses are still accepted. The oldest is much older than any lease.
+/// Number of rounds for which responses are still accepted. That bounds the round trip.
 const ROUNDS_KEPT: usize = 64;
 
-const PROBE_LEN: usize = 49;
 const RESPONSE_LEN: usize = 9;
 
 /// The heartbeat's access to the applied state and the voter set.
@@ -94,29 +93,44 @@ pub fn voters(cluster: &Cluster) -> Voters {
 pub struct Heartbeat<G> {
     source: G,
     parts: HeartbeatParts,
+    length: LeaseLength,
+    /// The expiries that the voters have acknowledged.
     renewals: Renewals,
-    /// All responses, including refusals.
+    /// The send times of all answered probes, including refused ones.
     responses: Renewals,
     /// The send time of the first round.
     first_round_at: Option<Millis>,
     voters: Voters,
     /// The log index that must be applied locally before the lease can be renewed with these voters.
     required_index: u64,
-    /// Sequence number and send time of recent rounds, newest last.
-    rounds: VecDeque<(u64, Millis)>,
+    /// The recent rounds, newest last.
+    rounds: VecDeque<Round>,
     sequence: u64,
     fenced_by: BTreeSet<NodeId>,
     /// Whether the current lease lapse has been logged.
     lapse_logged: bool,
+    /// The length of a lapse whose end is yet to be logged, and its outcome.
+    regained: Option<(u64, Segments)>,
+    lapses: u64,
+    /// This member's `deposed_at` when the lease was last extended.
+    deposed_at: Option<u64>,
+    flapping: Flapping,
     condition: Condition,
     withdrawal: Withdrawal,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    sequence: u64,
+    sent: Millis,
+    lease_ms: u64,
 }
 
 /// The identity and handles needed to create a `Heartbeat`.
 pub struct HeartbeatParts {
     pub me: NodeId,
     pub incarnation: Incarnation,
-    pub lease_ms: u64,
+    pub timing: Timing,
     pub lease: Lease,
     pub fences: Arc<FenceTable>,
     pub monitor: PeerMonitor,
@@ -127,24 +141,6 @@ pub struct HeartbeatParts {
     pub on_leased_round: Box<dyn Fn() + Send>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Probe {
-    pub claim: ProbeClaim,
-    pub sequence: u64,
-    pub fenced: bool,
-    pub isolated: bool,
-    /// The sender restarts after a discontinuity. Older releases do not, and would never be acknowledged again.
-    pub restarts: bool,
-    /// A thread of the sender hangs, or soon counts as hung. Older releases neither set nor read this flag.
-    pub slow: bool,
-}
-
-/// Flags in the last octet of a probe.
-const FENCED: u8 = 1;
-const ISOLATED: u8 = 2;
-const RESTARTS: u8 = 4;
-const SLOW: u8 = 8;
-
 impl<G: ClusterSource> Heartbeat<G> {
     pub fn new(source: G, parts: HeartbeatParts) -> Heartbeat<G> {
         Heartbeat {
@@ -152,6 +148,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             required_index: 0,
             condition: Condition::Working,
             withdrawal: Withdrawal::new(parts.hangs.limit_ms()),
+            length: LeaseLength::new(parts.timing),
             source,
             parts,
             renewals: Renewals::default(),
@@ -161,6 +158,10 @@ impl<G: ClusterSource> Heartbeat<G> {
             sequence: 0,
             fenced_by: BTreeSet::new(),
             lapse_logged: false,
+            regained: None,
+            lapses: 0,
+            deposed_at: None,
+            flapping: Flapping::default(),
         }
     }
 
@@ -169,16 +170,26 @@ impl<G: ClusterSource> Heartbeat<G> {
             incarnation: self.parts.incarnation,
             applied: state.applied(),
             voters_at: self.voters.at,
+            lease_ms: state.has_adaptive_timing().then_some(self.length.report().lease_ms),
         }
+    }
+
+    /// Returns the send time of the newest probe that a majority has answered.
+    fn answered(&self, now: Millis) -> Option<Millis> {
+        self.responses.of_majority(&self.voters.sets, self.parts.me, Some(now))
     }
 
     /// Returns whether no majority has responded to the probes of the last lease duration; peers may still receive
     /// them. Like the lease, this counts from the send time, so a node that cannot get a lease is isolated. Refusals
     /// count as responses. A withdrawn node is isolated too.
     fn is_isolated(&self, now: Millis) -> bool {
-        let answered = self.responses.since(&self.voters.sets, self.parts.me, Some(now));
-        let since = answered.max(self.first_round_at).unwrap_or(now);
-        now.since(since) > self.parts.lease_ms || self.withdrawal.is_withdrawn()
+        let since = self.answered(now).max(self.first_round_at).unwrap_or(now);
+        now.since(since) > self.length.report().lease_ms || self.withdrawal.is_withdrawn()
+    }
+
+    /// Returns the time for which this node still declines segments.
+    fn flapping_ms(&self, state: &State, now: Millis) -> u64 {
+        if state.has_adaptive_timing() { self.flapping.wait_ms(self.parts.lease.until(), now) } else { 0 }
     }
 
     /// Extends the lease as far as the acknowledgements allow.
@@ -189,21 +200,49 @@ impl<G: ClusterSource> Heartbeat<G> {
         let state = self.source.state();
         let view = VoterView { members: state.members(), voters_at: self.voters.at };
         let status = self.parts.fences.acknowledge(self.parts.me, self.claim(&state), view, now);
-        let own_ack = (status == ProbeStatus::Acknowledged).then_some(now);
+        let own_ack = (status == ProbeStatus::Acknowledged).then_some(self.length.expiry());
         let before = self.parts.lease.until();
-        if let Some(since) = self.renewals.since(&self.voters.sets, self.parts.me, own_ack)
-            && self.parts.lease.extend(since.after(self.parts.lease_ms), now)
-        {
-            // Neither the first lease of the process is logged, nor a lapse while it starts or stops without segments.
-            if before > Millis(0) && (self.lapse_logged || takeover::serves(&state, self.parts.me)) {
-                tracing::warn!(
-                    without_ms = now.since(before),
-                    "lease regained; packets received without it are dropped"
-                );
-            }
-            self.lapse_logged = false;
-            (self.parts.on_lease_regained)();
+        let until = self.renewals.of_majority(&self.voters.sets, self.parts.me, own_ack);
+        let Some(until) = until.filter(|until| *until > before.max(now)) else { return };
+
+        // A voter acknowledges only a node that has applied all its losses, so `state` shows any takeover during a lapse.
+        let deposed_at = state.members().get(self.parts.me).map(|member| member.deposed_at);
+        let has_kept_all = std::mem::replace(&mut self.deposed_at, deposed_at) == deposed_at;
+        let segments = if has_kept_all { Segments::AllKept } else { Segments::MaybeLost };
+        if !self.parts.lease.extend(until, now, segments) {
+            return;
         }
+        (self.parts.on_lease_regained)();
+        if before == Millis(0) {
+            return;
+        }
+        self.lapses += 1;
+        self.flapping.on_return(before, !has_kept_all, now);
+        // A lapse is not logged while the process starts or stops without segments.
+        if std::mem::take(&mut self.lapse_logged) || takeover::serves(&state, self.parts.me) {
+            self.regained = Some((now.since(before), segments));
+        }
+    }
+
+    /// Updates the failure detector and the values that other threads read.
+    fn update_monitor(&self, now: Millis, peers: &[NodeId], state: &State) {
+        let (lease, is_isolated) = (self.length.report(), self.is_isolated(now));
+        // A node with a longer lease outlasts faults of its own network, and must not suspect its peers meanwhile.
+        let is_in_doubt = lease.growth_ms > 0 && !is_isolated && self.length.is_majority_overdue(now);
+        self.parts.monitor.update(|detector| {
+            detector.set_peers(peers, now);
+            if is_in_doubt {
+                detector.discount(self.parts.timing.probe_ms, now);
+            }
+            false
+        });
+        let status = OwnStatus {
+            lease: lease.clone(),
+            lapses: self.lapses,
+            flapping_ms: self.flapping_ms(state, now),
+            is_withdrawn: self.withdrawal.is_withdrawn(),
+        };
+        self.parts.monitor.record_round(is_isolated, status);
     }
 
     /// Checks this node's threads, and withdraws or returns.
@@ -215,14 +254,24 @@ impl<G: ClusterSource> Heartbeat<G> {
         }
     }
 
-    /// Logs a lease lapse once, while it lasts.
+    /// Logs the end of a lease lapse, and its start once.
     fn log_lapse(&mut self, now: Millis) {
+        match self.regained.take() {
+            Some((without_ms, Segments::AllKept)) if without_ms < node_datapath::lease::HOLD_MAX_MS => {
+                tracing::warn!(without_ms, "lease regained; packets received without it were delayed");
+            }
+            Some((without_ms, _)) => {
+                tracing::warn!(without_ms, "lease regained; packets received without it are dropped");
+            }
+            None => {}
+        }
         let lapsed = self.parts.lease.until() > Millis(0) && !self.parts.lease.holds(now);
         if lapsed
+            && !self.lapse_logged
             && !self.withdrawal.is_withdrawn()
             && takeover::serves(&self.source.state(), self.parts.me)
-            && !std::mem::replace(&mut self.lapse_logged, lapsed)
         {
+            self.lapse_logged = true;
             tracing::warn!(
                 "lease expired: this node sends and accepts no traffic until a majority of voters responds"
             );
@@ -237,21 +286,26 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.voters = voters;
         self.first_round_at.get_or_insert(now);
         self.check_progress(now);
-        self.parts.monitor.record_round(self.is_isolated(now));
-        self.parts.monitor.update(|detector| {
-            detector.set_peers(peers, now);
-            false
-        });
+        let state = self.source.state();
+        // The lease of a cluster's only member has no expiry, and so no gaps.
+        if let Some(answered) = self.answered(now).filter(|_| !peers.is_empty()) {
+            self.length.on_majority(answered, now);
+        }
+        self.length.start_round(now, state.has_adaptive_timing(), self.parts.me, &self.voters.sets);
+        self.update_monitor(now, peers, &state);
         self.fenced_by.retain(|voter| peers.contains(voter));
         self.parts.monitor.set_fenced(!self.fenced_by.is_empty());
         self.sequence += 1;
         if self.rounds.len() == ROUNDS_KEPT {
             self.rounds.pop_front();
         }
-        self.rounds.push_back((self.sequence, now));
+        self.rounds.push_back(Round {
+            sequence: self.sequence,
+            sent: now,
+            lease_ms: self.length.report().lease_ms,
+        });
         // With a single voter, the local acknowledgement is a majority.
         self.renew(now);
-        self.log_lapse(now);
         if self.parts.lease.holds(now) {
             (self.parts.on_leased_round)();
         }
@@ -262,7 +316,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         let claim = self.claim(&state);
         let (fenced, isolated) = (!self.fenced_by.is_empty(), self.is_isolated(now));
         let slow = self.condition != Condition::Working;
-        Probe { claim, sequence: self.sequence, fenced, isolated, restarts: true, slow }.encode()
+        let flapping = self.flapping_ms(&state, now) > 0;
+        Probe { claim, sequence: self.sequence, fenced, isolated, restarts: true, slow, flapping }.encode()
     }
 
     fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>> {
@@ -274,11 +329,17 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
             true => ProbeStatus::NotRunning,
             false => self.parts.fences.acknowledge(from, probe.claim, view, now),
         };
-        let Probe { claim: ProbeClaim { incarnation, applied, .. }, fenced, isolated, .. } = probe;
+        let Probe {
+            claim: ProbeClaim { incarnation, applied, lease_ms, .. },
+            fenced,
+            isolated,
+            flapping,
+            ..
+        } = probe;
         self.withdrawal.on_probe(from, probe.slow, isolated, now);
-        self.parts.monitor.update(|detector| {
-            detector.on_heartbeat(from, PeerReport { incarnation, applied, fenced, isolated })
-        });
+        let growth_ms = lease_ms.unwrap_or(0).saturating_sub(self.parts.timing.lease_ms);
+        let report = PeerReport { incarnation, applied, fenced, isolated, flapping, growth_ms };
+        self.parts.monitor.update(|detector| detector.on_heartbeat(from, report));
         let mut response = probe.sequence.to_be_bytes().to_vec();
         response.push(status as u8);
         Some(response)
@@ -288,14 +349,18 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         let Ok(response) = <[u8; RESPONSE_LEN]>::try_from(response) else { return };
         let Some((sequence, &[status])) = response.split_first_chunk() else { return };
         let sequence = u64::from_be_bytes(*sequence);
-        let Some(&(_, sent)) = self.rounds.iter().find(|(round, _)| *round == sequence) else { return };
-        let sent = witness::lease_start(
+        let Some(&round) = self.rounds.iter().find(|round| round.sequence == sequence) else { return };
+        let start = witness::lease_start(
             self.source.state().members(),
             [self.parts.me, from],
-            sent..now,
-            self.parts.lease_ms,
+            round.sent..now,
+            self.parts.timing.lease_ms,
         );
-        self.responses.record_ack(from, sent);
+        self.responses.record_ack(from, start);
+        self.length.on_response(from, round.sent..now);
+        if let Some(answered) = self.answered(now) {
+            self.length.on_majority(answered, now);
+        }
         self.parts.monitor.update(|detector| detector.on_ack(from, now));
         if status == ProbeStatus::Fenced as u8 {
             self.fenced_by.insert(from);
@@ -304,7 +369,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         }
         self.parts.monitor.set_fenced(!self.fenced_by.is_empty());
         if status == ProbeStatus::Acknowledged as u8 {
-            self.renewals.record_ack(from, if Mutant::LateLease.is_injected() { now } else { sent });
+            let start = if Mutant::LateLease.is_injected() { now } else { start };
+            self.renewals.record_ack(from, start.after(round.lease_ms));
             self.renew(now);
         }
     }
@@ -319,42 +385,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
 
     fn on_timer(&mut self, now: Millis) -> Option<Millis> {
         self.parts.monitor.update(|detector| detector.poll(now));
+        self.log_lapse(now);
         self.parts.monitor.next_deadline()
-    }
-}
-
-impl Probe {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let ProbeClaim { incarnation, applied, voters_at } = self.claim;
-        let mut octets = Vec::with_capacity(PROBE_LEN);
-        let VotersAt { term, node, index } = voters_at;
-        for number in [incarnation.0, self.sequence, applied, term, node, index] {
-            octets.extend_from_slice(&number.to_be_bytes());
-        }
-        octets.push(
-            (u8::from(self.fenced) * FENCED)
-                | (u8::from(self.isolated) * ISOLATED)
-                | (u8::from(self.restarts) * RESTARTS)
-                | (u8::from(self.slow) * SLOW),
-        );
-        octets
-    }
-
-    pub(crate) fn decode(octets: &[u8]) -> Option<Probe> {
-        let octets = <&[u8; PROBE_LEN]>::try_from(octets).ok()?;
-        let (numbers, _) = octets.as_chunks::<8>();
-        let [incarnation, sequence, applied, term, node, index] =
-            <&[[u8; 8]; 6]>::try_from(numbers).ok()?.map(u64::from_be_bytes);
-        let voters_at = VotersAt { term, node, index };
-        let claim = ProbeClaim { incarnation: Incarnation(incarnation), applied, voters_at };
-        let flags = octets[PROBE_LEN - 1];
-        Some(Probe {
-            claim,
-            sequence,
-            fenced: flags & FENCED != 0,
-            isolated: flags & ISOLATED != 0,
-            restarts: flags & RESTARTS != 0,
-            slow: flags & SLOW != 0,
-        })
     }
 }

@@ -14,6 +14,8 @@ pub struct Liveness {
     pub nodes: BTreeMap<NodeId, MemberStatus>,
     /// The gateways that lack a service address or steering mode of the cluster (`cluster::settings`).
     pub unfit: BTreeSet<NodeId>,
+    /// The nodes that wait before they get segments again (`flapping`).
+    pub flapping: BTreeSet<NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.
     pub pinned: BTreeSet<Segment>,
 }

@@ -5,6 +5,7 @@
 //!                                     └─> takeover ─> fencing ─> placement    an owner failed: fence it, then reassign
 //! ```
 //!
+//! `probe` is the heartbeat's message. `lease_length` adapts the lease to the machine, and `flapping` delays a node's return.
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 //! `checks` finds a live node that cannot carry traffic, and `stalled_moves` one that then keeps its segments.
@@ -17,12 +18,15 @@ pub mod checks;
 pub mod detector;
 pub mod election;
 pub mod fencing;
+pub mod flapping;
 pub mod hang;
 pub mod heartbeat;
+pub mod lease_length;
 pub mod liveness;
 pub mod load;
 pub mod monitor;
 pub mod placement;
+pub mod probe;
 pub mod reachability;
 pub mod replay_checkpoint;
 pub mod stalled_moves;

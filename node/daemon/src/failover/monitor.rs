@@ -4,20 +4,25 @@
 //!   mesh thread ── datagrams, heartbeats, poll ──┐                   ┌──> takeover (leader), election (followers)
 //!   links ── refused ────────────────────────────┴──> PeerMonitor ───┴──> placement, status
 //! ```
+//!
+//! Readers get the copy of the last change or round. With a lock, a preempted reader would delay the probes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
+use arc_swap::{ArcSwap, Guard};
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
-use raft::Cluster;
 use raft::state::NodeId;
 use raft::transport::{LinkState, Peers};
+use raft::{Cluster, Probes};
 use tokio::sync::watch;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::failover::detector::Detector;
+use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 use crate::failover::reachability::{REPORT_AFTER, Reachability};
 
@@ -25,9 +30,22 @@ use crate::failover::reachability::{REPORT_AFTER, Reachability};
 #[derive(Clone, Debug)]
 pub struct PeerMonitor(Arc<Inner>);
 
+/// The state of this node's lease at the last heartbeat round.
+#[derive(Clone, Debug, Default)]
+pub struct OwnStatus {
+    pub lease: LeaseReport,
+    /// How often the lease was regained.
+    pub lapses: u64,
+    /// The time for which this node still declines segments.
+    pub flapping_ms: u64,
+    pub is_withdrawn: bool,
+}
+
 #[derive(Debug, Default)]
 struct Inner {
     detector: Mutex<Detector>,
+    published: ArcSwap<Detector>,
+    own: ArcSwap<OwnStatus>,
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -62,7 +80,8 @@ impl PeerMonitor {
         self.0.pinned.send_replace(segments);
     }
 
-    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting.
+    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting, restarting or
+    /// declining segments.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.0.changes.subscribe()
     }
@@ -74,6 +93,7 @@ impl PeerMonitor {
         let incarnation = state.members().get(me).map(|member| member.incarnation).unwrap_or_default();
         let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
         liveness.nodes.insert(me, here);
+        liveness.flapping.extend((self.0.own.load().flapping_ms > 0).then_some(me));
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
         liveness.pinned = self.0.pinned.borrow().clone();
         // Traffic stops while a provider moves the service addresses.
@@ -152,11 +172,18 @@ impl PeerMonitor {
     }
 
     /// Records a heartbeat round. Called by the mesh thread.
-    pub fn record_round(&self, isolated: bool) {
+    pub fn record_round(&self, isolated: bool, own: OwnStatus) {
+        self.0.own.store(Arc::new(own));
+        self.publish(&self.lock());
         self.0.rounds.fetch_add(1, Ordering::Relaxed);
         if self.0.isolated.swap(isolated, Ordering::Relaxed) != isolated {
             self.0.changes.send_replace(());
         }
+    }
+
+    /// Returns the state of this node's lease. Its length is zero before the first round.
+    pub fn own_status(&self) -> Arc<OwnStatus> {
+        self.0.own.load_full()
     }
 
     /// Returns how often a running peer was suspected.
@@ -166,14 +193,17 @@ impl PeerMonitor {
 
     /// Updates the detector, and notifies subscribers if `change` returns true.
     pub fn update(&self, change: impl FnOnce(&mut Detector) -> bool) {
-        if change(&mut self.detector()) {
+        let mut detector = self.lock();
+        if change(&mut detector) {
+            self.publish(&detector);
+            drop(detector);
             self.0.changes.send_replace(());
         }
     }
 
     /// Returns the latest time for the detector's next poll.
     pub fn next_deadline(&self) -> Option<Millis> {
-        self.detector().next_deadline()
+        self.lock().next_deadline()
     }
 
     /// Reports refused connections to the detector until the links shut down.
@@ -198,8 +228,28 @@ impl PeerMonitor {
         }
     }
 
-    fn detector(&self) -> MutexGuard<'_, Detector> {
+    fn detector(&self) -> Guard<Arc<Detector>> {
+        self.0.published.load()
+    }
+
+    /// The caller holds the lock, so that an older copy never replaces a newer one.
+    fn publish(&self, detector: &MutexGuard<'_, Detector>) {
+        self.0.published.store(Arc::new(Detector::clone(detector)));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Detector> {
         // Every update leaves the detector consistent, so poisoning can be ignored.
         self.0.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Probes for PeerMonitor {
+    fn lease_growth(&self, node: NodeId) -> Option<Duration> {
+        let growth_ms = self.detector().growth_ms(node)?.max(self.0.own.load().lease.growth_ms);
+        Some(Duration::from_millis(growth_ms))
+    }
+
+    fn longest_round_trip(&self) -> Duration {
+        Duration::from_millis(self.0.own.load().lease.round_trips.values().copied().max().unwrap_or(0))
     }
 }

@@ -120,8 +120,8 @@ fn wants_segments(member: &Member) -> bool {
 struct Nodes {
     /// Nodes that are running and not silent. A non-voter may still own segments from when it was a voter.
     alive: BTreeSet<NodeId>,
-    /// Live voting gateways that get a share of the segments. Draining nodes, then unfit ones, and then those that are
-    /// cut off are included only if no others remain.
+    /// Live voting gateways that get a share of the segments. Flapping nodes without segments, then draining ones, unfit
+    /// ones, and those that are cut off are included only if no others remain.
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
@@ -133,7 +133,9 @@ impl Nodes {
         let alive: Vec<&Member> = state.members().iter().filter(is_alive).collect();
         let voters = || alive.iter().filter(|member| view.voters.contains(&member.id) && !member.witness);
         let rank = |member: &Member| {
-            (member.cut_off, view.liveness.unfit.contains(&member.id), member.draining != Draining::No)
+            let waits = view.liveness.flapping.contains(&member.id)
+                && state.segments().owned_by(member.id).next().is_none();
+            (member.cut_off, view.liveness.unfit.contains(&member.id), member.draining != Draining::No, waits)
         };
         let best = voters().map(|member| rank(member)).min();
         let eligible: BTreeSet<NodeId> =

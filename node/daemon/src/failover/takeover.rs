@@ -7,8 +7,8 @@
 //!     └── responds again in time ──> unfence: grants and late assignments are void
 //! ```
 //!
-//! A voter's grant (`fencing`) states when it last acknowledged the owner. The owner's lease has expired `lease +
-//! margin` after the latest such time in a majority of grants; the model in `testbed` checks this. The assignment is
+//! A voter's grant (`fencing`) states when it last acknowledged the owner, and for how long. The owner's lease has expired
+//! a margin after the latest promise in a majority of grants; the models in `testbed` check this. The assignment is
 //! rejected when applied if the owner was unfenced or a granting voter has restarted.
 //!
 //! An owner that is gone needs no wait: either that process has exited, or the evidence is forged. In the latter case,
@@ -24,7 +24,7 @@ use ipsec::types::{Incarnation, Millis};
 use node_io::clock::{Clock, SystemClock};
 use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
 use raft::task::SpawnBoxed;
-use raft::{Cluster, ProposeError, Role};
+use raft::{Cluster, Probes, ProposeError, Role};
 use tokio::task::JoinSet;
 
 use crate::cluster::drain;
@@ -34,6 +34,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::time::ClusterClock;
 use crate::failover::fencing::{FenceTable, FenceTarget, VoterView};
 use crate::failover::heartbeat::{Voters, voters};
+use crate::failover::lease_length::CEILING_MS;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{LeaderView, SegmentMove};
@@ -64,6 +65,7 @@ const DRIFT_DIVISOR: u64 = 100;
 pub struct Takeovers {
     pub cluster: Cluster,
     pub monitor: PeerMonitor,
+    pub fences: Arc<FenceTable>,
     pub rpc: Rpc,
     pub cluster_clock: ClusterClock,
     /// While timing profiles differ, the owner's lease can be longer than this node's.
@@ -76,7 +78,11 @@ pub fn register_handler(rpc: &Rpc, cluster: Cluster, fences: Arc<FenceTable>) {
         let (state, voters) = (cluster.state(), voters(&cluster));
         let view = VoterView { members: state.members(), voters_at: voters.at };
         let granted = fences.fence(request.into(), view, SystemClock.now());
-        let grant = granted.map(|granted| FenceGrant { by: granted.by.0, ago_ms: granted.ago_ms });
+        let grant = granted.map(|granted| FenceGrant {
+            by: granted.by.0,
+            ago_ms: granted.ago_ms,
+            lease_ms: granted.lease_ms,
+        });
         std::future::ready(FenceResponse { grant })
     });
 }
@@ -91,6 +97,8 @@ struct FenceEvidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reason {
     Silent,
+    /// The same, and this node has just been elected. That shows that a majority can write to disk.
+    SilentAtElection,
     /// The owner responds, but see `stalled_moves`.
     Stalled,
 }
@@ -132,7 +140,7 @@ impl Takeovers {
                 }
             }
             voters_since.update(voters(&self.cluster).at, SystemClock.now());
-            leads = self.cluster.status().role == Role::Leader;
+            let has_led = std::mem::replace(&mut leads, self.cluster.status().role == Role::Leader);
             if !leads {
                 stalled = StalledMoves::default();
                 continue;
@@ -149,6 +157,7 @@ impl Takeovers {
             }
             resign_at = None;
             let state = self.cluster.state();
+            let reason = if has_led { Reason::Silent } else { Reason::SilentAtElection };
             for node in self
                 .dead_owners(&state)
                 .into_iter()
@@ -157,7 +166,7 @@ impl Takeovers {
             {
                 let takeovers = self.clone();
                 tasks.spawn_boxed(attempt(node, async move {
-                    takeovers.take_over(node, Reason::Silent, voters_since).await
+                    takeovers.take_over(node, reason, voters_since).await
                 }));
             }
             for node in self.with_view(|view| {
@@ -244,7 +253,7 @@ impl Takeovers {
             if !can_commit {
                 let has_target =
                     !self.planned_takeovers(&self.cluster.state(), target.node, reason).is_empty();
-                can_commit = has_target && self.next_commit().await;
+                can_commit = has_target && (reason == Reason::SilentAtElection || self.next_commit().await);
                 if !can_commit {
                     return None;
                 }
@@ -254,10 +263,7 @@ impl Takeovers {
             voters_since.update(voters.at, SystemClock.now());
             if let Some(free_at) = free_at(&voters, &grants) {
                 let now = SystemClock.now();
-                // The previous voters may have included a witness.
-                let longest = self.max_lease_ms(witness::allowance_ms(self.settings.longest_lease_ms()));
-                let free_at =
-                    free_at.max(voters_since.since.after(longest + POLL_INTERVAL.as_millis() as u64));
+                let free_at = free_at.max(self.end_of_earlier_leases(target, voters_since));
                 if now >= free_at {
                     assert!(!grants.contains_key(&target.node), "the owner does not fence itself");
                     let grantors = grants.iter().map(|(&node, grant)| (node, grant.by)).collect();
@@ -269,6 +275,21 @@ impl Takeovers {
                 self.request_grants(&voters, target, &mut grants).await;
             }
         }
+    }
+
+    /// Returns the time after which no lease of `target` rests on earlier voters, who may have included a witness.
+    fn end_of_earlier_leases(&self, target: FenceTarget, voters: VotersSince) -> Millis {
+        let profile_ms = self.settings.longest_lease_ms();
+        let allowance_ms = witness::allowance_ms(profile_ms);
+        let since = voters.since.after(POLL_INTERVAL.as_millis() as u64);
+        let fixed = since.after(with_margin(profile_ms + allowance_ms));
+        if !self.cluster.state().has_adaptive_timing() {
+            return fixed;
+        }
+        let longest = since.after(with_margin(CEILING_MS + allowance_ms));
+        let margin_ms = with_margin(CEILING_MS + allowance_ms) - CEILING_MS;
+        let asked = self.fences.end_of_earlier_leases(target, voters.voters_at);
+        asked.map_or(longest, |asked| asked.after(margin_ms).clamp(fixed, longest))
     }
 
     /// Waits until any entry is applied, and returns false if none is. The owner's lease runs out meanwhile.
@@ -290,22 +311,21 @@ impl Takeovers {
         let all = voters.sets.iter().flatten().copied().collect::<BTreeSet<_>>();
         let pending = all.into_iter().filter(|voter| *voter != target.node && !grants.contains_key(voter));
         let request = FenceRequest::from(target);
+        let timeout = FENCE_TIMEOUT + self.monitor.longest_round_trip();
         let mut responses: FuturesUnordered<_> = pending
             .map(|voter| async move {
-                let response = self.rpc.call(voter, method::FENCE, &request, FENCE_TIMEOUT).await;
+                let response = self.rpc.call(voter, method::FENCE, &request, timeout).await;
                 (voter, response.ok().and_then(|response| response.grant))
             })
             .collect();
         let mut any = false;
         while let Some((voter, given)) = responses.next().await {
-            if let Some(FenceGrant { by, ago_ms }) = given {
+            if let Some(FenceGrant { by, ago_ms, lease_ms }) = given {
                 let last = SystemClock.now().0.saturating_sub(ago_ms);
-                let allowance = witness::allowance_of(
-                    self.cluster.state().members(),
-                    voter,
-                    self.settings.longest_lease_ms(),
-                );
-                let free_at = Millis(last).after(self.max_lease_ms(allowance));
+                let profile_ms = self.settings.longest_lease_ms();
+                let allowance_ms = witness::allowance_of(self.cluster.state().members(), voter, profile_ms);
+                let free_at =
+                    Millis(last).after(with_margin(lease_ms.min(CEILING_MS).max(profile_ms) + allowance_ms));
                 grants.insert(voter, ReceivedGrant { by: Incarnation(by), free_at });
                 any = true;
             }
@@ -316,12 +336,6 @@ impl Takeovers {
         if !any {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
-
-    /// Returns the maximum lease duration after an acknowledgement by a voter with this allowance, by the local clock.
-    fn max_lease_ms(&self, allowance_ms: u64) -> u64 {
-        let lease_ms = self.settings.longest_lease_ms() + allowance_ms;
-        lease_ms + lease_ms / DRIFT_DIVISOR + MARGIN_MS
     }
 
     fn with_view<T>(&self, decide: impl FnOnce(LeaderView<'_>) -> T) -> T {
@@ -357,6 +371,11 @@ impl Takeovers {
         // The node's probes report the change only after the voters have applied it.
         tokio::time::sleep(FENCE_TIMEOUT).await;
     }
+}
+
+/// Returns the time after which a lease of this length has expired on every clock.
+fn with_margin(lease_ms: u64) -> u64 {
+    lease_ms + lease_ms / DRIFT_DIVISOR + MARGIN_MS
 }
 
 /// Runs `work` for `node`, taking at least `RETRY_DELAY`. The next attempt starts when this one ends, so one with
@@ -463,7 +482,7 @@ mod tests {
     #[test]
     fn golden_fence_messages() {
         assert_golden("rpc/fence-request.v1.bin", FenceRequest { node: 5, incarnation: 0xb1, generation: 3 });
-        let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57 }) };
+        let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57, lease_ms: 0 }) };
         assert_golden("rpc/fence-response.v1.bin", response);
     }
 }

@@ -3,7 +3,6 @@
 //! | rule | without it, in profile `lan` with a round trip of 25 ms |
 //! |---|---|
 //! | A lease from a witness starts when its acknowledgement arrives, at most half a lease after the probe was sent. A takeover waits that much longer for a witness's grant. | The survivor's lease of 60 ms would lapse after 20 ms of jitter, not 45 ms. |
-//! | A gateway replaces a silent leader at once if witnesses confirm the silence. | It would wait for the leader's lease, and then need a round trip for the pre-vote. |
 //! | A witness that was elected transfers leadership to a gateway. | Every commit of a gateway would take two round trips. |
 
 use std::collections::BTreeSet;
@@ -15,14 +14,12 @@ use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
 use raft::{Cluster, Role};
 use tokio::sync::watch;
 
-use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::{self, NodeStats, StatsRequest};
-use crate::failover::liveness::{Liveness, PeerState};
+use crate::failover::liveness::Liveness;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::LAG_ENTRIES_MAX;
 use crate::failover::takeover;
-use crate::proto::{SilenceRequest, SilenceResponse};
 use crate::runtime::actor;
 
 #[cfg(test)]
@@ -30,13 +27,6 @@ mod tests;
 
 /// Interval at which a witness checks whether it leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The time that a witness waits for its own detector before it denies a silence. The last probe of a failed node may
-/// have reached it one probe interval later than the gateway.
-const SILENCE_WAIT: Duration = Duration::from_millis(20);
-
-/// Timeout of a `Silence` request, for which an ordinary campaign is delayed.
-const SILENCE_TIMEOUT: Duration = Duration::from_millis(75);
 
 /// Returns the longest time by which an acknowledgement of a witness counts as later than its probe.
 pub fn allowance_ms(lease_ms: u64) -> u64 {
@@ -57,37 +47,9 @@ pub fn lease_start(members: &Members, ends: [NodeId; 2], round_trip: Range<Milli
     if has_witness { answered.min(sent.after(allowance_ms(lease_ms))) } else { sent }
 }
 
-/// Starts the tasks of a witness.
+/// Starts the task of a witness.
 pub fn start(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor, stop: &watch::Receiver<bool>) {
-    let detector = monitor.clone();
-    rpc.register(method::SILENCE, move |_, request: SilenceRequest| {
-        let silence = until_silent(detector.clone(), NodeId(request.node));
-        async move { SilenceResponse { silent: tokio::time::timeout(SILENCE_WAIT, silence).await.is_ok() } }
-    });
     actor::spawn_critical("yield-leadership", stop.clone(), yield_leadership(cluster, rpc, monitor));
-}
-
-async fn until_silent(monitor: PeerMonitor, node: NodeId) {
-    let mut changes = monitor.subscribe();
-    while monitor.is_isolated() || monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
-        // The sender lives as long as `monitor`.
-        let _ = changes.changed().await;
-    }
-}
-
-/// Returns whether witnesses that form a majority with this node also find `leader` silent. Without that confirmation,
-/// two gateways with a broken link between them would depose each other in turn.
-pub async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, liveness: &Liveness, leader: NodeId) -> bool {
-    let (state, voters) = (cluster.state(), cluster.status().voters);
-    let is_live_witness = |node: &NodeId| state.members().is_witness(*node) && !liveness.is_silent(*node);
-    let witnesses: Vec<NodeId> = voters.iter().copied().filter(is_live_witness).collect();
-    let needed = (voters.len() / 2).max(1);
-    if witnesses.len() < needed {
-        return false;
-    }
-    let request = SilenceRequest { node: leader.0 };
-    let responses = rpc.call_all(witnesses, method::SILENCE, request, SILENCE_TIMEOUT).await;
-    responses.values().filter(|response| response.silent).count() >= needed
 }
 
 /// Transfers leadership to a gateway whenever this witness leads and one is ready. Never returns.

@@ -12,7 +12,8 @@ use tokio::sync::Mutex;
 
 use crate::cluster::method;
 use crate::cluster::replication::ReplicaStats;
-use crate::cluster::stats::{ChildCounters, NodeStats, StatsRequest, bitmap, role_number};
+use crate::cluster::stats::{ChildCounters, LeaseStats, NodeStats, StatsRequest, bitmap, role_number};
+use crate::failover::monitor::OwnStatus;
 use crate::segment::NodeContext;
 use crate::segment::supervisor::Mailboxes;
 
@@ -49,6 +50,7 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
             figures.unlinked = reachability.unlinked().iter().map(|node| node.0).collect();
             figures.unheard = peer_monitor.unheard().iter().map(|node| node.0).collect();
             figures.failed_paths = reachability.failed_paths().iter().map(ToString::to_string).collect();
+            figures.lease = (peer_monitor.rounds() > 0).then(|| lease_stats(&peer_monitor.own_status()));
             if wanted.host {
                 figures.tolerated_peers = node_config::path_rules::tolerated_peers(&gateway.load());
                 figures.host = serde_json::to_vec(&*gateway.inspect_host().await).unwrap_or_default();
@@ -56,6 +58,17 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
             figures
         }
     });
+}
+
+fn lease_stats(own: &OwnStatus) -> LeaseStats {
+    LeaseStats {
+        lease_ms: own.lease.lease_ms,
+        cause: own.lease.cause.map(|cause| cause.name().to_owned()).unwrap_or_default(),
+        pause_ms: own.lease.pause_ms,
+        round_trips_ms: own.lease.round_trips.iter().map(|(node, ms)| (node.0, *ms)).collect(),
+        reach_ms: own.lease.reach_ms,
+        flapping_ms: own.flapping_ms,
+    }
 }
 
 /// The last digest and its state. Every node asks for the digest periodically, and an idle cluster computes it once.

@@ -299,12 +299,17 @@ fn shared_mac_relays_packets_of_segments_that_are_not_admitted() {
     wrong.event_loop.core.shared_mac = SharedMacSides { outside: true, inside: true };
     wrong.directory.set_admitted(|_| false, wrong.clock.now());
     wrong.run_once();
+    // This copy waits through a pause. Its owner has forwarded the original.
+    wrong.inside.deliver(&downstream(99));
     wrong.clock.advance(1_000);
+    wrong.run_once();
+    assert_eq!((socket.take().len(), wrong.relay_dropped(RelayDrop::SeenByAll)), (0, 1));
+
     let packet = wrong.client_seals(&upstream(100));
     wrong.nat_t.deliver(peer(), &packet);
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
-    assert_eq!((socket.take().len(), wrong.relay_dropped(RelayDrop::SeenByAll)), (2, 0));
+    assert_eq!((socket.take().len(), wrong.relay_dropped(RelayDrop::SeenByAll)), (2, 1));
 }
 
 #[test]

@@ -57,9 +57,13 @@ impl Cluster {
         })
     }
 
-    /// Restarts `edge` if it has been evacuated. Over the rounds of a benchmark, its hold-down would grow to minutes.
+    /// Restarts `edge` if it has been evacuated or has lost its lease. Over the rounds of a benchmark, its hold-down would
+    /// grow to minutes, and its lease to the length of the fault.
     pub fn reset_hold_down(&mut self, edge: Edge) -> Result {
-        if self.node(edge).events()?.iter().any(|event| event["code"] == "evacuated") {
+        let node = self.node(edge);
+        // Older releases lack this metric, and their lease is fixed.
+        let has_lapsed = node.metric("pontoon_lease_lapses_total", "").is_ok_and(|lapses| lapses > 0.0);
+        if has_lapsed || node.events()?.iter().any(|event| event["code"] == "evacuated") {
             self.stop(edge)?;
             self.restart_and_wait(edge)?;
         }

@@ -208,6 +208,7 @@ mod tests {
         Round {
             injection: Injection::for_test(nemesis, edge(1), 100),
             healed_us: 200,
+            lease_us: 0,
             outage: Duration::ZERO,
             converged: Duration::from_micros(100),
             during_exchange: Some("IKE_AUTH"),

@@ -131,6 +131,8 @@ fn shuffled<T: Copy>(seed: u64, count: usize, among: &[T]) -> Vec<T> {
 struct Round {
     injection: Injection,
     healed_us: u64,
+    /// The longest lease of an isolated node.
+    lease_us: u64,
     /// The longest outage of any tunnel.
     outage: Duration,
     converged: Duration,
@@ -238,6 +240,7 @@ fn round(
     }
     let cut = cluster.fabric.fault_counts().cut - damage.cut;
     extra.set_move_node(None);
+    let lease_us = silence::longest_lease_us(cluster, &injection.isolated)?;
     let (healed, healed_us) = (Instant::now(), now_us());
     injection.end(cluster)?;
     wait_all_alive(probes, healed, TIMEOUT)?;
@@ -263,7 +266,7 @@ fn round(
         converged.as_millis()
     );
     let interrupted = pending.map_or(Ok(Vec::new()), PendingExchanges::end)?;
-    Ok(Round { injection, healed_us, outage, converged, during_exchange, interrupted, cut })
+    Ok(Round { injection, healed_us, lease_us, outage, converged, during_exchange, interrupted, cut })
 }
 
 /// Determines the roles and sets up pending exchanges at the victim. That takes seconds, so it retries if the roles

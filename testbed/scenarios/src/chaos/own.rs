@@ -58,6 +58,7 @@ fn round(
     let mut injection = Injection::start(nemesis, cluster, roles, rng)?;
     std::thread::sleep(FAULT_DURATION);
     wait_all_alive(probes, Instant::now(), TIMEOUT).context("during the fault")?;
+    let lease_us = silence::longest_lease_us(cluster, &injection.isolated)?;
     let (healed, healed_us, cut) = (Instant::now(), now_us(), cluster.fabric.fault_counts().cut - damage.cut);
     injection.end(cluster)?;
     cluster.wait_ready()?;
@@ -70,5 +71,14 @@ fn round(
     wait_all_alive(probes, Instant::now(), TIMEOUT)?;
     let outage =
         probes.iter().map(|probe| probe.longest_silence(injection.started)).max().unwrap_or_default();
-    Ok(Round { injection, healed_us, outage, converged, during_exchange: None, interrupted: Vec::new(), cut })
+    Ok(Round {
+        injection,
+        healed_us,
+        lease_us,
+        outage,
+        converged,
+        during_exchange: None,
+        interrupted: Vec::new(),
+        cut,
+    })
 }

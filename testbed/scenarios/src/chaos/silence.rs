@@ -4,18 +4,23 @@ use super::Round;
 use super::nemesis::Nemesis;
 use crate::prelude::*;
 
-/// How long a node without quorum may keep sending: its lease (200 ms in the profile of these runs), plus a margin for
-/// a busy machine.
-const SILENT_WITHIN_US: u64 = 500_000;
+/// How long a node without quorum may keep sending beyond its lease, on a busy machine.
+const MARGIN_US: u64 = 300_000;
 
 /// Window before a fault in which an owner sends many packets.
 const BEFORE_FAULT_US: u64 = 500_000;
+
+/// Returns the longest lease of the `isolated` nodes, in microseconds. A lease does not grow while its node is isolated.
+pub fn longest_lease_us(cluster: &Cluster, isolated: &[Edge]) -> Result<u64> {
+    let lease_us = |edge: &Edge| Ok((cluster.node(*edge).metric("pontoon_lease_seconds", "")? * 1e6) as u64);
+    isolated.iter().map(lease_us).try_fold(0, |longest, lease: Result<u64>| Ok(lease?.max(longest)))
+}
 
 /// Checks that isolated nodes sent nothing to clients after their lease expired. An isolated owner must have sent
 /// packets before the fault; otherwise the run is rejected.
 pub fn check(env: &TestEnv, cluster: &Cluster, seen: &CapturedTraffic, rounds: &[Round]) -> Result {
     let ports = cluster.fabric.ports()?;
-    for Round { injection, healed_us, .. } in
+    for Round { injection, healed_us, lease_us, .. } in
         rounds.iter().filter(|round| !round.injection.isolated.is_empty())
     {
         let of_silent = |via: u32| {
@@ -38,7 +43,7 @@ pub fn check(env: &TestEnv, cluster: &Cluster, seen: &CapturedTraffic, rounds: &
         if let Some((at_us, edge)) = last {
             let after_us = at_us - injection.started_us;
             let text = format!("{name}: {edge} stopped sending after {} ms", after_us / 1_000);
-            ensure!(after_us < SILENT_WITHIN_US, "{text}");
+            ensure!(after_us < lease_us + MARGIN_US, "{text}, with a lease of {} ms", lease_us / 1_000);
             env.note(format_args!("{text}"));
         } else {
             env.note(format_args!("{name}: the isolated nodes sent nothing during the fault"));

@@ -35,6 +35,9 @@ pub(super) const PROBE_TOS: u8 = 0xc0;
 const RECEIVED_BATCHES_MIN: u32 = 8;
 const RECEIVE_MS_MIN: u64 = 3;
 
+/// The thread's nice value. It uses little CPU time, and a probe that waits for the workers or actors costs the lease.
+const NICENESS: i32 = -10;
+
 /// The poller token of all sockets.
 const SOCKET: u32 = 0;
 
@@ -142,6 +145,10 @@ impl MeshLoop {
     /// Runs until the last handle is dropped. A socket error exits the process, which could otherwise stay up without
     /// serving.
     pub(super) fn run(mut self, poller: &Poller) {
+        // Linux applies this to the calling thread. It needs CAP_SYS_NICE or RLIMIT_NICE, which the unit sets.
+        if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+            tracing::debug!(%error, "the probes run at normal priority");
+        }
         if let Err(error) = self.poll_loop(poller) {
             tracing::error!(%error, "cannot receive datagrams from other nodes");
             node_observe::stderr::exit(node_api::error::Exit::Failed);
@@ -269,13 +276,14 @@ impl MeshLoop {
         let nodes: Vec<NodeId> = peers.keys().copied().collect();
         self.heartbeat.start_round(now, &nodes);
         for (&node, peer) in peers.iter() {
-            self.select_path(node, peer);
             let probe = self.heartbeat.probe(node, now);
             for index in 0..peer.addresses.len() {
                 self.seal(node, peer.path_at(index), Kind::Probe, &probe);
             }
         }
         self.flush();
+        // After the probes, because it may log.
+        peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
         if self.takes_bundles() && now >= self.next_offer {
             self.next_offer = now.after(OFFER_INTERVAL_MS);
             for (&node, peer) in peers.iter().filter(|(_, peer)| peer.path().is_some()) {

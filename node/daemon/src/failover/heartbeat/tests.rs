@@ -1,18 +1,17 @@
-//! Tests the heartbeat without a mesh by injecting rounds and responses, and tests the probe encoding.
+//! Tests the heartbeat without a mesh by injecting rounds and responses.
 
 use std::collections::BTreeSet;
 
 use raft::state::State;
 
-use super::ProbeStatus::{Acknowledged, Behind, Fenced, NotRunning, Starting};
+use super::ProbeStatus::{Acknowledged, Behind};
 use super::*;
 use crate::cluster::mesh::HeartbeatHandler as _;
-use crate::golden;
 use crate::test_support::commands::{create_cluster, incarnate};
 
 const ME: NodeId = NodeId(1);
 const RUN: Incarnation = Incarnation(0xa1);
-const LEASE_MS: u64 = 60;
+const LEASE_MS: u64 = Timing::LAN.lease_ms;
 
 /// Three voters, with this node's process running.
 struct FixedSource(Arc<State>);
@@ -52,9 +51,9 @@ fn lease_counts_from_send_time_of_acknowledged_probe() {
         HeartbeatParts {
             me: ME,
             incarnation: RUN,
-            lease_ms: LEASE_MS,
+            timing: Timing::LAN,
             lease: lease.clone(),
-            fences: Arc::new(FenceTable::new(ME, RUN, Millis(1))),
+            fences: Arc::new(FenceTable::new(ME, RUN, Millis(1), 0)),
             monitor: PeerMonitor::new(100, 20),
             hangs: crate::failover::hang::tests::detector().0,
             on_lease_regained: Box::new(|| {}),
@@ -93,16 +92,4 @@ fn voter_change_requires_earlier_entries_applied() {
         };
         assert_eq!(voters(now, 20).required_index(&voters(before, 10)), needed, "{before:?} {now:?}");
     }
-}
-
-#[test]
-fn golden_probe() {
-    let voters_at = VotersAt { term: 5, node: 6, index: 12 };
-    let claim = ProbeClaim { incarnation: Incarnation(0xa1), applied: 300, voters_at };
-    let probe = Probe { claim, sequence: 7, fenced: false, isolated: true, restarts: false, slow: false };
-    assert_eq!(Probe::decode(&golden::same("mesh/probe.v1.bin", &probe.encode())), Some(probe));
-    let slow = Probe { slow: true, ..probe };
-    assert_eq!(Probe::decode(&slow.encode()), Some(slow));
-    let statuses = [Acknowledged, Starting, NotRunning, Behind, Fenced];
-    assert_eq!(statuses.map(|status| status as u8), [0, 1, 2, 3, 4], "status codes on the wire");
 }

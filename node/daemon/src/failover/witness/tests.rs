@@ -5,7 +5,7 @@ use raft::state::{Cause, Command};
 
 use super::*;
 use crate::failover::election::campaign_rank;
-use crate::failover::liveness::MemberStatus;
+use crate::failover::liveness::{MemberStatus, PeerState};
 use crate::failover::placement::{self, LeaderView};
 use crate::test_support::commands::{applicant, apply, assign, create_cluster, create_token, incarnate};
 

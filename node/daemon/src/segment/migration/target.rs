@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::wire::{Part, Take};
 use super::{Migrator, STEP_TIMEOUT};
 
-/// Time allowed for a newly joined or reconnected node to get its lease. Without a lease it drops incoming packets.
+/// Time allowed for a newly joined or reconnected node to get its lease. Without a lease it may drop incoming packets.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const _: () = assert!(LEASE_TIMEOUT.as_millis() < STEP_TIMEOUT.as_millis());

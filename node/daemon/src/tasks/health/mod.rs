@@ -4,6 +4,7 @@ mod certificates;
 pub mod connections;
 mod disk;
 pub mod firewall;
+mod lease;
 mod load;
 mod paths;
 mod pools;
@@ -33,6 +34,7 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::cluster::time::ClusterClock;
+use crate::failover::monitor::PeerMonitor;
 use crate::overview::Overview;
 use crate::radius::RadiusClient;
 use crate::segment::supervisor::Mailboxes;
@@ -52,6 +54,7 @@ pub struct HealthContext {
     pub member: MemberWatch,
     pub worker: DatapathHandle,
     pub links: TlsLinks,
+    pub monitor: PeerMonitor,
     pub rpc: Rpc,
     pub gateway: CurrentGateway,
     pub replication: ReplicationMonitor,
@@ -124,6 +127,7 @@ struct HealthChecker {
     /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
     is_change_planned: bool,
+    lease: lease::LeaseHealth,
 }
 
 impl HealthChecker {
@@ -174,6 +178,7 @@ impl HealthChecker {
         let observe = &context.observe;
         observe.metrics().quorum_spare_nodes.set(i64::from(overview.quorum().spare));
         cluster_health(observe, overview, joining);
+        self.lease.check(observe, overview, &context.monitor.own_status(), context.worker.holds_lease());
         if digest {
             let differing = differing(overview);
             observe.metrics().state_digest_mismatch.set(differing.len() as i64);

@@ -39,6 +39,9 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
             0 | 1 if up - lagging > voters / 2 + 1 => {
                 "no gateway is spare: the other voters are witnesses or cannot carry traffic".to_owned()
             }
+            _ if overview.spare_within_reach() == Some(0) => {
+                "no voter is spare: the distant ones cannot back a lease of fixed length".to_owned()
+            }
             _ if voters == 2 => format!("{}: the cluster tolerates no failure", count()),
             _ => format!("{}: the cluster tolerates no further failure", count()),
         }

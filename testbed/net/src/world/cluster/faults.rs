@@ -201,6 +201,16 @@ impl Cluster {
         self.fabric.impair_paths(&paths)
     }
 
+    /// Sets the round trip on the link network between each pair for which `applies` holds, until `heal`. Needs an impaired
+    /// fabric.
+    pub fn set_round_trips(&self, round_trip: Duration, applies: impl Fn(Edge, Edge) -> bool) -> Result {
+        let impairment = Impairment { delay: round_trip / 2, ..Impairment::default() };
+        let pairs = self.edges().flat_map(|from| self.edges().map(move |to| (from, to)));
+        let pairs = pairs.filter(|&(from, to)| from != to && applies(from, to));
+        let ports = pairs.flat_map(|(from, to)| self.link_pairs(from, to));
+        self.fabric.impair_paths(&ports.map(|(from, to)| (from, to, impairment)).collect::<Vec<_>>())
+    }
+
     /// Ends all partitions and packet loss.
     pub fn heal(&mut self) -> Result {
         self.fabric.heal()?;

@@ -1,0 +1,67 @@
+//! Raises the health codes for a lease that this node cannot keep, for leases that have grown, and for flapping nodes.
+
+use node_observe::{HealthCode, Observe};
+use raft::state::Member;
+
+use crate::cluster::stats::LeaseStats;
+use crate::failover::lease_length::Cause;
+use crate::failover::monitor::OwnStatus;
+use crate::overview::Overview;
+
+/// Consecutive checks that find a lapse before `no-lease` is raised. A lease that can grow has done so by then.
+const CHECKS_WITH_LAPSE: u32 = 4;
+
+#[derive(Debug, Default)]
+pub struct LeaseHealth {
+    lapses: u64,
+    checks_with_lapse: u32,
+}
+
+impl LeaseHealth {
+    /// Updates the health codes from one overview.
+    pub fn check(&mut self, observe: &Observe, overview: &Overview, own: &OwnStatus, holds_lease: bool) {
+        let has_lapsed = std::mem::replace(&mut self.lapses, own.lapses) != own.lapses || !holds_lease;
+        // `starting`, `hung` and `no-quorum` name the other causes, and a witness needs no lease.
+        let needs_lease = overview.started
+            && !own.is_withdrawn
+            && overview.quorum().has_quorum
+            && !overview.state.members().is_witness(overview.raft.node);
+        self.checks_with_lapse = if has_lapsed && needs_lease { self.checks_with_lapse + 1 } else { 0 };
+        observe.check(HealthCode::NoLease, self.checks_with_lapse >= CHECKS_WITH_LAPSE, || {
+            format!(
+                "this node cannot keep its lease of {} ms: the nearest majority is {} ms away, and its host has paused for \
+                 up to {} ms",
+                own.lease.lease_ms, own.lease.distance_ms, own.lease.pause_ms
+            )
+        });
+        report(observe, overview, HealthCode::LeaseGrown, describe_growth);
+        report(observe, overview, HealthCode::Flapping, describe_wait);
+    }
+}
+
+/// Raises `code` with a sentence for each gateway that has one.
+fn report(
+    observe: &Observe,
+    overview: &Overview,
+    code: HealthCode,
+    describe: fn(&Member, &LeaseStats) -> Option<String>,
+) {
+    let gateways = overview.state.members().gateways();
+    let texts: Vec<String> = gateways.filter_map(|it| describe(it, overview.lease(it.id)?)).collect();
+    observe.check(code, !texts.is_empty(), || texts.join("; "));
+}
+
+fn describe_growth(member: &Member, lease: &LeaseStats) -> Option<String> {
+    let cause = match Cause::ALL.into_iter().find(|cause| cause.name() == lease.cause)? {
+        Cause::Distance => "of its distance from the other voters".to_owned(),
+        Cause::Loss => "its probes repeatedly get no response".to_owned(),
+        Cause::Pauses => format!("its host pauses for up to {} ms", lease.pause_ms),
+    };
+    Some(format!("{} has a lease of {} ms, because {cause}", member.name, lease.lease_ms))
+}
+
+fn describe_wait(member: &Member, lease: &LeaseStats) -> Option<String> {
+    let left_s = lease.flapping_ms.div_ceil(1_000);
+    (left_s > 0)
+        .then(|| format!("{} has failed repeatedly, and declines segments for {left_s} s", member.name))
+}
