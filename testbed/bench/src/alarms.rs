@@ -102,15 +102,15 @@ fn fill_links(cluster: &Cluster, seconds: u32) -> Result {
 }
 
 /// Event counts over all nodes.
-struct Alarms {
-    handovers: usize,
-    elections: usize,
+pub struct Alarms {
+    pub handovers: usize,
+    pub elections: usize,
     /// The epoch of each segment, which planned moves raise too.
     epochs: Vec<u64>,
 }
 
 impl Alarms {
-    fn count(cluster: &Cluster) -> Result<Alarms> {
+    pub fn count(cluster: &Cluster) -> Result<Alarms> {
         let events = cluster.events()?;
         let handovers = events
             .iter()

@@ -14,6 +14,7 @@
 //!   own         three nodes with own addresses: the outage of strongSwan, with and without a filtering NAT
 //!   download    three nodes: 500 MB through strongSwan across every kind of failure
 //!   alarms      three nodes: handovers and elections without a failure
+//!   rented      three nodes against one: loss with distance, pauses, bursts, a CPU quota and slow disks
 //!   ha          each placement and steering mode against one node; `replication` adds set-ups, commits and the log
 //!   packets     CPU time per packet by kind of peer; a quiet tunnel beside a flood
 //!   floods      a bystander's loss and login time under floods without credentials, and with strongSwan
@@ -65,6 +66,7 @@ mod own;
 mod packets;
 mod paper;
 mod plot;
+mod rented;
 mod replication;
 mod samples;
 mod scale;
@@ -194,6 +196,13 @@ pub const ALL: &[Benchmark] = &[
         flags: &["--seconds"],
         cases: alarms::cases,
         run: alarms::run,
+    },
+    Benchmark {
+        name: "rented",
+        what: "loss and outages on distant, pausing and throttled machines",
+        flags: &["--seconds"],
+        cases: rented::cases,
+        run: rented::run,
     },
     Benchmark {
         name: "ha",

@@ -365,7 +365,7 @@ mod tests {
     #[test]
     fn truncated_packet_is_parsed() {
         let ip = ipv4_udp(4500, &[[0, 0, 1, 0], [0, 0, 0, 5], [9; 4], [8; 4]].concat());
-        let cut = |whole| packet(&Frame { at_us: 1, via: 0, ip: &ip[..ip.len() - 4], whole });
+        let cut = |whole| packet(&Frame { at_us: 1, queued_ms: 0, via: 0, ip: &ip[..ip.len() - 4], whole });
         assert_eq!(cut(true), None, "the length field exceeds the packet");
         assert_eq!(cut(false).unwrap().payload, Payload::Esp([[0, 0, 1, 0], [0, 0, 0, 5], [9; 4]].concat()));
     }

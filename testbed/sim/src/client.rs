@@ -49,6 +49,8 @@ pub struct SimClient {
     pub has_psk: bool,
     /// It sends so seldom that the gateway checks its liveness.
     pub is_quiet: bool,
+    /// It sends no probes, so that its replies can be counted.
+    pub is_mute: bool,
     /// It still uses the own address of a leaving node whose drain has reached its deadline.
     pub is_stranded: bool,
     /// What it dials instead of the service address; see `own`.
@@ -62,7 +64,7 @@ pub struct SimClient {
     next_action: u64,
     next_probe: u64,
     pace_ms: u64,
-    probes_sent: u64,
+    pub probes_sent: u64,
     leaving: bool,
     /// A rekey that it initiated is in progress.
     rekeying: bool,
@@ -107,6 +109,7 @@ impl SimClient {
             address,
             has_psk,
             is_quiet: false,
+            is_mute: false,
             is_stranded: false,
             node_addresses: Vec::new(),
             client: None,
@@ -177,7 +180,7 @@ impl SimClient {
             let output = client.timeout(Millis(now), &mut OsRng);
             self.handle_output(now, output, checker, out);
         }
-        if now >= self.next_probe {
+        if now >= self.next_probe && !self.is_mute {
             self.next_probe = now + if self.is_quiet && !settled { QUIET_PACE_MS } else { self.pace_ms };
             self.send_probe(out);
         }

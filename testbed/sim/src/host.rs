@@ -61,6 +61,7 @@ pub struct Host {
     pub index: network::Host,
     pub disk: Disk,
     pub witness: bool,
+    pub adapts: bool,
     /// Replaces the service address; see `own`.
     pub own_address: Option<IpAddr>,
     /// Offset of its UTC from the true time.
@@ -133,6 +134,7 @@ impl Host {
             index,
             disk,
             witness,
+            adapts: true,
             own_address: None,
             utc_skew_ms: 0,
             age_ms,
@@ -190,7 +192,7 @@ impl Host {
             name: self.name(),
             data_dir: self.dir.clone(),
             control_socket: self.mark_dir.join("control.sock"),
-            timing: super::profile::timing(),
+            timing: node_config::Timing { adapts: self.adapts, ..super::profile::timing() },
             ..NodeConfig::parse("node.toml", &text, &self.dir).0.expect("the settings are valid")
         }
     }

@@ -12,6 +12,7 @@
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //!   recover    the loss of the majority         own        nodes with their own addresses
 //!   witness_timing   takeover times with a distant witness
+//!   rented           loss and takeover times on distant, pausing and lossy machines
 //!   costs            instructions, allocations and log bytes of one operation
 //! ```
 //!
@@ -34,6 +35,7 @@ mod ports;
 mod process;
 mod profile;
 mod recover;
+mod rented;
 mod restore;
 mod rng;
 mod self_test;
@@ -56,7 +58,7 @@ struct Arguments {
     /// Run this seed and print a line for each event
     seed: Option<u64>,
     /// Also print the nodes' logs with this filter, such as `info` or `node_daemon::segment=debug,raft=info`
-    #[arg(long, requires = "seed")]
+    #[arg(long)]
     log: Option<String>,
     /// The first seed of a series
     #[arg(long, default_value_t = 1)]
@@ -82,6 +84,10 @@ struct Arguments {
     /// Instead of a series, compare takeover times with and without a witness 25 ms away
     #[arg(long, conflicts_with_all = ["seed", "profile"])]
     witness: bool,
+    /// Instead of a series, check loss and takeover times on distant and pausing machines, or only the cases with this text
+    #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "")]
+    #[arg(conflicts_with_all = ["seed", "profile", "witness"])]
+    rented: Option<String>,
     /// Instead of a series, count the costs of a set-up, a rekey and a liveness check with this many IKE SAs
     #[arg(long, value_name = "SAS", num_args = 0..=1, default_missing_value = "10000")]
     #[arg(value_parser = clap::value_parser!(u64).range(1_500..=1_000_000), conflicts_with_all = ["seed", "profile", "witness"])]
@@ -128,6 +134,7 @@ fn main() -> ExitCode {
             run.violations.is_empty()
         }
         None if let Some(tunnels) = arguments.costs => costs::print(tunnels, arguments.callgrind),
+        None if let Some(filter) = arguments.rented => rented::check(from, &filter),
         None if witness => witness_timing::check(from),
         None => {
             Plan { from, seeds, twice, storm }.execute()

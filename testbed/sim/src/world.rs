@@ -46,6 +46,9 @@ const WITNESS_EVERY: u64 = 3;
 /// client is quiet during the faults.
 const DPD_EVERY: u64 = 4;
 
+/// In one of this many runs, every second machine has `timing.adapt = false`.
+const FIXED_TIMING_EVERY: u64 = 7;
+
 /// Number of recent client packets that an attacker keeps for replay.
 const RECORDED: usize = 256;
 
@@ -74,7 +77,9 @@ pub struct World {
     holder: usize,
     /// A router spreads the clients over all nodes. Otherwise the holder receives all packets.
     sprays: bool,
-    has_dpd: bool,
+    /// ESP packets and their replies go to the owner of their segment, instead of either.
+    pub delivers_to_owner: bool,
+    pub has_dpd: bool,
     recorded: VecDeque<(SocketAddr, Vec<u8>)>,
     pub settled: bool,
     verbose: bool,
@@ -107,7 +112,10 @@ impl World {
             let age = rng.between(1_000, 1_000_000);
             Host::new(index, disk, dir.join(format!("{index}")), age, network.clone(), joins.clone())
         });
-        let hosts = hosts.collect();
+        let mut hosts: Vec<Host> = hosts.collect();
+        if fixed.is_none() && seed % FIXED_TIMING_EVERY == 1 {
+            hosts.iter_mut().step_by(2).for_each(|host| host.adapts = false);
+        }
         let clients = rng.between(2, 6);
         let clients: Vec<SimClient> = (0..=clients)
             .map(|index| SimClient::new(index, index > 0, SimRng::derive(seed, &format!("guest {index}"))))
@@ -135,6 +143,7 @@ impl World {
             sent_to_clients: 0,
             holder: 0,
             sprays: rng.chance(300),
+            delivers_to_owner: false,
             has_dpd: seed.is_multiple_of(DPD_EVERY),
             recorded: VecDeque::new(),
             settled: false,
@@ -377,7 +386,7 @@ impl World {
                 let probe = self.checker.lock().check_inner(node, &packet, outer);
                 if let Some(probe) = probe {
                     let octets = probe.reply().packet();
-                    let to = self.holder;
+                    let to = if self.delivers_to_owner { host } else { self.holder };
                     self.network
                         .lock()
                         .datagram(PathQuality::GOOD, to, || Delivery::Inner { octets: octets.clone() });
@@ -410,10 +419,17 @@ impl World {
             }
             self.recorded.push_back((from, octets.clone()));
             let dialled = self.hosts.iter().position(|host| host.own_address == Some(gateway.ip()));
-            let to = dialled.unwrap_or_else(|| self.first_hop(client));
+            let to = dialled.or_else(|| self.direct_hop(&octets)).unwrap_or_else(|| self.first_hop(client));
             let path = self.client_path;
             self.network.lock().datagram(path, to, || Delivery::Outer { port, from, octets: octets.clone() });
         }
+    }
+
+    /// With `delivers_to_owner`, returns the owner of an ESP packet's segment, which is its first octet.
+    fn direct_hop(&self, esp: &[u8]) -> Option<usize> {
+        let segment = Segment(*esp.first().filter(|_| self.delivers_to_owner)?);
+        let owner = self.checker.lock().state().segment(segment).owner?;
+        self.network.lock().nodes.iter().position(|node| *node == Some(owner.node))
     }
 
     /// Returns the machine that receives a client's packets.

@@ -232,7 +232,9 @@ fn cover() -> Result {
 fn simulate(is_long: bool) -> Result {
     let program = exec::own_program()?.with_file_name("sim");
     if is_long {
-        print!("{}", exec::run(Command::new(&program).arg("--witness"))?);
+        for check in ["--witness", "--rented"] {
+            print!("{}", exec::run(Command::new(&program).arg(check))?);
+        }
     }
     let mut command = Command::new(program);
     command.args(["--storm", "6", "--twice", "1"]);
