@@ -83,19 +83,27 @@ impl Overview {
     /// Returns how many voters may fail before a gateway that has a lease is too far from the rest to keep it. Returns `None`
     /// unless a voter is out of such a gateway's reach.
     pub fn spare_within_reach(&self) -> Option<u32> {
+        let near = self.voters_within_reach(None)?;
+        Some(api::Quorum::of(self.raft.voters.len() as u32, near).spare)
+    }
+
+    /// Returns the fewest replicating voters, other than `stopped`, that can back the lease of one of the other gateways.
+    /// Returns `None` unless a voter is out of the reach of a gateway that has a lease.
+    fn voters_within_reach(&self, stopped: Option<NodeId>) -> Option<u32> {
         let members = self.state.members();
         let replicating = || self.raft.voters.iter().copied().filter(|voter| self.replicates(*voter));
-        let spare_of = |gateway: &Member| {
+        let count_for = |gateway: &Member| {
             let lease = self.lease(gateway.id)?;
-            let is_too_far = |voter: &NodeId| {
+            let is_near = |voter: &NodeId| {
                 let allowance_ms = witness::allowance_of(members, *voter, lease.lease_ms);
-                lease.round_trips_ms.get(&voter.0).is_some_and(|ms| *ms >= lease.reach_ms + allowance_ms)
+                lease.round_trips_ms.get(&voter.0).is_none_or(|ms| *ms < lease.reach_ms + allowance_ms)
             };
-            let too_far = replicating().filter(is_too_far).count() as u32;
-            let near = api::Quorum::of(self.raft.voters.len() as u32, replicating().count() as u32 - too_far);
-            (too_far > 0 && near.has_quorum).then_some(near.spare)
+            let near = || replicating().filter(is_near);
+            let has_lease = near().count() > self.raft.voters.len() / 2;
+            let remaining = near().filter(|voter| Some(*voter) != stopped).count() as u32;
+            (has_lease && near().count() < replicating().count()).then_some(remaining)
         };
-        members.gateways().filter_map(spare_of).min()
+        members.gateways().filter(|gateway| Some(gateway.id) != stopped).filter_map(count_for).min()
     }
 
     pub fn lease(&self, node: NodeId) -> Option<&LeaseStats> {
@@ -104,7 +112,8 @@ impl Overview {
 
     fn timing(&self, node: NodeId) -> Option<api::MemberTiming> {
         let lease = self.lease(node)?;
-        let longest_ms = lease.round_trips_ms.values().copied().max().unwrap_or(0);
+        let to_voters = self.raft.voters.iter().filter_map(|voter| lease.round_trips_ms.get(&voter.0));
+        let longest_ms = to_voters.copied().max().unwrap_or(0);
         let named = lease.round_trips_ms.iter().filter_map(|(id, ms)| Some((self.name(NodeId(*id))?, *ms)));
         Some(api::MemberTiming {
             lease_ms: lease.lease_ms,
@@ -118,7 +127,8 @@ impl Overview {
     /// Returns the quorum of the replicating voters if `node` stops but remains a member.
     pub fn quorum_while_stopped(&self, node: NodeId) -> api::Quorum {
         let up = || self.raft.voters.iter().filter(|voter| **voter != node && self.replicates(**voter));
-        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32).with_gateways(self.gateways(up()))
+        let usable = self.voters_within_reach(Some(node)).unwrap_or(up().count() as u32);
+        api::Quorum::of(self.raft.voters.len() as u32, usable).with_gateways(self.gateways(up()))
     }
 
     /// Returns the number of replicating gateways among `voters` that can carry traffic.

@@ -329,7 +329,9 @@ impl<C: Clock> EventLoop<C> {
         if sources.contains(ports + 1) {
             self.process_link(now)?;
         }
-        let mut has_more = sources.contains(ports) || self.inside_intake.is_behind();
+        // After a pause, `sources` may be empty or out of date.
+        let has_paused = self.core.shared_mac.inside && now.since(self.inside_emptied_at) >= OLD_INPUT_MS;
+        let mut has_more = sources.contains(ports) || self.inside_intake.is_behind() || has_paused;
         if has_more {
             self.process_outbound(now)?;
             has_more = self.read.is_full() || self.inside_intake.is_behind();

@@ -37,7 +37,7 @@ macro_rules! health_codes {
 health_codes! {
     NoQuorum, "no-quorum", Critical, "if the voters respond, check their disks; otherwise repair the network or start the nodes that are down; only if the majority is lost for good, run `pontoon recover`";
     NoLeader, "no-leader", Critical, "wait for the election; if no leader appears, run `pontoon members` on every node";
-    NoLease, "no-lease", Critical, "check the round trips and pauses in `pontoon members`; to let the lease grow, run `pontoon upgrade` and remove `timing.adapt = false`";
+    NoLease, "no-lease", Critical, "for unanswered probes, let UDP pass on the port of `advertise`; if fenced, check the voters' disks; for distance or pauses, remove `timing.adapt = false`";
     DigestMismatch, "digest-mismatch", Critical, "stop the node that differs, keep a copy of its data_dir, and join it again as a new node";
     LogStopped, "log-stopped", Critical, "restart the node; if the log stops again, run `pontoon doctor` and check the disk";
     Hung, "hung", Critical, "if it persists, restart the node, and report it with the log; check the host for swapping";
@@ -93,7 +93,7 @@ health_codes! {
     SettingsDiffer, "settings-differ", Warning, "correct node.toml on that node and restart it, or finish the change on the other nodes (docs/operate/operations.md)";
     Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";
     ClocksDiffer, "clocks-differ", Warning, "set that node's clock and synchronize it with NTP; tunnels are not affected";
-    LeaseGrown, "lease-grown", Info, "a takeover from that node takes as long as its lease; `pontoon members` shows the measurements";
+    LeaseGrown, "lease-grown", Info, "expect a slower takeover from that node; see the measurements in `pontoon members`";
     Flapping, "flapping", Info, "check that node's host and its link to the other nodes; they serve meanwhile";
     MixedVersions, "mixed-versions", Info, "finish the upgrade so that all nodes run the same release";
     Relaying, "relaying", Info, "correct the reported problem (docs/deploy/deployment.md); until then the slower relay carries these packets";

@@ -11,8 +11,8 @@ eventually() {
     done
 }
 
-# Fails if its input has a line, other than about the speed of the emulated disk, which is that of the test's host.
-is_empty_but_for_disk() { ! grep -Ev 'disk-slow|fdatasync in .* p99'; }
+# Fails if its input has a line, other than about the speed of the emulated disk or processor, which is that of the test's host.
+is_empty_but_for_disk() { ! grep -Ev 'disk-slow|lease-grown|fdatasync in .* p99'; }
 
 # Not even a notice is allowed, because `relaying` is one.
 is_healthy() {

@@ -15,7 +15,7 @@ scenarios! {
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Time allowed for a node without quorum to stop serving; far longer than any lease.
+/// Time allowed for a node without quorum to stop serving; far longer than a lease that has not grown.
 const SILENT_WITHIN: Duration = Duration::from_secs(2);
 const ALIVE_REPLIES: usize = 50;
 

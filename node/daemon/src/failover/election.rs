@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader gone    ──> the lowest live voter campaigns immediately as its successor: the leader's lease is moot
-//!   leader silent  ──> so it does if a majority confirms the silence, and otherwise once the leader's lease has expired
+//!   leader silent  ──> the same if a majority confirms the silence; otherwise it waits until the leader's lease has expired
 //!                      the next voter follows 15 ms and a round trip later, and so on
 //! ```
 //!
@@ -45,7 +45,7 @@ const SILENCE_WAIT: Duration = Duration::from_millis(20);
 /// The time beyond a round trip for which the confirmation delays an ordinary campaign.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The time that a voter leaves a candidate that it would elect. The candidate first flushes its own vote, and a second
+/// The time for which a voter waits for a candidate that it would elect. The candidate first flushes its own vote, and a second
 /// candidate would cost another flush.
 const CANDIDATE_WAIT: Duration = Duration::from_millis(100);
 

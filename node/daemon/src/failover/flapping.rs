@@ -15,7 +15,7 @@ const REPETITION_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 pub struct Flapping {
     wait_ms: u64,
-    /// The end of the last wait. The wait after a single takeover has no length.
+    /// The end of the last wait. The wait after a single takeover is zero.
     until: Option<Millis>,
 }
 

@@ -63,6 +63,8 @@ pub struct LeaseReport {
     pub pause_ms: u64,
     /// The round trip to the nearest majority.
     pub distance_ms: u64,
+    /// A majority responds now, so that `distance_ms` is current.
+    pub has_majority: bool,
     /// The round trip to each peer that responds.
     pub round_trips: BTreeMap<NodeId, u64>,
     /// The longest round trip over which this node can keep a lease.
@@ -204,6 +206,7 @@ impl LeaseLength {
         };
         let candidates = voters.iter().flatten().filter_map(of_voter);
         let nearest = candidates.filter(|ms| voters.iter().all(|set| covers_majority(set, *ms))).min();
+        self.report.has_majority = nearest.is_some();
         self.report.distance_ms = nearest.unwrap_or(self.report.distance_ms);
     }
 

@@ -225,6 +225,7 @@ fn round(
     (probes, history, extra): (&[EchoProbe], &History, &ExtraLoad),
     rng: &mut dyn Rng,
 ) -> Result<Round> {
+    cluster.wait_no_flapping()?;
     cluster.wait_balanced()?;
     cluster.wait_no_moves()?;
     wait_all_alive(probes, Instant::now(), TIMEOUT)?;

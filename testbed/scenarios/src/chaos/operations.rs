@@ -147,8 +147,9 @@ impl Walk {
         eventually(TIMEOUT, || {
             cluster.present().into_iter().try_for_each(|edge| {
                 let mut health = cluster.node(edge).health()?;
-                // This one describes the test's host.
+                // These describe the test's host.
                 health.remove("disk-slow");
+                health.remove("lease-grown");
                 let expected = (cluster.present().len() > MEMBERS).then_some("even-voters");
                 ensure!(health.keys().eq(expected), "{edge} reports {health:?}");
                 Ok(())

@@ -63,6 +63,7 @@ fn round(
     injection.end(cluster)?;
     cluster.wait_ready()?;
     let converged = healed.elapsed();
+    cluster.wait_no_flapping()?;
     cluster.wait_rebalanced()?;
     for old in sas {
         ensure!(fixture.wait_at_owner(&old.name)?.0.spi_r == old.spi_r, "I4: {} has a new IKE SA", old.name);

@@ -101,8 +101,11 @@ fn commands(env: &TestEnv) -> Result {
     node.wait_status("3 of 3 nodes up: one more may fail      witness", TIMEOUT)?;
     eventually(TIMEOUT, || {
         let health = node.health()?;
-        // The disk of a test machine may be slow.
-        ensure!(health.keys().all(|code| code == "disk-slow"), "the witness reports {health:?}");
+        // A test machine may have a slow disk, or pause.
+        ensure!(
+            health.keys().all(|code| code == "disk-slow" || code == "lease-grown"),
+            "the witness reports {health:?}"
+        );
         Ok(())
     })?;
     ensure!(node.json(&["members"])?["members"][2]["witness"] == true, "`members` does not name the witness");

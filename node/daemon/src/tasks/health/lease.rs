@@ -5,7 +5,7 @@ use raft::state::Member;
 
 use crate::cluster::stats::LeaseStats;
 use crate::failover::lease_length::Cause;
-use crate::failover::monitor::OwnStatus;
+use crate::failover::monitor::PeerMonitor;
 use crate::overview::Overview;
 
 /// Consecutive checks that find a lapse before `no-lease` is raised. A lease that can grow has done so by then.
@@ -19,20 +19,34 @@ pub struct LeaseHealth {
 
 impl LeaseHealth {
     /// Updates the health codes from one overview.
-    pub fn check(&mut self, observe: &Observe, overview: &Overview, own: &OwnStatus, holds_lease: bool) {
+    pub fn check(
+        &mut self,
+        observe: &Observe,
+        overview: &Overview,
+        monitor: &PeerMonitor,
+        holds_lease: bool,
+    ) {
+        let own = monitor.own_status();
         let has_lapsed = std::mem::replace(&mut self.lapses, own.lapses) != own.lapses || !holds_lease;
-        // `starting`, `hung` and `no-quorum` name the other causes, and a witness needs no lease.
+        // `starting`, `hung` and `no-quorum` name the other causes, and a witness needs no lease. Before the
+        // upgrade no lease can grow, and a load balancer would remove every distant node for an occasional lapse.
         let needs_lease = overview.started
+            && overview.state.has_adaptive_timing()
             && !own.is_withdrawn
             && overview.quorum().has_quorum
             && !overview.state.members().is_witness(overview.raft.node);
         self.checks_with_lapse = if has_lapsed && needs_lease { self.checks_with_lapse + 1 } else { 0 };
         observe.check(HealthCode::NoLease, self.checks_with_lapse >= CHECKS_WITH_LAPSE, || {
-            format!(
-                "this node cannot keep its lease of {} ms: the nearest majority is {} ms away, and its host has paused for \
-                 up to {} ms",
-                own.lease.lease_ms, own.lease.distance_ms, own.lease.pause_ms
-            )
+            let lease = &own.lease;
+            let cause = if !lease.has_majority {
+                "no majority answers its probes, although connections work".to_owned()
+            } else if monitor.is_fenced() {
+                "it is fenced, and the leader has not committed its return".to_owned()
+            } else {
+                let (distance_ms, pause_ms) = (lease.distance_ms, lease.pause_ms);
+                format!("the nearest majority is {distance_ms} ms away, and its host pauses for up to {pause_ms} ms")
+            };
+            format!("this node cannot keep its lease of {} ms: {cause}", lease.lease_ms)
         });
         report(observe, overview, HealthCode::LeaseGrown, describe_growth);
         report(observe, overview, HealthCode::Flapping, describe_wait);

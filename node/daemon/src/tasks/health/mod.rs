@@ -178,7 +178,7 @@ impl HealthChecker {
         let observe = &context.observe;
         observe.metrics().quorum_spare_nodes.set(i64::from(overview.quorum().spare));
         cluster_health(observe, overview, joining);
-        self.lease.check(observe, overview, &context.monitor.own_status(), context.worker.holds_lease());
+        self.lease.check(observe, overview, &context.monitor, context.worker.holds_lease());
         if digest {
             let differing = differing(overview);
             observe.metrics().state_digest_mismatch.set(differing.len() as i64);

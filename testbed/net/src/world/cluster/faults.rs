@@ -218,6 +218,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until no node declines segments because it was taken over repeatedly. That can last five minutes.
+    pub fn wait_no_flapping(&self) -> Result {
+        self.any()?.wait_health("flapping", None, Duration::from_secs(5 * 60) + SETTLE_TIMEOUT)
+    }
+
     /// Drains a node and waits for completion.
     pub fn drain(&self, edge: Edge) -> Result {
         self.any()?.cli_ok(&["drain", &edge.to_string()]).map(drop)
