@@ -33,6 +33,7 @@ use super::configs::KEYS_CHANGED;
 use super::frame::{self, GREETING_LEN_MAX};
 use super::lanes::Lanes;
 use super::message::{Body, Frame, Hello, Welcome};
+use super::pacing::Pacer;
 use super::paths::PathState;
 use super::peers::LinkState;
 use super::tls::{Authenticated, LinksContext, SHUTTING_DOWN, VERSION, tls_reason};
@@ -186,8 +187,9 @@ async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connec
         wire.end(PATH_FAILED);
         Arc::<str>::from(PATH_FAILED)
     };
+    let pacer = matches!(lane, Lane::Append | Lane::Rpc).then(|| Pacer::new(lanes, shared.timing.burst));
     let why = tokio::select! {
-        why = wire.run(stream, queue, shared.timing.liveness(lane)) => why,
+        why = wire.run(stream, queue, shared.timing.liveness(lane), pacer) => why,
         why = leave_failed_path => why,
     };
     lanes.set(lane, None);

@@ -7,7 +7,7 @@
 //!     dial      one task per member and lane    wire      requests on outbound connections
 //!     accept    admits inbound connections      serve     responses on inbound connections
 //!     snapshot  snapshot streaming              frame, message    the wire format
-//!     activity  when a connection last delivered bytes
+//!     activity  when a connection last delivered bytes    pacing    bursts for long transfers
 //!     listener  one socket per address          paths     which addresses of a member respond
 //!     counters  refusals by reason              descriptor    lets peers detect a process exit quickly
 //!     configs   TLS settings, and the keys that they admit
@@ -30,6 +30,7 @@ mod lanes;
 mod listener;
 pub(crate) mod message;
 mod notice;
+mod pacing;
 mod paths;
 mod peers;
 mod serve;

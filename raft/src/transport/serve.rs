@@ -54,7 +54,7 @@ pub async fn serve(
     let error = tokio::select! {
         error = server.read_all(read) => error,
         ended = keepalives, if lane != Lane::Urgent => ended,
-        why = wire::write_all(&mut write, &mut queue) => CloseReason::Io(why),
+        why = wire::write_all(&mut write, &mut queue, None) => CloseReason::Io(why),
         _ = ended => CloseReason::Io("replaced".into()),
     };
     shared.follow_announcement(node);

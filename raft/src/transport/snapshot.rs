@@ -8,8 +8,7 @@
 //! compares the length and digest and decodes the whole state before passing it to Raft. A corrupt snapshot is refused
 //! and leaves the node unchanged.
 //!
-//! The transfer has no deadline, and it cannot be resumed. The sender paces it in bursts: unpaced TCP fills the queue of a
-//! slow link, which delays heartbeats until an election cancels the transfer.
+//! The transfer has no deadline, and it cannot be resumed. The sender paces it in bursts (`pacing`).
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -22,17 +21,12 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::message::{Body, SnapshotBegin, SnapshotEnd, SnapshotPiece};
+use super::pacing::{PIECE_LEN, next_burst};
 use super::wire::Wire;
 use super::{Handler, LinkError};
 use crate::progress::Transfer;
 use crate::store::snapshot::SnapshotFile;
 use crate::store::{StoreError, Vote};
-
-/// Bytes in one piece, which is also the smallest burst.
-const PIECE_LEN: usize = 8 * 1024;
-
-/// Pieces in the largest burst.
-const BURST_MAX: u32 = 512;
 
 /// The number of pieces buffered between the disk and the connection.
 const PIECES_AHEAD: usize = 32;
@@ -108,12 +102,6 @@ async fn send_pieces(
         wire.round_trip().await?;
         burst = next_burst(burst, started.elapsed().saturating_sub(2 * latency), burst_time);
     }
-}
-
-/// Scales a burst of `pieces` that occupied the link for `took` towards `target`. It at most doubles.
-fn next_burst(pieces: u32, took: Duration, target: Duration) -> u32 {
-    let scaled = f64::from(pieces) * target.div_duration_f64(took.max(target / 2));
-    (scaled as u32).clamp(1, BURST_MAX)
 }
 
 /// Reads the file into `pieces`. Sends at least one piece, even for an empty file, because the first carries the
@@ -227,20 +215,5 @@ impl Read for Pieces {
         out[..length].copy_from_slice(&self.piece.as_bytes()[self.at..self.at + length]);
         self.at += length;
         Ok(length)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn burst_follows_link_rate() {
-        let ms = Duration::from_millis;
-        for (pieces, took, next) in
-            [(1, 0, 2), (8, 10, 16), (8, 40, 10), (8, 50, 8), (8, 200, 2), (1, 9_000, 1), (400, 1, BURST_MAX)]
-        {
-            assert_eq!(next_burst(pieces, ms(took), ms(50)), next, "{pieces} pieces in {took} ms");
-        }
     }
 }

@@ -77,7 +77,7 @@ pub struct LinkTiming {
     pub bulk: Liveness,
     /// The idle time after which an inbound connection is closed. A live dialling side pings more often.
     pub idle_timeout: Duration,
-    /// The time for which one burst of a snapshot may occupy the link.
+    /// The time for which one burst of a long transfer may occupy the link.
     pub burst: Duration,
 }
 

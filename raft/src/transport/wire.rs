@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::activity::Activity;
 use super::frame::{self, FrameError};
 use super::message::{Body, Empty, Frame};
+use super::pacing::Pacer;
 use super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
 use crate::store::Vote;
 use crate::store::snapshot::SnapshotFile;
@@ -110,6 +111,7 @@ impl Wire {
         stream: impl AsyncRead + AsyncWrite,
         mut queue: mpsc::Receiver<Secret>,
         liveness: Liveness,
+        pacer: Option<Pacer<'_>>,
     ) -> Arc<str> {
         let _ended_with_us = CloseGuard(self);
         let (read, mut write) = tokio::io::split(stream);
@@ -118,7 +120,7 @@ impl Wire {
         let mut ended = self.ended.subscribe();
         tokio::select! {
             error = self.read_all(&mut read) => self.end(&error.to_string()),
-            error = write_all(&mut write, &mut queue) => self.end(&error),
+            error = write_all(&mut write, &mut queue, pacer) => self.end(&error),
             () = self.check_liveness(&activity, liveness) => {}
             _ = ended.wait_for(Option::is_some) => {}
         }
@@ -234,14 +236,22 @@ impl Link for Wire {
 }
 
 /// Writes queued frames, coalescing small ones. Returns the reason when it stops.
-pub async fn write_all(stream: &mut (impl AsyncWrite + Unpin), queue: &mut mpsc::Receiver<Secret>) -> String {
+pub async fn write_all(
+    stream: &mut (impl AsyncWrite + Unpin),
+    queue: &mut mpsc::Receiver<Secret>,
+    mut pacer: Option<Pacer<'_>>,
+) -> String {
     while let Some(first) = queue.recv().await {
         let mut bytes = first;
         if bytes.len() < WRITE_LEN {
             bytes = gather(&bytes, queue);
         }
         let written = async {
-            stream.write_all(bytes.as_bytes()).await?;
+            let rest = match &mut pacer {
+                Some(pacer) => pacer.write_bursts(stream, bytes.as_bytes()).await?,
+                None => bytes.as_bytes(),
+            };
+            stream.write_all(rest).await?;
             stream.flush().await
         };
         if let Err(error) = written.await {
