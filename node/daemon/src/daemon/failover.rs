@@ -138,7 +138,7 @@ pub async fn start(
     node.spawn("takeover", takeovers.run());
     node.spawn("election", election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()));
     node.spawn("links-watch", peer_monitor.clone().follow_links(links.peers()));
-    node.spawn("detour", maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()));
+    node.spawn("detour", maintain_relay(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()));
     node.spawn("sessions", refresh_sessions(mesh.clone(), links));
     if !is_witness {
         let checkpoints = mirrored::send(
@@ -181,7 +181,9 @@ async fn refresh_sessions(mesh: Mesh, links: Arc<dyn PeerLinks>) {
 /// Routes packets for a silent owner through the leader, which assigns segments only to nodes that it hears. In a
 /// partial partition, the holder of the service addresses may not reach every owner. A silent node is assumed to be
 /// unreachable. The detour uses one of a packet's two hops, so a migration in such a network may lose packets.
-async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
+///
+/// It also enables the resending of relayed IKE messages when the cluster version allows it.
+async fn maintain_relay(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
     let mut changes = peer_monitor.subscribe();
     loop {
         let (me, state, leader) = (cluster.node(), cluster.state(), cluster.status().leader);
@@ -193,6 +195,7 @@ async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor
         };
         let interval = if detour.unreachable.is_empty() { DETOUR_IDLE_INTERVAL } else { DETOUR_INTERVAL };
         mesh.set_detour(detour);
+        mesh.set_resends_ike(state.has_adaptive_timing());
         drop(state);
         let _ = tokio::time::timeout(interval, changes.changed()).await;
     }

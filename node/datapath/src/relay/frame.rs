@@ -12,8 +12,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipsec::types::{Epoch, Segment, Spi};
+use ipsec::wire::Class;
 
-use crate::ports::PortKind;
+use crate::ports::{self, PortKind};
 
 /// Maximum times that a packet is relayed: by the node that received it, and by a former owner.
 pub const HOPS_MAX: u8 = 2;
@@ -42,6 +43,8 @@ const INNER: u8 = 4;
 const PATH_MTU: u8 = 5;
 /// Sent only from cluster version 4 on.
 const DECRYPTED: u8 = 6;
+/// The first octet of a frame that the mesh has wrapped for acknowledgement, from cluster version 5 on. No kind has it.
+pub const ENVELOPE: u8 = 0x40;
 /// A flag on the kinds of outer packets. Nodes of 0.1.0 drop frames that have it.
 const OUTGOING: u8 = 0x20;
 const IPV6: u8 = 0x80;
@@ -82,6 +85,12 @@ impl Header {
                 IpAddr::V6(_) => OUTER_LEN_V6,
             },
         }
+    }
+
+    /// Returns whether `packet` is an IKE message that a peer has sent.
+    pub fn is_from_ike_peer(&self, packet: &[u8]) -> bool {
+        let RelayPayload::Outer { carries, .. } = self.payload else { return false };
+        matches!(ports::classify(carries, packet), Class::Ike { .. })
     }
 
     /// Writes the header to the front of `out`, which has room for `emitted_len` octets.

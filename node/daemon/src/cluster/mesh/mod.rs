@@ -23,12 +23,14 @@
 //! | `unknown` | the socket that takes floods |
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `relay` | sending and receiving the workers' relayed packets |
+//! | `resend` | acknowledgements for relayed IKE messages |
 
 pub(crate) mod bundle;
 mod frame;
 mod paths;
 mod peers;
 mod relay;
+mod resend;
 mod thread;
 mod unknown;
 
@@ -81,6 +83,7 @@ pub struct Mesh(Arc<MeshHandle>);
 struct MeshHandle {
     shared: Arc<MeshState>,
     waker: Waker,
+    tracker: resend::Tracker,
     keys: Arc<dyn KeySource>,
     /// For each local address, the sockets of each worker. Taken by the workers' links.
     bundle_sockets: Mutex<Vec<Vec<BundleSockets>>>,
@@ -206,13 +209,15 @@ impl Mesh {
     ) -> io::Result<Mesh> {
         let poller = Poller::new()?;
         let shared = Arc::new(MeshState { senders: port.senders, ..MeshState::default() });
+        let (tracker, resender) = resend::pair();
         let mesh = Mesh(Arc::new(MeshHandle {
             shared: shared.clone(),
             waker: poller.waker(),
+            tracker,
             keys: keys.clone(),
             bundle_sockets: Mutex::new(port.bundle_sockets),
         }));
-        (port.spawn)(MeshLoop::new(port.endpoints, shared, keys, heartbeat, probe_ms), poller)?;
+        (port.spawn)(MeshLoop::new(port.endpoints, shared, keys, heartbeat, resender, probe_ms), poller)?;
         Ok(mesh)
     }
 
@@ -243,6 +248,11 @@ impl Mesh {
     /// Returns the path for packets to a node, either direct or by the detour.
     pub fn path_or_detour(&self, to: NodeId) -> Option<PeerPath> {
         self.path(self.0.shared.detour.load().next_hop(to)).or_else(|| self.path(to))
+    }
+
+    /// Sets whether relayed IKE messages ask for an acknowledgement, which all nodes must understand.
+    pub fn set_resends_ike(&self, is_enabled: bool) {
+        self.0.tracker.set_enabled(is_enabled);
     }
 
     pub fn set_detour(&self, detour: Detour) {

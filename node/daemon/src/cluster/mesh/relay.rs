@@ -19,8 +19,9 @@ use node_io::{Drops, Outside, RecvBatch, Route, SendBatch, UdpSocket};
 use raft::state::NodeId;
 
 use super::bundle::{self, Class, Reassembler, Splitter};
+use super::frame::session_of;
 use super::thread::PROBE_TOS;
-use super::{Frame, HEADROOM, KeySource, Kind, Mesh, MeshDrop, OVERHEAD, PeerPath};
+use super::{Frame, HEADROOM, KeySource, Kind, Mesh, MeshDrop, OVERHEAD, PeerPath, resend};
 
 /// Mask that keeps DSCP and clears ECN between nodes. The client path's ECN mark is in the frame header (RFC 6040,
 /// 4.1).
@@ -120,9 +121,14 @@ impl RelayLink for Link {
                 self.queues.len() - 1
             }
         };
-        let (bundle, len) = (&mut self.queues[index].bundle, header.emitted_len() + packet.len());
+        let (bundle, tracked) =
+            (&mut self.queues[index].bundle, self.mesh.0.tracker.track(to, header, packet));
+        let len = tracked.as_ref().map_or(header.emitted_len() + packet.len(), Vec::len);
         bundle::start_frame(bundle, len as u16);
-        header.append_to(bundle, packet);
+        match tracked {
+            Some(frame) => bundle.extend_from_slice(&frame),
+            None => header.append_to(bundle, packet),
+        }
         self.queued_frames += 1;
         self.queued_bytes += len;
         true
@@ -163,7 +169,15 @@ impl RelayLink for Link {
         self.reassembler.expire(&*self.keys);
         let (datagrams, arena) = buffer.parts();
         for datagram in datagrams {
-            let deliver = &mut |frame: &[u8]| frames.push_relayed(frame);
+            let session = session_of(&arena[datagram.range()]);
+            let deliver = &mut |frame: &[u8]| {
+                let Some((ack, content_at)) = resend::open(frame) else { return frames.push_relayed(frame) };
+                // This locks and allocates, but only at the rate at which the sender tracks messages.
+                if let Some(session) = session.and_then(|id| self.keys.incoming(id)) {
+                    self.mesh.send(session.node, Kind::Answer, &ack);
+                }
+                frames.push_relayed(&frame[content_at..]);
+            };
             if let Err(reason) = self.reassembler.open(&*self.keys, &mut arena[datagram.range()], deliver) {
                 self.mesh.0.shared.count(reason, 1);
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use ipsec::types::Millis;
+use node_datapath::PortKind;
 use node_datapath::relay::frame::{Header, RelayPayload};
 use node_datapath::relay::{Frames, RelayLink};
 use node_io::RecvBatch;
@@ -195,13 +196,20 @@ fn many_frames_sealed_by_another_thread_arrive() {
     until(|| count.load(Ordering::Relaxed) == 60);
 }
 
-const INNER: Header = Header {
+pub(super) const INNER: Header = Header {
     payload: RelayPayload::Inner,
     hops: 2,
     tos: 0,
     segment: ipsec::types::Segment(7),
     epoch: ipsec::types::Epoch(1),
 };
+
+pub(super) const IKE_MESSAGE: [u8; 28] = [1; 28];
+
+pub(super) fn outer(carries: PortKind) -> Header {
+    let (peer, local) = ("192.0.2.7:500".parse().unwrap(), "192.0.2.1".parse().unwrap());
+    Header { payload: RelayPayload::Outer { carries, peer, local }, ..INNER }
+}
 
 fn received_frames(link: &mut dyn RelayLink, frames: &mut Frames) -> Vec<Box<[u8]>> {
     link.receive(&mut RecvBatch::new(), frames).unwrap();
@@ -223,6 +231,30 @@ fn bundles_reach_the_matching_worker_without_the_mesh_thread() {
     }
     assert!(!from[0].queue(NodeId(99), &INNER, b"no session"));
     assert_eq!([MeshDrop::Malformed, MeshDrop::Unwanted].map(|reason| dropped(&b, reason)), [0, 0]);
+}
+
+#[test]
+fn lost_ike_message_is_resent_and_arrives_without_envelope() {
+    let (_wires, [(a, acks), (b, _)]) = two_meshes();
+    let (sink, resent) = std::sync::mpsc::channel();
+    b.set_sink(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
+        frames.iter().for_each(|frame| _ = sink.send(Box::from(&arena[frame.text.clone()])));
+    });
+    let (mut from, mut to) = (a.links(2).unwrap().remove(0), b.links(2).unwrap().remove(0));
+    a.set_resends_ike(true);
+    let rounds = acks.0.lock().unwrap().len();
+    until(|| {
+        acks.0.lock().unwrap().len() > rounds + 10 && a.path(B).is_some_and(|it| it.bundle_len.is_some())
+    });
+    let (header, mut frames) = (outer(PortKind::Ike), Frames::default());
+
+    assert!(from.queue(B, &header, &IKE_MESSAGE));
+    assert_eq!(from.discard(), 1);
+    assert_eq!(resent.recv_timeout(Duration::from_secs(10)), Ok(header.frame(&IKE_MESSAGE)));
+
+    assert!(from.queue(B, &header, &IKE_MESSAGE));
+    from.flush();
+    until(|| received_frames(&mut *to, &mut frames) == [header.frame(&IKE_MESSAGE)]);
 }
 
 #[test]

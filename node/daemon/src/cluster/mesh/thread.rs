@@ -24,6 +24,7 @@ use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
 use super::relay::slot;
+use super::resend::{self, Resender};
 use super::unknown::UnknownSessions;
 use super::{MeshDrop, MeshState};
 
@@ -97,6 +98,7 @@ pub struct MeshLoop {
     shared: Arc<MeshState>,
     keys: Arc<dyn KeySource>,
     heartbeat: Box<dyn HeartbeatHandler>,
+    resender: Resender,
     probe_ms: u64,
     received: RecvBatch,
     incoming: HashMap<u64, Incoming>,
@@ -124,6 +126,7 @@ impl MeshLoop {
         shared: Arc<MeshState>,
         keys: Arc<dyn KeySource>,
         heartbeat: Box<dyn HeartbeatHandler>,
+        resender: Resender,
         probe_ms: u64,
     ) -> MeshLoop {
         MeshLoop {
@@ -132,6 +135,7 @@ impl MeshLoop {
             shared,
             keys,
             heartbeat,
+            resender,
             probe_ms,
             received: RecvBatch::new(),
             incoming: HashMap::new(),
@@ -282,6 +286,7 @@ impl MeshLoop {
             }
         }
         self.flush();
+        self.resend(now, &peers);
         // After the probes, because it may log.
         peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
         if self.takes_bundles() && now >= self.next_offer {
@@ -296,6 +301,14 @@ impl MeshLoop {
                 offers.iter_mut().for_each(|socket| _ = socket.send(sending));
             }
         }
+    }
+
+    fn resend(&mut self, now: Millis, peers: &BTreeMap<NodeId, Arc<Peer>>) {
+        for (to, frame) in self.resender.take_due(now) {
+            let next_hop = self.shared.detour.load().next_hop(to);
+            self.seal(next_hop, peers.get(&next_hop).and_then(|peer| peer.path()), Kind::Packet, &frame);
+        }
+        self.flush();
     }
 
     /// Evaluates the responses of the last round: reports changed paths and switches to a working one.
@@ -364,6 +377,13 @@ impl MeshLoop {
                         peer.allow_bundles(len, now.after(ACCEPTED_MS));
                     }
                 }
+                Kind::Answer if let Some(id) = resend::acknowledged(&arena[text.clone()]) => {
+                    self.resender.on_acknowledged(id);
+                }
+                Kind::Packet if let Some((ack, content_at)) = resend::open(&arena[text.clone()]) => {
+                    answers.push((from, datagram.peer, ack));
+                    self.frames[kind as usize].push(Frame { from, text: text.start + content_at..text.end });
+                }
                 Kind::Answer => {
                     if let Some(selector) = self.selectors.get_mut(&from) {
                         selector.on_response(datagram.peer);
@@ -413,8 +433,9 @@ impl MeshLoop {
             return self.shared.count(MeshDrop::NoPath, 1);
         };
         slot[HEADROOM..][..text.len()].copy_from_slice(text);
+        let tos = if kind == Kind::Packet { 0 } else { PROBE_TOS };
         match path.session.batch(1).seal(kind, &mut slot[..len]) {
-            Ok(()) => sending.commit(Route { peer: path.address, tos: PROBE_TOS }, len),
+            Ok(()) => sending.commit(Route { peer: path.address, tos }, len),
             Err(error) => {
                 tracing::debug!(%to, %error, "mesh session exhausted");
                 self.shared.count(MeshDrop::NoPath, 1);
