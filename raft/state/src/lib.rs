@@ -205,7 +205,10 @@ impl State {
             Command::RemoveMember { node } => Ok((Effect::Done, self.remove_member(*node)?)),
             Command::Rotate(rotate) => self.rotate(rotate),
             Command::Assign(assign) => {
-                let deposed = self.segments.deposed_by(assign);
+                // The source of a planned move has closed the segments before it proposes. Refusing its probes until it
+                // has applied the entry would only end the lease of a distant node.
+                let is_released = assign.takeover.is_none() && self.has_adaptive_timing();
+                let deposed = if is_released { Default::default() } else { self.segments.deposed_by(assign) };
                 let assigned = self.segments.assign(assign, &self.members)?;
                 deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
                 let count = self.first_block() as u32;

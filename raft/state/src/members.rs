@@ -74,7 +74,8 @@ pub struct Member {
     /// The number of times that the node was unfenced. A fence grant is valid for one generation only.
     pub fence_generation: u64,
     /// The log index at which a segment that this node served was last reassigned, or zero. The node must not be
-    /// acknowledged until it has applied this index, because it may still write for that segment.
+    /// acknowledged until it has applied this index, because it may still write for that segment. From cluster version 5
+    /// on, only takeovers count.
     pub deposed_at: u64,
     /// An outside or inside device has lost its carrier, so other nodes should take over the member's segments.
     pub cut_off: bool,

@@ -372,7 +372,7 @@ impl World {
     }
 
     /// Proposes the drain state of `host` through the current leader, if there is one.
-    fn drain(&mut self, host: Host, draining: Draining) {
+    pub(super) fn drain(&mut self, host: Host, draining: Draining) {
         let Some(node) = self.network.lock().nodes[host] else { return };
         let leads = |host: &Host| {
             let member = self.hosts[*host].member();

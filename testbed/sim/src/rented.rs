@@ -4,6 +4,7 @@
 //! its start. The checkers of the invariants run throughout.
 
 use raft::Role;
+use raft::state::Draining;
 
 use super::disk::Health;
 use super::libc;
@@ -65,6 +66,7 @@ pub fn check(seed: u64, filter: &str) -> bool {
         }
     }
     case("flushes of 50 ms, and the leader is cut off".into(), &|| in_cluster(seed, Run::slow_flushes));
+    case("a drain of a distant node".into(), &|| in_cluster(seed, Run::distant_drain));
     case("a quiet LAN".into(), &|| quiet_lan(seed));
     case("a flapping node".into(), &|| in_cluster(seed, Run::flapping));
     passed
@@ -130,6 +132,23 @@ impl Run {
         self.pass(DRAIN_MS);
         self.expect_undisturbed(|run| run.pass(OBSERVED_MS))?;
         at_most(outage_ms, 1_000, "ms without traffic")
+    }
+
+    /// Planned moves neither end the lease of their source nor count as its failures.
+    fn distant_drain(&mut self) -> Outcome {
+        let far = self.find(Victim::Follower)?;
+        self.set_round_trips(70, |from, to| from == far || to == far);
+        self.pass(ADAPTED_AFTER_MS);
+        let lapses = |run: &Run| run.0.hosts[far].member().map(|it| it.node.peer_monitor.own_status().lapses);
+        let before = lapses(self);
+        self.0.drain(far, Draining::UntilUndrain);
+        let drain_ms = self.until("the drain does not end", |run| run.owned_by(far) == 0)?;
+        self.0.drain(far, Draining::No);
+        self.until("the node gets no segments", |run| run.owned_by(far) > 0)?;
+        if lapses(self) != before {
+            return Err(format!("the number of lapses rose from {before:?} to {:?}", lapses(self)));
+        }
+        Ok(format!("no lapse in {drain_ms} ms"))
     }
 
     fn repeated(&mut self, victim: Victim, event: Event) -> Outcome {
