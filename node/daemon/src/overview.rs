@@ -89,7 +89,7 @@ impl Overview {
 
     /// Returns the fewest replicating voters, other than `stopped`, that can back the lease of one of the other gateways.
     /// Returns `None` unless a voter is out of the reach of a gateway that has a lease.
-    fn voters_within_reach(&self, stopped: Option<NodeId>) -> Option<u32> {
+    pub fn voters_within_reach(&self, stopped: Option<NodeId>) -> Option<u32> {
         let members = self.state.members();
         let replicating = || self.raft.voters.iter().copied().filter(|voter| self.replicates(*voter));
         let count_for = |gateway: &Member| {

@@ -176,15 +176,16 @@ impl LeaveContext {
     }
 }
 
-/// Computes the quorum without `node` and other departing voters. Only replicating voters count as up.
+/// Computes the quorum without `node` and other departing voters. Only replicating voters within reach count as up.
 fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
     let stays = |voter: &NodeId| {
         let member = overview.state.members().get(*voter);
         *voter != node && member.is_some_and(|member| member.suffrage == Suffrage::Voter)
     };
     let others = || overview.raft.voters.iter().filter(|voter| stays(voter));
-    let up = others().filter(|voter| overview.replicates(**voter)).count();
-    api::Quorum::of(others().count() as u32, up as u32).with_gateways(overview.gateways(others()))
+    let up = others().filter(|voter| overview.replicates(**voter)).count() as u32;
+    let usable = up.min(overview.voters_within_reach(Some(node)).unwrap_or(up));
+    api::Quorum::of(others().count() as u32, usable).with_gateways(overview.gateways(others()))
 }
 
 fn check_safe_to_leave(

@@ -42,6 +42,8 @@ impl LeaseHealth {
                 "no majority answers its probes, although connections work".to_owned()
             } else if monitor.is_fenced() {
                 "it is fenced, and the leader has not committed its return".to_owned()
+            } else if !overview.replicates(overview.raft.node) {
+                "its log is behind, and the voters refuse it until it has caught up".to_owned()
             } else {
                 let (distance_ms, pause_ms) = (lease.distance_ms, lease.pause_ms);
                 format!("the nearest majority is {distance_ms} ms away, and its host pauses for up to {pause_ms} ms")

@@ -31,9 +31,9 @@ fn complaint(overview: &Overview, node: NodeId, stats: &NodeStats) -> Option<Str
     if stats.unlinked.contains(&me) {
         return Some(format!("{name} cannot connect to this node"));
     }
-    // Heartbeats that get a response are only late, which `no-lease` reports.
-    let responds =
-        overview.lease(overview.raft.node).is_some_and(|it| it.round_trips_ms.contains_key(&node.0));
+    // Heartbeats that get a response are only late, which `no-lease` reports once leases adapt.
+    let responds = overview.state.has_adaptive_timing()
+        && overview.lease(overview.raft.node).is_some_and(|it| it.round_trips_ms.contains_key(&node.0));
     // A node sends no heartbeats while it reports `starting`.
     (overview.started && !responds && stats.unheard.contains(&me))
         .then(|| format!("heartbeats between {name} and this node fail"))
