@@ -1,4 +1,5 @@
-//! Loss and outages on rented machines: distance, pauses, bursts of loss, a CPU quota and slow disks, with the default timing.
+//! Loss and outages on rented machines: distance, pauses, bursts of loss, a CPU quota, slow disks and a thin link, with
+//! the default timing.
 //!
 //! Six strongSwan tunnels each send a datagram every 10 ms. A condition counts from `ADAPTED_AFTER`, a repeated event from
 //! the third, and a fault from its start. An event or a quota hits the node that owns the first tunnel. A single node is the
@@ -32,6 +33,10 @@ const PERIOD: Duration = Duration::from_secs(3);
 /// The time after a fault in which its outage is measured.
 const FAULT_TIME: Duration = Duration::from_secs(4);
 
+/// The users that a node receives when it joins through a thin link, and the length of that link's queue.
+const USERS: usize = 50_000;
+const THIN_LINK_QUEUE: Duration = Duration::from_secs(1);
+
 /// The times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 enum Condition {
@@ -41,9 +46,11 @@ enum Condition {
     CpuPercent(u64),
     DistantVoter(u64),
     SlowFlushes(u64),
+    /// The rate towards the third node, in tc's notation.
+    ThinLink(&'static str),
 }
 
-const CASES: [(&str, (&str, Condition)); 9] = [
+const CASES: [(&str, (&str, Condition)); 10] = [
     ("distance-42", ("round trips of 42 ms", Condition::RoundTrip(42))),
     ("distance-71", ("round trips of 71 ms", Condition::RoundTrip(71))),
     ("distance-150", ("round trips of 150 ms", Condition::RoundTrip(150))),
@@ -53,6 +60,7 @@ const CASES: [(&str, (&str, Condition)); 9] = [
     ("quota", ("a CPU quota of 10 %, and a download", Condition::CpuPercent(10))),
     ("distant-voter", ("one voter 70 ms away, and the leader is killed", Condition::DistantVoter(70))),
     ("slow-flushes", ("flushes of 50 ms, and the leader's links are cut", Condition::SlowFlushes(50))),
+    ("thin-link", ("the third node joins through 5 Mbit/s, with 50,000 users", Condition::ThinLink("5mbit"))),
 ];
 
 pub fn cases() -> Vec<&'static str> {
@@ -76,7 +84,9 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 
 fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) -> Result<[Cell; 4]> {
     let has_delay = matches!(condition, Condition::RoundTrip(_) | Condition::DistantVoter(_));
-    let spec = ClusterSpec { nodes, impairment_seed: has_delay.then_some(1), ..ClusterSpec::default() };
+    let members = matches!(condition, Condition::ThinLink(_)).then(|| nodes - 1);
+    let spec =
+        ClusterSpec { nodes, members, impairment_seed: has_delay.then_some(1), ..ClusterSpec::default() };
     let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
     let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
     let cluster = &mut fixture.cluster;
@@ -120,6 +130,17 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
             let _faults = cluster.edges().map(slow).collect::<Result<Vec<_>>>()?;
             sleep(ADAPTED_AFTER);
             observe(cluster, &tunnels, |cluster| cluster.unplug(leader).map(|()| FAULT_TIME))
+        }
+        Condition::ThinLink(rate) => {
+            let file = cluster.path("users.csv");
+            fs::write(&file, (0..USERS).fold("name\n".to_owned(), |text, at| text + &format!("user{at}\n")))?;
+            cluster.node(leader).cli_ok(&["user", "import", &file.to_string_lossy(), "--generate"])?;
+            let joiner = cluster.edges().last().context("no third node")?;
+            cluster.throttle(joiner, rate, THIN_LINK_QUEUE)?;
+            observe(cluster, &tunnels, |cluster| {
+                cluster.join(joiner)?;
+                cluster.wait_rebalanced().map(|()| FAULT_TIME)
+            })
         }
     }
 }

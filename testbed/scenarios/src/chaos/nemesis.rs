@@ -15,6 +15,8 @@
 //!   restored-majority the same for a majority without the leader, and without a reboot
 //!   starved           one busy loop per node, which also slows the switch
 //!   rough, slow       on all paths: loss, duplication, corruption, reordering; delay and a rate limit
+//!   distant           round trips of 150 ms on all paths
+//!   pauses, bursts    the owner is suspended, or isolated, three times for longer than its profile's lease
 //!   disk-slow         each flush of the leader's log takes 250 ms
 //!   disk-failing      a flush fails: the node must exit
 //!   disk-full         the same with a full disk
@@ -53,6 +55,12 @@ pub(super) const LOSSY_PATH: Impairment = Impairment {
 
 const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(250));
 
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(150);
+
+/// The length of each pause or burst, and of the time after it. The lease has grown to cover the last one.
+const INTERRUPTION: Duration = Duration::from_millis(500);
+const INTERRUPTIONS: usize = 3;
+
 const COMPOUND_NODES_MIN: usize = 5;
 
 /// Maximum delay between the faults of `everything`, so that each hits while the cluster is still handling the previous
@@ -87,10 +95,13 @@ pub enum Nemesis {
     Restored,
     RestoredRebooted,
     RestoredMajority,
+    Distant,
+    Pauses,
+    Bursts,
 }
 
 impl Nemesis {
-    pub const ALL: [Nemesis; 25] = [
+    pub const ALL: [Nemesis; 28] = [
         Nemesis::Halves,
         Nemesis::MajorityRing,
         Nemesis::Bridge,
@@ -116,6 +127,9 @@ impl Nemesis {
         Nemesis::Restored,
         Nemesis::RestoredRebooted,
         Nemesis::RestoredMajority,
+        Nemesis::Distant,
+        Nemesis::Pauses,
+        Nemesis::Bursts,
     ];
 
     pub fn name(self) -> &'static str {
@@ -145,6 +159,9 @@ impl Nemesis {
             Nemesis::Restored => "restored",
             Nemesis::RestoredRebooted => "restored-rebooted",
             Nemesis::RestoredMajority => "restored-majority",
+            Nemesis::Distant => "distant",
+            Nemesis::Pauses => "pauses",
+            Nemesis::Bursts => "bursts",
         }
     }
 
@@ -234,7 +251,8 @@ impl Nemesis {
 
     /// Returns whether a process may be suspended between its last clock check and its last write.
     pub fn stops_processes(self) -> bool {
-        self.restores() || matches!(self, Nemesis::Stopped | Nemesis::Starved | Nemesis::Everything)
+        self.restores()
+            || matches!(self, Nemesis::Stopped | Nemesis::Pauses | Nemesis::Starved | Nemesis::Everything)
     }
 }
 
@@ -345,6 +363,11 @@ impl Injection {
                 rate: Some(1_000_000),
                 ..Impairment::default()
             })?,
+            Nemesis::Distant => cluster.set_round_trips(DISTANT_ROUND_TRIP, |_, _| true)?,
+            Nemesis::Pauses => interrupt(cluster, |it| it.pause(roles.owner), |it| it.resume(roles.owner))?,
+            Nemesis::Bursts => {
+                interrupt(cluster, |it| it.sever(&apart(&all, &[roles.owner]), &[]), Cluster::heal)?;
+            }
             Nemesis::DiskSlow => disk_fault = Some(cluster.inject_disk_fault(roles.leader, SLOW_DISK)?),
             Nemesis::DiskFailing | Nemesis::DiskFull => {
                 down = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { roles.leader }];
@@ -445,6 +468,21 @@ impl Injection {
     pub fn affects(&self, edge: Edge) -> bool {
         self.isolated.contains(&edge) || self.down.contains(&edge)
     }
+}
+
+/// Begins and ends a fault `INTERRUPTIONS` times.
+fn interrupt(
+    cluster: &mut Cluster,
+    begin: impl Fn(&mut Cluster) -> Result,
+    end: impl Fn(&mut Cluster) -> Result,
+) -> Result {
+    for _ in 0..INTERRUPTIONS {
+        begin(cluster)?;
+        std::thread::sleep(INTERRUPTION);
+        end(cluster)?;
+        std::thread::sleep(INTERRUPTION);
+    }
+    Ok(())
 }
 
 /// Returns the directed paths between nodes whose indexes satisfy `apart`, which must be symmetric.

@@ -19,6 +19,8 @@ scenarios! {
     "chaos::restored" => restored,
     /// three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over
     "chaos::paths" => paths,
+    /// three nodes whose leases grow with distance, pauses and bursts of loss; a node with a long lease is taken over
+    "chaos::rented" => rented,
     /// three nodes with own addresses: MOBIKE clients follow their owners through partitions, a crash and a pause
     "chaos::own" => |env| chaos::own::run(env, 8, &[OwnerAlone, Killed, Bridge, Stopped, LeaderAlone]),
     /// two gateways and a witness: partitions and a crash
@@ -33,6 +35,11 @@ const FAULTS: [Nemesis; 7] = [Killed, Stopped, Wiped, Gone, Starved, Rough, Slow
 fn restored(env: &TestEnv) -> Result {
     let faults = vec![Restored, RestoredRebooted, RestoredMajority];
     chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady, witness: false, timed: true })
+}
+
+fn rented(env: &TestEnv) -> Result {
+    let faults = vec![Distant, Bursts, OwnerAlone, Pauses];
+    chaos::run(env, &Plan { nodes: 3, seed: 9, faults, load: Load::Steady, witness: false, timed: true })
 }
 
 fn witness(env: &TestEnv) -> Result {

@@ -220,7 +220,9 @@ impl Cluster {
 
     /// Waits until no node declines segments because it was taken over repeatedly. That can last five minutes.
     pub fn wait_no_flapping(&self) -> Result {
-        self.any()?.wait_health("flapping", None, Duration::from_secs(5 * 60) + SETTLE_TIMEOUT)
+        let timeout = Duration::from_secs(5 * 60) + SETTLE_TIMEOUT;
+        // A node that has just returned knows of its wait before the others do.
+        self.present().into_iter().try_for_each(|edge| self.node(edge).wait_health("flapping", None, timeout))
     }
 
     /// Drains a node and waits for completion.
