@@ -187,7 +187,7 @@ async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connec
         wire.end(PATH_FAILED);
         Arc::<str>::from(PATH_FAILED)
     };
-    let pacer = matches!(lane, Lane::Append | Lane::Rpc).then(|| Pacer::new(lanes, shared.timing.burst));
+    let pacer = (lane == Lane::Append).then(|| Pacer::new(lanes, &wire));
     let why = tokio::select! {
         why = wire.run(stream, queue, shared.timing.liveness(lane), pacer) => why,
         why = leave_failed_path => why,

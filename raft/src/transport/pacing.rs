@@ -3,6 +3,8 @@
 //!
 //! A ping after each burst waits behind it in that queue, and so measures how long the burst occupied the link. A snapshot
 //! has its pings between its pieces. A long frame cannot be interrupted, so `Pacer` pings on the urgent lane.
+//!
+//! Each burst costs a round trip, so only snapshots and committed entries are paced: no commit or request waits for those.
 
 use std::io;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use tokio::time::Instant;
 
 use super::Lane;
 use super::lanes::Lanes;
+use super::wire::Wire;
 
 /// Bytes in one piece, which is also the smallest burst.
 pub const PIECE_LEN: usize = 8 * 1024;
@@ -19,8 +22,8 @@ pub const PIECE_LEN: usize = 8 * 1024;
 /// Pieces in the largest burst.
 const BURST_MAX: u32 = 512;
 
-/// Up to this many bytes are written at once on any link, so that ordinary commits wait for no ping.
-const UNPACED_LEN_MAX: usize = 32 * 1024;
+/// Pieces in a burst of appends before the link is measured.
+const FIRST_BURST: u32 = 2;
 
 /// The time after which a measured burst size is forgotten, because the link may have become slower.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(60);
@@ -31,18 +34,17 @@ pub fn next_burst(pieces: u32, took: Duration, target: Duration) -> u32 {
     (scaled as u32).clamp(1, BURST_MAX)
 }
 
-/// Writes the frames of one connection to a member.
+/// Writes the frames of the append lane to one member.
 pub struct Pacer<'a> {
     lanes: &'a Lanes,
-    /// The time for which one burst may occupy the link.
-    burst_time: Duration,
+    wire: &'a Wire,
     /// The pieces in a burst, and when that was measured.
     measured: Option<(u32, Instant)>,
 }
 
-impl Pacer<'_> {
-    pub fn new(lanes: &Lanes, burst_time: Duration) -> Pacer<'_> {
-        Pacer { lanes, burst_time, measured: None }
+impl<'a> Pacer<'a> {
+    pub fn new(lanes: &'a Lanes, wire: &'a Wire) -> Pacer<'a> {
+        Pacer { lanes, wire, measured: None }
     }
 
     /// Writes bursts from the start of `bytes`, and returns the rest, which needs no pacing. Without a connection on the
@@ -52,19 +54,22 @@ impl Pacer<'_> {
         stream: &mut (impl AsyncWrite + Unpin),
         mut bytes: &'b [u8],
     ) -> io::Result<&'b [u8]> {
-        while bytes.len() > UNPACED_LEN_MAX {
-            let recent = self.measured.filter(|(_, at)| at.elapsed() < MEASUREMENT_LIFETIME);
-            let pieces = recent.map_or(1, |(pieces, _)| pieces);
-            let Some((burst, rest)) = bytes.split_at_checked(pieces as usize * PIECE_LEN) else { break };
-            let Some(latency) = self.round_trip().await else { break };
+        let recent = self.measured.filter(|(_, at)| at.elapsed() < MEASUREMENT_LIFETIME);
+        let mut pieces = recent.map_or(FIRST_BURST, |(pieces, _)| pieces);
+        if !self.wire.is_catching_up() || bytes.len() <= pieces as usize * PIECE_LEN {
+            return Ok(bytes);
+        }
+        let Some(latency) = self.round_trip().await else { return Ok(bytes) };
+        while let Some((burst, rest)) = bytes.split_at_checked(pieces as usize * PIECE_LEN) {
             let started = Instant::now();
             stream.write_all(burst).await?;
             stream.flush().await?;
             bytes = rest;
-            if self.round_trip().await.is_some() {
-                let took = started.elapsed().saturating_sub(latency);
-                self.measured = Some((next_burst(pieces, took, self.burst_time), Instant::now()));
+            if self.round_trip().await.is_none() {
+                break;
             }
+            pieces = next_burst(pieces, started.elapsed().saturating_sub(latency), self.wire.burst_time());
+            self.measured = Some((pieces, Instant::now()));
         }
         Ok(bytes)
     }

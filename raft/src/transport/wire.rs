@@ -11,7 +11,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crypto::Secret;
@@ -24,7 +24,7 @@ use super::activity::Activity;
 use super::frame::{self, FrameError};
 use super::message::{Body, Empty, Frame};
 use super::pacing::Pacer;
-use super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
+use super::{Append, BoxFuture, Lane, Link, LinkError, Reply, Request};
 use crate::store::Vote;
 use crate::store::snapshot::SnapshotFile;
 
@@ -60,8 +60,10 @@ pub struct Wire {
     ended: watch::Sender<Option<Arc<str>>>,
     /// One snapshot at a time.
     snapshot: tokio::sync::Mutex<()>,
-    /// The time for which one burst of a snapshot may occupy the link.
+    /// The time for which one burst of a paced transfer may occupy the link.
     burst: Duration,
+    /// The latest call was an append of committed entries. A leader has one append in flight to each member.
+    is_catching_up: AtomicBool,
     /// Long transfers in progress.
     transfers: AtomicUsize,
 }
@@ -78,6 +80,7 @@ impl Wire {
             ended: watch::Sender::new(None),
             snapshot: tokio::sync::Mutex::new(()),
             burst,
+            is_catching_up: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
         };
         (Arc::new(wire), queue)
@@ -90,6 +93,14 @@ impl Wire {
     /// Returns whether a snapshot or a long request is in progress.
     pub fn is_transferring(&self) -> bool {
         self.transfers.load(Ordering::Relaxed) > 0
+    }
+
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up.load(Ordering::Relaxed)
+    }
+
+    pub fn burst_time(&self) -> Duration {
+        self.burst
     }
 
     /// Closes the connection. Only the first reason is kept.
@@ -221,6 +232,8 @@ impl Wire {
 impl Link for Wire {
     fn call(&self, request: Request, timeout: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
+            let is_catching_up = matches!(&request, Request::Append(append) if is_committed(append));
+            self.is_catching_up.store(is_catching_up, Ordering::Relaxed);
             let response = self.request(Body::from(&request), timeout).await?;
             Reply::try_from(response).map_err(|error| LinkError::Failed(error.to_string()))
         })
@@ -233,6 +246,15 @@ impl Link for Wire {
             super::snapshot::send(self, vote, snapshot, self.burst).await
         })
     }
+}
+
+/// Returns whether `append` has entries, and all are committed.
+fn is_committed(append: &Append) -> bool {
+    append
+        .entries
+        .last()
+        .zip(append.committed)
+        .is_some_and(|(last, committed)| last.id.index <= committed.index)
 }
 
 /// Writes queued frames, coalescing small ones. Returns the reason when it stops.

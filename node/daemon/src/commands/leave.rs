@@ -205,8 +205,11 @@ fn check_safe_to_leave(
         return Ok(());
     }
     let down = overview.nodes().into_iter().find(|other| other.state == api::NodeState::Down);
-    let fault = UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains"))
-        .why(format!("other voters that are up and replicating: {} of {}", quorum.up, quorum.voters));
+    let fault =
+        UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains")).why(format!(
+            "other voters that are up, replicating and near enough for a lease: {} of {}",
+            quorum.up, quorum.voters
+        ));
     if !overview.quorum().has_quorum {
         return Err(with_majority_hints(fault));
     }

@@ -246,8 +246,11 @@ impl Daemon {
         if left.voters > 0 && !left.has_quorum && !is_accepted {
             let what = format!("refused: without {} no quorum remains", member.name);
             return Err(UserError::new(Exit::Dangerous, what)
-                .why(format!("other voters that are up and replicating: {} of {}", left.up, left.voters))
-                .hint("restart the other voters first")
+                .why(format!(
+                    "other voters that are up, replicating and near enough for a lease: {} of {}",
+                    left.up, left.voters
+                ))
+                .hint("restart the other voters first, or add one that is near:  pontoon members")
                 .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
         }
         Ok(())

@@ -48,7 +48,7 @@ pub enum ProbeStatus {
     Starting,
     /// The sender is not the current incarnation of its node, according to this voter's applied state.
     NotRunning,
-    /// The sender has not applied the loss of its segments, or has an outdated voter set.
+    /// The sender has not applied the entry that deposed it, or has an outdated voter set.
     Behind,
     /// This voter has fenced the sender.
     Fenced,

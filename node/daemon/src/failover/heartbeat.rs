@@ -205,7 +205,7 @@ impl<G: ClusterSource> Heartbeat<G> {
         let until = self.renewals.of_majority(&self.voters.sets, self.parts.me, own_ack);
         let Some(until) = until.filter(|until| *until > before.max(now)) else { return };
 
-        // A voter acknowledges only a node that has applied all its losses, so `state` shows any takeover during a lapse.
+        // A voter acknowledges only a node that has applied each takeover from it, so `state` shows any during a lapse.
         let deposed_at = state.members().get(self.parts.me).map(|member| member.deposed_at);
         let has_kept_all = std::mem::replace(&mut self.deposed_at, deposed_at) == deposed_at;
         let segments = if has_kept_all { Segments::AllKept } else { Segments::MaybeLost };

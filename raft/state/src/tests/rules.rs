@@ -420,6 +420,20 @@ fn losing_served_segment_records_deposed_index() {
 }
 
 #[test]
+fn only_takeover_deposes_from_version_5() {
+    let (mut world, b) = World::with_b();
+    let (run_a, run_b) = (Incarnation(0xa2), Incarnation(0xb2));
+    world.apply_ok(start_supporting(5, RUN_A, A, run_a));
+    world.apply_ok(start_supporting(5, RUN_B, b, run_b));
+    world.apply_ok(Command::SetClusterVersion(5));
+    world.apply_ok(assign(seg_at_epoch(1), A, run_a));
+    world.apply_ok(assign(seg_at_epoch(2), b, run_b));
+    world.apply_ok(take_over(3, (b, run_b), (A, run_a), 0, &[(A, run_a)]));
+    let deposed_at = [A, b].map(|node| world.state.members().get(node).unwrap().deposed_at);
+    assert_eq!(deposed_at, [0, world.index]);
+}
+
+#[test]
 fn segment_owner_cannot_be_removed() {
     let (mut world, b) = World::with_b();
     assert_eq!(world.apply_err(Command::RemoveMember { node: NodeId(999) }), Refusal::UnknownNode);

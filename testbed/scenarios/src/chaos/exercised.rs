@@ -6,6 +6,7 @@
 //! | a leader that cannot send or cannot receive | a new leader | the nodes' logs |
 //! | an owner that is down or partitioned | a takeover from that owner | the nodes' logs |
 //! | one of two paths lost | no takeover | the nodes' logs |
+//! | distance, pauses or bursts | a lease that has grown | the nodes' logs |
 //! | a victim known in advance | an IKE_AUTH and a rekey that its successor answered | `interrupted` |
 //! | a restore without a reboot | a node that found its log shorter than its high-water mark | the nodes' logs |
 //! | tiny blocks | an exhausted block; after a join, an installed snapshot | metrics, logs |
@@ -54,6 +55,7 @@ struct Evidence {
     snapshot_installed: bool,
     /// A node has found that its `data_dir` is an older copy.
     rolled_back: bool,
+    lease_grown: bool,
     witness: Option<Edge>,
 }
 
@@ -111,6 +113,11 @@ fn missing(run: &Run<'_>, evidence: &Evidence) -> Vec<String> {
             || !had(|injection| matches!(injection.nemesis, Nemesis::Restored | Nemesis::RestoredMajority)),
         "a restore that was detected".into(),
     );
+    require(
+        evidence.lease_grown
+            || !had(|it| matches!(it.nemesis, Nemesis::Distant | Nemesis::Pauses | Nemesis::Bursts)),
+        "a lease that has grown".into(),
+    );
     if *load == Load::Tiny {
         require(evidence.block_waits > 0, "an exhausted block".into());
         let joined = had(|injection| injection.nemesis.joins());
@@ -146,6 +153,7 @@ impl Evidence {
         let (block_waits, blocks) = (block_waits(cluster)?, most_blocks(cluster)?);
         let snapshot_installed = cluster.logs().iter().any(|(_, log)| log.contains("installed a snapshot"));
         let rolled_back = cluster.logs().iter().any(|(_, log)| log.contains("data_dir is an older copy"));
+        let lease_grown = cluster.logs().iter().any(|(_, log)| log.contains("code=lease-grown"));
         let damage = cluster.fabric.fault_counts();
         Ok(Evidence {
             takeovers,
@@ -155,6 +163,7 @@ impl Evidence {
             blocks,
             snapshot_installed,
             rolled_back,
+            lease_grown,
             witness: cluster.witness(),
         })
     }
@@ -244,6 +253,7 @@ mod tests {
             blocks: MANY_BLOCKS,
             snapshot_installed: true,
             rolled_back: true,
+            lease_grown: true,
         }
     }
 

@@ -5,8 +5,8 @@
 //!      └───── a copy, which is resent at most twice ─────────────────────────────────────────────┘
 //! ```
 //!
-//! A lost acknowledgement causes a duplicate, which IKE treats as a retransmission. Messages beyond a fixed rate are relayed
-//! without an envelope, so a flood causes little work for the mesh thread.
+//! A lost acknowledgement causes a duplicate, which IKE treats as a retransmission. So a resend needs no lease. Messages
+//! beyond a fixed rate are relayed without an envelope, so a flood causes little work for the mesh thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,9 @@ const ACK: &[u8] = b"I!";
 const RESEND_INTERVAL_MS: u64 = 250;
 const RESENDS_MAX: u8 = 2;
 
-/// The number of messages that can be tracked at once after a quiet time. One more is allowed each millisecond.
+/// A tracked message costs one unit of the allowance for each `UNIT_LEN` bytes that it begins. The allowance gains one unit
+/// each millisecond, so two resends of everything stay below the rate of the relay's budget.
+const UNIT_LEN: usize = 256;
 const ALLOWANCE_MAX: u64 = 256;
 
 /// The longest message that is tracked, in bytes.
@@ -82,7 +84,8 @@ impl Tracker {
         if !header.is_from_ike_peer(packet) || packet.len() > MESSAGE_LEN_MAX {
             return None;
         }
-        self.shared.allowance.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).ok()?;
+        let cost = packet.len().div_ceil(UNIT_LEN) as u64;
+        self.shared.allowance.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(cost)).ok()?;
         let id = self.shared.next_id.fetch_add(1, Relaxed);
         let mut frame = [&[ENVELOPE][..], &id.to_be_bytes()].concat();
         header.append_to(&mut frame, packet);
@@ -182,6 +185,9 @@ mod tests {
         assert_eq!(flood(), ALLOWANCE_MAX as usize);
         resender.take_due(Millis(1_010));
         assert_eq!(flood(), 10);
+        resender.take_due(Millis(1_020));
+        assert!(tracker.track(TO, &outer(PortKind::Ike), &[1; 6 * UNIT_LEN + 1]).is_some());
+        assert_eq!(flood(), 3);
         tracker.set_enabled(false);
         resender.take_due(Millis(2_000));
         assert_eq!(flood(), 0);

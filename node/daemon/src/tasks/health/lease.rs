@@ -42,11 +42,11 @@ impl LeaseHealth {
                 "no majority answers its probes, although connections work".to_owned()
             } else if monitor.is_fenced() {
                 "it is fenced, and the leader has not committed its return".to_owned()
-            } else if !overview.replicates(overview.raft.node) {
-                "its log is behind, and the voters refuse it until it has caught up".to_owned()
             } else {
                 let (distance_ms, pause_ms) = (lease.distance_ms, lease.pause_ms);
-                format!("the nearest majority is {distance_ms} ms away, and its host pauses for up to {pause_ms} ms")
+                // Voters refuse a node whose log lacks its takeover, or a change of the voters.
+                let log = if overview.replicates(overview.raft.node) { "" } else { "its log is behind, " };
+                format!("{log}the nearest majority is {distance_ms} ms away, and its host pauses for up to {pause_ms} ms")
             };
             format!("this node cannot keep its lease of {} ms: {cause}", lease.lease_ms)
         });
