@@ -61,7 +61,9 @@ own() {
 upgrade() {
     # With 0.2.0, the administrator of a host with SLAAC needed this setting.
     run gw1 'echo net.ipv6.conf.eth0.accept_ra=2 > /etc/sysctl.d/50-slaac.conf'
-    run gw1 'apt-get purge -qq pontoon; apt-get install -qq ./released.deb; sysctl -q --system
+    run gw1 'apt-get purge -qq pontoon; apt-get install -qq ./released.deb'
+    # The sysctl file of 0.2.0 had this line, and a host may still be upgraded from that release.
+    run gw1 'echo "net.ipv6.conf.all.forwarding = 1" >> /usr/lib/sysctl.d/60-pontoon.conf; sysctl -q --system
 [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
     join_all gw1 "$SHARED"
     add_branch gw1
