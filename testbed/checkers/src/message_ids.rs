@@ -10,16 +10,16 @@ use super::pcap::{IKE_SA_INIT, IkeHeader, Packet, Payload};
 
 /// The message IDs seen on one IKE SA.
 #[derive(Debug, Default)]
-struct Exchanges {
-    /// The gateway's latest request.
-    last_request: Option<u32>,
+struct Exchanges<'a> {
+    /// The gateway's latest request, and its first transmission.
+    last_request: Option<(u32, &'a Packet)>,
     /// The peer's requests.
     peer_requests: BTreeSet<u32>,
 }
 
 /// Checks the messages sent from `us`. Exchanges in progress when the capture started are accepted.
 pub fn check(packets: &[Packet], us: IpAddr) -> Report {
-    let mut sas: HashMap<(u64, u64), Exchanges> = HashMap::new();
+    let mut sas: HashMap<(u64, u64), Exchanges<'_>> = HashMap::new();
     let mut report = Report::default();
     for packet in packets {
         let Payload::Ike(message) = &packet.payload else { continue };
@@ -39,9 +39,14 @@ pub fn check(packets: &[Packet], us: IpAddr) -> Report {
             let before = sa.peer_requests.first().is_none_or(|first| id < *first);
             (!before && !sa.peer_requests.contains(&id)).then(|| "is a response without a request".to_owned())
         } else {
-            let last_request = *sa.last_request.get_or_insert(id);
-            sa.last_request = Some(last_request.max(id));
-            (id != last_request && id != last_request + 1)
+            let (last_request, first) = *sa.last_request.get_or_insert((id, packet));
+            if id > last_request {
+                sa.last_request = Some((id, packet));
+            }
+            // A former owner's request may have waited in the switch while its successor sent the next one.
+            let was_overtaken =
+                id < last_request && packet.via != first.via && packet.earliest_us() < first.at_us;
+            (id != last_request && id != last_request + 1 && !was_overtaken)
                 .then(|| format!("is a request that follows {last_request}"))
         };
         if let Some(wrong) = wrong {
@@ -62,6 +67,10 @@ mod tests {
         made::ike(1, 37, flags, id, 1, b"x")
     }
 
+    fn at(ms: u64, queued_ms: u16, id: u32) -> Packet {
+        Packet { at_us: ms * 1_000, queued_ms, via: id, ..ours(0, id) }
+    }
+
     fn theirs(id: u32) -> Packet {
         let packet = ours(0, id);
         Packet { source: packet.destination, destination: packet.source, ..packet }
@@ -74,6 +83,9 @@ mod tests {
             (vec![ours(REPLY, 7), theirs(8), ours(REPLY, 8), theirs(8), ours(REPLY, 8)], None),
             // A new owner repeats an old request of its predecessor.
             (vec![ours(0, 3), ours(0, 4), ours(0, 3)], Some("follows 4")),
+            (vec![at(1, 0, 3), at(5, 0, 4), at(9, 4, 3)], Some("follows 4")),
+            (vec![at(1, 0, 3), at(5, 0, 4), at(9, 5, 3)], None),
+            (vec![at(5, 0, 4), Packet { via: 4, ..at(9, 5, 3) }], Some("follows 4")),
             (vec![ours(0, 3), ours(0, 5)], Some("follows 3")),
             (vec![theirs(8), ours(REPLY, 8), ours(REPLY, 9)], Some("without a request")),
         ] {

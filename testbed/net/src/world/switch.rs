@@ -56,6 +56,9 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Interval at which threads check for shutdown. It also bounds the uncertainty of a timestamp on a quiet port.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The scheduling priority of the switch's threads: that of the nodes' probes.
+const NICENESS: i32 = -10;
+
 /// The largest frame: an MTU of 1,500 with room to spare.
 const FRAME_MAX: usize = 4_096;
 const ETHERNET_LEN: usize = 14;
@@ -227,6 +230,7 @@ impl Core {
     }
 
     fn listen(&self, from: usize, device: &Device) {
+        raise_priority();
         let mut frame = vec![0; FRAME_MAX];
         let mut empty_at = Instant::now();
         let mut timeout = POLL_INTERVAL;
@@ -296,6 +300,7 @@ impl Core {
     }
 
     fn send_delayed(&self) {
+        raise_priority();
         let mut late = self.delayed.lock();
         while !self.is_stopping() {
             let now = Instant::now();
@@ -482,6 +487,12 @@ impl Recorder {
             None => Ok((self.path, self.corrupted)),
         }
     }
+}
+
+/// Runs this thread before the host's other work. A port that competes with that falls seconds behind, which no real switch
+/// does. Without the privilege, the checkers still account for the backlog.
+fn raise_priority() {
+    let _ = rustix::process::setpriority_process(None, NICENESS);
 }
 
 impl fmt::Debug for Core {

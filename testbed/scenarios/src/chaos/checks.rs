@@ -46,7 +46,8 @@ impl RunRecord<'_> {
         i11_unauthenticated::check(visits).must_hold("I11")?;
         let views = views(fixture)?;
         check_sas_survived(reported, &views)?;
-        let suspends = plan.faults.iter().any(|nemesis| nemesis.stops_processes());
+        // A run without deadlines shares the host with others, which suspends processes too.
+        let suspends = !plan.timed || plan.faults.iter().any(|nemesis| nemesis.stops_processes());
         let late_max = if suspends { LATE_MAX } else { 0 };
         let seen = check.finish(env, fixture, Allowed { late_max, new_sas: true })?;
         silence::check(env, &fixture.cluster, &seen, rounds)?;

@@ -216,6 +216,8 @@ mod tests {
     fn round(nemesis: Nemesis) -> Round {
         Round {
             injection: Injection::for_test(nemesis, edge(1), 100),
+            prepared_us: 0,
+            injected_us: 100,
             healed_us: 200,
             lease_us: 0,
             outage: Duration::ZERO,

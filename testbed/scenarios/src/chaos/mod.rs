@@ -130,6 +130,10 @@ fn shuffled<T: Copy>(seed: u64, count: usize, among: &[T]) -> Vec<T> {
 #[derive(Debug)]
 struct Round {
     injection: Injection,
+    /// Every tunnel carried traffic between this time and the fault.
+    prepared_us: u64,
+    /// When the fault was in place.
+    injected_us: u64,
     healed_us: u64,
     /// The longest lease of an isolated node.
     lease_us: u64,
@@ -228,10 +232,12 @@ fn round(
     cluster.wait_no_flapping()?;
     cluster.wait_balanced()?;
     cluster.wait_no_moves()?;
+    let prepared_us = now_us();
     wait_all_alive(probes, Instant::now(), TIMEOUT)?;
     let damage = cluster.fabric.fault_counts();
     let (roles, pending) = prepare_round(cluster, client, nemesis)?;
     let mut injection = Injection::start(nemesis, cluster, roles, rng)?;
+    let injected_us = now_us();
     pending.iter().try_for_each(PendingExchanges::release)?;
     extra.set_move_node(cluster.present().first().map(|edge| cluster.node(*edge).cli_handle()));
     std::thread::sleep(FAULT_DURATION);
@@ -267,7 +273,18 @@ fn round(
         converged.as_millis()
     );
     let interrupted = pending.map_or(Ok(Vec::new()), PendingExchanges::end)?;
-    Ok(Round { injection, healed_us, lease_us, outage, converged, during_exchange, interrupted, cut })
+    Ok(Round {
+        injection,
+        prepared_us,
+        injected_us,
+        healed_us,
+        lease_us,
+        outage,
+        converged,
+        during_exchange,
+        interrupted,
+        cut,
+    })
 }
 
 /// Determines the roles and sets up pending exchanges at the victim. That takes seconds, so it retries if the roles

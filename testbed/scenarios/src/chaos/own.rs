@@ -52,10 +52,12 @@ fn round(
     rng: &mut SeededRng,
 ) -> Result<Round> {
     let cluster = &mut fixture.cluster;
+    let prepared_us = now_us();
     wait_all_alive(probes, Instant::now(), TIMEOUT)?;
     let roles = Roles { leader: cluster.leader()?, owner: cluster.owner_of(&sas[0])? };
     let damage = cluster.fabric.fault_counts();
     let mut injection = Injection::start(nemesis, cluster, roles, rng)?;
+    let injected_us = now_us();
     std::thread::sleep(FAULT_DURATION);
     wait_all_alive(probes, Instant::now(), TIMEOUT).context("during the fault")?;
     let lease_us = silence::longest_lease_us(cluster, &injection.isolated)?;
@@ -74,6 +76,8 @@ fn round(
         probes.iter().map(|probe| probe.longest_silence(injection.started)).max().unwrap_or_default();
     Ok(Round {
         injection,
+        prepared_us,
+        injected_us,
         healed_us,
         lease_us,
         outage,
