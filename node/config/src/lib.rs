@@ -43,6 +43,7 @@ pub mod swanctl;
 pub mod system_cas;
 #[cfg(test)]
 mod testing;
+mod timing;
 pub mod units;
 pub mod url;
 

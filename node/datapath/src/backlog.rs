@@ -22,7 +22,7 @@ use node_io::clock::Clock;
 
 use super::directory::Directory;
 use super::message::WorkerCommand;
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 /// IKE SAs installed per millisecond without a packet that needs them: about a fifth of the worker's time.
 const INSTALLS_PER_MS: usize = 32;

@@ -9,7 +9,7 @@ use super::handle::SharedMacSides;
 use super::held::Forwarded;
 use super::message::{ClosedSegment, WorkerCommand};
 use super::relay::{Owner, RelayDrop};
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 impl<C: Clock> WorkerCore<C> {
     /// Executes a command. A stale one is ignored: the log has advanced, and later commands bring the worker up to

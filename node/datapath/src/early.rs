@@ -17,7 +17,7 @@ use node_io::clock::Clock;
 
 use super::relay::frame::{HOPS_MAX, Header, RelayPayload};
 use super::relay::inlet::Frames;
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 /// Maximum packets per Child SA: the burst that a peer sends before it receives any reply.
 const PACKETS_MAX: usize = 64;

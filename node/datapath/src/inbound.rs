@@ -24,7 +24,8 @@ use super::message::WorkerReport;
 use super::ports::{self, PortKind};
 use super::relay::frame::RelayPayload;
 use super::tap::Envelope;
-use super::worker::{EventLoop, WorkerCore};
+use super::worker::EventLoop;
+use super::worker_core::WorkerCore;
 
 /// Maximum messages of existing IKE SAs reported per loop iteration.
 const KNOWN_PER_ITERATION: usize = 128;

@@ -74,6 +74,7 @@ pub mod transit;
 pub mod traps;
 mod waiting;
 mod worker;
+mod worker_core;
 
 #[cfg(test)]
 mod tests;

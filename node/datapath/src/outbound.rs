@@ -30,7 +30,8 @@ use super::relay::Relay;
 use super::relay::senders::RemotePort;
 use super::tap::{Envelope, Taps};
 use super::waiting::WaitQueues;
-use super::worker::{EventLoop, WorkerCore};
+use super::worker::EventLoop;
+use super::worker_core::WorkerCore;
 use crate::lease::LeaseSnapshot;
 
 impl<C: Clock> EventLoop<C> {

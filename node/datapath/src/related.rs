@@ -8,7 +8,7 @@ use ipsec::types::Millis;
 use node_io::clock::Clock;
 
 use super::outbound::{Packets, SinglePacket};
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 impl<C: Clock> WorkerCore<C> {
     /// Sends a fragment, or holds it if its SA depends on a first fragment that has not arrived.

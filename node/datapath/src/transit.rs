@@ -24,7 +24,7 @@ use node_io::clock::Clock;
 
 use super::directory::Directory;
 use super::relay::frame::RelayPayload;
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 /// The interval between the packets of a segment that are checked for an asymmetric route.
 const SAMPLE_INTERVAL_MS: u64 = 100;

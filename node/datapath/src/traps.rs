@@ -19,7 +19,7 @@ use node_io::clock::Clock;
 use super::outbound::Packets;
 use super::relay::RelayDrop;
 use super::waiting::WaitQueues;
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 /// Minimum interval between reports of the same trap to the control side.
 const REPORT_INTERVAL_MS: u64 = 100;

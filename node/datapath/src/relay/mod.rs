@@ -35,7 +35,7 @@ use node_io::{Drops, RecvBatch};
 use raft_state::NodeId;
 
 use super::ports;
-use super::worker::WorkerCore;
+use super::worker_core::WorkerCore;
 
 /// The longest packet that is relayed: with its header and sealing, it still fits one UDP datagram.
 const PACKET_LEN_MAX: usize = 65_400;

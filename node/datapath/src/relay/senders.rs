@@ -23,7 +23,7 @@ use super::{PACKET_LEN_MAX, Relay, RelayDrop};
 use crate::counters::LocalCounters;
 use crate::ports::PortKind;
 use crate::tap::Envelope;
-use crate::worker::{IKE_TOS, WorkerCore};
+use crate::worker_core::{IKE_TOS, WorkerCore};
 
 /// A socket of another node.
 #[derive(Clone, Copy, Debug)]
