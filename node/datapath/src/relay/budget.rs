@@ -23,6 +23,8 @@ use ipsec::record::Phase;
 use ipsec::types::{ChildSpi, Millis};
 use raft_state::State;
 
+use super::frame::LINK_OVERHEAD;
+
 /// The bytes that a node relays in each allowance for unproven senders. That is over 1,000 IKE_SA_INIT a second.
 const UNPROVEN_BYTES: Rate = Rate { burst: 1 << 20, per_second: 512 << 10 };
 
@@ -31,9 +33,6 @@ const PROVEN_BYTES: Rate = Rate { burst: 8 << 20, per_second: 2 << 20 };
 
 /// The bytes of ESP with unknown SPIs from the addresses of all peers.
 const PEER_ESP_BYTES: Rate = Rate { burst: 16 << 20, per_second: 4 << 20 };
-
-/// The bytes that a packet costs on the link besides its own.
-const OVERHEAD: u64 = 100;
 
 const CACHED_SPIS: usize = 4_096;
 
@@ -137,7 +136,7 @@ impl Budget {
     }
 
     fn cost(&self, len: usize) -> u64 {
-        (len as u64 + OVERHEAD) * self.workers
+        (len as u64 + LINK_OVERHEAD) * self.workers
     }
 }
 

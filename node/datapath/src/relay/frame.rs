@@ -25,6 +25,9 @@ pub const HANDED_OFF: u8 = u8::MAX;
 /// The bytes that the mesh adds to a relayed packet: session, kind, IV and ICV.
 pub const MESH_OVERHEAD: usize = 8 + 1 + crypto::cipher::SHARED_OVERHEAD;
 
+/// About the bytes that a relayed packet costs on the link besides its own.
+pub const LINK_OVERHEAD: u64 = 100;
+
 /// Header length in octets for an inner packet.
 pub const INNER_LEN: usize = 8;
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use ipsec::types::Millis;
-use node_datapath::relay::frame::{ENVELOPE, Header};
+use node_datapath::relay::frame::{ENVELOPE, Header, LINK_OVERHEAD};
 use raft::state::NodeId;
 
 const ID_LEN: usize = 8;
@@ -27,8 +27,8 @@ const ACK: &[u8] = b"I!";
 const RESEND_INTERVAL_MS: u64 = 250;
 const RESENDS_MAX: u8 = 2;
 
-/// A tracked message costs one unit of the allowance for each `UNIT_LEN` bytes that it begins. The allowance gains one unit
-/// each millisecond, so two resends of everything stay below the rate of the relay's budget.
+/// A tracked message costs one unit of the allowance for each `UNIT_LEN` bytes that it begins on the link. The allowance
+/// gains one unit each millisecond, so two resends of everything stay below the rate of the relay's budget.
 const UNIT_LEN: usize = 256;
 const ALLOWANCE_MAX: u64 = 256;
 
@@ -84,7 +84,7 @@ impl Tracker {
         if !header.is_from_ike_peer(packet) || packet.len() > MESSAGE_LEN_MAX {
             return None;
         }
-        let cost = packet.len().div_ceil(UNIT_LEN) as u64;
+        let cost = (packet.len() as u64 + LINK_OVERHEAD).div_ceil(UNIT_LEN as u64);
         self.shared.allowance.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(cost)).ok()?;
         let id = self.shared.next_id.fetch_add(1, Relaxed);
         let mut frame = [&[ENVELOPE][..], &id.to_be_bytes()].concat();
@@ -186,7 +186,7 @@ mod tests {
         resender.take_due(Millis(1_010));
         assert_eq!(flood(), 10);
         resender.take_due(Millis(1_020));
-        assert!(tracker.track(TO, &outer(PortKind::Ike), &[1; 6 * UNIT_LEN + 1]).is_some());
+        assert!(tracker.track(TO, &outer(PortKind::Ike), &[1; 6 * UNIT_LEN]).is_some());
         assert_eq!(flood(), 3);
         tracker.set_enabled(false);
         resender.take_due(Millis(2_000));
