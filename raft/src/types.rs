@@ -25,7 +25,7 @@ pub enum ProposeError {
 fn not_leader(leader: &Option<(NodeId, Peer)>) -> String {
     match leader {
         Some((node, peer)) => format!("not proposed: the leader is node {node} ({peer})"),
-        None => "not proposed: no leader is known".into(),
+        None => "not proposed: no leader is in contact with a majority".into(),
     }
 }
 

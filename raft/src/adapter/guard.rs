@@ -65,7 +65,7 @@ impl ContinuityGuard {
         self.metrics.get().map(|metrics| vote(&metrics.borrow_watched().vote))
     }
 
-    /// Returns the time since a leader last showed that a majority has accepted it anew, and so that it can commit.
+    /// Returns the time since a leader last showed that a majority has accepted it again, and so that it can commit.
     pub fn since_leader_progress(&self) -> Duration {
         self.leader_confirmed.lock().1.elapsed()
     }

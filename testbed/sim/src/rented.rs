@@ -66,6 +66,7 @@ pub fn check(seed: u64, filter: &str) -> bool {
         }
     }
     case("flushes of 50 ms, and the leader is cut off".into(), &|| in_cluster(seed, Run::slow_flushes));
+    case("a throttled leader, and a follower is cut off".into(), &|| in_cluster(seed, Run::throttled_leader));
     case("a drain of a distant node".into(), &|| in_cluster(seed, Run::distant_drain));
     case("a quiet LAN".into(), &|| quiet_lan(seed));
     case("a flapping node".into(), &|| in_cluster(seed, Run::flapping));
@@ -178,6 +179,26 @@ impl Run {
             .for_each(|host| host.disk.set_health(Health { flush_ms: (50, 50), broken: false }));
         self.pass(DRAIN_MS);
         at_most(self.cut_off(self.find(Victim::Leader)?)?, 400, "ms for the takeover")
+    }
+
+    /// The leader runs for a quarter of the time, as under a CPU quota, and must still detect a failure.
+    fn throttled_leader(&mut self) -> Outcome {
+        let leader = self.find(Victim::Leader)?;
+        let throttle = |run: &mut Run| {
+            for (state, ms) in [(HostState::Stopped, 45), (HostState::Running, 15)] {
+                run.0.network.lock().set_state(leader, state);
+                run.pass(ms);
+            }
+        };
+        (0..100).for_each(|_| throttle(self));
+        let candidates = (0..MACHINES).filter(|host| *host != leader);
+        let victim = candidates.max_by_key(|host| self.owned_by(*host)).ok_or("no other node")?;
+        self.sever(victim, true);
+        let started = self.0.now;
+        while self.owned_by(victim) > 0 && self.0.now < started + TIMEOUT_MS {
+            throttle(self);
+        }
+        at_most(self.0.now - started, 1_500, "ms for the takeover")
     }
 
     /// Faults beyond the ceiling leave the lease as it is, but delay the node's return from the second on.

@@ -33,7 +33,8 @@ pub fn proposal_error(error: ProposeError) -> UserError {
         }
         ProposeError::Refused(refusal) => UserError::failed("refused").why(refusal),
         ProposeError::NotLeader(_) => {
-            UserError::no_quorum("cannot commit the change: no leader is known").hint("pontoon status")
+            UserError::no_quorum("cannot commit the change: no leader is in contact with a majority")
+                .hint("pontoon status")
         }
         ProposeError::Unknown => {
             UserError::timed_out("the change is not committed yet").hint("pontoon status")

@@ -250,7 +250,8 @@ impl Daemon {
                     "other voters that are up, replicating and near enough for a lease: {} of {}",
                     left.up, left.voters
                 ))
-                .hint("restart the other voters first, or add one that is near:  pontoon members")
+                .hint("restart the other voters first:  pontoon members")
+                .hint("or add one that is near:  pontoon token create, then pontoon join on it")
                 .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
         }
         Ok(())

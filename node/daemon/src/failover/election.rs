@@ -3,7 +3,7 @@
 //! ```text
 //!   leader gone    ──> the lowest live voter campaigns immediately as its successor: the leader's lease is moot
 //!   leader silent  ──> the same if a majority confirms the silence; otherwise it waits until the leader's lease has expired
-//!                      the next voter follows 15 ms and a round trip later, and so on
+//!                      the next voter follows 15 ms and a round trip later, and so on; no gateway waits for a distant voter
 //! ```
 //!
 //! Without the confirmation, two nodes with a broken link between them would depose each other in turn. Before cluster
@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
+use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, PeerState};
 use crate::failover::monitor::PeerMonitor;
 use crate::proto::{SilenceRequest, SilenceResponse};
@@ -79,14 +80,19 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     while changes.changed().await.is_ok() {
         while let Some((leader, peer_state)) = dead_leader(&cluster, &monitor) {
             let (state, liveness) = (cluster.state(), monitor.liveness(&cluster));
-            let Some(rank) =
-                campaign_rank(state.members(), &cluster.status().voters, &liveness, cluster.node())
-            else {
+            let is_adaptive = state.has_adaptive_timing();
+            let mut rivals = cluster.status().voters;
+            let vote_arrival = if !is_adaptive {
+                Duration::ZERO
+            } else if state.members().is_witness(cluster.node()) {
+                monitor.longest_round_trip()
+            } else {
+                retain_near(&mut rivals, &monitor.own_status().lease)
+            };
+            let Some(rank) = campaign_rank(state.members(), &rivals, &liveness, cluster.node()) else {
                 break;
             };
-            let is_adaptive = state.has_adaptive_timing();
             if rank > 0 {
-                let vote_arrival = if is_adaptive { monitor.longest_round_trip() } else { Duration::ZERO };
                 tokio::time::sleep(RANK_DELAY * rank + vote_arrival).await;
                 let seen_at = *candidate_seen.lock();
                 if let Some(seen_at) = seen_at {
@@ -144,6 +150,16 @@ fn dead_leader(cluster: &Cluster, monitor: &PeerMonitor) -> Option<(NodeId, Peer
     (peer_state != PeerState::Alive).then_some((leader, peer_state))
 }
 
+/// Removes the voters that are much farther away than the nearest majority, and returns the longest round trip to the rest. A
+/// distant voter campaigns no earlier than this node. If both do, this one wins with its higher ID.
+fn retain_near(voters: &mut Vec<NodeId>, lease: &LeaseReport) -> Duration {
+    let round_trip =
+        |voter: &NodeId| Duration::from_millis(lease.round_trips.get(voter).copied().unwrap_or(0));
+    let near = 2 * Duration::from_millis(lease.distance_ms) + RANK_DELAY;
+    voters.retain(|voter| round_trip(voter) <= near);
+    voters.iter().map(round_trip).max().unwrap_or_default()
+}
+
 /// Returns the number of delays before `me` campaigns, or `None` if `me` is not a voter.
 pub(super) fn campaign_rank(
     members: &Members,
@@ -164,6 +180,17 @@ mod tests {
 
     use super::*;
     use crate::failover::liveness::MemberStatus;
+
+    #[test]
+    fn distant_voter_delays_no_campaign_unless_the_majority_needs_it() {
+        for (distance_ms, rivals, arrival_ms) in [(2, &[2, 3, 4][..], 2), (150, &[1, 2, 3, 4], 150)] {
+            let round_trips = [(NodeId(1), 150), (NodeId(3), 1), (NodeId(4), 2)].into();
+            let mut voters = (1..=4).map(NodeId).collect();
+            let lease = LeaseReport { distance_ms, round_trips, ..LeaseReport::default() };
+            assert_eq!(retain_near(&mut voters, &lease), Duration::from_millis(arrival_ms));
+            assert!(voters.iter().map(|voter| &voter.0).eq(rivals), "{voters:?}");
+        }
+    }
 
     #[test]
     fn lowest_live_voter_campaigns_first() {

@@ -32,11 +32,14 @@ impl Flapping {
         }
     }
 
-    /// Returns the time left of the wait. The first probes after a repeated takeover precede the lease, and must announce it too.
-    pub fn wait_ms(&self, lease_end: Millis, now: Millis) -> u64 {
-        if lease_end <= now && self.is_repetition(lease_end) {
-            return self.wait_ms.max(WAIT_MIN_MS);
-        }
+    /// Returns whether the node declines segments. The first probes after a repeated takeover precede the lease, and so the
+    /// start of the wait.
+    pub fn declines_segments(&self, lease_end: Millis, now: Millis) -> bool {
+        self.wait_ms(now) > 0 || lease_end <= now && self.is_repetition(lease_end)
+    }
+
+    /// Returns the time left of the wait.
+    pub fn wait_ms(&self, now: Millis) -> u64 {
         self.until.map_or(0, |until| until.since(now))
     }
 
@@ -63,9 +66,13 @@ mod tests {
         ] {
             let lapsed = now.after(served_ms);
             now = lapsed.after(4_000);
-            assert!(wait_ms == 0 || flapping.wait_ms(lapsed, now) > 0, "{what}: before the lease is back");
+            assert!(
+                wait_ms == 0 || flapping.declines_segments(lapsed, now),
+                "{what}: before the lease is back"
+            );
+            assert_eq!(flapping.wait_ms(now), 0, "{what}: no wait is reported in a lapse");
             flapping.on_return(lapsed, has_lost_segments, now);
-            assert_eq!(flapping.wait_ms(now.after(60), now), wait_ms, "{what}");
+            assert_eq!(flapping.wait_ms(now), wait_ms, "{what}");
         }
     }
 }

@@ -187,9 +187,8 @@ impl<G: ClusterSource> Heartbeat<G> {
         now.since(since) > self.length.report().lease_ms || self.withdrawal.is_withdrawn()
     }
 
-    /// Returns the time for which this node still declines segments.
-    fn flapping_ms(&self, state: &State, now: Millis) -> u64 {
-        if state.has_adaptive_timing() { self.flapping.wait_ms(self.parts.lease.until(), now) } else { 0 }
+    fn declines_segments(&self, state: &State, now: Millis) -> bool {
+        state.has_adaptive_timing() && self.flapping.declines_segments(self.parts.lease.until(), now)
     }
 
     /// Extends the lease as far as the acknowledgements allow.
@@ -236,10 +235,12 @@ impl<G: ClusterSource> Heartbeat<G> {
             }
             false
         });
+        let declines_segments = self.declines_segments(state, now);
         let status = OwnStatus {
             lease: lease.clone(),
             lapses: self.lapses,
-            flapping_ms: self.flapping_ms(state, now),
+            declines_segments,
+            flapping_ms: if declines_segments { self.flapping.wait_ms(now) } else { 0 },
             is_withdrawn: self.withdrawal.is_withdrawn(),
         };
         self.parts.monitor.record_round(is_isolated, status);
@@ -316,7 +317,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         let claim = self.claim(&state);
         let (fenced, isolated) = (!self.fenced_by.is_empty(), self.is_isolated(now));
         let slow = self.condition != Condition::Working;
-        let flapping = self.flapping_ms(&state, now) > 0;
+        let flapping = self.declines_segments(&state, now);
         Probe { claim, sequence: self.sequence, fenced, isolated, restarts: true, slow, flapping }.encode()
     }
 

@@ -37,6 +37,9 @@ const RECURRENCE_MS: u64 = 60_000;
 /// A gap or a pause is remembered for one to two of these periods.
 const MEMORY_MS: u64 = 4 * 60_000;
 
+/// More rounds than any profile has in `CEILING_MS`.
+const UNANSWERED_MAX: usize = 256;
+
 /// The round trip is the shortest of this many, so that one late response changes nothing.
 const SAMPLES: usize = 4;
 
@@ -77,9 +80,15 @@ pub struct LeaseLength {
     peers: BTreeMap<NodeId, RoundTrips>,
     /// The send time of the newest probe that a majority has answered.
     answered: Option<Millis>,
+    /// The send times of the first rounds after `answered`.
+    unanswered: VecDeque<Millis>,
+    /// Rounds that this host has missed explain most of the wait for `answered`, beyond the distance.
+    was_paused: bool,
     /// The episodes of the last `RECURRENCE_MS`, newest last.
     episodes: VecDeque<Episode>,
-    recurring_gap: RecentMax,
+    /// The gaps that have recurred, by their cause.
+    pause_gap: RecentMax,
+    loss_gap: RecentMax,
     pause: RecentMax,
     round_at: Option<Millis>,
     expiry: Millis,
@@ -112,8 +121,11 @@ impl LeaseLength {
             timing,
             peers: BTreeMap::new(),
             answered: None,
+            unanswered: VecDeque::new(),
+            was_paused: false,
             episodes: VecDeque::new(),
-            recurring_gap: RecentMax::default(),
+            pause_gap: RecentMax::default(),
+            loss_gap: RecentMax::default(),
             pause: RecentMax::default(),
             round_at: None,
             expiry: Millis(0),
@@ -146,17 +158,23 @@ impl LeaseLength {
         if self.answered >= Some(sent) {
             return;
         }
+        let running_ms = self.unanswered.len() as u64 * self.timing.probe_ms;
+        self.unanswered.retain(|round| *round > sent);
         let Some(before) = self.answered.replace(sent) else { return };
         let gap_ms = now.since(before);
+        let missed_ms = gap_ms.saturating_sub(running_ms);
+        let beyond_distance_ms = gap_ms.saturating_sub(self.report.distance_ms);
+        self.was_paused = missed_ms > (beyond_distance_ms / 2).max(2 * self.timing.probe_ms);
         if (self.floor_ms()..CEILING_MS).contains(&gap_ms) {
             self.record_gap(gap_ms, now);
         }
     }
 
-    /// Returns whether a majority has yet to answer a round that it should have answered by `now`.
+    /// Returns whether a majority has yet to answer a round that it should have answered by `now`. A local pause sends no
+    /// round, and so makes none overdue.
     pub fn is_majority_overdue(&self, now: Millis) -> bool {
-        let expected_ms = self.report.distance_ms + self.timing.probe_ms * 3 / 2;
-        self.answered.is_some_and(|sent| now.since(sent) > expected_ms)
+        let expected_ms = self.report.distance_ms + self.timing.probe_ms / 2;
+        self.answered.is_some() && self.unanswered.front().is_some_and(|sent| now.since(*sent) > expected_ms)
     }
 
     /// Chooses the length for the round at `now`. It is the profile's unless the cluster `is_adaptive`.
@@ -164,16 +182,21 @@ impl LeaseLength {
         let interval_ms = self.round_at.replace(now).map_or(0, |before| now.since(before));
         self.report.pause_ms = self.pause.record(interval_ms.saturating_sub(self.timing.probe_ms), now);
         self.measure_distance(now, interval_ms, me, voters);
+        if self.unanswered.len() < UNANSWERED_MAX {
+            self.unanswered.push_back(now);
+        }
 
         let longest_ms = if is_adaptive && self.timing.adapts { CEILING_MS } else { self.timing.lease_ms };
-        let gap_ms = self.recurring_gap.record(0, now);
-        let for_gaps_ms = gap_ms * 3 / 2;
+        let pause_gap_ms = self.pause_gap.record(0, now);
+        let loss_gap_ms = self.loss_gap.record(0, now);
+        let for_gaps_ms = pause_gap_ms.max(loss_gap_ms) * 3 / 2;
         let wanted_ms = self.floor_ms().max(for_gaps_ms).min(longest_ms);
         self.expiry = self.expiry.max(now.after(wanted_ms));
 
         let cause = if for_gaps_ms <= self.floor_ms() {
-            Cause::Distance
-        } else if self.report.pause_ms >= gap_ms / 2 {
+            // A host that hardly runs measures long round trips to near voters.
+            if self.was_paused { Cause::Pauses } else { Cause::Distance }
+        } else if pause_gap_ms > loss_gap_ms {
             Cause::Pauses
         } else {
             Cause::Loss
@@ -217,7 +240,8 @@ impl LeaseLength {
         current.longest_gap_ms = current.longest_gap_ms.max(gap_ms);
         // A length counts only if an earlier episode has reached it too.
         let earlier_ms = self.episodes.iter().map(|episode| episode.longest_gap_ms).max().unwrap_or(0);
-        self.recurring_gap.record(current.longest_gap_ms.min(earlier_ms), now);
+        let recurring = if self.was_paused { &mut self.pause_gap } else { &mut self.loss_gap };
+        recurring.record(gap_ms.min(earlier_ms), now);
         self.episodes.push_back(current);
     }
 }

@@ -36,7 +36,8 @@ pub struct OwnStatus {
     pub lease: LeaseReport,
     /// How often the lease was regained.
     pub lapses: u64,
-    /// The time for which this node still declines segments.
+    pub declines_segments: bool,
+    /// The time left of the wait after a repeated takeover.
     pub flapping_ms: u64,
     pub is_withdrawn: bool,
 }
@@ -93,7 +94,7 @@ impl PeerMonitor {
         let incarnation = state.members().get(me).map(|member| member.incarnation).unwrap_or_default();
         let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
         liveness.nodes.insert(me, here);
-        liveness.flapping.extend((self.0.own.load().flapping_ms > 0).then_some(me));
+        liveness.flapping.extend(self.0.own.load().declines_segments.then_some(me));
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
         liveness.pinned = self.0.pinned.borrow().clone();
         // Traffic stops while a provider moves the service addresses.

@@ -97,6 +97,40 @@ fn gaps_without_a_local_pause_are_loss() {
 }
 
 #[test]
+fn single_pause_is_not_blamed_for_loss_or_distance() {
+    let mut node = Node::new(Timing::LAN);
+    node.pause(2_500);
+    assert_eq!(node.run(1_000, &[70, 70]).1, Some(Cause::Distance));
+    for _ in 0..2 {
+        node.run(200, &[]);
+        node.run(100, &[1, 1]);
+        node.pause(60);
+    }
+    assert_eq!(node.pause(3_000).1, Some(Cause::Loss));
+}
+
+#[test]
+fn pauses_of_a_distant_node_are_not_loss() {
+    let mut node = Node::new(Timing::LAN);
+    node.run(61_000, &[150, 150]);
+    for _ in 0..2 {
+        node.now = node.now.after(120);
+        node.run(3_000, &[150, 150]);
+    }
+    assert_eq!(node.length.report().cause, Some(Cause::Pauses));
+}
+
+#[test]
+fn majority_is_overdue_in_loss_but_not_after_a_pause() {
+    let mut node = Node::new(Timing::LAN);
+    node.now = node.now.after(45);
+    node.run(15, &[]);
+    assert!(!node.length.is_majority_overdue(node.now));
+    node.run(15, &[]);
+    assert!(node.length.is_majority_overdue(node.now));
+}
+
+#[test]
 fn lease_stays_fixed_by_setting_and_before_the_upgrade() {
     for (adapts, is_adaptive) in [(false, true), (true, false)] {
         let mut node = Node { is_adaptive, ..Node::new(Timing { adapts, ..Timing::LAN }) };

@@ -40,7 +40,7 @@ impl LeaseHealth {
             let lease = &own.lease;
             let cause = if !lease.has_majority {
                 "no majority answers its probes, although connections work".to_owned()
-            } else if monitor.is_fenced() {
+            } else if monitor.is_fenced() && lease.distance_ms < lease.reach_ms {
                 "it is fenced, and the leader has not committed its return".to_owned()
             } else {
                 let (distance_ms, pause_ms) = (lease.distance_ms, lease.pause_ms);
