@@ -95,6 +95,7 @@ mod startup;
 mod steering;
 mod storage;
 mod systemd;
+mod timing;
 mod troubleshooting;
 mod upgrade;
 mod users;
@@ -232,6 +233,7 @@ pub fn all() -> Vec<Scenario> {
         systemd::journal::LIST,
         systemd::late_address::LIST,
         systemd::service::LIST,
+        timing::LIST,
         troubleshooting::capture::LIST,
         troubleshooting::diagnose::LIST,
         upgrade::certificate_rules::LIST,
