@@ -23,6 +23,7 @@ use testbed_support::outcome::{Context, Result, Stop};
 use super::alarms::Alarms;
 use super::iperf::Iperf;
 use super::options::{Options, names_of};
+use super::plot::{self, Panel, Series};
 use super::table::{Cell, Table};
 
 const TUNNELS: usize = 6;
@@ -54,14 +55,24 @@ const CASES: [(&str, (&str, Condition)); 10] = [
     ("distance-42", ("round trips of 42 ms", Condition::RoundTrip(42))),
     ("distance-71", ("round trips of 71 ms", Condition::RoundTrip(71))),
     ("distance-150", ("round trips of 150 ms", Condition::RoundTrip(150))),
-    ("pauses-150", ("a pause of 150 ms every 3 s", Condition::Pauses(150))),
-    ("pauses-400", ("a pause of 400 ms every 3 s", Condition::Pauses(400))),
-    ("bursts", ("no frames from or to other nodes for 200 ms every 3 s", Condition::Bursts(200))),
-    ("quota", ("a CPU quota of 10 %, and a download", Condition::CpuPercent(10))),
-    ("distant-voter", ("one voter 70 ms away, and the leader is killed", Condition::DistantVoter(70))),
-    ("slow-flushes", ("flushes of 50 ms, and the leader's links are cut", Condition::SlowFlushes(50))),
-    ("thin-link", ("the third node joins through 5 Mbit/s, with 50,000 users", Condition::ThinLink("5mbit"))),
+    ("pauses-150", ("pauses of 150 ms", Condition::Pauses(150))),
+    ("pauses-400", ("pauses of 400 ms", Condition::Pauses(400))),
+    ("bursts", ("bursts of loss for 200 ms", Condition::Bursts(200))),
+    ("quota", ("CPU quota of 10 %", Condition::CpuPercent(10))),
+    ("thin-link", ("join through 5 Mbit/s", Condition::ThinLink("5mbit"))),
+    ("distant-voter", ("distant voter, leader killed", Condition::DistantVoter(70))),
+    ("slow-flushes", ("slow disks, leader cut off", Condition::SlowFlushes(50))),
 ];
+
+/// What happened under one condition.
+struct Observed {
+    /// The lost share of each tunnel's datagrams, in percent.
+    losses: Vec<f64>,
+    /// The longest time without a reply of each tunnel, in milliseconds.
+    silences: Vec<f64>,
+    takeovers: usize,
+    elections: usize,
+}
 
 pub fn cases() -> Vec<&'static str> {
     names_of(&CASES)
@@ -71,18 +82,37 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let time = Duration::from_secs(options.seconds(6, 30).into());
     let columns = ["condition", "nodes", "lost %", "longest silence ms", "takeovers", "elections"];
     let mut table = Table::new(format!("{TUNNELS} tunnels, {} s each", time.as_secs()), &columns);
+    let mut panels = ["lost datagrams, %", "longest time without a reply, ms"]
+        .map(|axis| Panel { axis: axis.into(), series: Vec::new() });
     for (_, (text, condition)) in options.select(&CASES) {
         let has_control = matches!(condition, Condition::Pauses(_) | Condition::CpuPercent(_));
         for nodes in [3, 1].into_iter().filter(|nodes| *nodes > 1 || has_control) {
-            let cells = measure(env, nodes, condition, time).context(text)?;
-            env.note(format_args!("{text}: measured with {nodes}"));
-            table.row([text.into(), Cell::Text(nodes.to_string())].into_iter().chain(cells).collect());
+            let Observed { losses, silences, takeovers, elections } =
+                measure(env, nodes, condition, time).context(text)?;
+            let (label, colour) = if nodes == 1 { ("the same with one node", 3) } else { (text, 0) };
+            let lost = losses.iter().sum::<f64>() / TUNNELS as f64;
+            let silence = silences.iter().copied().fold(0.0, f64::max);
+            env.note(format_args!("{label}: {lost:.2} % lost, longest silence {silence:.0} ms"));
+            table.row(vec![
+                text.into(),
+                Cell::Text(nodes.to_string()),
+                Cell::Number(lost),
+                Cell::Number(silence),
+                Cell::Text(takeovers.to_string()),
+                Cell::Text(elections.to_string()),
+            ]);
+            for (panel, values) in panels.iter_mut().zip([losses, silences]) {
+                panel.series.push(Series { label: label.into(), colour, values });
+            }
         }
     }
+    let subtitle =
+        format!("three nodes with the default timing; each box has the {TUNNELS} tunnels of one run");
+    options.write("rented.svg", &plot::boxes("Loss and silence on rented machines", &subtitle, &panels)?)?;
     Ok(vec![table])
 }
 
-fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) -> Result<[Cell; 4]> {
+fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) -> Result<Observed> {
     let has_delay = matches!(condition, Condition::RoundTrip(_) | Condition::DistantVoter(_));
     let members = matches!(condition, Condition::ThinLink(_)).then(|| nodes - 1);
     let spec =
@@ -150,21 +180,18 @@ fn observe(
     cluster: &mut Cluster,
     tunnels: &Tunnels,
     act: impl FnOnce(&mut Cluster) -> Result<Duration>,
-) -> Result<[Cell; 4]> {
+) -> Result<Observed> {
     let before = Alarms::count(cluster)?;
     let probes = EchoProbe::start_all(&cluster.client, tunnels.addresses(), PROBE_INTERVAL)?;
     sleep(10 * PROBE_INTERVAL);
     let started = Instant::now();
     sleep(act(cluster)?);
-    let silence = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
-    let ProbeCounts { sent, lost, .. } = ProbeCounts::all(&probes);
+    let silences = probes.iter().map(|probe| probe.longest_silence(started).as_secs_f64() * 1e3).collect();
+    let percent = |ProbeCounts { sent, lost, .. }| 100.0 * lost as f64 / sent as f64;
+    let losses = ProbeCounts::each(&probes).into_iter().map(percent).collect();
     let after = Alarms::count(cluster)?;
-    Ok([
-        Cell::Number(100.0 * lost as f64 / sent as f64),
-        Cell::Number(silence.as_secs_f64() * 1e3),
-        Cell::Text(after.handovers.saturating_sub(before.handovers).to_string()),
-        Cell::Text(after.elections.saturating_sub(before.elections).to_string()),
-    ])
+    let takeovers = after.handovers.saturating_sub(before.handovers);
+    Ok(Observed { losses, silences, takeovers, elections: after.elections.saturating_sub(before.elections) })
 }
 
 /// Pauses `edge`, or cuts it off from the other nodes, in each of `count` periods.

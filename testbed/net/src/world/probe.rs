@@ -45,9 +45,14 @@ pub struct ProbeCounts {
 }
 
 impl ProbeCounts {
+    /// Returns the totals of several streams, which pause at the same time.
+    pub fn each(probes: &[EchoProbe]) -> Vec<ProbeCounts> {
+        parallel_map(probes.len(), probes.iter(), EchoProbe::count)
+    }
+
     /// Returns the sum over several streams.
     pub fn all(probes: &[EchoProbe]) -> ProbeCounts {
-        let each = parallel_map(probes.len(), probes.iter(), EchoProbe::count);
+        let each = ProbeCounts::each(probes);
         let sum = |count: fn(&ProbeCounts) -> u64| each.iter().map(count).sum();
         ProbeCounts { sent: sum(|it| it.sent), lost: sum(|it| it.lost), duplicated: sum(|it| it.duplicated) }
     }
