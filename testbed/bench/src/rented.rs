@@ -38,6 +38,9 @@ const FAULT_TIME: Duration = Duration::from_secs(4);
 const USERS: usize = 50_000;
 const THIN_LINK_QUEUE: Duration = Duration::from_secs(1);
 
+/// The limit of `pontoon user import`.
+const USERS_PER_IMPORT: usize = 10_000;
+
 /// The times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 enum Condition {
@@ -163,8 +166,12 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
         }
         Condition::ThinLink(rate) => {
             let file = cluster.path("users.csv");
-            fs::write(&file, (0..USERS).fold("name\n".to_owned(), |text, at| text + &format!("user{at}\n")))?;
-            cluster.node(leader).cli_ok(&["user", "import", &file.to_string_lossy(), "--generate"])?;
+            for first in (0..USERS).step_by(USERS_PER_IMPORT) {
+                let rows: String =
+                    (first..first + USERS_PER_IMPORT).map(|at| format!("user{at}\n")).collect();
+                fs::write(&file, format!("name\n{rows}"))?;
+                cluster.node(leader).cli_ok(&["user", "import", &file.to_string_lossy(), "--generate"])?;
+            }
             let joiner = cluster.edges().last().context("no third node")?;
             cluster.throttle(joiner, rate, THIN_LINK_QUEUE)?;
             observe(cluster, &tunnels, |cluster| {
