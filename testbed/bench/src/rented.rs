@@ -50,7 +50,7 @@ enum Condition {
     CpuPercent(u64),
     DistantVoter(u64),
     SlowFlushes(u64),
-    /// The rate towards the third node, in tc's notation.
+    /// The rate at which each node sends to the others, in tc's notation.
     ThinLink(&'static str),
 }
 
@@ -173,9 +173,15 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
                 cluster.node(leader).cli_ok(&["user", "import", &file.to_string_lossy(), "--generate"])?;
             }
             let joiner = cluster.edges().last().context("no third node")?;
-            cluster.throttle(joiner, rate, THIN_LINK_QUEUE)?;
+            cluster.edges().try_for_each(|edge| cluster.throttle_uplink(edge, rate, THIN_LINK_QUEUE))?;
             observe(cluster, &tunnels, |cluster| {
+                let (started, sent) = (Instant::now(), cluster.link_bytes()?);
                 cluster.join(joiner)?;
+                let megabytes = (cluster.link_bytes()? - sent) as f64 / 1e6;
+                env.note(format_args!(
+                    "joined after {:.1?}, in which the nodes sent {megabytes:.1} MB",
+                    started.elapsed()
+                ));
                 cluster.wait_rebalanced().map(|()| FAULT_TIME)
             })
         }

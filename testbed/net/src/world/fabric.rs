@@ -149,12 +149,9 @@ impl Fabric {
         self.switch.run("nft", &[&paths.iter().map(rule).collect::<String>()]).map(drop)
     }
 
-    /// Limits the traffic towards a machine to `rate` (in tc's notation), with a queue that holds `queue` of it.
+    /// Limits the traffic towards a machine; see `limit_rate`.
     pub fn throttle(&self, port: &Port, rate: &str, queue: Duration) -> Result {
-        testbed_support::exec::require("tc")?;
-        let line =
-            format!("qdisc replace dev {port} root tbf rate {rate} burst 4k latency {}ms", queue.as_millis());
-        self.switch.run("tc", &line.split(' ').collect::<Vec<_>>()).map(drop)
+        limit_rate(&self.switch, &port.to_string(), rate, queue)
     }
 
     /// Atomically sets the impairment of the given paths. Needs an impaired fabric.
@@ -219,4 +216,12 @@ impl Fabric {
         }
         Ok(ports)
     }
+}
+
+/// Limits what `device` sends to `rate` (in tc's notation), with a queue that holds `queue` of it.
+pub(super) fn limit_rate(machine: &Netns, device: &str, rate: &str, queue: Duration) -> Result {
+    testbed_support::exec::require("tc")?;
+    let line =
+        format!("qdisc replace dev {device} root tbf rate {rate} burst 4k latency {}ms", queue.as_millis());
+    machine.run("tc", &line.split(' ').collect::<Vec<_>>()).map(drop)
 }

@@ -7,9 +7,9 @@ use testbed_support::ensure;
 use testbed_support::exec;
 use testbed_support::outcome::{Context, Result};
 
-use super::{Cluster, Edge, SETTLE_TIMEOUT};
+use super::{Cluster, Edge, LINK_DEVICE, SETTLE_TIMEOUT};
 use crate::world::disk::{DiskFault, DiskFaultGuard};
-use crate::world::fabric::{IMPAIRED_NETS, Net, Port};
+use crate::world::fabric::{IMPAIRED_NETS, Net, Port, limit_rate};
 use crate::world::pontoon::Build;
 use crate::world::switch::Impairment;
 
@@ -98,6 +98,11 @@ impl Cluster {
     /// Limits the traffic from the other nodes to this one; see `Fabric::throttle`.
     pub fn throttle(&self, edge: Edge, rate: &str, queue: Duration) -> Result {
         self.fabric.throttle(&edge.port(Net::Link), rate, queue)
+    }
+
+    /// Limits the traffic from this node to all others, which then shares one queue.
+    pub fn throttle_uplink(&self, edge: Edge, rate: &str, queue: Duration) -> Result {
+        limit_rate(self.machine(edge), LINK_DEVICE, rate, queue)
     }
 
     /// Suspends a node with SIGSTOP. Its kernel networking keeps running.
