@@ -124,8 +124,13 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
     let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
     let cluster = &mut fixture.cluster;
     cluster.wait_rebalanced()?;
-    let owner = cluster.owner_of(&fixture.client.only_sa("client0")?)?;
-    let leader = cluster.leader()?;
+    let (first, leader) = (fixture.client.only_sa("client0")?, cluster.leader()?);
+    if matches!(condition, Condition::DistantVoter(_) | Condition::SlowFlushes(_)) {
+        // A leader without a tunnel would fail unnoticed.
+        cluster.move_segment(cluster.segment_of(&first)?, leader)?;
+        cluster.wait_no_moves()?;
+    }
+    let owner = cluster.owner_of(&first)?;
     let ms = Duration::from_millis;
     let events = time.div_duration_f64(PERIOD) as usize;
     match condition {
