@@ -1,6 +1,7 @@
 //! I3: every retransmission of a message is identical, and a reply is sent only after its commit.
 //!
 //! IKE_SA_INIT and IKE_INTERMEDIATE replies, and IKE_AUTH rejections, are exempt by design: they may be regenerated.
+//! So is the unprotected notification for a late copy of an old request, whose reply is no longer stored (RFC 7296, 2.21.4).
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -33,11 +34,19 @@ pub fn check(
         .map(|commit| ((commit.spi_i, commit.spi_r, commit.message_id), commit.at_us))
         .collect();
     let mut seen = HashMap::new();
+    let mut last_replies: HashMap<(u64, u64), u32> = HashMap::new();
     let mut report = Report::default();
     for packet in packets.iter().filter(|packet| packet.source == us) {
         let Payload::Ike(message) = &packet.payload else { continue };
         let Some(header) = IkeHeader::read(message) else { continue };
-        let exempt = [IKE_SA_INIT, IKE_INTERMEDIATE].contains(&header.exchange)
+        let last_reply = last_replies.entry((header.spi_i, header.spi_r)).or_default();
+        let is_protected = header.iv.is_some();
+        if header.is_response && is_protected {
+            *last_reply = header.message_id.max(*last_reply);
+        }
+        let refuses_old_request = header.is_response && !is_protected && header.message_id < *last_reply;
+        let exempt = refuses_old_request
+            || [IKE_SA_INIT, IKE_INTERMEDIATE].contains(&header.exchange)
             || header.exchange == IKE_AUTH && !established.contains(&header.spi_i);
         if exempt {
             continue;
@@ -86,6 +95,19 @@ mod tests {
         let refused = [made::ike(1, 35, REPLY, 1, 1, b"no"), made::ike(2, 35, REPLY, 1, 2, b"no again")];
         assert_eq!(check(&refused, made::US, &[], &[], 0).checked, 0);
         assert_eq!(check(&refused, made::US, &[7], &[], 0).violations.len(), 1);
+    }
+
+    #[test]
+    fn unprotected_notification_passes_only_for_an_old_request() {
+        for (id, is_protected, violations) in [(2, false, 0), (3, false, 1), (2, true, 1)] {
+            let mut late = made::ike(3, 37, REPLY, id, 3, b"late");
+            if let (Payload::Ike(message), false) = (&mut late.payload, is_protected) {
+                // The first payload becomes a Notify.
+                message[16] = 41;
+            }
+            let packets = [made::ike(1, 37, REPLY, 2, 1, b"a"), made::ike(2, 37, REPLY, 3, 2, b"b"), late];
+            assert_eq!(check(&packets, made::US, &[7], &[], 0).violations.len(), violations, "{id}");
+        }
     }
 
     #[test]
