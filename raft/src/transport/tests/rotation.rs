@@ -52,7 +52,9 @@ async fn old_ca_opens_no_link_from_before_the_new_one_exists() {
     let task = follow(&cluster);
     cluster.propose(Command::Rotate(Rotate::Begin)).await.unwrap();
     eventually("the keys are pinned", || !cluster.state().rotation().awaits(NodeId(1))).await;
-    assert!(!is_served(&mut stream).await);
+    // The links follow the applied state in a task of their own.
+    let closed = async { while is_served(&mut stream).await {} };
+    tokio::time::timeout(TIMEOUT, closed).await.expect("the link is closed");
     // Another key answers for the absent member.
     other.set_credentials(&credentials(&ca, CLUSTER, absent.0), &Trust::default()).unwrap();
     let (_members, membership) = tokio::sync::watch::channel(Arc::default());
