@@ -129,7 +129,7 @@ impl Quotas {
 
 impl Debt {
     pub fn of(connection: &str, identity: &Identity, quotas: &Quotas) -> Debt {
-        Debt { quotas: quotas.clone(), key: hash_of((connection, identity)) }
+        Debt { quotas: quotas.clone(), key: hash_of((connection, identity.canonical())) }
     }
 
     /// Returns the work with which a new login starts. It is at most one burst, because a login itself is never refused
@@ -226,7 +226,7 @@ impl Permit {
         let is_refunded = limited.is_none_or(|(identity, logins_max)| {
             let all_at_once = (logins_max as u64).saturating_mul(LIGHT_ATTEMPT_US + work::LOGIN_US);
             let rate = Rate { burst: login::WORK_US.burst.max(all_at_once), ..login::WORK_US };
-            refunds[hash_of(identity) as usize % IDENTITY_BUCKETS].take(
+            refunds[hash_of(identity.canonical()) as usize % IDENTITY_BUCKETS].take(
                 rate,
                 self.charged_us + work::LOGIN_US,
                 now,

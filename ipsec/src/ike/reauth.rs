@@ -125,7 +125,8 @@ pub(super) fn needless_pair<'a>(
 ) -> Option<(&'a Arc<IkeRecord>, &'a Arc<IkeRecord>)> {
     let ours = || sas.iter().filter(|sa| sa.initiator == Side::Us && sa.phase == Phase::Established);
     let new = ours().max_by_key(|sa| sa.established_at)?;
-    let old = ours().find(|old| old.path.local.ip() != new.path.local.ip() && old.peer_id == new.peer_id)?;
+    let old =
+        ours().find(|old| old.path.local.ip() != new.path.local.ip() && old.peer_id.is_same(&new.peer_id))?;
     (!Nodes::of(ctx).share_addresses() && !is_due(old, ctx) && !is_due(new, ctx)).then_some((new, old))
 }
 

@@ -73,7 +73,7 @@ impl Endpoint {
         let mut recent: Vec<_> = records.iter().filter(is_candidate).collect();
         recent.sort_by_key(|record| order(record));
         let newest: BTreeMap<_, _> =
-            recent.into_iter().map(|it| ((&it.connection, &it.peer_id), it)).collect();
+            recent.into_iter().map(|it| ((&it.connection, it.peer_id.canonical()), it)).collect();
 
         for record in newest.into_values() {
             let Some((others, excess)) = others_in_excess(record, ctx) else { continue };

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crypto::certificate::{AlternativeName, Certificate, name_text, same_name};
+use crypto::certificate::{AlternativeName, Certificate, name_attributes, name_text, same_name};
 
 /// The only character outside ASCII whose lower case is an ASCII letter.
 pub(super) const KELVIN_SIGN: char = '\u{212a}';
@@ -86,6 +86,35 @@ impl Identity {
                 _ => false,
             }),
         }
+    }
+
+    /// Returns a value that all spellings of this identity share. Certificates and patterns ignore case and the string types
+    /// of a DN, so whatever limits an identity must ignore them too. The result is only for comparisons.
+    pub fn canonical(&self) -> Identity {
+        let caseless = |octets: &[u8]| match std::str::from_utf8(octets) {
+            Ok(text) => fold(text),
+            Err(_) => octets.to_ascii_lowercase(),
+        };
+        let data = match self.kind {
+            IdKind::Fqdn | IdKind::Rfc822 => caseless(&self.data),
+            IdKind::KeyId if self.data.iter().all(u8::is_ascii_graphic) => self.data.to_ascii_lowercase(),
+            IdKind::Dn if let Some(attributes) = name_attributes(&self.data) => {
+                // `same_name` also equates the Kelvin sign with `k`, which `fold` does not.
+                let value = |octets: &[u8]| match std::str::from_utf8(octets) {
+                    Ok(text) => fold(&text.to_lowercase()),
+                    Err(_) => caseless(octets),
+                };
+                let parts = attributes.into_iter().flat_map(|it| [it.oid, value(&it.value)]);
+                parts.flat_map(|part| part.len().to_be_bytes().into_iter().chain(part)).collect()
+            }
+            _ => self.data.clone(),
+        };
+        Identity { kind: self.kind, data }
+    }
+
+    /// Returns true if both are spellings of one identity.
+    pub fn is_same(&self, other: &Identity) -> bool {
+        self == other || self.canonical() == other.canonical()
     }
 
     /// Returns the text that dialect 1 matches, in which a name with other than printable ASCII is hexadecimal.
@@ -250,6 +279,28 @@ mod tests {
             assert_eq!(Identity::parse(name).to_string(), shown);
         }
         assert_eq!(crate::policy::typed::implicit("CN=ö\u{202e}").to_string(), "CN=ö\\u{202e}");
+    }
+
+    #[test]
+    fn spellings_of_an_identity_are_the_same() {
+        let identity = crate::policy::matching::tests::identity;
+        for (one, other, is_same) in [
+            ("alice@corp.org", "aLice@CORP.org", true),
+            ("jürgen", "JÜRGEN", true),
+            ("keyid:branch", "keyid:Branch", true),
+            ("O=Corp, CN=alice", "O=CORP, CN=Alice", true),
+            ("O=Corp, CN=alice", "O=Corp, OU=alice", false),
+            ("kai", "\u{212a}ai", false),
+            ("keyid:#0041", "keyid:#0061", false),
+            ("10.0.0.65", "10.0.0.97", false),
+        ] {
+            assert_eq!(identity(one).is_same(&identity(other)), is_same, "{one} and {other}");
+        }
+        let with_tag = |tag| Identity {
+            kind: IdKind::Dn,
+            data: vec![0x30, 12, 0x31, 10, 0x30, 8, 6, 3, 0x55, 4, 3, tag, 1, b'a'],
+        };
+        assert!([4, 19, 20, 22].iter().all(|tag| with_tag(12).is_same(&with_tag(*tag))), "string types");
     }
 
     #[test]

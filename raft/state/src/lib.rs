@@ -434,7 +434,7 @@ impl State {
         self.sas.of_segment(segment)
     }
 
-    /// Returns the IKE SAs of `peer` in all segments.
+    /// Returns the IKE SAs of `peer`, in any spelling, in all segments.
     pub fn records_of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Arc<IkeRecord>> {
         self.sas.of_peer(peer)
     }

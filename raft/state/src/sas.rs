@@ -36,6 +36,7 @@ pub struct Sas {
     pub(super) records: Records,
     /// The IKE SA of each inbound Child SA SPI.
     children: OrdMap<ChildSpi, Spi>,
+    /// By the canonical identity.
     by_peer: Index<Spi>,
     by_connection: Index<Spi>,
     by_peer_address: Index<Spi>,
@@ -93,9 +94,11 @@ impl Sas {
         self.records.range(segment, first..).map(|(spi, _)| spi)
     }
 
+    /// Returns the records of `peer` in any spelling. A command must compare the spelling too, as earlier releases do.
     pub fn of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        let candidates = self.by_peer.candidates(peer, ALL_SPIS).filter_map(|spi| self.get(spi));
-        candidates.filter(move |record| record.peer_id == *peer)
+        let candidates: Vec<Spi> = self.by_peer.candidates(&peer.canonical(), ALL_SPIS).collect();
+        let candidates = candidates.into_iter().filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| record.peer_id.is_same(peer))
     }
 
     pub fn of_connection(&self, name: &str) -> impl Iterator<Item = &Arc<IkeRecord>> {
@@ -110,7 +113,7 @@ impl Sas {
         segment: Segment,
     ) -> impl Iterator<Item = &Arc<IkeRecord>> {
         let candidates: Vec<Spi> = match selection {
-            Selection::Peer(peer) => self.by_peer.candidates(peer, spis_of(segment)).collect(),
+            Selection::Peer(peer) => self.by_peer.candidates(&peer.canonical(), spis_of(segment)).collect(),
             Selection::Connection(name) => self.by_connection.candidates(name, spis_of(segment)).collect(),
         };
         candidates.into_iter().filter_map(|spi| self.get(spi)).filter(move |record| match selection {
@@ -355,7 +358,10 @@ impl Sas {
     }
 
     fn update_indices(&mut self, spi: Spi, old: Option<&IkeRecord>, new: Option<&IkeRecord>) {
-        self.by_peer.update(spi, old.map(|it| &it.peer_id), new.map(|it| &it.peer_id));
+        let (old_peer, new_peer) = (old.map(|it| &it.peer_id), new.map(|it| &it.peer_id));
+        if old_peer != new_peer {
+            self.by_peer.update(spi, old_peer.map(Identity::canonical), new_peer.map(Identity::canonical));
+        }
         self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
         self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
         self.by_certificate.update(spi, old.and_then(presented), new.and_then(presented));
@@ -405,7 +411,7 @@ impl Sas {
             let record = stored.get();
             ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
             ensure(record.revision > Revision(0), "a record without a revision")?;
-            let listed = self.by_peer.contains(&record.peer_id, spi)
+            let listed = self.by_peer.contains(&record.peer_id.canonical(), spi)
                 && self.by_connection.contains(&record.connection, spi)
                 && self.by_peer_address.contains(&record.path.peer.ip(), spi)
                 && presented(record).is_none_or(|key| self.by_certificate.contains(&key, spi))

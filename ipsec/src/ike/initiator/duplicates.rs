@@ -30,7 +30,7 @@ impl Duplicates {
         let current = || sas.iter().filter(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx));
         let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
         let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
-            let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id == ours.peer_id)?;
+            let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id.is_same(&ours.peer_id))?;
             Some((ours, theirs))
         })?;
         let is_reopened = match self.0 {

@@ -82,7 +82,7 @@ impl Unresponsive {
         sas.iter().filter(|old| self.contains(old.spi, now)).find_map(|old| {
             let began = self.0.get(&old.spi)?.began;
             let new = sas.iter().find(|new| {
-                let is_same_peer = new.peer_id == old.peer_id && connection.unique != Unique::Never;
+                let is_same_peer = new.peer_id.is_same(&old.peer_id) && connection.unique != Unique::Never;
                 new.phase == Phase::Established
                     && new.established_at > began
                     && (new.initiator == Side::Us || is_same_peer)

@@ -42,7 +42,7 @@ fn queries_find_established_sas() {
     assert_eq!(of(SEG), [ALICE, BOB]);
     assert_eq!(of(Segment(8)), [spi(Segment(8), 1)]);
     assert_eq!(of(Segment(255)), []);
-    let bob = Identity::parse("bob");
+    let bob = Identity::parse("Bob");
     let of_peer = state.records_of_peer(&bob).map(|record| record.spi);
     assert_eq!(of_peer.collect::<Vec<_>>(), [BOB]);
     let (record, child) = state.find_child(child_spi(SEG, 2)).expect("found");

@@ -32,7 +32,10 @@ impl State {
     /// Returns the established IKE SAs of a managed user.
     pub fn records_of_user(&self, name: &UserName) -> Vec<Spi> {
         let identity = name.identity();
-        let by_password = self.sas.of_peer(&identity).filter(|record| record.managed_user().is_some());
+        let by_password = self
+            .sas
+            .of_peer(&identity)
+            .filter(|record| record.peer_id == identity && record.managed_user().is_some());
         let certificates = self.certificates.of_user(name).filter(|_| self.has_user_settings());
         let all = by_password.chain(certificates.flat_map(|it| self.sas.of_certificate(it)));
         all.filter(|record| record.phase == Phase::Established).map(|record| record.spi).collect()

@@ -146,9 +146,9 @@ impl Logins {
         let login = self.login(record.spi);
         login.authenticated_at = Some(now);
         login.traffic_at = now;
-        let is_concurrent =
-            self.latest.get(&record.peer_id).is_some_and(|(at, _)| now.since(*at) < CONCURRENT_MS);
-        self.latest.insert(record.peer_id.clone(), (now, is_concurrent));
+        let identity = Identity::parse(&record.peer_id.to_string().to_lowercase());
+        let is_concurrent = self.latest.get(&identity).is_some_and(|(at, _)| now.since(*at) < CONCURRENT_MS);
+        self.latest.insert(identity, (now, is_concurrent));
     }
 
     /// Returns the rule by which a Child SA must carry no more packets, and the milliseconds since its deadline.
@@ -249,7 +249,8 @@ impl Logins {
 
     /// Checks the addresses and logins of an identity whose last login has had time to replace others.
     fn check_identity(&self, state: &State, identity: &Identity, was_concurrent: bool) {
-        let records: Vec<_> = state.records_of_peer(identity).collect();
+        let records: Vec<_> =
+            state.records().filter(|it| it.peer_id.data.eq_ignore_ascii_case(&identity.data)).collect();
         let Some(connection) = records.first().and_then(|it| self.policy.connection(&it.connection)) else {
             return;
         };

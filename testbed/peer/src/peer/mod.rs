@@ -145,6 +145,10 @@ impl Peer {
             Role::Sites => format!("s{}.sites.test", actor.logins % SITES),
             _ => format!("{}.test", connection(role)),
         };
+        // The gateway must not take another spelling for another user.
+        let spell =
+            |(at, c): (usize, char)| if actor.logins >> at & 1 == 1 { c.to_ascii_uppercase() } else { c };
+        let identity: String = identity.char_indices().map(spell).collect();
         let address = actor.address;
         let random = &mut self.random;
         let mut config = config::client(address.ip(), &identity, psk);
