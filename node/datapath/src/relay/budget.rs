@@ -2,7 +2,8 @@
 //!
 //! | packet | is relayed |
 //! |---|---|
-//! | IKE or ESP with the SPI of an established SA | without a limit |
+//! | ESP with the SPI of a Child SA | without a limit, because only the owner can tell it from the tunnel's traffic |
+//! | IKE with the SPI of an established SA | within the allowance of that SA: one for its peer's address, one for all others |
 //! | IKE with a cookie, or with an SPI that we sent to its address | within the share of that address |
 //! | other IKE | within one allowance. Beyond it, this node answers IKE_SA_INIT with a cookie |
 //! | ESP from the address of a peer, as for an SA that this node's log does not show yet | within the share of that address |
@@ -33,6 +34,12 @@ const PROVEN_BYTES: Rate = Rate { burst: 8 << 20, per_second: 2 << 20 };
 
 /// The bytes of ESP with unknown SPIs from the addresses of all peers.
 const PEER_ESP_BYTES: Rate = Rate { burst: 16 << 20, per_second: 4 << 20 };
+
+/// The bytes of the IKE messages of one established IKE SA, at each worker.
+const SA_BYTES: Rate = Rate { burst: 1 << 20, per_second: 64 << 10 };
+
+/// IKE SAs with the same low bits share their allowances. A peer does not choose these bits.
+const SA_BUCKETS: usize = 1_024;
 
 const CACHED_SPIS: usize = 4_096;
 
@@ -65,6 +72,8 @@ pub(crate) struct Budget {
     workers: u64,
     unproven_ike: Bucket,
     unproven_esp: Bucket,
+    /// For messages from another address than the peer's, and from the peer's.
+    established: Box<[[Bucket; 2]]>,
     proven: RecentUse<IpAddr>,
     peer_esp: RecentUse<IpAddr>,
     /// SPIs of Child SAs, by their low bits.
@@ -80,6 +89,7 @@ impl Budget {
             workers: workers as u64,
             unproven_ike: Bucket::default(),
             unproven_esp: Bucket::default(),
+            established: vec![Default::default(); SA_BUCKETS].into(),
             proven: RecentUse::new(PROVEN_BYTES),
             peer_esp: RecentUse::new(PEER_ESP_BYTES),
             cached: vec![None; CACHED_SPIS].into(),
@@ -114,8 +124,10 @@ impl Budget {
         let Some((known, ours)) = guard.as_ref().zip(receiver_spi(message)) else {
             return Screened::BestEffort;
         };
-        if known.state.record(ours).is_some_and(|record| record.phase == Phase::Established) {
-            return Screened::BestEffort;
+        if let Some(record) = known.state.record(ours).filter(|record| record.phase == Phase::Established) {
+            let is_from_peer = record.ike_path().peer.ip() == peer.ip();
+            let bucket = &mut self.established[ours.0 as usize % SA_BUCKETS][usize::from(is_from_peer)];
+            return relay_if(bucket.take(SA_BYTES, message.len() as u64 + LINK_OVERHEAD, now));
         }
         let cost = self.cost(message.len());
         let mut take_share = || relay_if(self.proven.at(now).take(source_prefix(peer.ip()), cost));

@@ -102,6 +102,19 @@ fn junk_moves_nothing(env: &TestEnv, fixture: &ClusterFixture) -> Result {
     Ok(())
 }
 
+/// Sends 56 MB of INFORMATIONAL requests that have the SPIs of an IKE SA and no valid content.
+fn send_junk_with(spis: u128) -> Result {
+    const LEN: u32 = 1_400;
+    let mut junk = [&spis.to_be_bytes()[..], &[46, 0x20, 37, 0x08], &[0; 4], &LEN.to_be_bytes()].concat();
+    junk.resize(LEN as usize, 0);
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
+    for _ in 0..1_000 {
+        (0..40).try_for_each(|_| socket.send_to(&junk, (SERVICE, 500)).map(drop))?;
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
 fn relay_is_bounded(env: &TestEnv, fixture: &ClusterFixture) -> Result {
     let ClusterFixture { client, cluster } = fixture;
     cluster.wait_rebalanced()?;
@@ -113,22 +126,38 @@ fn relay_is_bounded(env: &TestEnv, fixture: &ClusterFixture) -> Result {
     let requests = Flooder::start(&cluster.client, Traffic::SpoofedInit, SERVICE, FLOOD_LIMIT)?;
     // 28 MB, far more than the relay passes at once.
     wait_until!(TIMEOUT, headers.counts().packets >= 20_000, "the flood is too slow")?;
-    let mut logins = 0;
+    let (mut logins, mut relayed) = (0, None);
     while !unreached.is_empty() {
         ensure!(logins < LOGINS_MAX, "no login reached {unreached:?}");
         logins += 1;
         let name = format!("{BOB}{logins}");
         client.load(&Connection::ipv4_client(&name))?;
         client.initiate_within(&name, TIMEOUT).context(&name)?;
-        let owner = cluster.owner_of(&client.only_sa(&name)?)?;
+        let sa = client.only_sa(&name)?;
+        let owner = cluster.owner_of(&sa)?;
         unreached.retain(|&edge| edge != owner);
+        relayed = Some(sa);
     }
     let packets = headers.counts().packets + requests.counts().packets;
     drop((headers, requests));
-    let bytes = cluster.link_bytes()? - before;
-    let allowed = LINK_MARGIN * (RELAY_BURST + RELAY_RATE * started.elapsed().as_secs_f64());
-    env.note(format_args!("{logins} logins among {packets} packets; {bytes} bytes on the link"));
-    ensure!(bytes as f64 <= allowed, "the nodes sent {bytes} bytes to each other, more than {allowed:.0}");
+    let check_link = |started: Instant, before: u64, flood: &str| -> Result {
+        let bytes = cluster.link_bytes()? - before;
+        let allowed = LINK_MARGIN * (RELAY_BURST + RELAY_RATE * started.elapsed().as_secs_f64());
+        env.note(format_args!("{flood}: {bytes} bytes on the link"));
+        ensure!(
+            bytes as f64 <= allowed,
+            "{flood}: the nodes sent {bytes} bytes to each other, more than {allowed:.0}"
+        );
+        Ok(())
+    };
+    check_link(started, before, &format!("{logins} logins among {packets} packets"))?;
+
+    let (started, before) = (Instant::now(), cluster.link_bytes()?);
+    let relayed = relayed.context("no login was relayed")?;
+    let spis =
+        u128::from_str_radix(&format!("{}{}", relayed.spi_i, relayed.spi_r), 16).context("the SPIs")?;
+    cluster.client.within(move || send_junk_with(spis))??;
+    check_link(started, before, "junk with the SPIs of a tunnel")?;
     ensure!(cluster.counter(DROPPED, "\"relay_budget\"")? > 0, "no packet was counted as over the budget");
     let asked = cluster.edges().next().context("the cluster has no node")?;
     expect_text(&cluster.node(asked).cli_ok(&["diagnose"])?, &["dropped since", "relay_budget"])
