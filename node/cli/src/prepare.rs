@@ -6,7 +6,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_daemon::daemon::prepare::{prepare, runtime_dir};
 use node_observe::stderr::{self, Level};
-use node_steering::tcp_tracking;
+use node_steering::{reassembly, tcp_tracking};
 
 #[derive(Debug, Args)]
 pub struct PrepareArgs {
@@ -21,9 +21,9 @@ pub fn execute(args: &PrepareArgs) -> Result<Exit, UserError> {
     let config = config.ok_or_else(|| invalid().hint(format!("pontoon check {}", report.name)))?;
     let file = std::path::absolute(&args.config).map_err(|error| invalid().why(error))?;
     let report = |change: String| stderr::print(Level::INFO, &change);
-    // The unit starts the daemon even if a path cannot be prepared, so the setting does not wait for that.
+    // The unit starts the daemon even if a path cannot be prepared, so the settings do not wait for that.
     if runtime_dir().is_some() && !config.is_witness() {
-        tcp_tracking::relax().into_iter().for_each(report);
+        tcp_tracking::relax().into_iter().chain(reassembly::harden()).for_each(report);
     }
     prepare(&file, &config, &report).map(|()| Exit::Done)
 }

@@ -60,7 +60,7 @@ health_codes! {
     SnatExhausted, "snat-exhausted", Warning, "run `pontoon diagnose PEER`, which names the remedy; other clients are not affected";
     ConntrackFull, "conntrack-full", Warning, "raise net.netfilter.nf_conntrack_max on all nodes, or limit each client with snat_connections";
     GuardMissing, "guard-missing", Warning, "load nf_tables, or make data_dir writable; until then cleartext may leave after a crash or a boot";
-    RouteConflict, "route-conflict", Warning, "remove the reported route or give it a metric above 50, or narrow the pool or remote_ts";
+    RouteConflict, "route-conflict", Warning, "remove the reported route, or narrow the pool or remote_ts; a metric above 50 suffices only if both have the same prefix";
     DynamicRoutes, "dynamic-routes", Warning, "filter the reported route in the routing daemon, or see `pontoon routes` and docs/clients/bgp.md";
     FirewallDrops, "firewall-drops", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept packets from and to the TUN device in that table, for Docker in DOCKER-USER (docs/deploy/firewalls.md)";
     FirewallBlocks, "firewall-blocks", Warning, "for firewalld or ufw, run `pontoon setup --firewall`; otherwise accept these packets in that chain (docs/deploy/firewalls.md)";

@@ -11,9 +11,6 @@
 //!
 //! With a default route into a tunnel, the `direct` sets hold all other routes of the host. What is left is dropped if it
 //! is forwarded from one of the route's sources, or is an ICMP error that quotes a packet to one.
-//!
-//! The guard also keeps a part of `source_check` in force after a stop or crash: it drops forwarded packets from the outside
-//! whose source is protected. It is not saved for the next boot.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -26,6 +23,7 @@ use node_io::netlink::{Route, Via};
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
 use super::ranges::{Ranges, octets, predecessor, successor, supernets};
+use super::source_guard::SourceGuard;
 use super::{METRIC_OPEN, default_route};
 
 const TABLE: &str = "pontoon_guard";
@@ -47,7 +45,8 @@ pub(super) struct Family {
     pub(super) destination: Expression,
     /// The protocol and types of ICMP errors and redirects, and the position of the quoted destination in one.
     pub(super) errors: (libc::c_int, &'static [u8], Expression),
-    highest: IpAddr,
+    pub(super) quoted_source: Expression,
+    pub(super) highest: IpAddr,
 }
 
 pub(super) const FAMILIES: [Family; 2] = [
@@ -60,6 +59,7 @@ pub(super) const FAMILIES: [Family; 2] = [
         source: Expression::Network { at: 12, len: 4 },
         destination: Expression::Network { at: 16, len: 4 },
         errors: (libc::IPPROTO_ICMP, &[3, 5, 11, 12], Expression::Transport { at: 8 + 16, len: 4 }),
+        quoted_source: Expression::Transport { at: 8 + 12, len: 4 },
         highest: IpAddr::V4(Ipv4Addr::from_bits(u32::MAX)),
     },
     Family {
@@ -71,6 +71,7 @@ pub(super) const FAMILIES: [Family; 2] = [
         source: Expression::Network { at: 8, len: 16 },
         destination: Expression::Network { at: 24, len: 16 },
         errors: (libc::IPPROTO_ICMPV6, &[1, 2, 3, 4], Expression::Transport { at: 8 + 24, len: 16 }),
+        quoted_source: Expression::Transport { at: 8 + 8, len: 16 },
         highest: IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)),
     },
 ];
@@ -189,8 +190,6 @@ impl Policy {
 #[derive(Debug)]
 pub(super) struct Guard {
     tun: String,
-    /// The device from which no protected source is forwarded.
-    outside: Option<String>,
     /// Opened on first use and again after an error, since nf_tables may be loaded later.
     table: Option<Table>,
     /// The policy last written, and the kernel's description of the chains and rules at that time.
@@ -199,20 +198,12 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(tun: &str) -> Guard {
-        Guard { tun: tun.to_owned(), outside: None, table: None, written: None }
+        Guard { tun: tun.to_owned(), table: None, written: None }
     }
 
-    /// From the next `enforce` on, drops the protected sources that arrive on the device `outside`.
-    pub(super) fn check_sources_on(&mut self, outside: Option<&str>) {
-        if self.outside.as_deref() != outside {
-            self.outside = outside.map(str::to_owned);
-            self.written = None;
-        }
-    }
-
-    /// Deletes the table if it exists.
+    /// Deletes the table, and that of `source_guard`, if they exist.
     pub(super) fn remove() -> io::Result<()> {
-        remove_table(TABLE)
+        remove_table(TABLE).and(SourceGuard::remove())
     }
 
     /// Returns the addresses that an earlier process left protected. Fails with `NotFound` if there is no table.
@@ -232,7 +223,7 @@ impl Guard {
                 })
         });
         if !is_intact {
-            table.replace(&content(&policy, &self.tun, self.outside.as_deref()))?;
+            table.replace(&content(&policy, &self.tun))?;
             if written.is_some() {
                 tracing::warn!(table = TABLE, "nftables guard was changed or removed; restored it");
             }
@@ -249,7 +240,7 @@ pub(super) fn remove_table(name: &str) -> io::Result<()> {
     if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
 }
 
-pub(super) fn content(policy: &Policy, tun: &str, outside: Option<&str>) -> Vec<Change> {
+pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
     let rule = |chain, matches: &[Expression], verdict| Change::Rule {
         chain,
         expressions: [matches, &[verdict]].concat(),
@@ -289,25 +280,6 @@ pub(super) fn content(policy: &Policy, tun: &str, outside: Option<&str>) -> Vec<
         ] {
             content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
             content.push(Change::Put { set: name, elements: family.elements(ranges) });
-        }
-        if let Some(outside) = outside {
-            let is_protected = [
-                family.source.clone(),
-                Expression::In(family.protected),
-                family.source.clone(),
-                Expression::NotIn(family.direct_output),
-            ];
-            let from_outside = Expression::device(libc::NFT_META_IIFNAME, outside);
-            // A router may send an error from any address.
-            let is_not_icmp = [
-                Expression::Meta(libc::NFT_META_L4PROTO as u32),
-                Expression::IsNot(vec![family.errors.0 as u8]),
-            ];
-            content.push(rule(
-                FORWARD,
-                &[&from_outside[..], &family.matches(), &is_not_icmp, &is_protected].concat(),
-                Expression::Drop,
-            ));
         }
         for (chain, direct) in [(FORWARD, family.direct_forward), (OUTPUT, family.direct_output)] {
             content.push(rule(chain, &family.destination_in(direct), Expression::Accept));
@@ -352,7 +324,11 @@ impl Family {
     }
 
     /// Returns one condition for each of the family's `ranges`: that it contains the address in `field`.
-    fn within(&self, field: &Expression, ranges: &Ranges) -> impl Iterator<Item = [Expression; 3]> {
+    pub(super) fn within(
+        &self,
+        field: &Expression,
+        ranges: &Ranges,
+    ) -> impl Iterator<Item = [Expression; 3]> {
         let own = ranges.iter().filter(|(first, _)| first.is_ipv4() == self.highest.is_ipv4());
         own.map(|(first, last)| {
             [field.clone(), Expression::AtLeast(octets(first)), Expression::AtMost(octets(last))]

@@ -39,7 +39,9 @@ mod intervals;
 pub mod nat;
 mod neighbour;
 mod proxy;
+mod quotes;
 mod ranges;
+pub mod reassembly;
 mod reception;
 mod reconcile;
 pub mod requirements;
@@ -51,6 +53,7 @@ pub mod rulesets;
 mod saved_guard;
 pub mod snat;
 mod source_check;
+mod source_guard;
 mod sysctl;
 pub mod tcp_tracking;
 

@@ -16,6 +16,7 @@ use super::ranges::{Ranges, host};
 pub struct RoutePlan {
     /// The pools and the routed destinations of children, each with the local selectors of the children that carry it.
     networks: BTreeMap<Network, Vec<Selector>>,
+    pub(super) pools: Ranges,
     /// Whether the node's outer traffic may bypass the routes. Version 1 refuses configurations that need it.
     pub(super) bypasses: bool,
     /// The routed networks that may contain the outer address of a peer.
@@ -72,6 +73,7 @@ impl RoutePlan {
         if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
             plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());
         }
+        plan.pools = Ranges::of(gateway.pools.iter().flat_map(|pool| pool.addresses.iter().copied()));
         for pool in &gateway.pools {
             let local = Vec::from_iter(of_pool.remove(pool.name.as_str()).unwrap_or_default());
             pool.addresses

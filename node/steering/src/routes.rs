@@ -14,16 +14,19 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use ipsec::policy::Network;
+use node_config::networks::masked;
 use node_datapath::transit::TunnelRoutes;
 use node_io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
 use tokio::sync::watch;
 
 use super::bypass::Bypass;
 use super::guard::{Guard, Policy};
+use super::quotes::Quotes;
 use super::ranges::{Ranges, host};
 use super::route_plan::RoutePlan;
 use super::saved_guard::{SavedGuard, has_member};
 use super::source_check::{ForgedSource, SourceCheck};
+use super::source_guard::{SourceGuard, Sources};
 use super::{Config, SteeringError, check, default_route, log_cleanup_error, sysctl};
 
 /// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
@@ -43,6 +46,7 @@ pub struct RouteManager {
     config: Config,
     guard: Guard,
     source_check: SourceCheck,
+    source_guard: SourceGuard,
     /// The cluster has version 5, so that packets are dropped whichever version has applied the configuration.
     drops_forged_sources: bool,
     /// The directory of the saved guard, and the content of that file if it is known.
@@ -88,6 +92,7 @@ impl RouteManager {
             netlink,
             guard: Guard::new(&config.tun),
             source_check: SourceCheck::default(),
+            source_guard: SourceGuard::default(),
             drops_forged_sources: false,
             config,
             data_dir: None,
@@ -257,17 +262,21 @@ impl RouteManager {
         policy.protect_default(&self.plan.default_sources, &foreign, &own);
         let expected = self.plan.remote_hosts.iter().chain(&self.members).copied().collect();
         let leaks = outside.map(|link| policy.leaks(&foreign, link, (&own, &expected))).unwrap_or_default();
-        if open {
-            let tunnelled = self.tunnelled(&policy, &own);
-            let action = self.forged_source();
-            self.source_check.enforce(&self.config, action, &tunnelled);
-            let drops = action == ForgedSource::Drop && outside.is_some();
-            self.guard.check_sources_on(drops.then_some(&self.config.outside.device));
-            let routes = TunnelRoutes(tunnelled.iter().collect());
-            self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
-        }
         if self.plan.bypasses || !open {
             policy.exempt_own(&self.members);
+        }
+        let mut source_guard = Ok(());
+        if open {
+            let tunnelled = self.tunnelled(&policy, &own);
+            let quotes = Quotes::new(&policy, &self.local_networks(&policy, &addresses).await?);
+            let action = self.forged_source();
+            self.source_check.enforce(&self.config, action, &tunnelled, &quotes);
+            let drops =
+                action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
+            source_guard =
+                self.source_guard.enforce(&self.config, drops.then(|| Sources::new(&policy, quotes)));
+            let routes = TunnelRoutes(tunnelled.iter().collect());
+            self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
         }
         let is_saved = self.saved.as_ref().is_some_and(|saved| {
             (&saved.tun, &saved.networks[..], &saved.members, &saved.policy)
@@ -279,8 +288,8 @@ impl RouteManager {
             members: self.members.clone(),
             policy: policy.clone(),
         });
-        let mut outcome =
-            Outcome { guard: self.guard.enforce(policy).err(), conflicts, leaks, ..Outcome::default() };
+        let guard = self.guard.enforce(policy).and(source_guard).err();
+        let mut outcome = Outcome { guard, conflicts, leaks, ..Outcome::default() };
 
         if open {
             let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
@@ -339,6 +348,21 @@ impl RouteManager {
         self.peers.iter().flatten().for_each(|&peer| ranges.insert(peer, peer));
         ranges.remove_all(own);
         ranges
+    }
+
+    /// Returns the pools, except where a route of the host overrides them, and the networks of the inside link.
+    async fn local_networks(&self, policy: &Policy, addresses: &[Address]) -> Result<Ranges, NetlinkError> {
+        let inside = self.netlink.link(&self.config.inside.device).await?.map(|link| link.index);
+        let subnets = |is_inside: bool| {
+            let own = addresses.iter().filter(|own| (Some(own.link) == inside) == is_inside);
+            Ranges::of(own.map(|own| masked(own.ip, own.prefix)))
+        };
+        let mut local = subnets(true);
+        local.remove_all(&subnets(false));
+        let mut pools = self.plan.pools.clone();
+        pools.remove_all(&policy.direct_forward);
+        local.add_all(&pools);
+        Ok(local)
     }
 
     async fn save(&mut self, next: SavedGuard) -> io::Result<()> {

@@ -13,6 +13,7 @@ use node_io::nftables::{Change, Table};
 use tokio::sync::watch;
 
 use crate::forward::{self, PortWatch};
+use crate::quotes::Quotes;
 use crate::ranges::Ranges;
 use crate::requirements::{Requirement, inspect_devices, unmet};
 use crate::{Config, Filter, ForgedSource, Mode, guard, snat, source_check};
@@ -27,12 +28,12 @@ pub fn validate(config: Option<&Config>, lease: Duration, snat: &Snat) -> Vec<Re
     let config = config.unwrap_or(&any);
     let check = |table: io::Result<Table>, content: Vec<Change>| table?.validate(&content);
 
-    let result =
-        check(Table::persistent(TABLE), guard::content(&guard::Policy::default(), &config.tun, None));
+    let result = check(Table::persistent(TABLE), guard::content(&guard::Policy::default(), &config.tun));
     let mut results = vec![describe("the guard", "nf_tables", false, result)];
 
     if config.outside.device != config.inside.device {
-        let content = source_check::content(config, ForgedSource::Drop, &Ranges::default());
+        let content =
+            source_check::content(config, ForgedSource::Drop, &Ranges::default(), &Quotes::default());
         let needs = "nft_fib_inet in forward chains (Linux 5.19)";
         results.push(describe("verify_source", needs, false, check(Table::owned(TABLE), content)));
     }

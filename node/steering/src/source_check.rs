@@ -1,34 +1,36 @@
 //! Drops cleartext from the outside that poses as a tunnel's peer, or as a protected host towards one (RFC 4301, 5.2).
 //!
 //! ```text
-//!   forwarded from the outside device, which has no route to the source:
-//!     an ICMP error ────────────────────> accept      a router may have any address
+//!   forwarded from the outside device:
+//!     an ICMP error ────────────────────> as `quotes` decides
+//!   and if that device has no route to the source:
 //!     a reply to another node's `snat` ─> accept      the owner's connection tracking checks it
 //!     anything else into the TUN ───────> count, drop
 //!     from an address behind a tunnel ──> count, drop
 //! ```
 //!
-//! The table ends with the process. The blackhole routes then drop packets into the tunnels, and `guard` those from
+//! The table ends with the process. The blackhole routes then drop packets into the tunnels, and `source_guard` those from
 //! the pools and the routed networks.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use ipsec::policy::snat::ALIASES;
-use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Count, In, Is, Meta, ReversePath, Transport};
+use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Count, Goto, In, Is, ReversePath};
 use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
 
 use super::Config;
 use super::guard::FAMILIES;
+use super::quotes::Quotes;
 use super::ranges::{Ranges, octets};
 
 const TABLE: &str = "pontoon_sources";
-const CHAIN: &str = "forward";
+const FORWARD: &str = "forward";
+const OUTSIDE: &str = "outside";
 const COUNTER: &str = "forged";
 /// By family.
 const TUNNELLED: [&str; 2] = ["tunnelled4", "tunnelled6"];
 
-const ICMP_REDIRECT: u8 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What happens to a packet that fails the check.
@@ -44,7 +46,7 @@ pub enum ForgedSource {
 #[derive(Debug, Default)]
 pub(super) struct SourceCheck {
     /// The arguments of the last `enforce`, also if the kernel has refused them.
-    enforced: (ForgedSource, Ranges),
+    enforced: (ForgedSource, Ranges, Quotes),
     table: Option<Table>,
     /// The time of the last write, if it has failed.
     failed_at: Option<Instant>,
@@ -55,13 +57,19 @@ pub(super) struct SourceCheck {
 
 impl SourceCheck {
     /// `tunnelled` are the addresses that are routed into the TUN. A device that carries both sides cannot be checked.
-    pub(super) fn enforce(&mut self, config: &Config, action: ForgedSource, tunnelled: &Ranges) {
-        let is_same = (self.enforced.0, &self.enforced.1) == (action, tunnelled);
+    pub(super) fn enforce(
+        &mut self,
+        config: &Config,
+        action: ForgedSource,
+        tunnelled: &Ranges,
+        quotes: &Quotes,
+    ) {
+        let is_same = (self.enforced.0, &self.enforced.1, &self.enforced.2) == (action, tunnelled, quotes);
         let is_retry = self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_INTERVAL);
         if is_same && !is_retry || config.outside.device == config.inside.device {
             return;
         }
-        self.enforced = (action, tunnelled.clone());
+        self.enforced = (action, tunnelled.clone(), quotes.clone());
         self.untaken = self.take_count().unwrap_or_default();
         self.counter = 0;
         let has_failed = self.failed_at.take().is_some();
@@ -71,7 +79,7 @@ impl SourceCheck {
             return;
         }
         let written = table.map_or_else(|| Table::owned(TABLE), Ok).and_then(|mut table| {
-            table.replace(&content(config, action, tunnelled))?;
+            table.replace(&content(config, action, tunnelled, quotes))?;
             Ok(table)
         });
         match written {
@@ -96,26 +104,28 @@ impl SourceCheck {
     }
 }
 
-pub(super) fn content(config: &Config, action: ForgedSource, tunnelled: &Ranges) -> Vec<Change> {
+pub(super) fn content(
+    config: &Config,
+    action: ForgedSource,
+    tunnelled: &Ranges,
+    quotes: &Quotes,
+) -> Vec<Change> {
     let from_outside = Expression::device(libc::NFT_META_IIFNAME, &config.outside.device);
     let into_tunnel = Expression::device(libc::NFT_META_OIFNAME, &config.tun);
     let verdict = if action == ForgedSource::Drop { Expression::Drop } else { Accept };
-    let fails = [ReversePath, Is(vec![0; 4]), Count(COUNTER), verdict];
-    let rule = |parts: &[&[Expression]]| Change::Rule {
-        chain: CHAIN,
-        expressions: [&from_outside[..], &parts.concat()].concat(),
-    };
-    let mut content =
-        vec![Change::Counter { name: COUNTER }, Change::Chain { name: CHAIN, hook: Hook::EarlyForward }];
+    let counted = [Count(COUNTER), verdict];
+    let fails = [&[ReversePath, Is(vec![0; 4])], &counted[..]].concat();
+    let rule = |parts: &[&[Expression]]| Change::Rule { chain: OUTSIDE, expressions: parts.concat() };
+    let mut content = vec![
+        Change::Counter { name: COUNTER },
+        Change::Chain { name: FORWARD, hook: Hook::EarlyForward },
+        Change::Target { name: OUTSIDE },
+        Change::Rule { chain: FORWARD, expressions: [&from_outside[..], &[Goto(OUTSIDE)]].concat() },
+    ];
+    content.extend(quotes.rules(OUTSIDE, &counted));
     for (family, name) in FAMILIES.iter().zip(TUNNELLED) {
         content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
         content.push(Change::Put { set: name, elements: family.elements(tunnelled) });
-        let (icmp, kinds, _) = &family.errors;
-        let is_icmp = [Meta(libc::NFT_META_L4PROTO as u32), Is(vec![*icmp as u8])];
-        for &kind in kinds.iter().filter(|kind| **kind != ICMP_REDIRECT) {
-            let is_kind = [Transport { at: 0, len: 1 }, Is(vec![kind])];
-            content.push(rule(&[&family.matches(), &is_icmp, &is_kind, &[Accept]]));
-        }
     }
     let [ipv4, _] = &FAMILIES;
     let is_alias =

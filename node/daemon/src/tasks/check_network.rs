@@ -1,12 +1,13 @@
 //! Supplies the network checks (`failover::checks`) with this host's devices, routes and echo sockets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use crypto::rng::{OsRng, Rng};
+use ipsec::policy::Network as Prefix;
 use node_config::Interfaces;
 use node_io::LinkWatch;
 use node_io::echo::EchoSocket;
@@ -40,18 +41,28 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
-    /// Returns the network, and the task that keeps it current.
-    pub fn open(interfaces: Interfaces) -> std::io::Result<(HostNetwork, impl Future<Output = ()>)> {
+    /// Returns the network, and the task that keeps it current. The routes to `conflicts` are not checked, because the
+    /// administrator is told to remove them.
+    pub fn open(
+        interfaces: Interfaces,
+        mut conflicts: watch::Receiver<BTreeSet<Prefix>>,
+    ) -> std::io::Result<(HostNetwork, impl Future<Output = ()>)> {
         let (netlink, mut changes) = (Netlink::open().map_err(|error| error.source)?, LinkWatch::open()?);
         let (publish, links) = watch::channel(Default::default());
         let devices = [&interfaces.outside, &interfaces.inside].map(|side| side.device.clone());
         let follow = async move {
             loop {
                 let start = Instant::now();
-                let read = read_links(&netlink, &interfaces).await.map(|links| publish.send_replace(links));
+                let unchecked = conflicts.borrow_and_update().clone();
+                let read = read_links(&netlink, &interfaces, &unchecked)
+                    .await
+                    .map(|links| publish.send_replace(links));
                 tokio::time::sleep(PAUSE.max(PAUSE_FACTOR * start.elapsed())).await;
                 match read {
-                    Ok(_) => drop(tokio::time::timeout(PERIOD, changes.changed()).await),
+                    Ok(_) => tokio::select! {
+                        _ = tokio::time::timeout(PERIOD, changes.changed()) => {}
+                        Ok(()) = conflicts.changed() => {}
+                    },
                     // The host reconciler makes the same requests, and reports a lasting error.
                     Err(error) => tracing::debug!(%error, "cannot read the routes for the network checks"),
                 }
@@ -103,7 +114,11 @@ impl Echo for HostEcho {
     }
 }
 
-async fn read_links(netlink: &Netlink, interfaces: &Interfaces) -> Result<[Link; 2], NetlinkError> {
+async fn read_links(
+    netlink: &Netlink,
+    interfaces: &Interfaces,
+    unchecked: &BTreeSet<Prefix>,
+) -> Result<[Link; 2], NetlinkError> {
     let (addresses, mut routes) = (netlink.addresses().await?, netlink.routes(is_checked).await?);
     routes.sort_by_key(|entry| (entry.route.to.prefix, entry.route.metric, entry.route.to));
     let mut best = BTreeMap::new();
@@ -122,13 +137,17 @@ async fn read_links(netlink: &Netlink, interfaces: &Interfaces) -> Result<[Link;
             own.min_by_key(|ip| (side.addresses.iter().any(|service| service.ip == *ip), ip.is_ipv6()));
         // Behind a NAT, the address of the device may mean another host to the other nodes.
         link.own = side.public.iter().copied().min_by_key(IpAddr::is_ipv6).or(link.own);
-        let mut through =
+        let through =
             routes.iter().filter(|entry| [Via::Link(index), Via::Gateway(index)].contains(&entry.route.via));
-        for entry in through.by_ref().take(ROUTES_MAX) {
+        let (conflicts, wanted): (Vec<&RouteEntry>, Vec<_>) =
+            through.partition(|entry| unchecked.contains(&entry.route.to));
+        let mut wanted = wanted.into_iter();
+        for entry in wanted.by_ref().take(ROUTES_MAX) {
             link.routes.insert(entry.route.to.to_string());
             link.next_hops.extend(entry.router.filter(|_| link.next_hops.len() < NEXT_HOPS_MAX));
         }
-        link.unchecked_routes = Arc::new(through.map(|entry| entry.route.to.to_string()).collect());
+        link.unchecked_routes =
+            Arc::new(wanted.chain(conflicts).map(|entry| entry.route.to.to_string()).collect());
     }
     Ok(links)
 }

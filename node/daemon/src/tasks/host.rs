@@ -7,9 +7,11 @@
 //!
 //! The timer covers what netlink does not report here: sysctls, the nftables guard, and lost notifications.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use ipsec::policy::Network;
 use node_datapath::{DatapathHandle, WorkerCommand};
 use node_io::LinkWatch;
 use node_observe::{HealthCode, Observe};
@@ -32,16 +34,27 @@ pub struct HostMonitor {
     reconciler: Reconciler,
     links: LinkWatch,
     impaired: watch::Sender<bool>,
+    conflicts: watch::Sender<BTreeSet<Network>>,
 }
 
 impl HostMonitor {
     pub fn new(reconciler: Reconciler, links: LinkWatch) -> HostMonitor {
-        HostMonitor { reconciler, links, impaired: watch::Sender::new(false) }
+        HostMonitor {
+            reconciler,
+            links,
+            impaired: watch::Sender::new(false),
+            conflicts: watch::Sender::default(),
+        }
     }
 
     /// Subscribes to a flag that is true while this node cannot forward.
     pub fn impaired(&self) -> watch::Receiver<bool> {
         self.impaired.subscribe()
+    }
+
+    /// Subscribes to the destinations of the routes that `route-conflict` names.
+    pub fn conflicts(&self) -> watch::Receiver<BTreeSet<Network>> {
+        self.conflicts.subscribe()
     }
 
     pub async fn run(
@@ -64,6 +77,10 @@ impl HostMonitor {
             let unconfirmed = failed && !failed_before && !report.faults.iter().any(is_link_loss);
             failed_before = failed;
             if !unconfirmed {
+                let conflicts: BTreeSet<_> =
+                    report.conflicts.iter().chain(&report.leaks).map(|it| it.to).collect();
+                self.conflicts
+                    .send_if_modified(|known| std::mem::replace(known, conflicts.clone()) != conflicts);
                 publish(&report, observe);
                 self.impaired.send_if_modified(|impaired| std::mem::replace(impaired, failed) != failed);
             }

@@ -4,6 +4,7 @@
 use testbed_net::world::networkd::Networkd;
 use testbed_net::world::{echo, pontoon};
 
+use super::sources::Outside;
 use crate::host_reconcile::{TIMEOUT, wait_healthy, wait_unhealthy, wait_warning};
 use crate::prelude::*;
 use crate::wire::send_probes;
@@ -157,6 +158,14 @@ fn other_routes(env: &TestEnv) -> Result {
     let leaked = wire.leaked(&world.server, "10.20.6.1")?;
     ensure!(leaked == 0, "{leaked} packets left in clear by a more specific route");
     wait_warning(&node, "route-conflict", "10.20.6.0/24")?;
+    gateway.ip(&format!("route add 10.12.0.0/24 via {SERVER}"))?;
+    let is_checked =
+        |route| std::fs::read_to_string(node.data_dir().join("checks")).is_ok_and(|it| it.contains(route));
+    wait_until!(
+        TIMEOUT,
+        is_checked("10.12.0.0/24") && !is_checked("10.20.6.0/24"),
+        "removing the reported route would fail a network check"
+    )?;
     gateway.ip("route del 10.20.6.0/24")?;
     wait_healthy(&node)?;
 
@@ -234,10 +243,25 @@ fn default_route(env: &TestEnv) -> Result {
         !reply(&SERVER.to_string())?.contains("Time to live"),
         "an error has quoted a packet to local_ts"
     );
-    world.client.ip(&format!("address del {}/32 dev lo", INTERNET[0]))?;
     wait_healthy(&node)?;
 
     node.kill()?;
+    let (outside, server) = (Outside::watch(&world)?, "10.10.0.78");
+    ensure!(
+        !outside.forwards_datagram(INTERNET[0], server)?,
+        "after a crash, cleartext from the Internet passes"
+    );
+    ensure!(outside.forwards_datagram(INTERNET[0], "10.11.0.9")?, "cleartext outside local_ts is dropped");
+    let neighbour = CLIENT.to_string();
+    ensure!(
+        !outside.forwards_error(&neighbour, server, Some(INTERNET[0]))?,
+        "an error about a tunnel's packet passes"
+    );
+    ensure!(
+        outside.forwards_error(&neighbour, server, Some(&neighbour))?,
+        "an error about the link is dropped"
+    );
+    world.client.ip(&format!("address del {}/32 dev lo", INTERNET[0]))?;
     gateway.load_ruleset(&gateway.run("nft", &["list ruleset"])?)?;
     gateway.run("nft", &["flush ruleset"])?;
     check("after a crash, without the guard")?;

@@ -1,6 +1,9 @@
 //! A host on the outside link cannot pose as a client or as a server (docs/deploy/host.md#forged-sources).
 
-use std::net::UdpSocket;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use socket2::{Domain, Protocol, Socket, Type};
+use testbed_net::world::pontoon;
 
 use crate::host_reconcile::{TIMEOUT, wait_warning};
 use crate::prelude::*;
@@ -38,15 +41,8 @@ fn forged_sources(env: &TestEnv) -> Result {
         outsider.address("lo", &format!("{source}/128"))?;
         outsider.ip(&format!("-6 rule add pref 1 from {source} lookup 50"))?;
     }
-    let chain = format!("type filter hook postrouting priority 0; udp dport {PORT} counter drop");
-    world.gateway.run("nft", &[&format!("table inet passed {{ chain out {{ {chain}; }}; }}")])?;
-    let is_forwarded = |from: &'static str, to: &'static str| -> Result<bool> {
-        let passed = || world.gateway.counted_packets("table inet passed");
-        let before = passed()?;
-        // A veth pair delivers the packet within the call.
-        outsider.within(move || UdpSocket::bind((from, 0))?.send_to(b"knock", (to, PORT)))??;
-        Ok(passed()? > before)
-    };
+    let outside = Outside::watch(&world)?;
+    let is_forwarded = |from, to| outside.forwards_datagram(from, to);
     let forged = [
         (OTHER_CLIENT, "10.10.0.78"),
         (OTHER_SERVER, "10.99.0.78"),
@@ -63,8 +59,36 @@ fn forged_sources(env: &TestEnv) -> Result {
     ensure!(dropped == 4.0, "{dropped} drops are counted");
     world.client.run("ping", &["-nqc1", "-W5", &SERVER.to_string()])?;
 
+    let check_errors = |when: &str| -> Result {
+        for (from, to, quoted, passes) in [
+            (INTERNET, "10.10.0.78", "10.99.0.78", false),
+            (OTHER_CLIENT, "10.10.0.78", "10.99.0.78", false),
+            (OTHER_CLIENT6, "fd00:10::78", "fd00:99::78", false),
+            // The router's own address does not matter.
+            (OTHER_CLIENT, "10.10.0.78", INTERNET, true),
+            (OTHER_CLIENT6, "fd00:10::78", "2001:db8:9::9", true),
+        ] {
+            let has_passed = outside.forwards_error(from, to, Some(quoted))?;
+            ensure!(has_passed == passes, "{when}, an error from {from} about {quoted} passes: {has_passed}");
+        }
+        ensure!(
+            !outside.forwards_error(INTERNET, "10.10.0.78", None)?,
+            "{when}, an error without a quote passes"
+        );
+        Ok(())
+    };
+    check_errors("while the node runs")?;
+    for (quoted, passes) in [(INTERNET, true), (OTHER_SERVER, false)] {
+        let has_passed = outside.forwards_error(OTHER_SERVER, "10.99.0.78", Some(quoted))?;
+        ensure!(has_passed == passes, "an error to a client about {quoted} passes: {has_passed}");
+    }
+
     node.kill()?;
+    world.gateway.load_ruleset(&world.gateway.run("nft", &["list ruleset"])?)?;
+    let node_toml = node.data_dir().with_file_name("node.toml");
+    exec::run(world.gateway.command(pontoon::program()?).args(["guard", "--config"]).arg(&node_toml))?;
     ensure!(!is_forwarded(OTHER_CLIENT, "10.10.0.78")?, "after a crash, a client's source is forwarded");
+    check_errors("after a crash")?;
     node.restart_and_wait()?;
 
     node.apply(&format!("{}\n[routing]\nverify_source = false\n", Gateway::default().toml()))?;
@@ -76,4 +100,56 @@ fn forged_sources(env: &TestEnv) -> Result {
         )?;
     }
     node.wait_health("forged-sources", None, TIMEOUT)
+}
+
+/// Sends from the outside link, and tells whether the gateway would have forwarded the packet.
+pub(super) struct Outside<'a>(&'a World);
+
+impl Outside<'_> {
+    pub(super) fn watch(world: &World) -> Result<Outside<'_>> {
+        let kinds = [&format!("udp dport {PORT}"), "icmp code frag-needed", "icmpv6 type packet-too-big"];
+        let rules = kinds.map(|kind| format!("iif {OUTER_DEVICE} {kind} goto count;")).concat();
+        let out = format!("chain out {{ type filter hook postrouting priority 0; {rules} }}");
+        world
+            .gateway
+            .run("nft", &[&format!("table inet passed {{ chain count {{ counter drop; }}; {out}; }}")])?;
+        Ok(Outside(world))
+    }
+
+    pub(super) fn forwards_datagram(&self, from: &'static str, to: &'static str) -> Result<bool> {
+        self.forwards(move || UdpSocket::bind((from, 0))?.send_to(b"knock", (to, PORT)))
+    }
+
+    /// Sends "packet too big" about a packet from `to` to `quoted`.
+    pub(super) fn forwards_error(&self, from: &str, to: &str, quoted: Option<&str>) -> Result<bool> {
+        let ip = |text: &str| text.parse::<IpAddr>().context("an address");
+        let (from, to) = (SocketAddr::new(ip(from)?, 0), SocketAddr::new(ip(to)?, 0));
+        let octets = |ip: IpAddr| match ip {
+            IpAddr::V4(ip) => ip.octets().to_vec(),
+            IpAddr::V6(ip) => ip.octets().to_vec(),
+        };
+        // The ICMP header and the quoted header up to its addresses. A gateway does not verify the checksums.
+        let (protocol, start) = if to.is_ipv4() {
+            (Protocol::ICMPV4, &[3, 4, 0, 0, 0, 0, 2, 64, 0x45, 0, 5, 0, 0, 0, 0x40, 0, 64, 17, 0, 0][..])
+        } else {
+            (Protocol::ICMPV6, &[2, 0, 0, 0, 0, 0, 5, 0, 0x60, 0, 0, 0, 5, 0, 17, 64][..])
+        };
+        let mut error = [start, &octets(to.ip())].concat();
+        if let Some(quoted) = quoted {
+            error.extend(octets(ip(quoted)?).into_iter().chain([0; 8]));
+        }
+        self.forwards(move || {
+            let socket = Socket::new(Domain::for_address(to), Type::RAW, Some(protocol))?;
+            socket.bind(&from.into())?;
+            socket.send_to(&error, &to.into())
+        })
+    }
+
+    fn forwards(&self, send: impl FnOnce() -> std::io::Result<usize> + Send + 'static) -> Result<bool> {
+        let passed = || self.0.gateway.counted_packets("table inet passed");
+        let before = passed()?;
+        // A veth pair delivers the packet within the call.
+        self.0.client.within(send)??;
+        Ok(passed()? > before)
+    }
 }

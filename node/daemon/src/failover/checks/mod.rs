@@ -55,7 +55,7 @@ pub struct Link {
     pub monitored: Vec<IpAddr>,
     /// The networks that are routed through the device.
     pub routes: BTreeSet<String>,
-    /// Those beyond the limit of `routes`. A new route can displace a checked one, which is then not missing.
+    /// Those in conflict with a tunnel, or beyond the limit of `routes`. A new route can displace a checked one, which is then not missing.
     pub unchecked_routes: Arc<BTreeSet<String>>,
     /// The sysctl to set, if IPv6 forwarding makes the device ignore router advertisements.
     pub advertisements_fix: Option<String>,

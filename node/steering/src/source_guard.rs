@@ -1,0 +1,101 @@
+//! The part of `source_check` that stays in force after a stop or crash, and on a kernel that refuses that check.
+//!
+//! ```text
+//!   forwarded from the outside device, and not into the TUN:
+//!     an ICMP error ───────────────────────────────────────────────> as `quotes` decides
+//!     from a pool or routed network ───────────────────────────────> drop
+//!     to a source of a default route into a tunnel, unless direct ─> drop
+//! ```
+//!
+//! The table has no owner. Only a daemon with a configuration changes it, and it is not saved for the next boot.
+
+use std::io;
+
+use node_io::nftables::Expression::{Accept, Drop, Goto, In, NotIn};
+use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
+
+use super::Config;
+use super::guard::{FAMILIES, Policy, remove_table};
+use super::quotes::Quotes;
+use super::ranges::Ranges;
+
+const TABLE: &str = "pontoon_source_guard";
+const FORWARD: &str = "forward";
+const OUTSIDE: &str = "outside";
+/// By family.
+const SETS: [[&str; 2]; 2] = [["protected4", "direct4"], ["protected6", "direct6"]];
+
+/// What the table contains.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Sources {
+    protected: Ranges,
+    /// The sources that may arrive in clear.
+    direct: Ranges,
+    default_sources: Ranges,
+    quotes: Quotes,
+}
+
+impl Sources {
+    pub(super) fn new(policy: &Policy, quotes: Quotes) -> Sources {
+        Sources {
+            protected: policy.protected.clone(),
+            direct: policy.direct_output.clone(),
+            default_sources: policy.default_sources.clone(),
+            quotes,
+        }
+    }
+}
+
+/// Keeps the kernel's table equal to `Sources`.
+#[derive(Debug, Default)]
+pub(super) struct SourceGuard {
+    /// The content last written, and the kernel's description of the rules at that time.
+    written: Option<(Sources, Vec<Vec<u8>>)>,
+}
+
+impl SourceGuard {
+    /// Deletes the table if it exists.
+    pub(super) fn remove() -> io::Result<()> {
+        remove_table(TABLE)
+    }
+
+    /// Writes the table unless the kernel has it. Without `sources`, deletes it.
+    pub(super) fn enforce(&mut self, config: &Config, sources: Option<Sources>) -> io::Result<()> {
+        let Some(sources) = sources else { return SourceGuard::remove() };
+        let mut table = Table::persistent(TABLE)?;
+        let is_intact = self.written.as_ref().is_some_and(|(written, rules)| {
+            *written == sources && table.describe(&[FORWARD]).is_ok_and(|found| found == *rules)
+        });
+        if !is_intact {
+            table.replace(&content(config, &sources))?;
+            self.written = Some((sources, table.describe(&[FORWARD])?));
+        }
+        Ok(())
+    }
+}
+
+fn content(config: &Config, sources: &Sources) -> Vec<Change> {
+    let rule = |chain, parts: &[&[Expression]]| Change::Rule { chain, expressions: parts.concat() };
+    let from_outside = Expression::device(libc::NFT_META_IIFNAME, &config.outside.device);
+    let into_tunnel = Expression::device(libc::NFT_META_OIFNAME, &config.tun);
+    let mut content = vec![
+        Change::Chain { name: FORWARD, hook: Hook::Forward },
+        Change::Target { name: OUTSIDE },
+        rule(FORWARD, &[&from_outside, &[Goto(OUTSIDE)]]),
+    ];
+    content.extend(sources.quotes.rules(OUTSIDE, &[Drop]));
+    content.push(rule(OUTSIDE, &[&into_tunnel, &[Accept]]));
+    for (family, [protected, direct]) in FAMILIES.iter().zip(SETS) {
+        for (name, ranges) in [(protected, &sources.protected), (direct, &sources.direct)] {
+            content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
+            content.push(Change::Put { set: name, elements: family.elements(ranges) });
+        }
+        let drops_unless_direct = [family.source.clone(), NotIn(direct), Drop];
+        let is_protected = [family.source.clone(), In(protected)];
+        content.push(rule(OUTSIDE, &[&family.matches(), &is_protected, &drops_unless_direct]));
+        for to in family.within(&family.destination, &sources.default_sources) {
+            content.push(rule(OUTSIDE, &[&family.matches(), &to, &drops_unless_direct]));
+        }
+    }
+    content
+}
