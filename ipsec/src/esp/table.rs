@@ -222,6 +222,11 @@ impl Table {
         self.own = OwnAddresses::new(addresses);
     }
 
+    /// Returns true if one of those sockets has sent this inner packet.
+    pub fn is_own_packet(&self, flow: &Flow) -> bool {
+        self.own.has_sent(flow)
+    }
+
     /// Starts serving a segment assigned to the running incarnation under `epoch`. A higher epoch invalidates all
     /// blocks and sealing keys of the segment; a released epoch cannot be served again.
     pub fn serve(&mut self, segment: Segment, epoch: Epoch) -> Result<(), TableError> {

@@ -68,7 +68,11 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Keepalive(paths) => paths.iter().for_each(|path| self.send_keepalive(path)),
             WorkerCommand::Link(link) => self.relay.set_link(link),
-            WorkerCommand::Senders(senders) => self.relay.senders = senders,
+            WorkerCommand::Senders(senders) => {
+                let of_other_nodes = senders.iter().map(|(ip, _)| *ip);
+                self.table.set_own_addresses(super::ports::addresses(&self.ports).chain(of_other_nodes));
+                self.relay.senders = senders;
+            }
             WorkerCommand::TunnelRoutes(routes) => self.transit.routes = routes,
             WorkerCommand::KeepInitialRequests => self.relay.keeps_initial = true,
             WorkerCommand::Owners(owners) => {

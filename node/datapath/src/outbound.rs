@@ -18,7 +18,7 @@ use ipsec::esp::{ChildIndex, DropReason, Flow, Sealer, tunnel};
 use ipsec::mutants::Mutant;
 use ipsec::policy::snat::is_alias;
 use ipsec::record::Side;
-use ipsec::types::{ChildSpi, Millis};
+use ipsec::types::{ChildSpi, Millis, Segment};
 use ipsec::wire::Class;
 use node_io::clock::Clock;
 use node_io::{Route, Segments};
@@ -70,7 +70,9 @@ impl<C: Clock> EventLoop<C> {
             if packets.len() == 1 {
                 moderation.count_single();
             }
-            let Some(segment) = segment.filter(|segment| !core.serves(*segment)) else {
+            // `send` drops this node's own IKE and ESP. Behind a NAT, the owner would not recognise their source.
+            let is_relayed = |segment: &Segment| !core.serves(*segment) && !core.table.is_own_packet(flow);
+            let Some(segment) = segment.filter(is_relayed) else {
                 core.send(now, flow, &mut packets);
                 continue;
             };

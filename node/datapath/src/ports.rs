@@ -35,6 +35,8 @@ impl PortKind {
 pub struct Port {
     /// The address that peers see. The port number applies only to UDP.
     pub local: SocketAddr,
+    /// The address of the socket. It differs from `local` behind a 1:1 NAT.
+    pub(super) bound: IpAddr,
     pub carries: PortKind,
     pub(super) outside: Box<dyn Outside>,
     pub(super) batch: SendBatch,
@@ -43,8 +45,17 @@ pub struct Port {
 
 impl Port {
     pub fn new(local: SocketAddr, carries: PortKind, outside: Box<dyn Outside>) -> Port {
-        Port { local, carries, outside, batch: SendBatch::new(), intake: Intake::new() }
+        Port { local, bound: local.ip(), carries, outside, batch: SendBatch::new(), intake: Intake::new() }
     }
+
+    pub fn bound_to(self, bound: IpAddr) -> Port {
+        Port { bound, ..self }
+    }
+}
+
+/// Returns the addresses that the packets of these ports have, on this host and beyond a NAT.
+pub(super) fn addresses(ports: &[Port]) -> impl Iterator<Item = IpAddr> {
+    ports.iter().flat_map(|port| [port.local.ip(), port.bound])
 }
 
 /// Classifies a datagram received on a port of this kind.

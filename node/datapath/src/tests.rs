@@ -40,6 +40,8 @@ mod workers;
 
 const SEGMENT: Segment = Segment(7);
 const EPOCH: Epoch = Epoch(3);
+/// The address of the socket for port 4500, as behind a 1:1 NAT.
+const BOUND: [u8; 4] = [10, 1, 0, 11];
 const IKE: Spi = Spi(0x0700_0000_0000_0001);
 const INNER: Header =
     Header { payload: RelayPayload::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
@@ -127,7 +129,7 @@ impl TestWorker {
         let (inside, inside_handle) = FakeInside::new(Offload { tso: true, uso: true });
         let ports = vec![
             Port::new(address("192.0.2.1:500"), PortKind::Ike, Box::new(ike)),
-            Port::new(address("192.0.2.1:4500"), PortKind::NatT, Box::new(nat_t)),
+            Port::new(address("192.0.2.1:4500"), PortKind::NatT, Box::new(nat_t)).bound_to(BOUND.into()),
             Port::new(address("192.0.2.1:0"), PortKind::Esp, Box::new(esp)),
         ];
         let (commands, queue) = mpsc::channel(16);

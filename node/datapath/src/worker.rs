@@ -132,7 +132,7 @@ impl<C: Clock> EventLoop<C> {
         }
         let coalescer = Coalescer::new(inside.offload());
         let mut table = Table::new();
-        table.set_own_addresses(ports.iter().map(|port| port.local.ip()));
+        table.set_own_addresses(super::ports::addresses(&ports));
         Ok(EventLoop {
             core: WorkerCore {
                 table,

@@ -74,7 +74,9 @@ async fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports),
             let sockets = UdpSocket::open_group(local, config.workers, &steering)
                 .map_err(|OpenError { source, .. }| StartError::bind(local, "udp", source))?;
             for (worker, socket) in workers.iter_mut().zip(sockets) {
-                worker.ports.push(Port::new((dialled, port).into(), carries, Box::new(socket)));
+                worker
+                    .ports
+                    .push(Port::new((dialled, port).into(), carries, Box::new(socket)).bound_to(address.ip));
             }
         }
         let local = SocketAddr::new(address.ip, 0);
@@ -86,7 +88,9 @@ async fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports),
                 },
                 _ => StartError::bind(local, "esp", source),
             })?;
-            worker.ports.push(Port::new((dialled, 0).into(), PortKind::Esp, Box::new(socket)));
+            worker
+                .ports
+                .push(Port::new((dialled, 0).into(), PortKind::Esp, Box::new(socket)).bound_to(address.ip));
         }
     }
     start_workers(workers)

@@ -186,6 +186,28 @@ fn inner_packet_is_relayed_to_owner_and_sent_to_client() {
 }
 
 #[test]
+fn esp_of_any_node_enters_no_tunnel() {
+    let (other_node, client) = ([10, 1, 0, 12], [10, 9, 0, 7]);
+    let esp = |from, to| {
+        let mut packet = udp(from, to, 40, true);
+        packet[20..24].copy_from_slice(&[0x11, 0x94, 0x11, 0x94]);
+        packet
+    };
+    let (mut wrong, socket) = wrong_node();
+    wrong.receive_inner(&esp(BOUND, client));
+    assert_eq!((socket.take().len(), wrong.dropped(DropReason::Nested)), (0, 1));
+
+    let mut owner = TestWorker::serving(1_000);
+    owner.execute(vec![WorkerCommand::Senders(vec![(other_node.into(), GONE)])]);
+    for node in [BOUND, other_node] {
+        let nested = owner.client_seals(&esp(client, node));
+        owner.receive_outer(&nested);
+        owner.receive_inner(&esp(node, client));
+    }
+    assert_eq!(owner.dropped(DropReason::Nested), 4);
+}
+
+#[test]
 fn relay_uses_longest_prefix_across_cluster() {
     let (mut wrong, socket) = wrong_node();
     let site = Spi(0x0800_0000_0000_0009);
