@@ -81,7 +81,7 @@ pub fn deletion(gateway: &Gateway, record: &IkeRecord, utc: Millis) -> Option<De
         Err(denial) => return Some(Deletion::Ike(denial)),
     };
     let open = || record.children.iter().filter(|child| !matches!(child.phase, ChildPhase::Closing { .. }));
-    let narrowed = open().filter(|child| restricted(connection, record, child).is_some());
+    let narrowed = open().filter(|child| restricted(gateway, connection, record, child).is_some());
     let narrowed: Vec<ChildSpi> = narrowed.map(|child| child.spi_in).collect();
     match narrowed.len() {
         0 => None,
@@ -105,6 +105,7 @@ pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Resul
 
 /// Returns the local and remote selectors of `child` that `connection` still admits, or `None` if it admits all.
 pub fn restricted(
+    gateway: &Gateway,
     connection: &Connection,
     record: &IkeRecord,
     child: &ChildRecord,
@@ -113,7 +114,8 @@ pub fn restricted(
         return Some(Default::default());
     };
     let local = &*policy.local_selectors(&[record.path.local.ip()]);
-    let remote = &*policy.remote_selectors(&peer_addresses(connection, record));
+    let peer = policy.has_dynamic_remote().then(|| peer_addresses(gateway, connection, record));
+    let remote = &*policy.remote_selectors(&peer.unwrap_or_default());
     let within = |used: &[Selector], allowed| used.iter().all(|selector| is_covered(selector, allowed));
     if within(&child.local_ts, local) && within(&child.remote_ts, remote) {
         return None;
@@ -164,11 +166,10 @@ pub(crate) fn secrets_for(
 }
 
 /// Returns the addresses that a `dynamic` remote selector may keep: the leased ones, or without a pool the outer one.
-fn peer_addresses(connection: &Connection, record: &IkeRecord) -> Vec<IpAddr> {
-    if connection.pools.is_empty() {
-        vec![record.path.peer.ip().to_canonical()]
-    } else {
-        record.inner_addresses.clone()
+fn peer_addresses(gateway: &Gateway, connection: &Connection, record: &IkeRecord) -> Vec<IpAddr> {
+    match peer_address::ProvenAddress::of(connection, record.path) {
+        Some(proven) => Vec::from_iter(proven.as_selector(connection, gateway)),
+        None => record.inner_addresses.clone(),
     }
 }
 

@@ -20,7 +20,7 @@ pub trait View {
     fn records(&self) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SA of the Child SA with this inbound SPI.
     fn ike_of(&self, child: ChildSpi) -> Option<Spi>;
-    /// Returns the IKE SAs of this peer identity and connection, in all segments and phases.
+    /// Returns the IKE SAs of this connection and peer identity, in any spelling, in all segments and phases.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
@@ -46,6 +46,10 @@ pub trait View {
     ) -> Option<IpAddr>;
     /// Returns the IKE SA that holds this inner address.
     fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>>;
+    /// Returns true if a connection other than the named one has learned a route to `address`. A default route does not count.
+    fn is_learned_elsewhere(&self, _address: IpAddr, _connection: &str) -> bool {
+        false
+    }
     fn user(&self, name: &UserName) -> Option<&ManagedUser>;
     /// Returns the managed users as whom the peer has authenticated: with a password, or with a certificate that the
     /// cluster issued for their names.

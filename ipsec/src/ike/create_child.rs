@@ -164,7 +164,7 @@ impl Endpoint {
         let agreed = match request.replaces {
             Some(old) => agree_rekey(connection, old, offer, ts_i, ts_r, request.create_child_sa)?,
             None => {
-                let peer = dynamic_addresses(ctx.gateway, connection, record, request.inner_addresses);
+                let peer = dynamic_addresses(connection, record, request.inner_addresses, ctx);
                 agree_new(
                     connection,
                     offer,
@@ -367,15 +367,17 @@ pub(super) fn with_leases(requested: &Ts, leased: &[IpAddr]) -> Ts {
 /// Returns the addresses that a peer may select as its own in a new Child SA: its leases or, on a connection without a
 /// pool, its proven outer address.
 pub(super) fn dynamic_addresses(
-    gateway: &Gateway,
     connection: &Connection,
     record: &IkeRecord,
     leases: &[IpAddr],
+    ctx: &Context<'_>,
 ) -> Vec<IpAddr> {
-    match ProvenAddress::of(connection, record.path) {
-        Some(proven) => Vec::from_iter(proven.as_selector(connection, gateway)),
-        None => leases.to_vec(),
-    }
+    let Some(proven) = ProvenAddress::of(connection, record.path) else { return leases.to_vec() };
+    let is_free = |address: &IpAddr| {
+        connection.remote_address.hosts().any(|host| host == *address)
+            || !ctx.view.is_learned_elsewhere(*address, &connection.name)
+    };
+    Vec::from_iter(proven.as_selector(connection, ctx.gateway).filter(is_free))
 }
 
 /// Returns the remote selectors of our request for `policy`. They have the peer's outer address only if the peer's own

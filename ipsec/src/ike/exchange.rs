@@ -64,7 +64,7 @@ impl RequestOutcome {
         let kind = notify.kind;
         let mut outcome = RequestOutcome::refuse(notify);
         if kind != NotifyType::INVALID_KE_PAYLOAD {
-            let refused = diagnosis::child::refused(record, request, kind, ctx.gateway);
+            let refused = diagnosis::child::refused(record, request, kind, ctx);
             let rekey = |child, diagnosis| Event::RekeyFailed {
                 ike: record.into(),
                 child,

@@ -144,7 +144,8 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
         }
     }
     for record in lab.records.values().filter(|it| it.phase == Phase::Established) {
-        let left = admission::restricted(&lab.gateway.connections[0], record, &record.children[0]);
+        let left =
+            admission::restricted(&lab.gateway, &lab.gateway.connections[0], record, &record.children[0]);
         assert_eq!(left.unwrap().0, selectors(&["10.10.0.0/25"]));
     }
     lab.sleep(DELETE_INTERVAL_MS - 1);

@@ -321,6 +321,26 @@ fn forged_source_does_not_become_a_selector() {
 }
 
 #[test]
+fn outer_address_that_another_connection_has_learned_is_no_selector() {
+    let (mut lab, client) = log_in(without_pool(), without_address(), false);
+    lab.cluster.learned.push(net("198.51.100.0/24"));
+    assert!(hosts_of_new_child(&mut lab, &client, HOME).is_empty());
+}
+
+#[test]
+fn child_for_an_outer_address_closes_when_another_connection_gets_that_network() {
+    let (mut lab, _) = log_in(without_pool(), without_address(), false);
+    let deletion =
+        |lab: &Lab| ipsec::admission::deletion(&lab.gateway, &lab.only(), ipsec::types::Millis(lab.now));
+    assert!(lab.only().selects_outer_address() && deletion(&lab).is_none());
+    let mut site = without_pool().connections.remove(0);
+    site.name = "site".into();
+    site.children[0].remote_ts = vec![Selector::network(net("198.51.100.0/24"))];
+    lab.gateway.connections.push(site);
+    assert!(deletion(&lab).is_some());
+}
+
+#[test]
 fn outer_address_in_a_local_ts_is_a_selector_only_if_it_is_listed() {
     for (local_ts, is_listed, expected) in [
         ("198.51.100.0/24", false, false),

@@ -68,6 +68,14 @@ impl LearnedRoutes {
         (GUARDED_TOTAL_MAX - total).min(GUARDED_PER_CHILD_MAX - self.get(name).map_or(0, Prefixes::len))
     }
 
+    /// Returns true if a connection other than the named one has a prefix, announced or withdrawn, that contains `ip`. A default
+    /// route and its two halves do not count.
+    pub fn routes_elsewhere(&self, ip: IpAddr, connection: &str) -> bool {
+        let networks: Vec<Network> = (2..=128).map_while(|prefix| Network::containing(ip, prefix)).collect();
+        let mut others = self.iter().filter(|(name, _)| name.connection != connection);
+        others.any(|(_, prefixes)| networks.iter().any(|network| prefixes.contains_key(network)))
+    }
+
     /// Adds the announced routes of a child to its configured ones.
     pub fn added_to(&self, mut routing: Routing, connection: &str, child: &str) -> Routing {
         if let Some(routes) = routing.routes.as_mut().filter(|_| !self.is_empty()) {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::{Cause, Failure, format};
+use crate::ike::Context;
 use crate::ike::create_child::{dynamic_addresses, with_leases};
 use crate::ike::negotiate::overlaps;
 use crate::limits::CHILDREN_PER_IKE_SA;
@@ -25,9 +26,9 @@ pub fn refused(
     record: &IkeRecord,
     (requested, payloads): (Requested<'_>, &Payloads),
     notify: NotifyType,
-    gateway: &Gateway,
+    ctx: &Context<'_>,
 ) -> Failure {
-    let Some(connection) = gateway.connection(&record.connection) else {
+    let Some(connection) = ctx.gateway.connection(&record.connection) else {
         return Failure::from(Cause::Reconfigured.because("the connection was removed")).of_sa(record);
     };
     let offer = || payloads.sa().map(|offer| format::proposals(&offer.proposals)).unwrap_or_default();
@@ -46,14 +47,14 @@ pub fn refused(
         (NotifyType::NO_PROPOSAL_CHOSEN, _) => {
             let failure =
                 Failure::from(Cause::EspProposal.because("no ESP proposal in common")).offered(offer());
-            match nearest_child(record, connection, (requested, payloads), gateway) {
+            match nearest_child(record, connection, (requested, payloads), ctx) {
                 Some(child) => failure.accepted(format::esp(child)),
                 None => failure,
             }
         }
-        (NotifyType::TS_UNACCEPTABLE, _) => selectors(record, connection, (requested, payloads), gateway),
+        (NotifyType::TS_UNACCEPTABLE, _) => selectors(record, connection, (requested, payloads), ctx),
         (NotifyType::INTERNAL_ADDRESS_FAILURE | NotifyType::FAILED_CP_REQUIRED, _) => {
-            no_lease(connection, payloads, gateway)
+            no_lease(connection, payloads, ctx.gateway)
         }
         (NotifyType::NO_ADDITIONAL_SAS, _) if record.children.len() < CHILDREN_PER_IKE_SA => {
             Cause::SelectorLimit
@@ -76,13 +77,13 @@ fn addresses<'a>(
     record: &'a IkeRecord,
     connection: &Connection,
     requested: Requested<'a>,
-    gateway: &Gateway,
+    ctx: &Context<'_>,
 ) -> (&'a [IpAddr], Vec<IpAddr>) {
     let leases = match requested {
         Requested::FirstChild(leases) => leases,
         _ => &record.inner_addresses[..],
     };
-    (leases, dynamic_addresses(gateway, connection, record, leases))
+    (leases, dynamic_addresses(connection, record, leases, ctx))
 }
 
 /// Returns the child that is rekeyed, or else the first whose selectors match the request.
@@ -90,12 +91,12 @@ fn nearest_child<'a>(
     record: &IkeRecord,
     connection: &'a Connection,
     (requested, payloads): (Requested<'_>, &Payloads),
-    gateway: &Gateway,
+    ctx: &Context<'_>,
 ) -> Option<&'a Child> {
     if let Requested::ChildRekey(old) = requested {
         return connection.children.iter().find(|child| child.name == old.name);
     }
-    let (leases, peer) = addresses(record, connection, requested, gateway);
+    let (leases, peer) = addresses(record, connection, requested, ctx);
     let (ts_i, ts_r) = (with_leases(payloads.ts_i()?, leases), payloads.ts_r()?);
     connection.children.iter().find(|child| {
         overlaps(ts_r, &child.local_selectors(&[record.path.local.ip()]))
@@ -107,9 +108,9 @@ fn selectors(
     record: &IkeRecord,
     connection: &Connection,
     (requested, payloads): (Requested<'_>, &Payloads),
-    gateway: &Gateway,
+    ctx: &Context<'_>,
 ) -> Failure {
-    let (_, peer) = addresses(record, connection, requested, gateway);
+    let (_, peer) = addresses(record, connection, requested, ctx);
     let describe = |child: &Child| {
         let local = child.local_selectors(&[record.path.local.ip()]);
         format::child_selectors(child, &local, &child.remote_selectors(&peer))

@@ -122,7 +122,7 @@ impl Endpoint {
             //= IK-82
             Err(notify) => {
                 let requested = (Requested::FirstChild(request.inner_addresses), request.payloads);
-                let failure = diagnosis::child::refused(record, requested, notify.kind, ctx.gateway);
+                let failure = diagnosis::child::refused(record, requested, notify.kind, ctx);
                 let event = failure.refused(auth.datagram.peer, notify.kind);
                 response.push(notify);
                 return Ok(Some(event));

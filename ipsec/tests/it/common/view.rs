@@ -22,6 +22,8 @@ pub struct Cluster {
     pub throttle: Throttle,
     pub quotas: Quotas,
     pub redirect: Option<GatewayId>,
+    /// The routes that another connection has learned.
+    pub learned: Vec<Network>,
 }
 
 #[derive(Default)]
@@ -54,7 +56,7 @@ impl View for LabView<'_> {
         self.records.values().cloned().collect()
     }
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
-        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id == *peer;
+        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id.is_same(peer);
         self.records.values().filter(same).cloned().collect()
     }
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {
@@ -106,6 +108,9 @@ impl View for LabView<'_> {
     }
     fn supports_address_updates(&self) -> bool {
         !self.cluster.is_before_version_3
+    }
+    fn is_learned_elsewhere(&self, address: IpAddr, _: &str) -> bool {
+        self.cluster.learned.iter().any(|network| network.contains(address))
     }
     fn forces_encapsulation(&self) -> bool {
         self.cluster.behind_nat

@@ -35,7 +35,9 @@ impl Installed {
         let connection = (!record.children.is_empty()).then(|| admission::admit(gateway, record, utc));
         let restrict = |child: &ChildRecord| {
             let ((local_ts, remote_ts), denial) = match connection? {
-                Ok(connection) => (admission::restricted(connection, record, child)?, Denial::Children),
+                Ok(connection) => {
+                    (admission::restricted(gateway, connection, record, child)?, Denial::Children)
+                }
                 Err(denial) => (Default::default(), denial),
             };
             Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial.text()))

@@ -180,6 +180,10 @@ impl View for SegmentView<'_> {
         self.own.is_some_and(|node| node.checkpoints.is_active(child))
     }
 
+    fn is_learned_elsewhere(&self, address: IpAddr, connection: &str) -> bool {
+        self.state.learned().routes_elsewhere(address, connection)
+    }
+
     fn node_addresses(&self) -> Vec<NodeAddress> {
         self.own.map(|node| own_addresses::list(&self.state, &node.monitor)).unwrap_or_default()
     }

@@ -36,6 +36,12 @@ fn withdrawn_prefix_is_kept_until_it_is_forgotten() {
     let configured = Routing { routes: Some(Vec::new()), ..Routing::default() };
     assert_eq!(world.state.learned().added_to(configured, "staff", "net").routes, Some(vec![prefix(1)]));
 
+    for (n, connection, expected) in
+        [(1, "hosts", true), (2, "hosts", true), (3, "hosts", false), (1, "staff", false)]
+    {
+        assert_eq!(world.state.learned().routes_elsewhere(IpAddr::from([10, 0, n, 5]), connection), expected);
+    }
+
     let backup = Backup::of(&world.state, Millis(9)).unwrap().encode();
     for copy in [
         through_snapshot(&world.state),

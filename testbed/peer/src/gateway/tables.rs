@@ -106,7 +106,7 @@ fn admitted(record: &IkeRecord, child: &ChildRecord, (gateway, utc): (&Gateway, 
         };
     }
     let restricted = match admission::admit(gateway, record, utc) {
-        Ok(connection) => admission::restricted(connection, record, child),
+        Ok(connection) => admission::restricted(gateway, connection, record, child),
         Err(_) => Some(Default::default()),
     };
     let Some((local_ts, remote_ts)) = restricted else { return child.clone() };
