@@ -356,8 +356,11 @@ pub const USER_NAME_LEN_MAX: usize = 256;
 /// Groups of one managed user, and the bytes of a group's name.
 pub const USER_GROUPS_MAX: usize = 32;
 pub const USER_GROUP_LEN_MAX: usize = 64;
-/// Octets of an unauthenticated IKE_AUTH request that are stored until EAP completes. Clients need about 500.
+/// Octets of an unauthenticated IKE_AUTH request that are stored until EAP completes. Clients need about 500. A client
+/// may also repeat the configured traffic selectors, so `SELECTOR_LEN_MAX` is added for each that TSi and TSr can hold.
 pub const EAP_STORED_REQUEST_LEN_MAX: usize = 4_096;
+/// Octets of an IPv6 traffic selector (RFC 7296, 3.13.1).
+pub const SELECTOR_LEN_MAX: usize = 40;
 /// Messages of one IKE_AUTH with EAP. Certificates in small fragments take about 30.
 pub const EAP_ROUNDS_MAX: u32 = 100;
 /// Octets that a peer may send in EAP-TLS. Its certificate chain takes 2,000 to 8,000.

@@ -54,7 +54,7 @@ pub(super) fn quotes_packet(flow: &Flow) -> bool {
     let Ports::Visible { source: kind, .. } = flow.ports else { return false };
     matches!(
         (flow.source, flow.protocol, kind >> 8),
-        (IpAddr::V4(_), protocol::ICMP, 3 | 4 | 5 | 11 | 12) | (IpAddr::V6(_), protocol::ICMPV6, 1..=4)
+        (IpAddr::V4(_), protocol::ICMP, 3 | 4 | 5 | 11 | 12) | (IpAddr::V6(_), protocol::ICMPV6, 0..=127)
     )
 }
 
@@ -65,6 +65,8 @@ pub(super) fn quoted_destination(packet: &[u8], flow: &Flow) -> Option<IpAddr> {
         packet.get(quote + 16..)?.first_chunk::<4>().copied().map(IpAddr::from)
     } else {
         let quote = access::payload_at(packet)? + ICMP_HEADER;
+        // A routing header would name another destination.
+        access::payload_at(packet.get(quote..)?)?;
         packet.get(quote + 24..)?.first_chunk::<16>().copied().map(IpAddr::from)
     }
 }

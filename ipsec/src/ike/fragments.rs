@@ -129,10 +129,13 @@ impl Fragments {
         }
     }
 
-    /// Evicts the oldest partial messages while over the limit. A legitimate peer sends all fragments at once.
+    /// Evicts the oldest partial messages while over the limit. A legitimate peer sends all fragments at once. Large ones go
+    /// first, because one source cannot reach the limit with small ones.
     fn make_room(&mut self) {
+        let small_max = limits::REASSEMBLY_PER_SEGMENT / (limits::HALF_OPEN_PER_SOURCE + 1);
+        let order = |partial: &Partial| (partial.reassembly.cost() <= small_max, partial.started);
         while self.bytes() > limits::REASSEMBLY_PER_SEGMENT {
-            let oldest = self.0.iter().min_by_key(|(_, partial)| partial.started).map(|(&slot, _)| slot);
+            let oldest = self.0.iter().min_by_key(|(_, partial)| order(partial)).map(|(&slot, _)| slot);
             oldest.and_then(|slot| self.0.remove(&slot));
         }
     }

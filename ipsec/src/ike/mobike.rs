@@ -109,7 +109,7 @@ pub(super) fn handle_informational(
         }
     }
     if has_nat_detection(payloads) {
-        let source = Faking::of_sa(record, datagram.local, ctx).source(datagram.local);
+        let source = Faking::of_sa(record, (datagram.local, datagram.peer), ctx).source(datagram.local);
         for notify in nat::notifies(header.spi_i, header.spi_r, source, datagram.peer) {
             outcome.payloads.push(notify);
         }
@@ -151,7 +151,9 @@ fn address_update(
         ));
     }
     let (peer_behind_nat, we_behind_nat) = match has_nat_detection(payloads) {
-        true => Faking::of_sa(record, datagram.local, ctx).on_path(header, payloads, datagram),
+        true => {
+            Faking::of_sa(record, (datagram.local, datagram.peer), ctx).on_path(header, payloads, datagram)
+        }
         false => (before.path.peer_behind_nat, before.path.we_behind_nat),
     };
     let path = Path { local: datagram.local, peer: datagram.peer, peer_behind_nat, we_behind_nat };
@@ -184,7 +186,7 @@ pub(super) fn routability_request(record: &IkeRecord, ctx: &mut Context<'_>) -> 
     let mut cookie = vec![0; 2 * COOKIE2_LEN_MIN];
     ctx.rng.fill(&mut cookie);
     let ((spi_i, spi_r), path) = (record.spis(), record.ike_path());
-    let source = Faking::of_sa(record, path.local, ctx).source(path.local);
+    let source = Faking::of_sa(record, (path.local, path.peer), ctx).source(path.local);
     let [source, destination] = nat::notifies(spi_i, spi_r, source, path.peer);
     let payloads = Payloads::default().with(source).with(destination);
     OutgoingRequest {

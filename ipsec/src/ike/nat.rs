@@ -68,8 +68,7 @@ impl Faking {
     }
 
     /// For an established IKE SA. A NAT that its IKE_SA_INIT has reported must not seem to disappear.
-    pub fn of_sa(record: &IkeRecord, local: SocketAddr, ctx: &Context<'_>) -> Faking {
-        let peer = record.ike_path().peer;
+    pub fn of_sa(record: &IkeRecord, (local, peer): (SocketAddr, SocketAddr), ctx: &Context<'_>) -> Faking {
         let mut connections = ctx.gateway.offers_for(peer.ip());
         connections.retain(|it| it.is_served_at(local.ip()));
         let own = ctx.gateway.connection(&record.connection);

@@ -185,10 +185,11 @@ impl Relocation {
     pub fn retransmissions(&mut self, record: &IkeRecord, tries: u32, ctx: &Context<'_>) -> Vec<Datagram> {
         let Some(outstanding) = &record.outstanding else { return Vec::new() };
         let usual = mobike::retransmissions(record, outstanding);
-        let is_down = self.nodes.state(record.ike_path().local.ip()) == NodeState::Down;
+        let state = self.nodes.state(record.ike_path().local.ip());
+        let is_down = state == NodeState::Down;
         // Without MOBIKE, a response to another address would keep an SA alive that cannot carry traffic.
         let may_differ = record.mobility.is_some() || is_down && record.phase != Phase::Established;
-        if is_down && would_delay_reconnection(record, tries) {
+        if matches!(state, NodeState::Down | NodeState::CutOff) && would_delay_reconnection(record, tries) {
             return Vec::new();
         }
         let update = self.progress.get_mut(&record.spi).and_then(|progress| progress.update.as_mut());
@@ -338,7 +339,7 @@ impl Endpoint {
     }
 }
 
-/// Returns true if a retransmission from a new address would keep the peer from noticing that its node is down.
+/// Returns true if a retransmission from a new address would keep the peer from noticing that its node is unreachable.
 ///
 /// Android responds to the old address, and each copy restarts its liveness timer of 120 s. The last copy comes after
 /// that timer has fired. Android does not support redirects, so a peer that does gets all copies.

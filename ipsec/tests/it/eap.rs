@@ -4,7 +4,7 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::policy::{Auth, Gateway, IdPattern, Identity, User};
+use ipsec::policy::{Auth, Gateway, IdPattern, Identity, Selector, User};
 use ipsec::types::MessageId;
 use ipsec::wire::mschapv2::Response;
 use ipsec::wire::{self, AuthMethod, Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
@@ -76,6 +76,26 @@ fn password_login_commits_only_after_last_request() {
     lab.run(&mut client, ClientCommand::Liveness);
     lab.run(&mut client, ClientCommand::RekeyIke);
     lab.assert_in_sync(&client);
+}
+
+#[test]
+fn client_may_request_as_many_networks_as_the_configuration_lists() {
+    let network = |n| Selector::network(crate::common::lab::net(&format!("fd00:{n:x}::/48")));
+    let networks: Vec<Selector> = (1..=200).map(network).collect();
+    for is_listed in [true, false] {
+        let corp = Corp::new(Key::P256);
+        let mut lab = Lab::with(policy(&corp));
+        if is_listed {
+            lab.gateway.connections[0].children[0].local_ts.extend(&networks);
+        }
+        let mut config = client_config("anna");
+        config.remote_ts.extend(&networks);
+        let (mut client, mut request) = log_in_with(&mut lab, &corp, config, (ANNA, PASSWORD));
+        for _ in 0..REQUESTS {
+            request = lab.step(&mut client, &request);
+        }
+        assert_eq!(client.is_up(), is_listed, "{:?}", lab.events);
+    }
 }
 
 /// The reason is reported to the administrator once. The peer sees the same message lengths in every case.

@@ -117,10 +117,14 @@ fn traffic_moves_when_the_peer_responds() {
 /// Android ignores the update, and notices the failure only 120 s after the last message that it has received.
 #[test]
 fn peer_that_may_ignore_updates_is_left_to_its_liveness_check() {
-    for (config, expected) in [(client_config("anna"), 0), (redirectable("anna"), 6)] {
+    for (config, state, expected) in [
+        (client_config("anna"), Down, 0),
+        (client_config("anna"), CutOff, 0),
+        (redirectable("anna"), Down, 6),
+    ] {
         let mut lab = cluster();
         connect_mobile(&mut lab, config);
-        hand_over(&mut lab, 2, [Down, Serving, Serving]);
+        hand_over(&mut lab, 2, [state, Serving, Serving]);
         assert_eq!((lab.sleep(0).len(), lab.sleep(1_000).len()), (1, 1));
         assert_eq!(lab.sleep_seconds(135).len(), expected);
         assert!(!lab.sleep_seconds(200).is_empty(), "a peer that was out of reach gets another copy");

@@ -66,6 +66,12 @@ fn icmp_error_must_quote_a_packet_to_its_own_peer() {
     let cut_off = ipv4("10.9.0.7", "10.1.2.3", protocol::ICMP, &cut_off);
     assert_eq!(send(&mut ends, &cut_off), Err(DropReason::Selectors));
 
+    let rerouted =
+        ipv6("2001:db8:1::3", "2001:db8:9::7", protocol::ROUTING, &[protocol::NONE, 0, 4, 0, 0, 0, 0, 0]);
+    for message in [error(1, &rerouted), error(100, &udp("2001:db8:1::3", "2001:db8:9::8", (53, 9), 0))] {
+        let packet = ipv6("2001:db8:9::7", "2001:db8:1::3", protocol::ICMPV6, &message);
+        assert_eq!(send(&mut ends, &packet), Err(DropReason::Selectors));
+    }
     for (quoted, expected) in [("2001:db8:9::7", Ok(())), ("2001:db8:9::8", Err(DropReason::Selectors))] {
         let message = error(2, &udp("2001:db8:1::3", quoted, (53, 9), 0));
         let behind_option = [&[protocol::ICMPV6, 0, 1, 4, 0, 0, 0, 0], &message[..]].concat();

@@ -26,7 +26,7 @@ use crypto::hash::ct_eq;
 use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 
 use crate::datagram::Datagram;
-use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX};
+use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX, SELECTOR_LEN_MAX};
 use crate::policy::selection::{Claimed, Claims};
 use crate::policy::{Auth, Connection, Identity, LoginName};
 use crate::record::UsedSecret;
@@ -374,7 +374,18 @@ fn initial_state<'a>(
     let first_request: Payloads = payloads.iter().filter(needed).cloned().collect();
     let mut octets = Vec::new();
     first_request.emit(&mut octets);
-    if octets.len() > EAP_STORED_REQUEST_LEN_MAX {
+    let listed = |it: &Connection| {
+        it.children.iter().map(|child| child.local_ts.len() + child.remote_ts.len()).sum::<usize>()
+    };
+    let selectors = ctx
+        .gateway
+        .candidates(&claims)
+        .into_iter()
+        .map(listed)
+        .max()
+        .unwrap_or(0)
+        .min(2 * usize::from(u8::MAX));
+    if octets.len() > EAP_STORED_REQUEST_LEN_MAX + selectors * SELECTOR_LEN_MAX {
         return Err(refused(
             Cause::Malformed.because("first IKE_AUTH request is too large to keep during EAP"),
         ));
