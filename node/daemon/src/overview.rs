@@ -135,7 +135,7 @@ impl Overview {
     pub fn gateways<'a>(&self, voters: impl Iterator<Item = &'a NodeId>) -> u32 {
         let can_serve = |node: NodeId| {
             !self.state.members().get(node).is_some_and(|member| member.witness || member.cut_off)
-                && !self.stats.get(&node).is_some_and(|stats| stats.unfit)
+                && !self.stats.get(&node).is_some_and(|stats| stats.unfit || stats.is_too_distant())
         };
         voters.filter(|voter| self.replicates(**voter) && can_serve(**voter)).count() as u32
     }

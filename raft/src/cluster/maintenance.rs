@@ -41,6 +41,9 @@ const ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
 /// The delay before the first rotation, which keeps it from competing with startup.
 const FIRST_ROTATION_DELAY: Duration = Duration::from_secs(60);
 
+/// A rotation takes a snapshot, so members that have started together rotate this far apart.
+const ROTATION_STAGGER: Duration = Duration::from_secs(5);
+
 /// A key rotation that has begun.
 #[derive(Debug)]
 pub struct Generation {
@@ -63,11 +66,7 @@ pub async fn take_snapshots(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        let threshold = {
-            let state = inner.published.state();
-            let rank = state.members().iter().filter(|member| member.id < status.node).count();
-            snapshot_threshold(state.sas().len(), rank)
-        };
+        let threshold = snapshot_threshold(inner.published.state().sas().len(), rank(&inner));
         let batched = (inner.published.batch_bytes.load(Relaxed) / BYTES_PER_ENTRY) as u64;
         if behind.max(batched) < threshold || status.applied != status.committed {
             continue;
@@ -86,12 +85,20 @@ pub async fn take_snapshots(inner: Weak<Inner>) {
     }
 }
 
+/// Returns the number of members with a lower ID than this node.
+fn rank(inner: &Inner) -> usize {
+    let node = inner.raft.status().node;
+    inner.published.state().members().iter().filter(|member| member.id < node).count()
+}
+
 /// Rotates the storage key periodically until the node is closed.
 pub async fn rotate_keys(cluster: WeakCluster) {
     if cluster.upgrade().is_none_or(|cluster| !cluster.inner.dir.has_own_key()) {
         return;
     }
     tokio::time::sleep(FIRST_ROTATION_DELAY).await;
+    let rank = cluster.upgrade().map_or(0, |cluster| rank(&cluster.inner));
+    tokio::time::sleep(ROTATION_STAGGER * rank as u32).await;
     loop {
         let Some(cluster) = cluster.upgrade() else { return };
         match rotate_once(&cluster).await {

@@ -189,7 +189,7 @@ async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connec
     };
     let pacer = (lane == Lane::Append).then(|| Pacer::new(lanes, &wire));
     let why = tokio::select! {
-        why = wire.run(stream, queue, shared.timing.liveness(lane), pacer) => why,
+        why = wire.run(stream, queue, shared.timing.liveness(lane), || shared.stall_allowance(lanes.node), pacer) => why,
         why = leave_failed_path => why,
     };
     lanes.set(lane, None);

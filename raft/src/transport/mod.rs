@@ -50,7 +50,7 @@ pub use notice::recovery_notice;
 pub use paths::PathState;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
-pub use tls::{ALPN_JOIN, PeerRpcHandler, TlsLinks};
+pub use tls::{ALPN_JOIN, PeerRpcHandler, StallAllowance, TlsLinks};
 
 use std::collections::BTreeMap;
 use std::future::Future;

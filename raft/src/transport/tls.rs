@@ -58,6 +58,9 @@ pub(super) const EXPORTER_LABEL: &[u8] = b"EXPORTER-pontoon-datagrams";
 /// A handler that maps the sender and payload of an RPC to its response. The payloads are opaque to this crate.
 pub type PeerRpcHandler = Arc<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
+/// Returns how much longer than usual a member may take to respond, because it or this node is known to pause.
+pub type StallAllowance = Arc<dyn Fn(NodeId) -> Duration + Send + Sync>;
+
 /// A handle to this node's links. Clones share the same connections.
 #[derive(Clone)]
 pub struct TlsLinks {
@@ -147,6 +150,7 @@ pub struct LinksContext {
     pub counters: LinkCounters,
     on_rpc: OnceLock<(PeerRpcHandler, Handle)>,
     on_join: OnceLock<Arc<dyn JoinHandler>>,
+    stall_allowance: OnceLock<StallAllowance>,
     member_state: Mutex<MemberState>,
 }
 
@@ -180,6 +184,7 @@ impl TlsLinks {
             counters: LinkCounters::default(),
             on_rpc: OnceLock::new(),
             on_join: OnceLock::new(),
+            stall_allowance: OnceLock::new(),
             member_state: Mutex::default(),
         });
         let listening = Task::spawn(accept::listen(shared.clone(), listeners));
@@ -246,6 +251,11 @@ impl TlsLinks {
     /// Sets the handler for joining nodes. Call it once.
     pub fn on_join(&self, handler: Arc<dyn JoinHandler>) {
         assert!(self.shared.on_join.set(handler).is_ok(), "the join handler is set only once");
+    }
+
+    /// Keeps a silent connection open for that much longer. Only the first call has an effect.
+    pub fn allow_stalls(&self, allowance: StallAllowance) {
+        let _ = self.shared.stall_allowance.set(allowance);
     }
 
     pub fn counters(&self) -> &LinkCounters {
@@ -328,6 +338,10 @@ async fn listen_again(shared: Arc<LinksContext>) {
 }
 
 impl LinksContext {
+    pub fn stall_allowance(&self, node: NodeId) -> Duration {
+        self.stall_allowance.get().map(|allowance| allowance(node)).unwrap_or_default()
+    }
+
     fn member_state(&self) -> MutexGuard<'_, MemberState> {
         self.member_state.lock()
     }

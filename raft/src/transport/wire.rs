@@ -116,12 +116,13 @@ impl Wire {
         drop(self.waiting().take());
     }
 
-    /// Drives the I/O until the connection closes, and returns the reason.
+    /// Drives the I/O until the connection closes, and returns the reason. `stall_allowance` extends `liveness.dead_after`.
     pub async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite,
         mut queue: mpsc::Receiver<Secret>,
         liveness: Liveness,
+        stall_allowance: impl Fn() -> Duration,
         pacer: Option<Pacer<'_>>,
     ) -> Arc<str> {
         let _ended_with_us = CloseGuard(self);
@@ -132,7 +133,7 @@ impl Wire {
         tokio::select! {
             error = self.read_all(&mut read) => self.end(&error.to_string()),
             error = write_all(&mut write, &mut queue, pacer) => self.end(&error),
-            () = self.check_liveness(&activity, liveness) => {}
+            () = self.check_liveness(&activity, liveness, stall_allowance) => {}
             _ = ended.wait_for(Option::is_some) => {}
         }
         self.ended.borrow().clone().unwrap_or_else(|| "ended".into())
@@ -153,11 +154,16 @@ impl Wire {
         }
     }
 
-    async fn check_liveness(&self, activity: &Activity, liveness: Liveness) {
+    async fn check_liveness(
+        &self,
+        activity: &Activity,
+        liveness: Liveness,
+        stall_allowance: impl Fn() -> Duration,
+    ) {
         loop {
             crate::timing::next_tick(liveness.ping_interval).await;
             let silence = activity.idle();
-            if silence >= liveness.dead_after {
+            if silence >= liveness.dead_after + stall_allowance() {
                 self.end(&format!("silent for {} ms", silence.as_millis()));
                 return;
             }

@@ -44,6 +44,12 @@ fn distant_node(env: &TestEnv) -> Result {
     wait_readyz(cluster.node(far), 503)?;
     wait_readyz(cluster.node(near), 200)?;
     wait_spare_count(cluster.node(near), 0)?;
+    let third = cluster.edges().find(|edge| ![near, far].contains(edge)).context("no third node")?;
+    cluster.node(third).cli_ok(&["drain"])?;
+    let refusal =
+        cluster.node(near).cli_ok(&["drain"]).err().context("a node without a lease counts as a target")?;
+    expect_text(&refusal.to_string(), &["no node can take the segments"])?;
+    cluster.node(third).cli_ok(&["undrain"])?;
     eventually(TIMEOUT, || fixture.ping())?;
 
     let cluster = &mut fixture.cluster;

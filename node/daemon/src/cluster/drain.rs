@@ -153,7 +153,10 @@ async fn until_impossible(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserErr
         if owned(cluster, node) > 0
             && let Err(fault) = check_target_available(cluster, rpc, node).await
         {
-            return fault;
+            return fault.hint(format!(
+                "the drain continues once one can; to end it:  pontoon undrain {}",
+                name(cluster, node)
+            ));
         }
     }
 }
@@ -169,7 +172,7 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
             && faults(member) <= own_faults
             && member.draining == Draining::No
             && voters.contains(&member.id)
-            && up.contains_key(&member.id)
+            && up.get(&member.id).is_some_and(|stats| !stats.is_too_distant())
     };
     if state.members().gateways().any(is_eligible) {
         return Ok(());

@@ -9,14 +9,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use futures_util::future::join_all;
 use prost::Message;
 use raft::state::NodeId;
-use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, TlsLinks};
+use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, StallAllowance, TlsLinks};
 
 use crate::cluster::method::{self, Method};
 
@@ -29,11 +29,18 @@ pub type PendingResponse<'a> = BoxFuture<'a, Result<Vec<u8>, LinkError>>;
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {
     fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_>;
+
+    /// Keeps the connections open through such stalls.
+    fn allow_stalls(&self, _allowance: StallAllowance) {}
 }
 
 impl RpcTransport for TlsLinks {
     fn send(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> PendingResponse<'_> {
         Box::pin(self.rpc(to, request, timeout))
+    }
+
+    fn allow_stalls(&self, allowance: StallAllowance) {
+        TlsLinks::allow_stalls(self, allowance);
     }
 }
 
@@ -45,12 +52,19 @@ pub struct Rpc {
     transport: Arc<dyn RpcTransport>,
     handlers: Arc<[ArcSwapOption<Handler>; METHOD_SLOTS]>,
     me: Arc<ArcSwapOption<NodeId>>,
+    stall_allowance: Arc<OnceLock<StallAllowance>>,
 }
 
 impl Rpc {
     pub fn new(transport: Arc<dyn RpcTransport>) -> Rpc {
         let handlers = Arc::new([const { ArcSwapOption::const_empty() }; METHOD_SLOTS]);
-        Rpc { transport, handlers, me: Arc::default() }
+        Rpc { transport, handlers, me: Arc::default(), stall_allowance: Arc::default() }
+    }
+
+    /// Makes `call_all` and the links wait that much longer for a node. Only the first call has an effect.
+    pub fn allow_stalls(&self, allowance: StallAllowance) {
+        self.transport.allow_stalls(allowance.clone());
+        let _ = self.stall_allowance.set(allowance);
     }
 
     /// Sets this node's ID, once it is a member.
@@ -154,6 +168,7 @@ impl Rpc {
             };
             calls.push(async move {
                 tokio::select! {
+                    biased;
                     result = call => result,
                     () = given_up => Err(LinkError::TimedOut),
                 }
@@ -162,7 +177,8 @@ impl Rpc {
         join_all(calls).await
     }
 
-    /// Like `fan_out`, with one request for all `nodes`. Returns the responses that arrive in time.
+    /// Like `fan_out`, with one request for all `nodes`. Returns the responses that arrive within `timeout` plus the
+    /// node's stall allowance.
     pub async fn call_all<Q: Message + Clone, A: Message + Default>(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -172,7 +188,10 @@ impl Rpc {
     ) -> BTreeMap<NodeId, A> {
         let nodes = Vec::from_iter(nodes);
         let requests = nodes.iter().map(|&node| (node, request.clone())).collect();
-        let results = self.fan_out(method, requests, timeout, |_| std::future::pending()).await;
+        let timeout_of = |node| timeout + self.stall_allowance.get().map(|it| it(node)).unwrap_or_default();
+        let longest = nodes.iter().map(|&node| timeout_of(node)).max().unwrap_or(timeout);
+        let results =
+            self.fan_out(method, requests, longest, |node| tokio::time::sleep(timeout_of(node))).await;
         nodes.into_iter().zip(results).filter_map(|(node, result)| Some((node, result.ok()?))).collect()
     }
 
@@ -272,6 +291,23 @@ pub mod tests {
             let responses = local.call_all([NodeId(2)], method::APPLIED, 7, Duration::from_secs(3_600)).await;
             assert_eq!(responses.get(&NodeId(2)).copied(), expected);
         }
+    }
+
+    #[tokio::test]
+    async fn call_all_waits_longer_only_for_a_node_that_may_stall() {
+        let network = TestNetwork::default();
+        let [local, _, _] = [1, 2, 3].map(|node| {
+            let rpc = network.connect(NodeId(node));
+            rpc.register(method::APPLIED, move |_, index: u64| async move {
+                tokio::time::sleep(Duration::from_millis(if node == 2 { 20 } else { 7_200_000 })).await;
+                index
+            });
+            rpc
+        });
+        local.allow_stalls(Arc::new(|node| Duration::from_secs(3_600 * u64::from(node == NodeId(2)))));
+        let responses =
+            local.call_all([2, 3].map(NodeId), method::APPLIED, 7, Duration::from_millis(1)).await;
+        assert_eq!(Vec::from_iter(responses), [(NodeId(2), 7)]);
     }
 
     #[tokio::test]

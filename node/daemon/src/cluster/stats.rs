@@ -34,6 +34,13 @@ impl NodeStats {
         serde_json::from_slice(&self.host).ok()
     }
 
+    /// Returns true if the node has no lease because voters respond too late, which no retry cures.
+    pub fn is_too_distant(&self) -> bool {
+        let has_distant_peer =
+            |lease: &LeaseStats| lease.round_trips_ms.values().any(|ms| *ms >= lease.reach_ms);
+        self.isolated && self.lease.as_ref().is_some_and(has_distant_peer)
+    }
+
     pub fn serves(&self, segment: Segment) -> bool {
         is_bit_set(&self.served, segment)
     }

@@ -126,6 +126,8 @@ pub async fn start(
     }
 
     cluster.follow_probes(Box::new(peer_monitor.clone()));
+    let probes = peer_monitor.clone();
+    rpc.allow_stalls(Arc::new(move |node| raft::Probes::lease_growth(&probes, node).unwrap_or_default()));
     takeover::register_handler(&rpc, cluster.clone(), fences.clone());
     let takeovers = Takeovers {
         cluster: cluster.clone(),

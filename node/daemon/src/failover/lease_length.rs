@@ -80,6 +80,8 @@ pub struct LeaseLength {
     peers: BTreeMap<NodeId, RoundTrips>,
     /// The send time of the newest probe that a majority has answered.
     answered: Option<Millis>,
+    /// The floor when that answer arrived. It rises during a gap if only distant voters respond, but too late for that gap.
+    answered_floor_ms: u64,
     /// The send times of the first rounds after `answered`.
     unanswered: VecDeque<Millis>,
     /// Rounds that this host has missed explain most of the wait for `answered`, beyond the distance.
@@ -121,6 +123,7 @@ impl LeaseLength {
             timing,
             peers: BTreeMap::new(),
             answered: None,
+            answered_floor_ms: timing.lease_ms,
             unanswered: VecDeque::new(),
             was_paused: false,
             episodes: VecDeque::new(),
@@ -160,12 +163,14 @@ impl LeaseLength {
         }
         let running_ms = self.unanswered.len() as u64 * self.timing.probe_ms;
         self.unanswered.retain(|round| *round > sent);
+        let floor_ms = self.floor_ms();
+        let covered_ms = std::mem::replace(&mut self.answered_floor_ms, floor_ms).min(floor_ms);
         let Some(before) = self.answered.replace(sent) else { return };
         let gap_ms = now.since(before);
         let missed_ms = gap_ms.saturating_sub(running_ms);
         let beyond_distance_ms = gap_ms.saturating_sub(self.report.distance_ms);
         self.was_paused = missed_ms > (beyond_distance_ms / 2).max(2 * self.timing.probe_ms);
-        if (self.floor_ms()..CEILING_MS).contains(&gap_ms) {
+        if (covered_ms..CEILING_MS).contains(&gap_ms) {
             self.record_gap(gap_ms, now);
         }
     }

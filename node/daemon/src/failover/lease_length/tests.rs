@@ -97,6 +97,17 @@ fn gaps_without_a_local_pause_are_loss() {
 }
 
 #[test]
+fn lease_grows_if_the_only_near_voter_keeps_pausing() {
+    let mut node = Node::new(Timing::LAN);
+    node.run(1_000, &[150, 1]);
+    for must_cover in [false, true] {
+        node.run(300, &[150]);
+        let (lease_ms, _) = node.run(3_000, &[150, 1]);
+        assert_eq!(lease_ms > 150, must_cover, "{lease_ms} ms");
+    }
+}
+
+#[test]
 fn single_pause_is_not_blamed_for_loss_or_distance() {
     let mut node = Node::new(Timing::LAN);
     node.pause(2_500);

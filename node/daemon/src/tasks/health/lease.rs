@@ -70,8 +70,10 @@ fn report(
 fn describe_growth(member: &Member, lease: &LeaseStats) -> Option<String> {
     let cause = match Cause::ALL.into_iter().find(|cause| cause.name() == lease.cause)? {
         Cause::Distance => "of its distance from the other voters".to_owned(),
-        Cause::Loss => "its probes repeatedly get no response".to_owned(),
-        Cause::Pauses => format!("its host pauses for up to {} ms", lease.pause_ms),
+        Cause::Loss => {
+            "its probes repeatedly get no response: they are lost, or other voters pause".to_owned()
+        }
+        Cause::Pauses => format!("its host pauses repeatedly (longest recent pause: {} ms)", lease.pause_ms),
     };
     Some(format!("{} has a lease of {} ms, because {cause}", member.name, lease.lease_ms))
 }
