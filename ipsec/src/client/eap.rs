@@ -153,6 +153,7 @@ impl Client {
         rng: &mut dyn Rng,
     ) -> Option<Vec<u8>> {
         let user = match self.user.as_ref()? {
+            _ if method == EapType::IDENTITY && self.config.hides_eap_identity => return Some(Vec::new()),
             EapCredentials::Password(User { name, .. }) | EapCredentials::Certificate { name, .. }
                 if method == EapType::IDENTITY =>
             {

@@ -82,6 +82,8 @@ pub struct Config {
     /// Pretends to be behind a NAT, so that ESP is UDP-encapsulated and needs no raw socket.
     pub encapsulate: bool,
     pub initial_contact: bool,
+    /// Sends an empty EAP identity, as Android does.
+    pub hides_eap_identity: bool,
     pub follows_redirects: bool,
     pub retransmit: Retransmit,
     /// The idle time before a liveness check; 0 disables it.
@@ -119,6 +121,7 @@ impl Config {
             remote_ts: vec![Selector::network(remote)],
             encapsulate: true,
             initial_contact: false,
+            hides_eap_identity: false,
             follows_redirects: false,
             retransmit: Retransmit::default(),
             dpd_ms: 0,

@@ -237,7 +237,7 @@ pub(super) fn after_eap(
         ));
     }
     let input = half_open.local_auth_input(mixed.as_deref());
-    let ours = with_key(input, input.eap_key(user), &Id::new(&connection.local_id));
+    let ours = with_key(input, input.eap_key(user), &responder_id(&connection.local_id, request));
     let User { id, admitted, certified, managed, .. } = user.clone();
     let ppk_id = ppk::peer_ppk_id(payloads).filter(|_| mixed.is_some());
     let local_id = connection.local_id.clone();
@@ -371,7 +371,7 @@ pub(super) fn responder_auth(
     request: &Payloads,
     ctx: &Context<'_>,
 ) -> Result<Payloads, Reason> {
-    let id_r = Id::new(&peer.local_id);
+    let id_r = responder_id(&peer.local_id, request);
     let input = half_open.local_auth_input(peer.mixed.as_deref());
     let hashes = &half_open.announced.hashes;
     let (certificates, auth) = match requested_credential(connection, request, ctx.gateway) {
@@ -379,6 +379,17 @@ pub(super) fn responder_auth(
         None => local_auth(input, connection, (&id_r, &peer.peer_id), hashes, ctx)?,
     };
     Ok(response_payloads(id_r, certificates, auth).iter().cloned().chain(ppk_confirmation(peer)).collect())
+}
+
+/// Returns our IDr, in the letter case in which `request` names it. Android refuses any other.
+pub(super) fn responder_id(own: &Identity, request: &Payloads) -> Id {
+    let is_own_name = |id: &Identity| {
+        matches!(own.kind, IdKind::Fqdn | IdKind::Rfc822)
+            && id.kind == own.kind
+            && id.data.eq_ignore_ascii_case(&own.data)
+    };
+    let requested = request.id_r().and_then(Id::identity).filter(is_own_name);
+    Id::new(requested.as_ref().unwrap_or(own))
 }
 
 /// Returns a local credential under a CA that the peer's CERTREQ names (RFC 7296, 3.7): the connection's own, or else
@@ -427,10 +438,9 @@ pub(super) fn local_auth(
 /// Builds IDr, our certificate chain and a signed AUTH payload.
 pub(super) fn by_certificate(
     half_open: &HalfOpen,
-    connection: &Connection,
+    id_r: Id,
     credential: &Credential,
 ) -> Result<Payloads, Reason> {
-    let id_r = Id::new(&connection.local_id);
     let (input, hashes) = (half_open.local_auth_input(None), &half_open.announced.hashes);
     let (certificates, auth) = with_certificate(input, credential, &id_r, hashes)?;
     Ok(response_payloads(id_r, certificates, auth))

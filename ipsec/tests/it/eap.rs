@@ -4,7 +4,7 @@ use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::policy::{Auth, Gateway, IdPattern, Identity, Selector, User};
+use ipsec::policy::{Auth, Gateway, IdPattern, Identity, Matching, Selector, User};
 use ipsec::types::MessageId;
 use ipsec::wire::mschapv2::Response;
 use ipsec::wire::{self, AuthMethod, Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
@@ -76,6 +76,25 @@ fn password_login_commits_only_after_last_request() {
     lab.run(&mut client, ClientCommand::Liveness);
     lab.run(&mut client, ClientCommand::RekeyIke);
     lab.assert_in_sync(&client);
+}
+
+/// The client compares the identity octet by octet, as Android does.
+#[test]
+fn gateway_returns_its_identity_as_the_client_spells_it() {
+    let spelled = || Config { gateway_id: Some(Identity::parse("Gw.Example.org")), ..client_config("anna") };
+    let corp = Corp::new(Key::P256);
+    let with_certificate = corp.policy(|_| {});
+    let mut lab = Lab::with(Gateway { matching: Matching::First, ..policy(&corp) });
+    lab.gateway.connections[0].criteria.matching = Matching::First;
+    let (mut client, mut request) = log_in_with(&mut lab, &corp, spelled(), (ANNA, PASSWORD));
+    for _ in 0..REQUESTS {
+        request = lab.step(&mut client, &request);
+    }
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
+
+    let mut lab = Lab::with(Gateway { matching: Matching::First, ..with_certificate });
+    lab.gateway.connections[0].criteria.matching = Matching::First;
+    assert!(try_connect(&mut lab, spelled(), corp.anna(Key::P256)).is_up(), "{:?}", lab.events);
 }
 
 #[test]

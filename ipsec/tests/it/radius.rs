@@ -16,8 +16,8 @@ use ipsec::wire::{Eap, EapCode, EapType};
 
 use crate::ca::Key;
 use crate::certificates::Corp;
-use crate::common::lab::{AUTH_FAILED, CLIENT, GATEWAY, Lab};
-use crate::eap::{ANNA, PASSWORD, log_in, take_over};
+use crate::common::lab::{AUTH_FAILED, CLIENT, GATEWAY, Lab, client_config};
+use crate::eap::{ANNA, PASSWORD, log_in, log_in_with, take_over};
 use crate::radius_server::{
     self, ACCEPT, CHALLENGE, EAP_MESSAGE, SIGNATURE, STATE, Server, USER_NAME, value,
 };
@@ -115,6 +115,28 @@ fn access_accept_admits_user_with_granted_attributes() {
     lab.run(&mut client, ClientCommand::RekeyIke);
     assert_eq!(lab.only().session, Some(session), "the new IKE SA inherits the session");
     assert!(lab.only().spi != record.spi);
+}
+
+#[test]
+fn idi_replaces_an_empty_eap_identity() {
+    for (id_i, is_admitted) in [(ANNA, true), (CLIENT, false)] {
+        let (mut lab, corp, mut server) = world();
+        let config = ipsec::client::Config {
+            local_id: Identity::parse(id_i),
+            hides_eap_identity: true,
+            ..client_config("anna")
+        };
+        let (mut client, first) = log_in_with(&mut lab, &corp, config, (ANNA, PASSWORD));
+        settle(&mut lab, &mut server, &mut client, first);
+        assert_eq!((client.is_up(), !server.requests.is_empty()), (is_admitted, is_admitted), "{id_i}");
+        assert!(server.requests.iter().all(|packet| value(packet, USER_NAME) == ANNA.as_bytes()));
+        assert!(
+            server
+                .requests
+                .first()
+                .is_none_or(|packet| value(packet, EAP_MESSAGE).ends_with(ANNA.as_bytes()))
+        );
+    }
 }
 
 /// A User-Name in the Access-Accept overrides the EAP identity and selects the connection.

@@ -28,7 +28,7 @@ use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 use crate::datagram::Datagram;
 use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX, SELECTOR_LEN_MAX};
 use crate::policy::selection::{Claimed, Claims};
-use crate::policy::{Auth, Connection, Identity, LoginName};
+use crate::policy::{Auth, Connection, IdKind, Identity, LoginName};
 use crate::record::UsedSecret;
 use crate::types::MessageId;
 use crate::wire::mschapv2::{ChallengeResponse, Request, Response};
@@ -145,9 +145,10 @@ impl Endpoint {
         let response =
             payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == request_id);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
-            (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(message) = response => {
+            (Stage::Identity, Some((EapType::IDENTITY, name))) => {
+                let claimed = claimed_name(name, &eap.first_request);
                 // The user's connection determines the method.
-                let user = LoginName::of_eap(name, gateway.matching).into_id();
+                let user = LoginName::of_eap(&claimed, gateway.matching).into_id();
                 let own = radius::connections(half_open, datagram, connection, &user, ctx)
                     .next()
                     .unwrap_or(connection);
@@ -166,8 +167,8 @@ impl Endpoint {
                     Auth::Radius(radius) => self.forward_to_radius(
                         header,
                         datagram,
-                        (eap, RadiusState::new(radius, name, request_id)),
-                        message,
+                        (eap, RadiusState::new(radius, &claimed, request_id)),
+                        &wire::Eap::new(EapCode::RESPONSE, request_id, EapType::IDENTITY, &claimed),
                         ctx,
                     ),
                     Auth::Tls(_) => self.begin_tls(header, datagram, (eap, own), name),
@@ -333,6 +334,15 @@ impl Endpoint {
     }
 }
 
+/// Returns the EAP identity or, if that is empty as Android's is, the name in IDi. Neither is verified yet.
+fn claimed_name(eap_identity: &[u8], first_request: &Payloads) -> Vec<u8> {
+    let is_name = |id: &Identity| matches!(id.kind, IdKind::Fqdn | IdKind::Rfc822 | IdKind::KeyId);
+    match first_request.id_i().and_then(Id::identity).filter(is_name) {
+        Some(id) if eap_identity.is_empty() => id.data,
+        _ => eap_identity.to_vec(),
+    }
+}
+
 /// Selects our identity for this peer and builds the payloads that authenticate it. The user is not known yet.
 fn initial_state<'a>(
     half_open: &HalfOpen,
@@ -392,9 +402,10 @@ fn initial_state<'a>(
     }
     let credential =
         authentication::requested_credential(connection, payloads, ctx.gateway).unwrap_or(credential);
+    let id_r = authentication::responder_id(&connection.local_id, payloads);
     let own_auth = match eap_only {
-        true => Payloads::default().with(Payload::IdR(Id::new(&connection.local_id))),
-        false => authentication::by_certificate(half_open, connection, credential)
+        true => Payloads::default().with(Payload::IdR(id_r)),
+        false => authentication::by_certificate(half_open, id_r, credential)
             .map_err(|reason| refused(reason).on(connection))?,
     };
     Ok((
