@@ -3,8 +3,10 @@
 //! ```text
 //!   quotes a packet to an address behind a tunnel or on the inside link ──> fails: no such packet has left in clear
 //!   quotes one from a source of a default route into a tunnel ───────────> fails, unless a route of the host exempts it
-//!   is too short to show the quoted destination, as a first fragment can be ─> fails
+//!   is too short to show the quoted destination, or may name another in a routing header ─> fails
 //! ```
+//!
+//! Errors to the node itself are judged by the first line, because it passes a lower path MTU on to the hosts behind it.
 //!
 //! Each range is a rule. `nft` before 1.0.3 cannot read back a set for a field without a name, and would then refuse the
 //! host's whole saved ruleset.
@@ -12,16 +14,26 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use node_io::nftables::Expression::{Accept, AtLeast, Goto, Is, Meta, Transport};
+use ipsec::esp::flow::protocol;
+use ipsec::spec::{PORT_IKE, PORT_NAT_T};
+use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Goto, Is, Meta, Transport};
 use node_io::nftables::{Change, Expression};
 
-use super::guard::{FAMILIES, Policy};
+use super::guard::{FAMILIES, Family, Policy};
 use super::ranges::{Ranges, octets};
 
 /// By family.
 const CHAINS: [&str; 2] = ["errors4", "errors6"];
 
+const OWN_CHAINS: [&str; 2] = ["own_errors4", "own_errors6"];
+
 const ICMP_REDIRECT: u8 = 5;
+/// Linux treats every ICMPv6 type up to this one as an error (RFC 4443, 2.1).
+const ICMPV6_ERROR_MAX: u8 = 127;
+/// The position of the quoted packet in an error.
+const QUOTE: u32 = 8;
+/// The first byte of an IPv4 header without options.
+const PLAIN_IPV4: u8 = 0x45;
 
 /// The most ranges of one kind and family, which bounds the work for each error.
 const RANGES_MAX: usize = 256;
@@ -34,10 +46,12 @@ pub(super) struct Quotes {
     default_sources: Ranges,
     /// The destinations that `default_sources` reach in clear.
     direct: Ranges,
+    /// The destinations that only the node itself reaches in clear.
+    own_direct: Ranges,
 }
 
 impl Quotes {
-    /// `local` are the pools and the networks of the inside link. They count however many other networks `policy` protects.
+    /// `local` are the pools, the routed peers and the networks of the inside link. They count however many other networks `policy` protects.
     pub(super) fn new(policy: &Policy, local: &Ranges) -> Quotes {
         let mut routed = policy.protected.clone();
         routed.remove_all(&policy.direct_forward);
@@ -46,38 +60,101 @@ impl Quotes {
         let default_sources = policy.default_sources.clone();
         let direct =
             if default_sources.is_empty() { Ranges::default() } else { largest(&policy.direct_forward) };
-        Quotes { hidden, default_sources, direct }
+        let mut own_direct = policy.direct_output.clone();
+        own_direct.remove_all(&policy.direct_forward);
+        Quotes { hidden, default_sources, direct, own_direct: largest(&own_direct) }
     }
 
-    /// Returns the chains that judge errors, and the rules by which `chain` enters them. `fails` ends a failing rule.
+    /// Returns the chains that judge forwarded errors, and the rules by which `chain` enters them. `fails` ends a failing rule.
     pub(super) fn rules(&self, chain: &'static str, fails: &[Expression]) -> Vec<Change> {
         let mut content = Vec::new();
         for (family, errors) in FAMILIES.iter().zip(CHAINS) {
-            let (icmp, kinds, destination) = &family.errors;
-            let rule = |matches: &[Expression], verdict: &[Expression]| Change::Rule {
-                chain: errors,
-                expressions: [matches, verdict].concat(),
-            };
+            let (_, _, destination) = &family.errors;
+            let rule = |matches: &[Expression], verdict: &[Expression]| rule(errors, matches, verdict);
             content.push(Change::Target { name: errors });
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
-            content.extend(family.within(destination, &self.direct).map(|it| rule(&it, &[Accept])));
-            content.extend(
-                family.within(&family.quoted_source, &self.default_sources).map(|it| rule(&it, fails)),
-            );
-            let is_complete = [destination.clone(), AtLeast(vec![0; octets(family.highest).len()])];
-            content.extend([rule(&is_complete, &[Accept]), rule(&[], fails)]);
-
-            let is_icmp = [Meta(libc::NFT_META_L4PROTO as u32), Is(vec![*icmp as u8])];
-            for &kind in kinds.iter().filter(|kind| **kind != ICMP_REDIRECT) {
-                let enters = [Transport { at: 0, len: 1 }, Is(vec![kind]), Goto(errors)];
-                content.push(Change::Rule {
-                    chain,
-                    expressions: [&family.matches()[..], &is_icmp, &enters].concat(),
-                });
+            if family.highest.is_ipv6() {
+                let extensions = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION];
+                content.extend(extensions.map(|it| rule(&quotes_protocol(family, it), fails)));
             }
+            content.extend(family.within(destination, &self.direct).map(|it| rule(&it, &[Accept])));
+            let from_default = family.within(&family.quoted_source, &self.default_sources);
+            content.extend(from_default.map(|it| rule(&it, fails)));
+            content.extend([rule(&is_complete(family), &[Accept]), rule(&[], fails)]);
+            content.extend(entries(family, chain, &[], errors));
         }
         content
     }
+
+    /// Like `rules`, for the errors to the node itself that meet the condition `from_outside`.
+    pub(super) fn own_rules(
+        &self,
+        chain: &'static str,
+        from_outside: &[Expression],
+        fails: &[Expression],
+    ) -> Vec<Change> {
+        let mut content = Vec::new();
+        for (family, errors) in FAMILIES.iter().zip(OWN_CHAINS) {
+            let (_, _, destination) = &family.errors;
+            let rule = |matches: &[Expression], verdict: &[Expression]| rule(errors, matches, verdict);
+            content.push(Change::Target { name: errors });
+            // A peer's outer address may lie inside its own `remote_ts`.
+            content.push(rule(&quotes_protocol(family, protocol::ESP), &[Accept]));
+            content
+                .extend([PORT_IKE, PORT_NAT_T].map(|port| rule(&quotes_udp_from(family, port), &[Accept])));
+            content.extend(family.within(destination, &self.own_direct).map(|it| rule(&it, &[Accept])));
+            content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
+            content.extend([rule(&is_complete(family), &[Accept]), rule(&[], fails)]);
+            content.extend(entries(family, chain, from_outside, errors));
+        }
+        content
+    }
+}
+
+fn rule(chain: &'static str, matches: &[Expression], verdict: &[Expression]) -> Change {
+    Change::Rule { chain, expressions: [matches, verdict].concat() }
+}
+
+/// Returns the rules of `chain` that send the family's errors to the chain `errors` if they also meet `condition`.
+fn entries(
+    family: &Family,
+    chain: &'static str,
+    condition: &[Expression],
+    errors: &'static str,
+) -> Vec<Change> {
+    let (icmp, kinds, _) = &family.errors;
+    let kinds: Vec<Expression> = if family.highest.is_ipv6() {
+        vec![AtMost(vec![ICMPV6_ERROR_MAX])]
+    } else {
+        kinds.iter().filter(|kind| **kind != ICMP_REDIRECT).map(|kind| Is(vec![*kind])).collect()
+    };
+    let is_icmp = [Meta(libc::NFT_META_L4PROTO as u32), Is(vec![*icmp as u8])];
+    let entry = |is_kind| {
+        let matches =
+            [&family.matches()[..], &is_icmp, &[Transport { at: 0, len: 1 }, is_kind], condition].concat();
+        rule(chain, &matches, &[Goto(errors)])
+    };
+    kinds.into_iter().map(entry).collect()
+}
+
+/// Matches an error that is long enough to show the quoted destination. A first fragment need not be.
+fn is_complete(family: &Family) -> [Expression; 2] {
+    [family.errors.2.clone(), AtLeast(vec![0; octets(family.highest).len()])]
+}
+
+fn quotes_protocol(family: &Family, protocol: u8) -> Vec<Expression> {
+    let at = if family.highest.is_ipv6() { 6 } else { 9 };
+    vec![Transport { at: QUOTE + at, len: 1 }, Is(vec![protocol])]
+}
+
+fn quotes_udp_from(family: &Family, port: u16) -> Vec<Expression> {
+    let mut matches = quotes_protocol(family, protocol::UDP);
+    let header_len = if family.highest.is_ipv6() { 40 } else { 20 };
+    if family.highest.is_ipv4() {
+        matches.extend([Transport { at: QUOTE, len: 1 }, Is(vec![PLAIN_IPV4])]);
+    }
+    matches.extend([Transport { at: QUOTE + header_len, len: 2 }, Is(port.to_be_bytes().to_vec())]);
+    matches
 }
 
 /// Returns the `RANGES_MAX` largest ranges of each family.

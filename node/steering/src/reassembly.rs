@@ -8,11 +8,14 @@ use std::fs;
 use super::sysctl;
 
 /// Each key with the kernel's default and the value to set, in seconds or bytes.
-const SETTINGS: [(&str, u32, u32); 4] = [
+const SETTINGS: [(&str, u32, u32); 6] = [
     ("net.ipv4.ipfrag_time", 30, 3),
     ("net.ipv4.ipfrag_high_thresh", 4 << 20, 64 << 20),
     ("net.ipv6.ip6frag_time", 60, 3),
     ("net.ipv6.ip6frag_high_thresh", 4 << 20, 64 << 20),
+    // With connection tracking, netfilter reassembles IPv6 itself.
+    ("net.netfilter.nf_conntrack_frag6_timeout", 60, 3),
+    ("net.netfilter.nf_conntrack_frag6_high_thresh", 4 << 20, 64 << 20),
 ];
 
 /// Changes the settings that have their default, until the next boot. Returns each change or failure as a sentence.

@@ -268,9 +268,12 @@ impl RouteManager {
         let mut source_guard = Ok(());
         if open {
             let tunnelled = self.tunnelled(&policy, &own);
-            let quotes = Quotes::new(&policy, &self.local_networks(&policy, &addresses).await?);
+            let mut local = self.local_networks(&policy, &addresses).await?;
+            // The guard's table outlasts the peers, and is not rewritten for each of them.
+            let quotes = Quotes::new(&policy, &local);
+            self.peers.iter().flatten().for_each(|&peer| local.insert(peer, peer));
             let action = self.forged_source();
-            self.source_check.enforce(&self.config, action, &tunnelled, &quotes);
+            self.source_check.enforce(&self.config, action, &tunnelled, &Quotes::new(&policy, &local));
             let drops =
                 action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
             source_guard =

@@ -26,6 +26,7 @@ use super::ranges::{Ranges, octets};
 
 const TABLE: &str = "pontoon_sources";
 const FORWARD: &str = "forward";
+const INPUT: &str = "input";
 const OUTSIDE: &str = "outside";
 const COUNTER: &str = "forged";
 /// By family.
@@ -123,6 +124,8 @@ pub(super) fn content(
         Change::Rule { chain: FORWARD, expressions: [&from_outside[..], &[Goto(OUTSIDE)]].concat() },
     ];
     content.extend(quotes.rules(OUTSIDE, &counted));
+    content.push(Change::Chain { name: INPUT, hook: Hook::Input(libc::NF_IP_PRI_MANGLE) });
+    content.extend(quotes.own_rules(INPUT, &from_outside, &counted));
     for (family, name) in FAMILIES.iter().zip(TUNNELLED) {
         content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
         content.push(Change::Put { set: name, elements: family.elements(tunnelled) });

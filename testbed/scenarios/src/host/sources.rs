@@ -83,6 +83,14 @@ fn forged_sources(env: &TestEnv) -> Result {
         ensure!(has_passed == passes, "an error to a client about {quoted} passes: {has_passed}");
     }
 
+    for (from, own, client, host) in [
+        (INTERNET, &*NODE.to_string(), "10.99.0.78", INTERNET),
+        (OTHER_CLIENT6, NODE6, "fd00:99::78", "2001:db8:9::9"),
+    ] {
+        ensure!(!outside.forwards_error(from, own, Some(client))?, "{own} accepts an error about a client");
+        ensure!(outside.forwards_error(from, own, Some(host))?, "{own} drops an error about {host}");
+    }
+
     node.kill()?;
     world.gateway.load_ruleset(&world.gateway.run("nft", &["list ruleset"])?)?;
     let node_toml = node.data_dir().with_file_name("node.toml");
@@ -102,14 +110,15 @@ fn forged_sources(env: &TestEnv) -> Result {
     node.wait_health("forged-sources", None, TIMEOUT)
 }
 
-/// Sends from the outside link, and tells whether the gateway would have forwarded the packet.
+/// Sends from the outside link, and tells whether the gateway would have forwarded or received the packet.
 pub(super) struct Outside<'a>(&'a World);
 
 impl Outside<'_> {
     pub(super) fn watch(world: &World) -> Result<Outside<'_>> {
         let kinds = [&format!("udp dport {PORT}"), "icmp code frag-needed", "icmpv6 type packet-too-big"];
         let rules = kinds.map(|kind| format!("iif {OUTER_DEVICE} {kind} goto count;")).concat();
-        let out = format!("chain out {{ type filter hook postrouting priority 0; {rules} }}");
+        let chain = |hook| format!("chain at_{hook} {{ type filter hook {hook} priority 0; {rules} }}");
+        let out = ["postrouting", "input"].map(chain).join("; ");
         world
             .gateway
             .run("nft", &[&format!("table inet passed {{ chain count {{ counter drop; }}; {out}; }}")])?;
