@@ -105,7 +105,9 @@ impl Following {
 pub(crate) fn judge(connection: &Connection, record: &IkeRecord, input: Input) -> Verdict {
     let Input { kind, local, peer } = input;
     let path = record.path;
-    let is_admitted = admits(connection, record, peer.ip());
+    // Such input has passed through the tunnel, to an address of another node that this one does not know.
+    let is_nested = peer.ip() != path.peer.ip() && record.inner_addresses.contains(&peer.ip());
+    let is_admitted = admits(connection, record, peer.ip()) && !is_nested;
     if let Some(mobility) = record.mobility.filter(|it| is_admitted && has_left_port_500(it.path, local)) {
         let path = Path { local, peer, ..mobility.path };
         return Verdict::Check(Mobility { path, unverified: Some(record.next_request), ..mobility });

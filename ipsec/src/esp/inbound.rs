@@ -274,7 +274,8 @@ fn report_move(
     let (path, spi_in) = (child.path, child.spi_in);
     let follows = path.encapsulates()
         && local == path.local
-        && child.installed.following.needs_no_decision(path.peer, peer);
+        && child.installed.following.needs_no_decision(path.peer, peer)
+        && (peer.ip() == path.peer.ip() || !child.selectors.has_remote(peer.ip()));
     if !follows && now < child.next_move_report {
         return;
     }

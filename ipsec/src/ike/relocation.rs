@@ -190,7 +190,8 @@ impl Relocation {
         // Without MOBIKE, a response to another address would keep an SA alive that cannot carry traffic.
         let may_differ = record.mobility.is_some() || is_down && record.phase != Phase::Established;
         if matches!(state, NodeState::Down | NodeState::CutOff) && would_delay_reconnection(record, tries) {
-            return Vec::new();
+            // A node that is cut off on the inside only still passes the copies from its own address, and their responses.
+            return if is_down { Vec::new() } else { usual };
         }
         let update = self.progress.get_mut(&record.spi).and_then(|progress| progress.update.as_mut());
         let mut datagrams = Vec::new();

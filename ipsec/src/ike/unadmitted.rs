@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::admission::{self, Deletion};
+use crate::admission::{self, Deletion, Denial};
 use crate::limits::DELETE_INTERVAL_MS;
-use crate::record::{ChildPhase, CloseReason, IkeRecord, Step};
+use crate::policy::Connection;
+use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
 
 use super::{Action, Context, Endpoint};
@@ -34,6 +35,14 @@ impl Unadmitted {
 }
 
 impl Endpoint {
+    /// Reviews the IKE SAs after a change of the learned routes.
+    pub fn routes_changed(&mut self, ctx: &Context<'_>) {
+        let records = ctx.view.records();
+        self.unadmitted
+            .queue
+            .extend(records.iter().filter(|it| has_learned_address(it, ctx)).map(|it| it.spi));
+    }
+
     /// Starts the next Delete if one is due.
     pub(super) fn delete_unadmitted(&mut self, ctx: &Context<'_>) -> Option<Action> {
         while self.unadmitted.next <= ctx.now {
@@ -65,5 +74,21 @@ impl Endpoint {
 /// A node on an older revision deletes nothing: the SA may have been admitted by a newer one.
 fn deletion(record: &IkeRecord, ctx: &Context<'_>) -> Option<Deletion> {
     let newest = ctx.view.is_newest(ctx.gateway.revision);
-    newest.then(|| admission::deletion(ctx.gateway, record, ctx.utc)).flatten()
+    let by_routes = || has_learned_address(record, ctx).then_some(Deletion::Ike(Denial::Children));
+    newest.then(|| admission::deletion(ctx.gateway, record, ctx.utc).or_else(by_routes)).flatten()
+}
+
+/// Returns true if a child has the peer's outer address, and another connection has since learned a route to it. A peer
+/// that the gateway dials is exempt, because the administrator has named its address.
+fn has_learned_address(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    let address = record.path.peer.ip().to_canonical();
+    let is_unnamed = |it: &Connection| {
+        it.routes_unknown_peers(ctx.gateway.dialect)
+            && it.initiation_target().is_err()
+            && it.remote_address.hosts().all(|host| host != address)
+    };
+    record.phase == Phase::Established
+        && record.selects_outer_address()
+        && ctx.gateway.connection(&record.connection).is_some_and(is_unnamed)
+        && ctx.view.is_learned_elsewhere(address, &record.connection)
 }

@@ -325,6 +325,25 @@ fn outer_address_that_another_connection_has_learned_is_no_selector() {
     let (mut lab, client) = log_in(without_pool(), without_address(), false);
     lab.cluster.learned.push(net("198.51.100.0/24"));
     assert!(hosts_of_new_child(&mut lab, &client, HOME).is_empty());
+
+    lab.engine(|endpoint, ctx| endpoint.routes_changed(ctx));
+    lab.sleep(0);
+    let phase = lab.records.values().next().unwrap().phase;
+    assert_eq!(
+        phase,
+        Phase::Closing { why: CloseReason::Unconfigured },
+        "the earlier child has that address"
+    );
+}
+
+#[test]
+fn path_never_follows_to_the_leased_address() {
+    let (mut lab, client) = log_in(policy(), client_config("anna"), false);
+    edit(&mut lab, |record| record.path.peer_behind_nat = true);
+    let leased = format!("{}:4500", lab.only().inner_addresses[0]);
+    packet_from(&mut lab, &leased);
+    assert!(!request_from(&mut lab, &client, &leased));
+    assert_eq!(lab.only().path.peer, at(HOME));
 }
 
 #[test]

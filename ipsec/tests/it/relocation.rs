@@ -126,7 +126,9 @@ fn peer_that_may_ignore_updates_is_left_to_its_liveness_check() {
         connect_mobile(&mut lab, config);
         hand_over(&mut lab, 2, [state, Serving, Serving]);
         assert_eq!((lab.sleep(0).len(), lab.sleep(1_000).len()), (1, 1));
-        assert_eq!(lab.sleep_seconds(135).len(), expected);
+        let copies = lab.sleep_seconds(135);
+        let from_new_address = copies.iter().filter(|it| it.peer.ip() == node(2)).count();
+        assert_eq!((from_new_address, copies.len() > from_new_address), (expected, state == CutOff));
         assert!(!lab.sleep_seconds(200).is_empty(), "a peer that was out of reach gets another copy");
     }
 }

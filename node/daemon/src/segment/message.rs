@@ -43,6 +43,8 @@ pub enum Message {
     Reconfigured,
     /// The rules of `pontoon redirect` have changed.
     RedirectsChanged,
+    /// The learned routes have changed.
+    RoutesChanged,
     /// The own addresses of the nodes, or their states, have changed.
     AddressesChanged,
     /// Requests the keys of a half-open SA, for `capture --keys`.

@@ -317,6 +317,7 @@ impl SegmentActor {
             Message::Close { .. } => {}
             Message::AddressesChanged => self.engine(|endpoint, ctx| endpoint.addresses_changed(ctx)),
             Message::RedirectsChanged => self.engine(|endpoint, ctx| endpoint.redirects_changed(ctx)),
+            Message::RoutesChanged => self.engine(|endpoint, ctx| endpoint.routes_changed(ctx)),
             Message::Reconfigured => self.reconfigured().await,
             Message::HandshakeKeys(spi, answer) => drop(answer.send(self.endpoint.handshake_keys(spi))),
             Message::CheckCertificates(answer) => {

@@ -180,6 +180,7 @@ impl Supervisor {
                         self.reconcile_all().await;
                         self.follow_configuration().await;
                         self.broadcast(|| Message::TouchedAll).await;
+                        self.follow_routes().await;
                         if !self.context.cluster.state().redirects().rules().is_empty() {
                             self.broadcast(|| Message::RedirectsChanged).await;
                         }
@@ -211,11 +212,23 @@ impl Supervisor {
                 Touched::Redirects => self.broadcast(|| Message::RedirectsChanged).await,
                 Touched::Users => {}
                 Touched::Configuration => self.follow_configuration().await,
-                Touched::Certificates | Touched::Routes | Touched::Audit => {}
+                Touched::Routes => self.follow_routes().await,
+                Touched::Certificates | Touched::Audit => {}
                 Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
             }
         }
         self.reconcile(&grants).await;
+    }
+
+    /// Has the actors review their IKE SAs, if a peer's outer address can be both a selector and in a learned route.
+    async fn follow_routes(&mut self) {
+        let may_conflict = !self.context.cluster.state().learned().is_empty() && {
+            let gateway = self.context.gateway.load();
+            gateway.connections.iter().any(|it| it.routes_unknown_peers(gateway.dialect))
+        };
+        if may_conflict {
+            self.broadcast(|| Message::RoutesChanged).await;
+        }
     }
 
     /// Selects the newest revision. No takeover waits for its compilation, unless there is no revision to serve meanwhile.
