@@ -178,7 +178,7 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
         return Ok(());
     }
     Err(UserError::failed(format!("no node can take the segments of {}", name(cluster, node)))
-        .why("all other voters are down, draining or witnesses, or cannot carry traffic")
+        .why("all other voters are down, draining or witnesses, cannot carry traffic, or are too distant for their fixed leases")
         .hint("pontoon status   (shows which)")
         .hint("add a node:  pontoon token create, then pontoon join on it"))
 }

@@ -36,6 +36,9 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
     observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");
     observe.check(HealthCode::NoSpare, can_commit && spare == 0 && !lone, || {
         match overview.gateways(overview.raft.voters.iter()) {
+            0 | 1 if let Some(name) = too_distant(overview) => {
+                format!("no gateway is spare: {name} is too distant for its lease; see timing.adapt in its node.toml")
+            }
             0 | 1 if up - lagging > voters / 2 + 1 => {
                 "no gateway is spare: the other voters are witnesses or cannot carry traffic".to_owned()
             }
@@ -50,6 +53,14 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
         let name = |node| overview.name(node).unwrap_or_else(|| format!("node {node}"));
         lags().map(|(node, lag)| format!("{} {lag}", name(*node))).collect::<Vec<_>>().join("; ")
     });
+}
+
+/// Returns the name of a gateway that has no lease because of its distance.
+fn too_distant(overview: &Overview) -> Option<&str> {
+    let mut gateways = overview.state.members().gateways();
+    gateways
+        .find(|it| overview.stats.get(&it.id).is_some_and(|stats| stats.is_too_distant()))
+        .map(|it| it.name.as_str())
 }
 
 fn check_this_node(observe: &Observe, overview: &Overview) {
