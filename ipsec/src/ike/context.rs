@@ -20,7 +20,8 @@ pub trait View {
     fn records(&self) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SA of the Child SA with this inbound SPI.
     fn ike_of(&self, child: ChildSpi) -> Option<Spi>;
-    /// Returns the IKE SAs of this connection and peer identity, in any spelling, in all segments and phases.
+    /// Returns the IKE SAs of this connection and peer identity, in all segments and phases. It includes every
+    /// identity that `is_same`; `Context::sas_of_peer` keeps those that the connection cannot tell apart.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
@@ -105,6 +106,18 @@ pub struct Context<'a> {
     pub rng: &'a mut dyn Rng,
     pub gateway: &'a Gateway,
     pub view: &'a dyn View,
+}
+
+impl Context<'_> {
+    /// Returns the IKE SAs of one peer on the named connection, in all segments and phases.
+    pub(super) fn sas_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
+        let mut sas = self.view.of_peer(connection, peer);
+        sas.retain(|sa| {
+            sa.peer_id == *peer
+                || self.gateway.connection(connection).is_some_and(|it| it.is_same_peer(&sa.peer_id, peer))
+        });
+        sas
+    }
 }
 
 impl std::fmt::Debug for Context<'_> {

@@ -344,7 +344,8 @@ impl Endpoint {
         if sa.busy {
             return if sa.enqueue(datagram) { Ok(None) } else { Err(DropReason::Busy) };
         }
-        let decrypted = self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
+        let decrypted =
+            self.fragments.open(header, &datagram.octets, (&sa.open, record.path.peer), ctx.now)?;
         sa.note_activity(record, ctx);
         Ok(decrypted)
     }

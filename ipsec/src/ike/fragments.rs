@@ -9,6 +9,7 @@
 //! peer retransmits all fragments until it gets a response. The fragments of a reply are committed concatenated, so any
 //! node can retransmit them unchanged.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,6 +17,7 @@ use crypto::cipher::{OpenKey, SealKey};
 use crypto::kex::Group;
 
 use crate::limits;
+use crate::rate::source_prefix;
 use crate::spec::{NON_ESP_MARKER, PORT_NAT_T, UDP_HEADER_LEN};
 use crate::types::{MessageId, Millis, Spi};
 use crate::wire::{Header, Message, OpenError, ParseError, PayloadType, Payloads, Reassembly, in_clear};
@@ -62,20 +64,22 @@ pub(super) struct Fragments(BTreeMap<(Spi, bool), Partial>);
 
 struct Partial {
     message_id: MessageId,
+    source: IpAddr,
     started: Millis,
     longest: usize,
     reassembly: Reassembly,
 }
 
 impl Fragments {
-    /// Verifies and decrypts a message. Returns `None` if more fragments are needed.
+    /// Verifies and decrypts a message. Returns `None` if more fragments are needed. `peer` is the address of
+    /// the IKE SA, since the source of a fragment is only claimed.
     //= IK-96
     //= IK-108
     pub fn open(
         &mut self,
         header: &Header,
         octets: &[u8],
-        key: &OpenKey,
+        (key, peer): (&OpenKey, SocketAddr),
         now: Millis,
     ) -> Result<Option<Decrypted>, DropReason> {
         let message = Message::parse(octets).map_err(|_| DropReason::Malformed)?;
@@ -107,6 +111,7 @@ impl Fragments {
         }
         let partial = self.0.entry(slot).or_insert_with(|| Partial {
             message_id: header.message_id,
+            source: source_prefix(peer.ip()),
             started: now,
             longest: 0,
             reassembly: Reassembly::new(fragment),
@@ -115,7 +120,7 @@ impl Fragments {
         let longest = Some(partial.longest);
         match partial.reassembly.insert(fragment, encrypted.first, piece) {
             Ok(None) => {
-                self.make_room();
+                self.make_room(slot);
                 Ok(None)
             }
             Ok(Some(chain)) => {
@@ -129,14 +134,17 @@ impl Fragments {
         }
     }
 
-    /// Evicts the oldest partial messages while over the limit. A legitimate peer sends all fragments at once. Large ones go
-    /// first, because one source cannot reach the limit with small ones.
-    fn make_room(&mut self) {
-        let small_max = limits::REASSEMBLY_PER_SEGMENT / (limits::HALF_OPEN_PER_SOURCE + 1);
-        let order = |partial: &Partial| (partial.reassembly.cost() <= small_max, partial.started);
+    /// While over the limit, evicts the oldest partial message of the source that holds the most bytes, but never `kept`.
+    fn make_room(&mut self, kept: (Spi, bool)) {
         while self.bytes() > limits::REASSEMBLY_PER_SEGMENT {
-            let oldest = self.0.iter().min_by_key(|(_, partial)| order(partial)).map(|(&slot, _)| slot);
-            oldest.and_then(|slot| self.0.remove(&slot));
+            let mut held: BTreeMap<IpAddr, usize> = BTreeMap::new();
+            self.0.values().for_each(|it| *held.entry(it.source).or_default() += it.reassembly.cost());
+            let others = self.0.iter().filter(|(slot, _)| **slot != kept);
+            let Some((&slot, _)) = others.min_by_key(|(_, it)| (Reverse(held[&it.source]), it.started))
+            else {
+                return;
+            };
+            self.0.remove(&slot);
         }
     }
 
@@ -180,4 +188,33 @@ fn headers_len(local: SocketAddr) -> usize {
         IpAddr::V6(_) => IPV6_HEADER_LEN,
     };
     ip + UDP_HEADER_LEN + if local.port() == PORT_NAT_T { NON_ESP_MARKER.len() } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::Fragment;
+
+    #[test]
+    fn source_that_fills_the_table_loses_its_own_messages() {
+        for (count, len) in [(9, 31_000), (32, 7_900)] {
+            let mut fragments = Fragments::default();
+            let mut receive = |spi: u64, host: u8, len: usize| {
+                let (fragment, slot) = (Fragment { number: 1, total: 2 }, (Spi(spi), false));
+                let mut reassembly = Reassembly::new(fragment);
+                reassembly.insert(fragment, PayloadType::NONE, vec![0; len]).unwrap();
+                let (source, started) = ([203, 0, 113, host].into(), Millis(spi));
+                fragments.0.insert(
+                    slot,
+                    Partial { message_id: MessageId(1), source, started, longest: 0, reassembly },
+                );
+                fragments.make_room(slot);
+            };
+            receive(1, 1, 16_000);
+            (0..count).for_each(|n| receive(2 + n, 9, len));
+            receive(100, 2, 16_000);
+            assert!([1, 100].iter().all(|spi| fragments.0.contains_key(&(Spi(*spi), false))));
+            assert!(fragments.bytes() <= limits::REASSEMBLY_PER_SEGMENT);
+        }
+    }
 }

@@ -146,7 +146,7 @@ impl Ended {
     /// Returns what a new login of `peer` cleans up: nothing if its logins are not limited.
     pub fn of(connection: &Connection, peer: &Identity, ctx: &Context<'_>) -> Ended {
         let Some(limit) = logins_max(connection, peer) else { return Ended::default() };
-        let mut ended = ctx.view.of_peer(&connection.name, peer);
+        let mut ended = ctx.sas_of_peer(&connection.name, peer);
         ended.retain(|record| matches!(record.phase, Phase::Closing { .. } | Phase::Replaced { .. }));
         ended.sort_by_key(|record| Reverse(record.established_at));
         let step = |(position, record): (usize, &Arc<IkeRecord>)| {
@@ -184,7 +184,7 @@ fn others_in_excess(record: &IkeRecord, ctx: &Context<'_>) -> Option<(Vec<Arc<Ik
     let connection =
         ctx.gateway.connection(&record.connection).filter(|_| record.phase == Phase::Established)?;
     let limit = logins_max(connection, &record.peer_id)?;
-    let mut others = ctx.view.of_peer(&record.connection, &record.peer_id);
+    let mut others = ctx.sas_of_peer(&record.connection, &record.peer_id);
     // During a rekey collision, one login has two established IKE SAs.
     let provisional: BTreeSet<Spi> = others.iter().filter_map(|other| colliding_ike_sa(other)).collect();
     // An IKE SA that began to close while the new login was being committed has kept its addresses.

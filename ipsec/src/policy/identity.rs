@@ -88,16 +88,17 @@ impl Identity {
         }
     }
 
-    /// Returns a value that all spellings of this identity share. Certificates and patterns ignore case and the string types
-    /// of a DN, so whatever limits an identity must ignore them too. The result is only for comparisons.
+    /// Returns a value that all spellings of this identity share. Certificates and patterns may ignore case, the type of a name and
+    /// the string types of a DN, so whatever limits an identity must ignore them too. The result is only for comparisons.
     pub fn canonical(&self) -> Identity {
         let caseless = |octets: &[u8]| match std::str::from_utf8(octets) {
             Ok(text) => fold(text),
             Err(_) => octets.to_ascii_lowercase(),
         };
+        let name = || Identity { kind: IdKind::Fqdn, data: caseless(&self.data) };
         let data = match self.kind {
-            IdKind::Fqdn | IdKind::Rfc822 => caseless(&self.data),
-            IdKind::KeyId if self.data.iter().all(u8::is_ascii_graphic) => self.data.to_ascii_lowercase(),
+            IdKind::Fqdn | IdKind::Rfc822 => return name(),
+            IdKind::KeyId if self.data.iter().all(u8::is_ascii_graphic) => return name(),
             IdKind::Dn if let Some(attributes) = name_attributes(&self.data) => {
                 // `same_name` also equates the Kelvin sign with `k`, which `fold` does not.
                 let value = |octets: &[u8]| match std::str::from_utf8(octets) {
@@ -112,7 +113,7 @@ impl Identity {
         Identity { kind: self.kind, data }
     }
 
-    /// Returns true if both are spellings of one identity.
+    /// Returns true if both can be spellings of one identity. `Connection::is_same_peer` decides whether they are.
     pub fn is_same(&self, other: &Identity) -> bool {
         self == other || self.canonical() == other.canonical()
     }
@@ -287,7 +288,7 @@ mod tests {
         for (one, other, is_same) in [
             ("alice@corp.org", "aLice@CORP.org", true),
             ("jürgen", "JÜRGEN", true),
-            ("keyid:branch", "keyid:Branch", true),
+            ("branch", "keyid:Branch", true),
             ("O=Corp, CN=alice", "O=CORP, CN=Alice", true),
             ("O=Corp, CN=alice", "O=Corp, OU=alice", false),
             ("kai", "\u{212a}ai", false),

@@ -381,6 +381,24 @@ fn login_beyond_max_tunnels_replaces_the_longest_silent() {
 }
 
 #[test]
+fn identities_count_as_one_if_the_connection_cannot_tell_them_apart() {
+    use ipsec::policy::{IdKind, IdPattern, Identity, Matching};
+    for (matching, expected) in [(Matching::First, 1), (Matching::Best, 3)] {
+        let mut lab = lab_with_max_tunnels(1);
+        lab.gateway.connections[0].criteria.matching = matching;
+        lab.gateway.connections[0].remote_id = IdPattern("*".into()).into();
+        for (kind, name) in
+            [(IdKind::Fqdn, "anna"), (IdKind::Fqdn, "Anna"), (IdKind::KeyId, "anna"), (IdKind::KeyId, "Anna")]
+        {
+            lab.now += 1_000;
+            let local_id = Identity { kind, data: name.into() };
+            lab.connect(ipsec::client::Config { local_id, ..client_config("anna") });
+        }
+        assert_eq!(established(&lab).len(), expected, "{matching:?}");
+    }
+}
+
+#[test]
 fn concurrent_logins_do_not_exceed_max_tunnels() {
     for (max_tunnels, expected) in [(2, 2), (0, 5)] {
         let mut lab = lab_with_max_tunnels(max_tunnels);

@@ -41,7 +41,7 @@ pub(super) fn with_siblings(record: &IkeRecord, ctx: &Context<'_>) -> Vec<Arc<Ik
     let stays = |sa: &IkeRecord| {
         sa.phase == Phase::Established && !reauth::is_due(sa, ctx) && !ctx.view.is_stale_ike(sa.spi)
     };
-    let mut sas = ctx.view.of_peer(&record.connection, &record.peer_id);
+    let mut sas = ctx.sas_of_peer(&record.connection, &record.peer_id);
     sas.retain(|sa| sa.spi == record.spi || stays(sa));
     sas
 }

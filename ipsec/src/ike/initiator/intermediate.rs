@@ -76,7 +76,8 @@ impl Endpoint {
             return Err(DropReason::Unsolicited);
         }
         let connection = ctx.gateway.connection(name).ok_or(DropReason::NoConnection)?;
-        let decrypted = self.fragments.open(header, &datagram.octets, &ours.open, ctx.now)?;
+        let decrypted =
+            self.fragments.open(header, &datagram.octets, (&ours.open, datagram.peer), ctx.now)?;
         let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
         let ours = self.starts.take_intermediate(&connection.name).ok_or(DropReason::Internal)?;
         let sent = ours.complete(datagram, &decrypted).and_then(|negotiated| {

@@ -148,7 +148,7 @@ impl Endpoint {
         let connection = gateway.connection(name)?;
         let (address, peer_id) = connection.initiation_target().ok()?;
         let mut sas = match &peer_id {
-            Some(peer_id) => ctx.view.of_peer(name, peer_id),
+            Some(peer_id) => ctx.sas_of_peer(name, peer_id),
             None => ctx.view.of_connection(name),
         };
         sas.retain(|sa| matches!(sa.phase, Phase::Connecting | Phase::Established));
@@ -356,7 +356,7 @@ impl Starts {
     /// unless the peer would then delete an IKE SA that any connection is using.
     //= IK-54
     pub fn is_initial_contact(&self, connection: &str, peer_id: &Identity, ctx: &Context<'_>) -> bool {
-        let mut sas = ctx.gateway.connections.iter().flat_map(|other| ctx.view.of_peer(&other.name, peer_id));
+        let mut sas = ctx.gateway.connections.iter().flat_map(|other| ctx.sas_of_peer(&other.name, peer_id));
         self.connections.get(connection).is_some_and(|start| start.lost_state)
             && !sas.any(|sa| matches!(sa.phase, Phase::Connecting | Phase::Established))
     }

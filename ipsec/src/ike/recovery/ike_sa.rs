@@ -187,7 +187,12 @@ impl Endpoint {
         if !header.response {
             let is_silent = self.recovery.queue.contains(&(true, record.spi))
                 || self.recovery.ike.get(&record.spi).is_some_and(|stale| !stale.peer_active);
-            if is_silent && self.fragments.open(header, &datagram.octets, &sa.open, ctx.now).is_ok() {
+            if is_silent
+                && self
+                    .fragments
+                    .open(header, &datagram.octets, (&sa.open, record.path.peer), ctx.now)
+                    .is_ok()
+            {
                 self.prioritize_recovery(record.spi, ctx);
             }
             return Err(DropReason::Stale);
@@ -214,7 +219,7 @@ impl Endpoint {
         if !stale.search.expects(header.message_id) {
             return Err(DropReason::Stale);
         }
-        self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
+        self.fragments.open(header, &datagram.octets, (&sa.open, record.path.peer), ctx.now)?;
         self.recovery.has_gap |= header.message_id.0 - stale.search.floor.0 >= GAP_MIN;
         stale.search.answered(header.message_id);
         Ok(Action::Wait)

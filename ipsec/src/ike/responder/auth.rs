@@ -58,7 +58,8 @@ impl Endpoint {
         if half_open.pending.is_some() {
             return Err(DropReason::Busy);
         }
-        let decrypted = self.fragments.open(header, &datagram.octets, &half_open.open, ctx.now)?;
+        let decrypted =
+            self.fragments.open(header, &datagram.octets, (&half_open.open, half_open.path.peer), ctx.now)?;
         half_open.trace.unanswered = if decrypted.is_some() { Arrived::Request } else { Arrived::Fragments };
         let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
         let lacks_auth = decrypted.payloads.as_ref().is_ok_and(|payloads| payloads.auth().is_none());

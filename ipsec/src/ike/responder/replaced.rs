@@ -101,7 +101,7 @@ fn superseded(
     if !replaces || connection.is_unverified(peer) {
         return Vec::new();
     }
-    let mut older = ctx.view.of_peer(&connection.name, peer);
+    let mut older = ctx.sas_of_peer(&connection.name, peer);
     older.retain(|record| record.phase == Phase::Established && !may_be_simultaneous(record, ctx));
     older
 }
@@ -123,7 +123,7 @@ fn reauthenticated(
         return None;
     }
     let nodes = Nodes::of(ctx);
-    ctx.view.of_peer(&connection.name, peer).into_iter().find(|old| {
+    ctx.sas_of_peer(&connection.name, peer).into_iter().find(|old| {
         // A NAT may choose another port towards another node.
         let left_node = old.path.peer.ip() == datagram.peer.ip()
             && nodes.state(old.path.local.ip()) != NodeState::Serving;

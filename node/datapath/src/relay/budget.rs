@@ -12,6 +12,7 @@
 //! Screening an IKE message allocates, as handling it would. ESP reads the replicated state only when its SPI is not
 //! cached or is verified again, and allocates only to add an address to the shares.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use ipsec::ike::screening::{InitScreening, receiver_spi, screen_init};
 use ipsec::policy::Gateway;
 use ipsec::rate::{Bucket, Rate, RecentUse, source_prefix};
 use ipsec::record::Phase;
-use ipsec::types::{ChildSpi, Millis};
+use ipsec::types::{ChildSpi, Millis, Spi};
 use raft_state::State;
 
 use super::frame::LINK_OVERHEAD;
@@ -38,8 +39,8 @@ const PEER_ESP_BYTES: Rate = Rate { burst: 16 << 20, per_second: 4 << 20 };
 /// The bytes of the IKE messages of one established IKE SA, at each worker.
 const SA_BYTES: Rate = Rate { burst: 1 << 20, per_second: 64 << 10 };
 
-/// IKE SAs with the same low bits share their allowances. A peer does not choose these bits.
-const SA_BUCKETS: usize = 1_024;
+/// The interval at which the drained allowances of IKE SAs are forgotten.
+const PRUNE_INTERVAL_MS: u64 = 1_000;
 
 const CACHED_SPIS: usize = 4_096;
 
@@ -72,8 +73,9 @@ pub(crate) struct Budget {
     workers: u64,
     unproven_ike: Bucket,
     unproven_esp: Bucket,
-    /// For messages from another address than the peer's, and from the peer's.
-    established: Box<[[Bucket; 2]]>,
+    /// By the SPI, and by whether the message comes from the peer's address. Holds only the SAs that were just used.
+    established: BTreeMap<(Spi, bool), Bucket>,
+    pruned_at: Millis,
     proven: RecentUse<IpAddr>,
     peer_esp: RecentUse<IpAddr>,
     /// SPIs of Child SAs, by their low bits.
@@ -89,7 +91,8 @@ impl Budget {
             workers: workers as u64,
             unproven_ike: Bucket::default(),
             unproven_esp: Bucket::default(),
-            established: vec![Default::default(); SA_BUCKETS].into(),
+            established: BTreeMap::new(),
+            pruned_at: Millis(0),
             proven: RecentUse::new(PROVEN_BYTES),
             peer_esp: RecentUse::new(PEER_ESP_BYTES),
             cached: vec![None; CACHED_SPIS].into(),
@@ -126,7 +129,11 @@ impl Budget {
         };
         if let Some(record) = known.state.record(ours).filter(|record| record.phase == Phase::Established) {
             let is_from_peer = record.ike_path().peer.ip() == peer.ip();
-            let bucket = &mut self.established[ours.0 as usize % SA_BUCKETS][usize::from(is_from_peer)];
+            if now.since(self.pruned_at) >= PRUNE_INTERVAL_MS {
+                self.established.retain(|_, bucket| !bucket.is_empty(now));
+                self.pruned_at = now;
+            }
+            let bucket = self.established.entry((ours, is_from_peer)).or_default();
             return relay_if(bucket.take(SA_BYTES, message.len() as u64 + LINK_OVERHEAD, now));
         }
         let cost = self.cost(message.len());
@@ -159,7 +166,7 @@ fn relay_if(has_room: bool) -> Screened {
 #[cfg(test)]
 mod tests {
     use crypto::Secret;
-    use ipsec::types::{MessageId, Spi};
+    use ipsec::types::MessageId;
     use ipsec::wire::{ExchangeType, Header, Message};
 
     use super::*;
