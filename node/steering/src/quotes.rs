@@ -32,6 +32,10 @@ const ICMP_REDIRECT: u8 = 5;
 const ICMPV6_ERROR_MAX: u8 = 127;
 /// The position of the quoted packet in an error.
 const QUOTE: u32 = 8;
+/// The offset of the first Next Header field in an IPv6 packet, and the length of its fixed header.
+const NEXT_HEADER: u32 = 6;
+const IPV6_LEN: u32 = 40;
+const PROTOCOL_AH: u8 = 51;
 /// The first byte of an IPv4 header without options.
 const PLAIN_IPV4: u8 = 0x45;
 
@@ -48,21 +52,27 @@ pub(super) struct Quotes {
     direct: Ranges,
     /// The destinations that only the node itself reaches in clear.
     own_direct: Ranges,
+    /// The part of `hidden` that contains no outer address of a peer.
+    without_peers: Ranges,
 }
 
 impl Quotes {
-    /// `local` are the pools, the routed peers and the networks of the inside link. They count however many other networks `policy` protects.
-    pub(super) fn new(policy: &Policy, local: &Ranges) -> Quotes {
+    /// `local` are the pools and the networks of the inside link. They count however many other networks `policy` protects.
+    /// `peer_networks` may contain the outer addresses of peers.
+    pub(super) fn new(policy: &Policy, local: &Ranges, peer_networks: &Ranges) -> Quotes {
         let mut routed = policy.protected.clone();
         routed.remove_all(&policy.direct_forward);
         let mut hidden = largest(&routed);
-        hidden.add_all(&largest(local));
+        routed.remove_all(peer_networks);
+        let (mut without_peers, local) = (largest(&routed), largest(local));
+        hidden.add_all(&local);
+        without_peers.add_all(&local);
         let default_sources = policy.default_sources.clone();
         let direct =
             if default_sources.is_empty() { Ranges::default() } else { largest(&policy.direct_forward) };
         let mut own_direct = policy.direct_output.clone();
         own_direct.remove_all(&policy.direct_forward);
-        Quotes { hidden, default_sources, direct, own_direct: largest(&own_direct) }
+        Quotes { hidden, default_sources, direct, own_direct: largest(&own_direct), without_peers }
     }
 
     /// Returns the chains that judge forwarded errors, and the rules by which `chain` enters them. `fails` ends a failing rule.
@@ -74,8 +84,7 @@ impl Quotes {
             content.push(Change::Target { name: errors });
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
             if family.highest.is_ipv6() {
-                let extensions = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION];
-                content.extend(extensions.map(|it| rule(&quotes_protocol(family, it), fails)));
+                content.extend(quotes_extension().map(|it| rule(&it, fails)));
             }
             content.extend(family.within(destination, &self.direct).map(|it| rule(&it, &[Accept])));
             let from_default = family.within(&family.quoted_source, &self.default_sources);
@@ -98,11 +107,10 @@ impl Quotes {
             let (_, _, destination) = &family.errors;
             let rule = |matches: &[Expression], verdict: &[Expression]| rule(errors, matches, verdict);
             content.push(Change::Target { name: errors });
-            // A peer's outer address may lie inside its own `remote_ts`.
-            content.push(rule(&quotes_protocol(family, protocol::ESP), &[Accept]));
-            content
-                .extend([PORT_IKE, PORT_NAT_T].map(|port| rule(&quotes_udp_from(family, port), &[Accept])));
             content.extend(family.within(destination, &self.own_direct).map(|it| rule(&it, &[Accept])));
+            content.extend(family.within(destination, &self.without_peers).map(|it| rule(&it, fails)));
+            // A peer's outer address may lie inside its own `remote_ts`.
+            content.extend(quotes_ipsec(family).iter().map(|it| rule(it, &[Accept])));
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
             content.extend([rule(&is_complete(family), &[Accept]), rule(&[], fails)]);
             content.extend(entries(family, chain, from_outside, errors));
@@ -142,19 +150,46 @@ fn is_complete(family: &Family) -> [Expression; 2] {
     [family.errors.2.clone(), AtLeast(vec![0; octets(family.highest).len()])]
 }
 
-fn quotes_protocol(family: &Family, protocol: u8) -> Vec<Expression> {
-    let at = if family.highest.is_ipv6() { 6 } else { 9 };
-    vec![Transport { at: QUOTE + at, len: 1 }, Is(vec![protocol])]
+/// Matches the byte at offset `at` of the quoted packet.
+fn quotes_byte(at: u32, value: u8) -> Vec<Expression> {
+    vec![Transport { at: QUOTE + at, len: 1 }, Is(vec![value])]
 }
 
-fn quotes_udp_from(family: &Family, port: u16) -> Vec<Expression> {
-    let mut matches = quotes_protocol(family, protocol::UDP);
-    let header_len = if family.highest.is_ipv6() { 40 } else { 20 };
-    if family.highest.is_ipv4() {
-        matches.extend([Transport { at: QUOTE, len: 1 }, Is(vec![PLAIN_IPV4])]);
+/// Returns a condition for each IPv6 extension header that is, or may precede, a routing header.
+fn quotes_extension() -> impl Iterator<Item = Vec<Expression>> {
+    let others = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION, PROTOCOL_AH];
+    let after_fragment =
+        |next| [quotes_byte(NEXT_HEADER, protocol::FRAGMENT), quotes_byte(IPV6_LEN, next)].concat();
+    let second = others.into_iter().chain([protocol::FRAGMENT]).map(after_fragment);
+    others.into_iter().map(|next| quotes_byte(NEXT_HEADER, next)).chain(second)
+}
+
+/// Returns a condition for each form of the node's IKE and ESP packets.
+fn quotes_ipsec(family: &Family) -> Vec<Vec<Expression>> {
+    // Each has a condition, the offset of the protocol number, and that of the UDP header.
+    let forms = if family.highest.is_ipv4() {
+        vec![(quotes_byte(0, PLAIN_IPV4), 9, 20)]
+    } else {
+        vec![
+            (Vec::new(), NEXT_HEADER, IPV6_LEN),
+            (quotes_byte(NEXT_HEADER, protocol::FRAGMENT), IPV6_LEN, IPV6_LEN + 8),
+        ]
+    };
+    let mut conditions = Vec::new();
+    for (form, protocol_at, udp_at) in forms {
+        conditions.push([form.clone(), quotes_byte(protocol_at, protocol::ESP)].concat());
+        for port in [PORT_IKE, PORT_NAT_T] {
+            let from_port = vec![Transport { at: QUOTE + udp_at, len: 2 }, Is(port.to_be_bytes().to_vec())];
+            conditions.push([form.clone(), quotes_byte(protocol_at, protocol::UDP), from_port].concat());
+        }
     }
-    matches.extend([Transport { at: QUOTE + header_len, len: 2 }, Is(port.to_be_bytes().to_vec())]);
-    matches
+    if family.highest.is_ipv6() {
+        // A later fragment shows no port, and the kernel ignores an error about it.
+        let has_offset = vec![Transport { at: QUOTE + IPV6_LEN + 2, len: 2 }, AtLeast(vec![0, 8])];
+        let is_udp = quotes_byte(IPV6_LEN, protocol::UDP);
+        conditions.push([quotes_byte(NEXT_HEADER, protocol::FRAGMENT), is_udp, has_offset].concat());
+    }
+    conditions
 }
 
 /// Returns the `RANGES_MAX` largest ranges of each family.
@@ -182,7 +217,8 @@ mod tests {
         let sites = (0..1_000).map(|n| network(format!("10.{}.{}.0/24", n / 100, n % 100 * 2)));
         let pool = network("172.16.0.0/28".into());
         let protected = Ranges::of(sites.chain([pool, network("192.168.0.0/16".into())]));
-        let quotes = Quotes::new(&Policy { protected, ..Policy::default() }, &Ranges::of([pool]));
+        let quotes =
+            Quotes::new(&Policy { protected, ..Policy::default() }, &Ranges::of([pool]), &Ranges::default());
         assert_eq!(quotes.hidden.iter().count(), RANGES_MAX + 1);
         assert!([[172, 16, 0, 1], [192, 168, 0, 1]].iter().all(|ip| quotes.hidden.contains((*ip).into())));
     }

@@ -268,12 +268,10 @@ impl RouteManager {
         let mut source_guard = Ok(());
         if open {
             let tunnelled = self.tunnelled(&policy, &own);
-            let mut local = self.local_networks(&policy, &addresses).await?;
-            // The guard's table outlasts the peers, and is not rewritten for each of them.
-            let quotes = Quotes::new(&policy, &local);
-            self.peers.iter().flatten().for_each(|&peer| local.insert(peer, peer));
+            let local = self.local_networks(&policy, &addresses).await?;
+            let quotes = Quotes::new(&policy, &local, &Ranges::of(self.plan.peer_networks.iter().copied()));
             let action = self.forged_source();
-            self.source_check.enforce(&self.config, action, &tunnelled, &Quotes::new(&policy, &local));
+            self.source_check.enforce(&self.config, action, &tunnelled, &quotes);
             let drops =
                 action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
             source_guard =

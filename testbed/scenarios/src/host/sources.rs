@@ -129,7 +129,7 @@ impl Outside<'_> {
         self.forwards(move || UdpSocket::bind((from, 0))?.send_to(b"knock", (to, PORT)))
     }
 
-    /// Sends "packet too big" about a packet from `to` to `quoted`.
+    /// Sends "packet too big" about a datagram from port 4500 of `to` to `quoted`.
     pub(super) fn forwards_error(&self, from: &str, to: &str, quoted: Option<&str>) -> Result<bool> {
         let ip = |text: &str| text.parse::<IpAddr>().context("an address");
         let (from, to) = (SocketAddr::new(ip(from)?, 0), SocketAddr::new(ip(to)?, 0));
@@ -145,7 +145,7 @@ impl Outside<'_> {
         };
         let mut error = [start, &octets(to.ip())].concat();
         if let Some(quoted) = quoted {
-            error.extend(octets(ip(quoted)?).into_iter().chain([0; 8]));
+            error.extend(octets(ip(quoted)?).into_iter().chain([0x11, 0x94, 0, 9, 0, 8, 0, 0]));
         }
         self.forwards(move || {
             let socket = Socket::new(Domain::for_address(to), Type::RAW, Some(protocol))?;
