@@ -373,11 +373,18 @@ pub(super) fn dynamic_addresses(
     ctx: &Context<'_>,
 ) -> Vec<IpAddr> {
     let Some(proven) = ProvenAddress::of(connection, record.path) else { return leases.to_vec() };
-    let is_free = |address: &IpAddr| {
-        connection.remote_address.hosts().any(|host| host == *address)
-            || !ctx.view.is_learned_elsewhere(*address, &connection.name)
-    };
-    Vec::from_iter(proven.as_selector(connection, ctx.gateway).filter(is_free))
+    let selector = proven.as_selector(connection, ctx.gateway);
+    Vec::from_iter(selector.filter(|_| !is_at_learned_address(connection, record, ctx)))
+}
+
+/// Returns true if the peer's outer address would be a selector, but another connection has learned a route to it. An address
+/// that `remote.address` names does not count, nor does any while a DNS name there is unresolved.
+pub(super) fn is_at_learned_address(connection: &Connection, record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    let (address, named) = (record.path.peer.ip().to_canonical(), &connection.remote_address);
+    connection.selects_outer_addresses()
+        && ctx.view.is_learned_elsewhere(address, &connection.name)
+        && !named.targets().contains(&address)
+        && named.names().all(|name| !name.addresses().is_empty())
 }
 
 /// Returns the remote selectors of our request for `policy`. They have the peer's outer address only if the peer's own

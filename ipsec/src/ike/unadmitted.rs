@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use crate::admission::{self, Deletion, Denial};
 use crate::limits::DELETE_INTERVAL_MS;
-use crate::policy::Connection;
 use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
 
+use super::create_child::is_at_learned_address;
 use super::{Action, Context, Endpoint};
 
 /// IKE SAs of one segment that wait for a Delete.
@@ -78,17 +78,9 @@ fn deletion(record: &IkeRecord, ctx: &Context<'_>) -> Option<Deletion> {
     newest.then(|| admission::deletion(ctx.gateway, record, ctx.utc).or_else(by_routes)).flatten()
 }
 
-/// Returns true if a child has the peer's outer address, and another connection has since learned a route to it. A peer
-/// that the gateway dials is exempt, because the administrator has named its address.
+/// Returns true if a child has the peer's outer address, and another connection has since learned a route to it.
 fn has_learned_address(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    let address = record.path.peer.ip().to_canonical();
-    let is_unnamed = |it: &Connection| {
-        it.routes_unknown_peers(ctx.gateway.dialect)
-            && it.initiation_target().is_err()
-            && it.remote_address.hosts().all(|host| host != address)
-    };
     record.phase == Phase::Established
         && record.selects_outer_address()
-        && ctx.gateway.connection(&record.connection).is_some_and(is_unnamed)
-        && ctx.view.is_learned_elsewhere(address, &record.connection)
+        && ctx.gateway.connection(&record.connection).is_some_and(|it| is_at_learned_address(it, record, ctx))
 }

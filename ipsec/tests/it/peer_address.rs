@@ -322,7 +322,10 @@ fn forged_source_does_not_become_a_selector() {
 
 #[test]
 fn outer_address_that_another_connection_has_learned_is_no_selector() {
-    let (mut lab, client) = log_in(without_pool(), without_address(), false);
+    let mut gateway = without_pool();
+    let range = PeerAddress::Range(ip("198.51.100.0"), ip("198.51.100.255"));
+    gateway.connections[0].remote_address.0.extend([PeerAddress::Host(ip("203.0.113.1")), range]);
+    let (mut lab, client) = log_in(gateway, without_address(), false);
     lab.cluster.learned.push(net("198.51.100.0/24"));
     assert!(hosts_of_new_child(&mut lab, &client, HOME).is_empty());
 

@@ -13,7 +13,9 @@ use crate::wire::{ExchangeType, NotifyType, Payloads};
 
 use super::failure_event;
 use super::gap::{Gap, Pair, gaps, serves, with_siblings};
-use crate::ike::create_child::{RequestedChild, child_from_response, remote_ts_to_request};
+use crate::ike::create_child::{
+    RequestedChild, child_from_response, is_at_learned_address, remote_ts_to_request,
+};
 use crate::ike::diagnosis::{Cause, Reason, peer_error};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::{keyed_child, new_child};
@@ -74,6 +76,7 @@ impl Endpoint {
         let is_eligible = |policy: &&Child| {
             has_room
                 && round.children.contains(&policy.name)
+                && !(policy.has_dynamic_remote() && is_at_learned_address(connection, record, ctx))
                 && !remote_ts_to_request(ctx.gateway, connection, policy, record.path).is_empty()
         };
         let next = connection.children.iter().filter(is_eligible).find_map(|policy| {
