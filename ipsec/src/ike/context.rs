@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 
 use super::{CookieSecrets, LogLoad, NodeAddress, Quotas};
-use crate::policy::{Gateway, GatewayId, Identity, ManagedUser, Pool, UserName};
+use crate::policy::{Auth, Gateway, GatewayId, Identity, ManagedUser, Pool, SecretKind, UserName};
 use crate::record::{IkeRecord, Tombstone};
 use crate::throttle::Throttle;
 use crate::types::{ChildSpi, Millis, Spi};
@@ -21,7 +21,7 @@ pub trait View {
     /// Returns the IKE SA of the Child SA with this inbound SPI.
     fn ike_of(&self, child: ChildSpi) -> Option<Spi>;
     /// Returns the IKE SAs of this connection and peer identity, in all segments and phases. It includes every
-    /// identity that `is_same`; `Context::sas_of_peer` keeps those that the connection cannot tell apart.
+    /// identity that `is_same`; `Context::sas_of_peer` keeps those with the same credential.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
@@ -112,11 +112,17 @@ impl Context<'_> {
     /// Returns the IKE SAs of one peer on the named connection, in all segments and phases.
     pub(super) fn sas_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         let mut sas = self.view.of_peer(connection, peer);
-        sas.retain(|sa| {
-            sa.peer_id == *peer
-                || self.gateway.connection(connection).is_some_and(|it| it.is_same_peer(&sa.peer_id, peer))
-        });
+        sas.retain(|sa| sa.peer_id == *peer || self.has_credential_of(sa, peer));
         sas
+    }
+
+    /// Returns true if the credential of the peer of `sa` also proves `spelling`, which `is_same` as its identity.
+    fn has_credential_of(&self, sa: &IkeRecord, spelling: &Identity) -> bool {
+        let key_of = |peer| self.gateway.secret(SecretKind::Psk, &sa.local_id, peer).map(|it| it.value);
+        match self.gateway.connection(&sa.connection).map(|it| &it.remote_auth) {
+            Some(Auth::Psk) => key_of(&sa.peer_id) == key_of(spelling),
+            _ => sa.peer_id.kind == spelling.kind,
+        }
     }
 }
 

@@ -113,7 +113,7 @@ impl Identity {
         Identity { kind: self.kind, data }
     }
 
-    /// Returns true if both can be spellings of one identity. `Connection::is_same_peer` decides whether they are.
+    /// Returns true if both can be spellings of one identity. They are if one credential proves both.
     pub fn is_same(&self, other: &Identity) -> bool {
         self == other || self.canonical() == other.canonical()
     }

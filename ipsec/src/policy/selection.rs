@@ -135,15 +135,6 @@ impl Connection {
         }
     }
 
-    /// Returns true if the credential of one identity also proves the other, so that both count as one peer.
-    pub(crate) fn is_same_peer(&self, one: &Identity, other: &Identity) -> bool {
-        match (&self.remote_auth, self.criteria.matching) {
-            (Auth::Psk, Matching::Best) => one.is_same(other) && Matching::Best.is_same(one, other),
-            (Auth::Psk, _) => one.is_same(other),
-            _ => one.kind == other.kind && one.is_same(other),
-        }
-    }
-
     pub fn uses_psk(&self) -> bool {
         matches!(self.local_auth, Auth::Psk) || matches!(self.remote_auth, Auth::Psk)
     }

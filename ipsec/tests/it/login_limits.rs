@@ -381,20 +381,28 @@ fn login_beyond_max_tunnels_replaces_the_longest_silent() {
 }
 
 #[test]
-fn identities_count_as_one_if_the_connection_cannot_tell_them_apart() {
+fn spellings_count_as_one_identity_if_one_key_proves_them() {
     use ipsec::policy::{IdKind, IdPattern, Identity, Matching};
-    for (matching, expected) in [(Matching::First, 1), (Matching::Best, 3)] {
+    const OWN_KEY: &[u8] = b"the key of another device";
+    for (has_own_key, expected) in [(false, 1), (true, 2)] {
         let mut lab = lab_with_max_tunnels(1);
-        lab.gateway.connections[0].criteria.matching = matching;
+        lab.gateway.matching = Matching::Best;
         lab.gateway.connections[0].remote_id = IdPattern("*".into()).into();
+        if has_own_key {
+            lab.gateway.secrets.insert(0, crate::common::lab::secret("keyid:Anna", OWN_KEY));
+        }
         for (kind, name) in
             [(IdKind::Fqdn, "anna"), (IdKind::Fqdn, "Anna"), (IdKind::KeyId, "anna"), (IdKind::KeyId, "Anna")]
         {
             lab.now += 1_000;
-            let local_id = Identity { kind, data: name.into() };
-            lab.connect(ipsec::client::Config { local_id, ..client_config("anna") });
+            let mut config = client_config("anna");
+            config.local_id = Identity { kind, data: name.into() };
+            if has_own_key && (kind, name) == (IdKind::KeyId, "Anna") {
+                config.psk = crypto::Secret::from_slice(OWN_KEY);
+            }
+            lab.connect(config);
         }
-        assert_eq!(established(&lab).len(), expected, "{matching:?}");
+        assert_eq!(established(&lab).len(), expected);
     }
 }
 

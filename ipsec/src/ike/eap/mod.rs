@@ -146,9 +146,9 @@ impl Endpoint {
             payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == request_id);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
             (Stage::Identity, Some((EapType::IDENTITY, name))) => {
-                let claimed = claimed_name(name, &eap.first_request);
+                let name = &claimed_name(name, &eap.first_request)[..];
                 // The user's connection determines the method.
-                let user = LoginName::of_eap(&claimed, gateway.matching).into_id();
+                let user = LoginName::of_eap(name, gateway.matching).into_id();
                 let own = radius::connections(half_open, datagram, connection, &user, ctx)
                     .next()
                     .unwrap_or(connection);
@@ -167,8 +167,8 @@ impl Endpoint {
                     Auth::Radius(radius) => self.forward_to_radius(
                         header,
                         datagram,
-                        (eap, RadiusState::new(radius, &claimed, request_id)),
-                        &wire::Eap::new(EapCode::RESPONSE, request_id, EapType::IDENTITY, &claimed),
+                        (eap, RadiusState::new(radius, name, request_id)),
+                        &wire::Eap::new(EapCode::RESPONSE, request_id, EapType::IDENTITY, name),
                         ctx,
                     ),
                     Auth::Tls(_) => self.begin_tls(header, datagram, (eap, own), name),
