@@ -118,9 +118,13 @@ impl Context<'_> {
 
     /// Returns true if the credential of the peer of `sa` also proves `spelling`, which `is_same` as its identity.
     fn has_credential_of(&self, sa: &IkeRecord, spelling: &Identity) -> bool {
-        let key_of = |peer| self.gateway.secret(SecretKind::Psk, &sa.local_id, peer).map(|it| it.value);
+        let has_same = |kind| {
+            let secret_of = |peer| self.gateway.secret(kind, &sa.local_id, peer).map(|it| it.value);
+            secret_of(&sa.peer_id) == secret_of(spelling)
+        };
         match self.gateway.connection(&sa.connection).map(|it| &it.remote_auth) {
-            Some(Auth::Psk) => key_of(&sa.peer_id) == key_of(spelling),
+            Some(Auth::Psk) => has_same(SecretKind::Psk),
+            Some(Auth::Eap) => has_same(SecretKind::Password),
             _ => sa.peer_id.kind == spelling.kind,
         }
     }

@@ -67,6 +67,20 @@ fn tls_login_commits_only_after_last_request() {
     }
 }
 
+#[test]
+fn empty_eap_identity_is_anonymous_whatever_idi_names() {
+    let corp = Corp::new(Key::P256);
+    let mut lab = Lab::with(policy(&corp));
+    let config =
+        Config { local_id: Identity::parse("phone"), hides_eap_identity: true, ..client_config("anna") };
+    let (mut client, mut request) = start(&mut lab, config, corp.anna(Key::P256));
+    client.log_in_with_tls(ANNA, Version::Tls13, false);
+    while !request.is_empty() {
+        request = lab.step(&mut client, &request);
+    }
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
+}
+
 /// The TLS handshake moves with its half-open SA, so the client notices no takeover at any step.
 #[test]
 fn handshake_survives_takeover_at_every_step() {

@@ -146,12 +146,20 @@ impl Endpoint {
             payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == request_id);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
             (Stage::Identity, Some((EapType::IDENTITY, name))) => {
-                let name = &claimed_name(name, &eap.first_request)[..];
+                let user_of = |name: &[u8]| LoginName::of_eap(name, gateway.matching).into_id();
                 // The user's connection determines the method.
-                let user = LoginName::of_eap(name, gateway.matching).into_id();
-                let own = radius::connections(half_open, datagram, connection, &user, ctx)
-                    .next()
-                    .unwrap_or(connection);
+                let connection_of = |name: &[u8]| {
+                    let user = user_of(name);
+                    radius::connections(half_open, datagram, connection, &user, ctx)
+                        .next()
+                        .unwrap_or(connection)
+                };
+                // Only RADIUS needs a name now. A password comes with one, and so does a certificate.
+                let claimed = claimed_name(name, &eap.first_request);
+                let is_for_radius = |name: &[u8]| matches!(connection_of(name).remote_auth, Auth::Radius(_));
+                let is_replaced = name.is_empty() && (is_for_radius(&claimed) || is_for_radius(name));
+                let name = if is_replaced { &claimed[..] } else { name };
+                let (user, own) = (user_of(name), connection_of(name));
                 let for_tls =
                     tls_connection(half_open, datagram, connection, name, ctx).map(|_| name.to_vec());
                 self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?.trace.user = Some(user);
