@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::admission::{self, Deletion, Denial};
 use crate::limits::DELETE_INTERVAL_MS;
+use crate::policy::Connection;
 use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
 
@@ -80,7 +81,13 @@ fn deletion(record: &IkeRecord, ctx: &Context<'_>) -> Option<Deletion> {
 
 /// Returns true if a child has the peer's outer address, and another connection has since learned a route to it.
 fn has_learned_address(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    // After a start, the address of a peer with a DNS name is not known at once.
+    let is_resolved = |it: &&Connection| it.remote_address.names().all(|name| !name.addresses().is_empty());
     record.phase == Phase::Established
         && record.selects_outer_address()
-        && ctx.gateway.connection(&record.connection).is_some_and(|it| is_at_learned_address(it, record, ctx))
+        && ctx
+            .gateway
+            .connection(&record.connection)
+            .filter(is_resolved)
+            .is_some_and(|it| is_at_learned_address(it, record, ctx))
 }

@@ -25,6 +25,7 @@ use super::ranges::{Ranges, octets};
 /// By family.
 const CHAINS: [&str; 2] = ["errors4", "errors6"];
 
+const PEER_CHAINS: [&str; 2] = ["peer_errors4", "peer_errors6"];
 const OWN_CHAINS: [&str; 2] = ["own_errors4", "own_errors6"];
 
 const ICMP_REDIRECT: u8 = 5;
@@ -54,6 +55,9 @@ pub(super) struct Quotes {
     own_direct: Ranges,
     /// The part of `hidden` that contains no outer address of a peer.
     without_peers: Ranges,
+    /// Single addresses that are routed into a tunnel only for packets from `peer_sources`.
+    peers: Ranges,
+    peer_sources: Ranges,
 }
 
 impl Quotes {
@@ -72,16 +76,30 @@ impl Quotes {
             if default_sources.is_empty() { Ranges::default() } else { largest(&policy.direct_forward) };
         let mut own_direct = policy.direct_output.clone();
         own_direct.remove_all(&policy.direct_forward);
-        Quotes { hidden, default_sources, direct, own_direct: largest(&own_direct), without_peers }
+        Quotes {
+            hidden,
+            default_sources,
+            direct,
+            own_direct: largest(&own_direct),
+            without_peers,
+            ..Quotes::default()
+        }
+    }
+
+    /// Adds the connected peers' routed outer addresses, and their leases outside all pools.
+    pub(super) fn with_peers(self, peers: &Ranges, peer_sources: Ranges) -> Quotes {
+        Quotes { peers: largest(peers), peer_sources, ..self }
     }
 
     /// Returns the chains that judge forwarded errors, and the rules by which `chain` enters them. `fails` ends a failing rule.
     pub(super) fn rules(&self, chain: &'static str, fails: &[Expression]) -> Vec<Change> {
         let mut content = Vec::new();
-        for (family, errors) in FAMILIES.iter().zip(CHAINS) {
+        for ((family, errors), to_peers) in FAMILIES.iter().zip(CHAINS).zip(PEER_CHAINS) {
             let (_, _, destination) = &family.errors;
             let rule = |matches: &[Expression], verdict: &[Expression]| rule(errors, matches, verdict);
-            content.push(Change::Target { name: errors });
+            content.extend([to_peers, errors].map(|name| Change::Target { name }));
+            content
+                .extend(family.within(destination, &self.peers).map(|it| self::rule(to_peers, &it, fails)));
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
             if family.highest.is_ipv6() {
                 content.extend(quotes_extension().map(|it| rule(&it, fails)));
@@ -89,13 +107,13 @@ impl Quotes {
             content.extend(family.within(destination, &self.direct).map(|it| rule(&it, &[Accept])));
             let from_default = family.within(&family.quoted_source, &self.default_sources);
             content.extend(from_default.map(|it| rule(&it, fails)));
-            content.extend([rule(&is_complete(family), &[Accept]), rule(&[], fails)]);
+            content.extend(self.last_rules(family, (errors, to_peers), fails));
             content.extend(entries(family, chain, &[], errors));
         }
         content
     }
 
-    /// Like `rules`, for the errors to the node itself that meet the condition `from_outside`.
+    /// Like `rules`, and after those in the same table, for the errors to the node itself that meet the condition `from_outside`.
     pub(super) fn own_rules(
         &self,
         chain: &'static str,
@@ -103,7 +121,7 @@ impl Quotes {
         fails: &[Expression],
     ) -> Vec<Change> {
         let mut content = Vec::new();
-        for (family, errors) in FAMILIES.iter().zip(OWN_CHAINS) {
+        for ((family, errors), to_peers) in FAMILIES.iter().zip(OWN_CHAINS).zip(PEER_CHAINS) {
             let (_, _, destination) = &family.errors;
             let rule = |matches: &[Expression], verdict: &[Expression]| rule(errors, matches, verdict);
             content.push(Change::Target { name: errors });
@@ -112,10 +130,23 @@ impl Quotes {
             // A peer's outer address may lie inside its own `remote_ts`.
             content.extend(quotes_ipsec(family).iter().map(|it| rule(it, &[Accept])));
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
-            content.extend([rule(&is_complete(family), &[Accept]), rule(&[], fails)]);
+            content.extend(self.last_rules(family, (errors, to_peers), fails));
             content.extend(entries(family, chain, from_outside, errors));
         }
         content
+    }
+
+    /// Returns the end of the chain `errors`. It leaves packets from `peer_sources` to the chain `to_peers`.
+    fn last_rules(
+        &self,
+        family: &Family,
+        (errors, to_peers): (&'static str, &'static str),
+        fails: &[Expression],
+    ) -> Vec<Change> {
+        let from_sources = family.within(&family.quoted_source, &self.peer_sources);
+        let to_peers = from_sources
+            .map(|from| rule(errors, &[&is_complete(family)[..], &from].concat(), &[Goto(to_peers)]));
+        to_peers.chain([rule(errors, &is_complete(family), &[Accept]), rule(errors, &[], fails)]).collect()
     }
 }
 
@@ -157,11 +188,14 @@ fn quotes_byte(at: u32, value: u8) -> Vec<Expression> {
 
 /// Returns a condition for each IPv6 extension header that is, or may precede, a routing header.
 fn quotes_extension() -> impl Iterator<Item = Vec<Expression>> {
-    let others = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION, PROTOCOL_AH];
-    let after_fragment =
-        |next| [quotes_byte(NEXT_HEADER, protocol::FRAGMENT), quotes_byte(IPV6_LEN, next)].concat();
-    let second = others.into_iter().chain([protocol::FRAGMENT]).map(after_fragment);
-    others.into_iter().map(|next| quotes_byte(NEXT_HEADER, next)).chain(second)
+    let never = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION];
+    // These two may stand directly before the payload.
+    let only_last = [protocol::FRAGMENT, PROTOCOL_AH];
+    let pairs = only_last.into_iter().flat_map(move |first| {
+        let pair = move |second| [quotes_byte(NEXT_HEADER, first), quotes_byte(IPV6_LEN, second)].concat();
+        never.into_iter().chain(only_last).map(pair)
+    });
+    never.into_iter().map(|next| quotes_byte(NEXT_HEADER, next)).chain(pairs)
 }
 
 /// Returns a condition for each form of the node's IKE and ESP packets.

@@ -271,7 +271,11 @@ impl RouteManager {
             let local = self.local_networks(&policy, &addresses).await?;
             let quotes = Quotes::new(&policy, &local, &Ranges::of(self.plan.peer_networks.iter().copied()));
             let action = self.forged_source();
-            self.source_check.enforce(&self.config, action, &tunnelled, &quotes);
+            // The guard's table outlasts the peers, and is not rewritten for each of them.
+            let peers = Ranges::of(self.peers.iter().flatten().copied().map(host));
+            let with_peers =
+                quotes.clone().with_peers(&peers, Ranges::of(self.plan.peer_sources.iter().copied()));
+            self.source_check.enforce(&self.config, action, &tunnelled, &with_peers);
             let drops =
                 action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
             source_guard =
