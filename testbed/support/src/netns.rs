@@ -112,7 +112,10 @@ impl Netns {
 
     /// Replaces the ruleset by the output of an earlier `nft list ruleset`, as Debian's nftables.service does.
     pub fn load_ruleset(&self, saved: &str) -> Result {
-        self.run("nft", &[&format!("flush ruleset\n{saved}")]).map(drop)
+        // The text can exceed the length of an argument.
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, format!("flush ruleset\n{saved}"))?;
+        self.run("nft", &["-f", &file.path().to_string_lossy()]).map(drop)
     }
 
     /// Disables segmentation offloads on these devices, so that packets have wire size.
