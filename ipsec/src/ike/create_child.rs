@@ -380,10 +380,10 @@ pub(super) fn dynamic_addresses(
 /// Returns true if the peer's outer address would be a selector, but another connection has learned a route to it. An address
 /// that `remote.address` names does not count.
 pub(super) fn is_at_learned_address(connection: &Connection, record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    let (address, named) = (record.path.peer.ip().to_canonical(), &connection.remote_address);
+    let address = record.path.peer.ip().to_canonical();
     connection.selects_outer_addresses()
         && ctx.view.is_learned_elsewhere(address, &connection.name)
-        && !named.targets().contains(&address)
+        && !connection.remote_address.names_host(address)
 }
 
 /// Returns the remote selectors of our request for `policy`. They have the peer's outer address only if the peer's own

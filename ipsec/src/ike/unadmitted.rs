@@ -14,24 +14,39 @@ use crate::types::{Millis, Spi};
 use super::create_child::is_at_learned_address;
 use super::{Action, Context, Endpoint};
 
+/// The interval at which an IKE SA is checked again while `depends_on_name` holds.
+const NAME_POLL_MS: u64 = 1_000;
+
 /// IKE SAs of one segment that wait for a Delete.
 #[derive(Default)]
 pub(super) struct Unadmitted {
     queue: BTreeSet<Spi>,
     /// The earliest time of the next Delete.
     next: Millis,
+    /// IKE SAs that the next DNS lookup may put into the queue, and the time of their next check.
+    by_name: BTreeSet<Spi>,
+    poll_at: Millis,
 }
 
 impl Unadmitted {
     /// Queues `record` if the configuration requires a Delete for it or for one of its Child SAs.
     pub fn review(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        if deletion(record, ctx).is_some() {
+        if depends_on_name(record, ctx) || deletion(record, ctx).is_some() {
             self.queue.insert(record.spi);
         }
     }
 
     pub fn next(&self) -> Option<Millis> {
-        (!self.queue.is_empty()).then_some(self.next)
+        let delete = (!self.queue.is_empty()).then_some(self.next);
+        let poll = (!self.by_name.is_empty()).then_some(self.poll_at);
+        delete.into_iter().chain(poll).min()
+    }
+
+    fn poll_names(&mut self, now: Millis) {
+        if !self.by_name.is_empty() && self.poll_at <= now {
+            self.queue.append(&mut self.by_name);
+            self.poll_at = now.after(NAME_POLL_MS);
+        }
     }
 }
 
@@ -39,17 +54,20 @@ impl Endpoint {
     /// Reviews the IKE SAs after a change of the learned routes.
     pub fn routes_changed(&mut self, ctx: &Context<'_>) {
         let records = ctx.view.records();
-        self.unadmitted
-            .queue
-            .extend(records.iter().filter(|it| has_learned_address(it, ctx)).map(|it| it.spi));
+        let affected = records.iter().filter(|it| depends_on_name(it, ctx) || has_learned_address(it, ctx));
+        self.unadmitted.queue.extend(affected.map(|it| it.spi));
     }
 
     /// Starts the next Delete if one is due.
     pub(super) fn delete_unadmitted(&mut self, ctx: &Context<'_>) -> Option<Action> {
+        self.unadmitted.poll_names(ctx.now);
         while self.unadmitted.next <= ctx.now {
             let spi = self.unadmitted.queue.pop_first()?;
             let sa = self.sas.get_mut(&spi).filter(|sa| sa.timers.close.is_none());
             let Some((sa, record)) = sa.zip(ctx.view.record(spi)) else { continue };
+            if depends_on_name(&record, ctx) {
+                self.unadmitted.by_name.insert(spi);
+            }
             let Some(deletion) = deletion(&record, ctx) else { continue };
             self.unadmitted.next = ctx.now.after(DELETE_INTERVAL_MS);
             match deletion {
@@ -82,12 +100,20 @@ fn deletion(record: &IkeRecord, ctx: &Context<'_>) -> Option<Deletion> {
 /// Returns true if a child has the peer's outer address, and another connection has since learned a route to it.
 fn has_learned_address(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     // After a start, the address of a peer with a DNS name is not known at once.
-    let is_resolved = |it: &&Connection| it.remote_address.names().all(|name| !name.addresses().is_empty());
-    record.phase == Phase::Established
-        && record.selects_outer_address()
-        && ctx
-            .gateway
-            .connection(&record.connection)
-            .filter(is_resolved)
-            .is_some_and(|it| is_at_learned_address(it, record, ctx))
+    selecting_connection(record, ctx)
+        .is_some_and(|it| !it.remote_address.awaits_first_lookup() && is_at_learned_address(it, record, ctx))
+}
+
+/// Returns true if the result of a DNS lookup decides `has_learned_address`.
+fn depends_on_name(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    let address = record.path.peer.ip().to_canonical();
+    selecting_connection(record, ctx).is_some_and(|it| {
+        it.remote_address.names().next().is_some() && ctx.view.is_learned_elsewhere(address, &it.name)
+    })
+}
+
+/// Returns the connection of an established IKE SA, if a child has the peer's outer address.
+fn selecting_connection<'a>(record: &IkeRecord, ctx: &'a Context<'_>) -> Option<&'a Connection> {
+    let selects = record.phase == Phase::Established && record.selects_outer_address();
+    selects.then(|| ctx.gateway.connection(&record.connection)).flatten()
 }

@@ -34,9 +34,11 @@ pub struct PeerName {
     state: Arc<Mutex<Resolution>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Resolution {
     addresses: Vec<IpAddr>,
+    /// The result of the last lookup that succeeded.
+    last_found: Vec<IpAddr>,
     /// The number of lookups requested, and how many of these requests the addresses answer.
     requested: u64,
     answered: u64,
@@ -53,9 +55,12 @@ impl Gateway {
     /// Gives each name the addresses that it has in an earlier revision, until its first lookup ends.
     pub fn inherit_addresses(&self, earlier: &Gateway) {
         let known: HashMap<_, _> =
-            earlier.peer_names().map(|name| (name.as_str(), name.addresses())).collect();
+            earlier.peer_names().map(|name| (name.as_str(), name.state().clone())).collect();
         for name in self.peer_names() {
-            name.state().addresses = known.get(name.as_str()).cloned().unwrap_or_default();
+            let inherited = known.get(name.as_str()).cloned().unwrap_or_default();
+            let mut state = name.state();
+            state.addresses = inherited.addresses;
+            state.last_found = inherited.last_found;
         }
     }
 }
@@ -89,6 +94,17 @@ impl RemoteAddress {
     /// move late, and its failure must not close tunnels.
     pub fn keeps(&self, peer: IpAddr) -> bool {
         self.names().next().is_some() || self.accepts(peer)
+    }
+
+    /// Returns true if an entry is this address, or a name that had it when it last resolved.
+    pub(crate) fn names_host(&self, peer: IpAddr) -> bool {
+        self.hosts().any(|host| host == peer)
+            || self.names().any(|name| name.state().last_found.contains(&peer))
+    }
+
+    /// Returns true until the first lookup of every name has ended, with or without an address.
+    pub(crate) fn awaits_first_lookup(&self) -> bool {
+        self.names().any(|name| name.state().answered == 0)
     }
 
     /// Returns true if each entry of `other` lies within one of these entries, whatever the names resolve to.
@@ -210,7 +226,11 @@ impl PeerName {
     /// Stores the result of a lookup. It is empty if the lookup failed.
     pub fn finish_lookup(&self, ticket: u64, addresses: Vec<IpAddr>) {
         let mut state = self.state();
-        (state.answered, state.addresses) = (ticket, addresses);
+        if !addresses.is_empty() {
+            state.last_found.clone_from(&addresses);
+        }
+        state.answered = ticket;
+        state.addresses = addresses;
     }
 
     fn state(&self) -> MutexGuard<'_, Resolution> {

@@ -340,6 +340,32 @@ fn outer_address_that_another_connection_has_learned_is_no_selector() {
 }
 
 #[test]
+fn learned_address_is_kept_only_if_the_peers_name_resolves_to_it() {
+    let (own, other, failure) = (vec![ip(CLIENT)], vec![ip("203.0.113.1")], Vec::new());
+    for (lookups, is_kept) in [
+        (vec![], true),
+        (vec![&own], true),
+        (vec![&own, &failure], true),
+        (vec![&failure], false),
+        (vec![&other], false),
+        (vec![&own, &other, &failure], false),
+    ] {
+        let (mut lab, _) = log_in(without_pool(), without_address(), false);
+        let name = PeerName::new("paris.example.org");
+        lab.gateway.connections[0].remote_address.0 = vec![PeerAddress::Name(name.clone())];
+        lab.cluster.learned.push(net("198.51.100.0/24"));
+        lab.take_over();
+        lab.sleep(0);
+        for addresses in &lookups {
+            name.finish_lookup(name.begin_lookup(), addresses.to_vec());
+            lab.sleep(1_000);
+        }
+        let phase = lab.records.values().next().unwrap().phase;
+        assert_eq!(phase == Phase::Established, is_kept, "{lookups:?}");
+    }
+}
+
+#[test]
 fn path_never_follows_to_the_leased_address() {
     let (mut lab, client) = log_in(policy(), client_config("anna"), false);
     edit(&mut lab, |record| record.path.peer_behind_nat = true);
