@@ -87,7 +87,7 @@ pub enum Change {
         name: &'static str,
         hook: Hook,
     },
-    /// A chain that only `Expression::Goto` enters.
+    /// A chain that only `Expression::Goto` and `Expression::Jump` enter.
     Target {
         name: &'static str,
     },

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 
 use ipsec::esp::flow::protocol;
 use ipsec::spec::{PORT_IKE, PORT_NAT_T};
-use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Goto, Is, Meta, Transport};
+use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Goto, Is, Jump, Meta, Transport};
 use node_io::nftables::{Change, Expression};
 
 use super::guard::{FAMILIES, Family, Policy};
@@ -104,10 +104,15 @@ impl Quotes {
             if family.highest.is_ipv6() {
                 content.extend(quotes_extension().map(|it| rule(&it, fails)));
             }
+            // Over IPv6, Linux lowers the path MTU even if the quoted source is not its own address.
+            for sender in [&family.quoted_source, &family.destination] {
+                content
+                    .extend(family.within(sender, &self.peer_sources).map(|it| rule(&it, &[Jump(to_peers)])));
+            }
             content.extend(family.within(destination, &self.direct).map(|it| rule(&it, &[Accept])));
             let from_default = family.within(&family.quoted_source, &self.default_sources);
             content.extend(from_default.map(|it| rule(&it, fails)));
-            content.extend(self.last_rules(family, (errors, to_peers), fails));
+            content.extend(last_rules(family, errors, fails));
             content.extend(entries(family, chain, &[], errors));
         }
         content
@@ -130,24 +135,18 @@ impl Quotes {
             // A peer's outer address may lie inside its own `remote_ts`.
             content.extend(quotes_ipsec(family).iter().map(|it| rule(it, &[Accept])));
             content.extend(family.within(destination, &self.hidden).map(|it| rule(&it, fails)));
-            content.extend(self.last_rules(family, (errors, to_peers), fails));
+            let from_sources = family.within(&family.quoted_source, &self.peer_sources);
+            content.extend(from_sources.map(|it| rule(&it, &[Jump(to_peers)])));
+            content.extend(last_rules(family, errors, fails));
             content.extend(entries(family, chain, from_outside, errors));
         }
         content
     }
+}
 
-    /// Returns the end of the chain `errors`. It leaves packets from `peer_sources` to the chain `to_peers`.
-    fn last_rules(
-        &self,
-        family: &Family,
-        (errors, to_peers): (&'static str, &'static str),
-        fails: &[Expression],
-    ) -> Vec<Change> {
-        let from_sources = family.within(&family.quoted_source, &self.peer_sources);
-        let to_peers = from_sources
-            .map(|from| rule(errors, &[&is_complete(family)[..], &from].concat(), &[Goto(to_peers)]));
-        to_peers.chain([rule(errors, &is_complete(family), &[Accept]), rule(errors, &[], fails)]).collect()
-    }
+/// Returns the end of the chain `errors`.
+fn last_rules(family: &Family, errors: &'static str, fails: &[Expression]) -> [Change; 2] {
+    [rule(errors, &is_complete(family), &[Accept]), rule(errors, &[], fails)]
 }
 
 fn rule(chain: &'static str, matches: &[Expression], verdict: &[Expression]) -> Change {

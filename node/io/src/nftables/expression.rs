@@ -89,6 +89,8 @@ pub enum Expression {
     Masquerade,
     /// Continues in another chain and does not return.
     Goto(&'static str),
+    /// Continues in another chain, and returns if that reaches no verdict.
+    Jump(&'static str),
     Accept,
     Drop,
 }
@@ -270,6 +272,7 @@ impl Expression {
             Expression::Masquerade => put("masq", &|_| {}),
             Expression::Transmit => put("fwd", &|body| body.number(FWD_SREG_DEV, REGISTER)),
             Expression::Goto(chain) => put("immediate", &|body| verdict(body, libc::NFT_GOTO, Some(chain))),
+            Expression::Jump(chain) => put("immediate", &|body| verdict(body, libc::NFT_JUMP, Some(chain))),
             Expression::Accept => put("immediate", &|body| verdict(body, libc::NF_ACCEPT, None)),
             Expression::Drop => put("immediate", &|body| verdict(body, libc::NF_DROP, None)),
         }

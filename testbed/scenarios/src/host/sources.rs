@@ -23,8 +23,15 @@ const OTHER_SERVER6: &str = "fd00:10::77";
 /// The node's address on the outside link.
 const NODE6: &str = "2001:db8:7::2";
 
+const DEFAULT_ROUTE: &str = "
+[connections.hub]
+local  = { id = 'gw', auth = 'psk' }
+remote = { id = 'hub', address = '198.51.100.99', auth = 'psk' }
+children.all = { local_ts = '10.10.0.0/24', remote_ts = '0.0.0.0/0', routes = '0.0.0.0/0' }
+";
+
 fn forged_sources(env: &TestEnv) -> Result {
-    let Connected { client: _client, mut node, world } = Connected::new(env)?;
+    let Connected { client, mut node, world } = Connected::new(env)?;
     let outsider = &world.client;
     // The forged packets take the link, and not the tunnel that ends on the same machine.
     outsider.ip(&format!("route add default via {NODE} table 50"))?;
@@ -83,11 +90,11 @@ fn forged_sources(env: &TestEnv) -> Result {
         ensure!(has_passed == passes, "an error to a client about {quoted} passes: {has_passed}");
     }
 
-    for (from, own, client, host) in [
+    for (from, own, lease, host) in [
         (INTERNET, &*NODE.to_string(), "10.99.0.78", INTERNET),
         (OTHER_CLIENT6, NODE6, "fd00:99::78", "2001:db8:9::9"),
     ] {
-        ensure!(!outside.forwards_error(from, own, Some(client))?, "{own} accepts an error about a client");
+        ensure!(!outside.forwards_error(from, own, Some(lease))?, "{own} accepts an error about a client");
         ensure!(outside.forwards_error(from, own, Some(host))?, "{own} drops an error about {host}");
     }
 
@@ -107,7 +114,33 @@ fn forged_sources(env: &TestEnv) -> Result {
             "with verify_source = false, {from} does not reach {to}"
         )?;
     }
-    node.wait_health("forged-sources", None, TIMEOUT)
+    node.wait_health("forged-sources", None, TIMEOUT)?;
+
+    // Without a pool, the tunnel carries the client's outer address, to which the node itself still sends in clear.
+    client.terminate(ALICE)?;
+    let without_pool = Gateway::default().toml().replace("pool   = \"clients\"\n", "");
+    node.apply(&without_pool)?;
+    client.connect(&Connection { vips: Vec::new(), ..Connection::client(ALICE) })?;
+    let (peer, own) = (CLIENT.to_string(), NODE.to_string());
+    for quoted_source in ["10.10.0.78", INTERNET] {
+        wait_until!(
+            TIMEOUT,
+            !outside.forwards_error_about(INTERNET, "10.10.0.78", quoted_source, Some(&peer))?,
+            "a server gets an error about a packet from {quoted_source} to the peer"
+        )?;
+    }
+    ensure!(outside.forwards_error(INTERNET, "10.10.0.78", Some(INTERNET))?, "an honest error is dropped");
+    ensure!(
+        outside.forwards_error(INTERNET, &own, Some(&peer))?,
+        "the node drops an error about its own ESP"
+    );
+
+    // A default route into a tunnel exempts the outside link, but not the peer on it.
+    node.apply(&format!("{without_pool}{DEFAULT_ROUTE}"))?;
+    let passes = |quoted| outside.forwards_error(OTHER_CLIENT, "10.10.0.78", Some(quoted));
+    wait_until!(TIMEOUT, !passes(INTERNET)?, "the default route is not in force")?;
+    ensure!(passes("198.51.100.77")? && !passes(&peer)?, "errors about the outside link are misjudged");
+    Ok(())
 }
 
 /// Sends from the outside link, and tells whether the gateway would have forwarded or received the packet.
@@ -131,6 +164,11 @@ impl Outside<'_> {
 
     /// Sends "packet too big" about a datagram from port 4500 of `to` to `quoted`.
     pub(super) fn forwards_error(&self, from: &str, to: &str, quoted: Option<&str>) -> Result<bool> {
+        self.forwards_error_about(from, to, to, quoted)
+    }
+
+    /// Like `forwards_error`, about a datagram from `source`.
+    fn forwards_error_about(&self, from: &str, to: &str, source: &str, quoted: Option<&str>) -> Result<bool> {
         let ip = |text: &str| text.parse::<IpAddr>().context("an address");
         let (from, to) = (SocketAddr::new(ip(from)?, 0), SocketAddr::new(ip(to)?, 0));
         let octets = |ip: IpAddr| match ip {
@@ -143,7 +181,7 @@ impl Outside<'_> {
         } else {
             (Protocol::ICMPV6, &[2, 0, 0, 0, 0, 0, 5, 0, 0x60, 0, 0, 0, 5, 0, 17, 64][..])
         };
-        let mut error = [start, &octets(to.ip())].concat();
+        let mut error = [start, &octets(ip(source)?)].concat();
         if let Some(quoted) = quoted {
             error.extend(octets(ip(quoted)?).into_iter().chain([0x11, 0x94, 0, 9, 0, 8, 0, 0]));
         }
