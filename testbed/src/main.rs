@@ -97,7 +97,7 @@ enum ComposeAction {
     Status,
     /// Remove all containers, networks and volumes
     Down,
-    /// Run the end-to-end check of `cargo verify --full`, including failures
+    /// Run the end-to-end check of `cargo verify`, including failures
     Check,
 }
 

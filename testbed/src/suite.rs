@@ -38,6 +38,8 @@ pub struct Selection {
     pub filter: String,
     /// The Kth of N parts of those tests.
     pub part: Option<(usize, usize)>,
+    /// Their results depend on the speed of the host, so a stall may explain a failure.
+    pub is_timed: bool,
 }
 
 /// One test of a test program.
@@ -130,7 +132,7 @@ impl Suite {
 
 impl Selection {
     pub fn new(profile: &'static str, filter: impl Into<String>) -> Selection {
-        Selection { profile, filter: filter.into(), part: None }
+        Selection { profile, filter: filter.into(), part: None, is_timed: false }
     }
 
     /// Selects exactly these tests.

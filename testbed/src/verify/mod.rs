@@ -30,7 +30,8 @@ use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 /// Filters for nextest. The first two can run beside other work.
 const TESTS: &str = "not binary(scenarios) - group(exclusive)";
 const SCENARIOS: &str = "binary(scenarios) - group(exclusive)";
-const EXCLUSIVE: &str = "group(exclusive)";
+const REAL_TIME_TESTS: &str = "group(exclusive) - binary(scenarios)";
+const REAL_TIME_SCENARIOS: &str = "group(exclusive) & binary(scenarios)";
 
 /// The number of scenarios with a release build that two cores can run in parallel.
 const RELEASE_JOBS: &str = "5";
@@ -144,7 +145,10 @@ fn run_scenarios(run: &Run, suite: &Suite, options: Options, release: Option<&Pa
 fn run_on_idle_machine(run: &Run, suite: &Suite, options: Options, release: &Path) {
     run.step("compose", || compose::check(None));
     let variables = [("PONTOON_PROGRAM", &*release.to_string_lossy())];
-    run.tests("real-time tests", suite, Selection::new(options.tier(), EXCLUSIVE), &variables);
+    let timed = Selection { is_timed: true, ..Selection::new(options.tier(), REAL_TIME_TESTS) };
+    run.tests("real-time tests", suite, timed, &variables);
+    // Each scenario watches for stalls itself.
+    run.tests("real-time scenarios", suite, Selection::new(options.tier(), REAL_TIME_SCENARIOS), &variables);
     if options.full && !options.without_scenarios {
         for distribution in distributions::ALL {
             run.step(distribution.name, || distribution.test(&[]));
@@ -180,7 +184,13 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
     let doc = ["--no-deps", "--document-private-items", "--quiet"];
     run.step("docs", || quietly(cargo::workspace("doc", &doc).env("RUSTDOCFLAGS", "-D warnings")));
     run.step("doc tests", || quietly(&mut cargo::workspace("test", &["--doc", "--quiet"])));
-    run.step("simulation", || simulate(!options.is_quick()));
+    if options.is_quick() {
+        run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 12"));
+    } else {
+        run.step("simulated witness", || simulate("--witness"));
+        run.step("simulated hosts", || simulate("--rented"));
+        run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
+    }
 }
 
 /// Leaves this thread and its child processes the CPU time that the tests do not use. On Linux, each thread has a priority.
@@ -228,20 +238,11 @@ fn cover() -> Result {
     Ok(())
 }
 
-/// Runs a slice of `cargo sim`. The longer one adds seeds, an injected violation of each invariant, and the mutants.
-fn simulate(is_long: bool) -> Result {
-    let program = exec::own_program()?.with_file_name("sim");
-    if is_long {
-        for check in ["--witness", "--rented"] {
-            print!("{}", exec::run(Command::new(&program).arg(check))?);
-        }
-    }
-    let mut command = Command::new(program);
-    command.args(["--storm", "6", "--twice", "1"]);
-    command.args(if is_long { &["--seeds", "50", "--planted", "--mutants"][..] } else { &["--seeds", "12"] });
+/// Runs `cargo sim` with these arguments.
+fn simulate(arguments: &str) -> Result {
+    let mut command = Command::new(exec::own_program()?.with_file_name("sim"));
     // In memory, its files do not delay the fsync calls of the scenarios that run beside it.
-    if let Ok(memory) = tempfile::tempdir_in("/dev/shm") {
-        return exec::run(command.env("TMPDIR", memory.path())).map(|output| print!("{output}"));
-    }
+    let memory = tempfile::tempdir_in("/dev/shm").ok();
+    command.args(arguments.split(' ')).envs(memory.iter().map(|dir| ("TMPDIR", dir.path())));
     exec::run(&mut command).map(|output| print!("{output}"))
 }

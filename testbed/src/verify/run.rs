@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use testbed_support::host_stall::StallMonitor;
 use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::summary::{Item, summarise};
-use testbed_support::{cargo, ensure};
+use testbed_support::{cargo, ensure, exec};
 
 use super::Options;
 use crate::suite::{Selection, Suite, Test};
@@ -80,7 +80,7 @@ impl Run {
                     "no test matches {}",
                     selection.filter
                 );
-                let listed_count = listed.len();
+                let (listed_count, is_timed) = (listed.len(), selection.is_timed);
                 let (skipped, chosen): (Vec<Test>, Vec<Test>) = listed
                     .into_iter()
                     .filter(|test| self.is_wanted(name) || self.is_wanted(&label(test.id())))
@@ -90,7 +90,11 @@ impl Run {
                 } else {
                     Selection::of(selection.profile, &chosen)
                 };
-                let mut items = run_repeating_after_stall(suite, &selection, &chosen, variables)?;
+                let mut items = if is_timed {
+                    run_repeating_after_stall(suite, &selection, &chosen, variables)?
+                } else {
+                    suite.run(&selection, &chosen, |nextest| nextest.envs(variables.iter().copied()))?
+                };
                 items.extend(
                     skipped.iter().map(|it| Item::new(it.id(), Err(Stop::Skipped("by request".into())))),
                 );
@@ -191,7 +195,7 @@ fn unrepeated(failed: &mut BTreeSet<String>, items: &[Item], options: Options) -
     failed.iter().filter(|name| !has_result(name)).map(|name| Item::new(name, Err(stop()))).collect()
 }
 
-/// Runs `tests`, and repeats those that failed if the host stalled meanwhile. Scenarios decide that themselves.
+/// Runs `tests`, and repeats those that failed if the host stalled meanwhile.
 fn run_repeating_after_stall(
     suite: &Suite,
     selection: &Selection,
@@ -201,6 +205,8 @@ fn run_repeating_after_stall(
     let run = |selection: &Selection, tests: &[Test]| {
         suite.run(selection, tests, |nextest| nextest.envs(variables.iter().copied()))
     };
+    // Otherwise the flush before the first test would count as a stall.
+    exec::settle_disk();
     let monitor = StallMonitor::start(&std::env::temp_dir())?;
     let items = run(selection, tests);
     let stall = monitor.finish();
@@ -208,7 +214,6 @@ fn run_repeating_after_stall(
     for (test, item) in tests.iter().zip(&mut items) {
         if let Err(Stop::Failed(why)) = &item.result
             && stall.explains_lateness()
-            && !test.is_scenario()
         {
             let alone = std::slice::from_ref(test);
             let again = run(&Selection::of(selection.profile, alone), alone)?.remove(0);
