@@ -118,8 +118,8 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         }
         Cause::RadiusRejected => "look up this user in the RADIUS server's log: it has the reason".into(),
         Cause::RadiusTimeout => {
-            "check that the RADIUS servers are reachable, know every node as a client, and \
-                                 have the same secret"
+            "check that the RADIUS servers are reachable, know every node as a client, and have the same secret; \
+             if one waits for a second factor, raise `timeout` under [radius]"
                 .into()
         }
         Cause::RadiusRestriction => {

@@ -276,6 +276,7 @@ fn strongswan_conf_is_read() {
         (radius(one) + "charon-systemd.dns1 = 10.1.0.53", Writes("dns = [\"10.1.0.53\"]")),
         (radius(one) + "charon.plugins.whitelist.enable = yes", Refused("whitelist")),
         (radius(one), Writes("keyless_eap = true")),
+        (radius(one), Writes("timeout = \"15s\"")),
         (radius(one) + "charon.plugins.revocation.enable_ocsp = no", Writes("certificate_urls = [\"crl\"]")),
         (radius(one) + "charon.rdn_matching = relaxed", Warns("rdn_matching is ignored")),
     ] {

@@ -182,7 +182,7 @@ impl Writer<'_> {
         if self.is_v2() {
             self.out.flag("keyless_eap", true, at);
         }
-        self.radius_timeout(daemon, first);
+        self.radius_timeout(daemon, first, at);
         if let Some(value) = daemon.radius("id_prefix") {
             self.notes.unsupported(&value.span, "id_prefix").help("user names are sent unchanged");
         }
@@ -234,12 +234,12 @@ impl Writer<'_> {
         Some(SocketAddr::new(address, authentication))
     }
 
-    /// Writes the time for which strongSwan would retransmit to one server, if the file sets it.
-    fn radius_timeout(&mut self, daemon: &DaemonSettings, server: &Server<'_>) {
+    /// Writes the time for which strongSwan would retransmit to one server, also by its defaults.
+    fn radius_timeout(&mut self, daemon: &DaemonSettings, server: &Server<'_>, at: &Range<usize>) {
         let given = ["retransmit_timeout", "retransmit_base", "retransmit_tries"]
             .map(|key| server.own.and_then(|own| own.value(key)).or(daemon.radius(key)));
         self.out.implies(given.into_iter().flatten());
-        let Some(at) = given.iter().flatten().next().map(|value| &value.span) else { return };
+        let at = given.iter().flatten().next().map_or(at, |value| &value.span);
         let number =
             |at: usize, default: f64| given[at].and_then(|value| value.text.parse().ok()).unwrap_or(default);
         let (first, base, tries) = (number(0, 2.0), number(1, 1.4), number(2, 4.0));
