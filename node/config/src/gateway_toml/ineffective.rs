@@ -1,10 +1,10 @@
-//! Warns of valid settings for NAT, links and access rules that other settings keep from having their evident effect.
+//! Warns of valid settings for pools, NAT, links, selectors and access rules that other settings keep from having their evident effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::Range;
 
-use ipsec::esp::flow::protocol::{TCP, UDP};
+use ipsec::esp::flow::protocol::{ICMP, ICMPV6, TCP, UDP};
 use ipsec::policy::access::Grant;
 use ipsec::policy::{Child, Connection, Gateway, Link, Network, Pool, Selector, Start};
 
@@ -40,6 +40,7 @@ pub(super) fn check<'a>(gateway: &'a Gateway, model: &'a Table<'a>, notes: &'a N
         connection.pools.iter().for_each(|pool| users.entry(pool).or_default().push(connection));
         for (child, (_, section)) in connection.children.iter().zip(sections(value(section, "children"))) {
             child.link.iter().for_each(|link| check.link(connection, child, link, section));
+            check.icmp_family(section, &["local_ts", "remote_ts"]);
         }
     }
     for (pool, (name, section)) in gateway.pools.iter().zip(sections(model.get("pools"))) {
@@ -48,6 +49,8 @@ pub(super) fn check<'a>(gateway: &'a Gateway, model: &'a Table<'a>, notes: &'a N
         check.private_ipv6(pool, &users, section);
         check.name_servers(pool, &users, section);
     }
+    sections(model.get("access")).for_each(|(_, rule)| check.icmp_family(rule, &["to"]));
+    check.leased_name_servers(model);
     check.groups(model);
     check.rules(model);
 }
@@ -126,6 +129,42 @@ impl Check<'_> {
                 let help = format!("add a rule with  to = [\"{server}[udp/53]\", \"{server}[tcp/53]\"]");
                 self.warn(&value(section, "dns").unwrap_or(section).span, text, &help);
             }
+        }
+    }
+
+    fn leased_name_servers(&self, model: &Table<'_>) {
+        // Pools do not overlap, so only the last range that starts before an address can contain it.
+        let mut ranges = BTreeMap::new();
+        for pool in &self.gateway.pools {
+            ranges.extend(
+                pool.leasable(true).chain(pool.leasable(false)).map(|it| (it.first, (it.last, &pool.name))),
+            );
+        }
+        let lists = sections(model.get("pools")).filter_map(|(_, pool)| value(pool, "dns"));
+        for item in lists.flat_map(Located::items) {
+            if let Some(Ok(server)) = item.as_str().map(networks::address)
+                && let Some((_, (last, pool))) = ranges.range(..=server).next_back()
+                && server <= *last
+            {
+                let text = format!(
+                    "the name server {server} lies in pool {pool:?}, so a client can get its address"
+                );
+                self.warn(&item.span, text, "give the pool a range that leaves it out");
+            }
+        }
+    }
+
+    /// Warns of a selector under `keys` that names the ICMP of the other address family.
+    fn icmp_family(&self, section: Section<'_>, keys: &[&str]) {
+        for item in keys.iter().filter_map(|key| value(section, key)).flat_map(Located::items) {
+            let Some(text) = item.as_str().filter(|text| text.contains('[')) else { continue };
+            let (family, meant) = match networks::selector(text).map(|it| (it.protocol, it.start)) {
+                Ok((ICMP, IpAddr::V6(_))) => ("IPv6", "icmpv6"),
+                Ok((ICMPV6, IpAddr::V4(_))) => ("IPv4", "icmp"),
+                _ => continue,
+            };
+            let text = format!("{text} matches no packet: {family} uses {meant}");
+            self.warn(&item.span, text, &format!("write the protocol as {meant}"));
         }
     }
 
@@ -320,6 +359,12 @@ from = '10.10.0.20'
             (&[("'10.10.0.5'", "'192.168.0.5'")], "192.168.0.5 allows nothing"),
             (&[("'10.10.0.20'", "'192.168.0.0/24'")], "192.168.0.0/24 allows nothing"),
             (&[MASQUERADED], "10.10.0.20 cannot open connections"),
+            (&[("'10.10.0.5'", "'fd00:10::/64[icmp]'")], "IPv6 uses icmpv6"),
+            (&[("'10.10.0.5'", "'10.10.0.5[icmpv6]'")], "IPv4 uses icmp"),
+            (&[("'::/0'", "'::/0', 'fd00:10::/64[1]'")], "IPv6 uses icmpv6"),
+            (&[("'172.16.0.0/12'", "'172.16.0.0/12', '192.168.0.0/24[58]'")], "IPv4 uses icmp"),
+            (&[("10.10.0.53", "10.99.0.53")], "10.99.0.53 lies in pool \"four\""),
+            (&[("10.10.0.53", "fd00:99::53")], "fd00:99::53 lies in pool \"six\""),
         ] {
             let found = warnings(edits);
             assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
@@ -338,6 +383,8 @@ from = '10.10.0.20'
             &[RULED_CLOUD, ("'10.10.0.20'", "'169.254.10.2'")],
             &[("'always'", "'trap'"), ("learn =", "routes = '172.16.0.0/16'\nlearn =")],
             &[MASQUERADED, ("'10.10.0.20'", "'10.99.0.0/24'")],
+            &[("'10.10.0.5'", "'fd00:10::/64[icmpv6]', '10.10.0.5[icmp]'")],
+            &[("10.10.0.53", "10.99.0.53"), ("0.0/24", "0.100/24")],
         ] {
             assert_eq!(warnings(edits), [""; 0], "{edits:?}");
         }

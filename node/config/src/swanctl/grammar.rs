@@ -28,6 +28,8 @@ pub struct Section {
     /// In file order. A repeated key keeps its last value.
     pub values: Vec<(String, Value)>,
     pub sections: Vec<(String, Section)>,
+    /// The earlier values of repeated keys.
+    pub(super) replaced: Vec<(String, Value)>,
     pub(super) inherits_from: Vec<(String, Range<usize>)>,
     value_index: Index,
     section_index: Index,
@@ -107,7 +109,11 @@ impl Section {
     }
 
     pub fn set(&mut self, key: String, value: Value) {
-        *self.value_index.entry(&mut self.values, &key, Value::default) = value;
+        let earlier =
+            std::mem::replace(self.value_index.entry(&mut self.values, &key, Value::default), value);
+        if !earlier.text.is_empty() {
+            self.replaced.push((key, earlier));
+        }
     }
 
     /// Sets a key unless it is present, even with an empty value.

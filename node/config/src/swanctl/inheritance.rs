@@ -30,6 +30,9 @@ struct Resolver<'a> {
 impl<'a> Resolver<'a> {
     /// Adds to `into` what it lacks of `from`, which was reached through `depth` references.
     fn merge(&mut self, into: &mut Section, from: &'a Section, depth: usize) {
+        if depth == 0 {
+            into.replaced.clone_from(&from.replaced);
+        }
         for (key, value) in &from.values {
             self.spent += usize::from(depth > 0) * (1 + (key.len() + value.text.len()) / BYTES_PER_KEY);
             into.set_default(key, value);

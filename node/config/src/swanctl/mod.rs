@@ -16,6 +16,7 @@ mod inheritance;
 mod keys;
 mod merge;
 mod proposals;
+mod repeats;
 mod text;
 pub(super) mod unused;
 mod values;
@@ -43,6 +44,7 @@ use crate::notes::{Format, Notes};
 pub fn load(path: &Path, text: String, dialect: Dialect, service: &[IpAddr]) -> Loaded {
     let mut files = Files::default();
     let whole = grammar::parse(&mut files, path, &text);
+    repeats::report(&whole, &files.notes);
     let base = path.parent().unwrap_or(Path::new(""));
     translate(files, whole, Format::Swanctl, base, CredentialDirs::of(base), dialect, service)
 }

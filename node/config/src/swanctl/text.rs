@@ -61,11 +61,11 @@ pub fn hide_secrets(files: &mut Files, trees: [Section; 2], diagnostics: &[Diagn
     spans.into_iter().for_each(|span| files.hide(span));
 }
 
-/// Collects the locations of secrets. Below `secrets`, that is any value but an identity or a file name.
+/// Collects the locations of secrets, including replaced ones. Below `secrets`, that is any value but an identity or a file name.
 fn collect(section: &Section, in_secrets: bool, spans: &mut Vec<Range<usize>>) {
     let is_secret =
         |key: &str| SECRET_KEYS.contains(&key) || in_secrets && !key.starts_with("id") && key != "file";
-    spans
-        .extend(section.values.iter().filter(|(key, _)| is_secret(key)).map(|(_, value)| value.span.clone()));
+    let values = section.values.iter().chain(&section.replaced);
+    spans.extend(values.filter(|(key, _)| is_secret(key)).map(|(_, value)| value.span.clone()));
     section.sections.iter().for_each(|(name, inner)| collect(inner, in_secrets || name == "secrets", spans));
 }
