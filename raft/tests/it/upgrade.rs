@@ -107,23 +107,25 @@ fn check_as_next_version() {
     assert_eq!(State::default().check_supported(&command), Err(too_low));
 }
 
-/// 0.2.0 wrote this directory, and printed the digest. Its log has a login, a rekey and a restart after the snapshot.
+/// Each release wrote its directory, and printed the digest. The log has a login, a rekey and a restart after the snapshot.
 #[test]
-fn data_directory_of_version_3_yields_the_same_state() {
+fn data_directories_of_releases_yield_the_same_state() {
     use std::{fs, path::Path};
     let _alone = serial();
-    let (golden, dir) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data.v3"), tempfile::tempdir().unwrap());
-    for file in crate::common::files(&golden) {
-        let copy = dir.path().join(file.strip_prefix(&golden).unwrap());
-        raft::file::create_dir(copy.parent().unwrap()).unwrap();
-        raft::file::replace(&copy, &fs::read(file).unwrap(), raft::file::SECRET).unwrap();
+    for version in [3, 4] {
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/data.v{version}"));
+        let dir = tempfile::tempdir().unwrap();
+        for file in crate::common::files(&golden) {
+            let copy = dir.path().join(file.strip_prefix(&golden).unwrap());
+            raft::file::create_dir(copy.parent().unwrap()).unwrap();
+            raft::file::replace(&copy, &fs::read(file).unwrap(), raft::file::SECRET).unwrap();
+        }
+        let state = with_node(crate::common::restart(dir.path()), async |cluster| cluster.state());
+        let printed = fs::read_to_string(golden.with_extension(format!("v{version}.digest"))).unwrap();
+        assert_eq!(hex::encode(raft::state::RunningDigest::default().follow(&state)), printed.trim());
+        assert_eq!(
+            (state.cluster().unwrap().version, state.sas().children_len(), state.users().len()),
+            (version, 1, 1)
+        );
     }
-    let state = with_node(crate::common::restart(dir.path()), async |cluster| cluster.state());
-    let printed = fs::read_to_string(golden.with_extension("v3.digest")).unwrap();
-    assert_eq!(hex::encode(raft::state::RunningDigest::default().follow(&state)), printed.trim());
-    assert_eq!(
-        (state.cluster().unwrap().version, state.sas().children_len(), state.users().len()),
-        (3, 1, 1)
-    );
 }
