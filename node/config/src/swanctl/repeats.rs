@@ -10,6 +10,10 @@ const SECTIONS: [&str; 4] = ["connections", "pools", "authorities", "secrets"];
 
 /// Adds a warning at each value that is lost, and one at the value that counts.
 pub fn report(root: &Section, notes: &Notes) {
+    // After a syntax error, secrets may lie in another section.
+    if notes.has_errors() {
+        return;
+    }
     for (name, section) in root.sections.iter().filter(|(name, _)| SECTIONS.contains(&name.as_str())) {
         report_below(name, section, notes);
     }
@@ -18,7 +22,7 @@ pub fn report(root: &Section, notes: &Notes) {
 fn report_below(name: &str, section: &Section, notes: &Notes) {
     for (key, lost) in &section.replaced {
         let Some(kept) = section.value(key).filter(|kept| kept.text != lost.text) else { continue };
-        let help = "sections of one name are merged; rename one of them, or remove one of the values";
+        let help = "only the last value counts, also across sections of one name; remove one, or rename a key or a section";
         notes.advice(&lost.span, format!("this value in {name:?} is lost: its key is set again")).help(help);
         notes.advice(&kept.span, format!("this value in {name:?} replaces an earlier one")).help(help);
     }
@@ -38,6 +42,8 @@ mod tests {
             ("ike-a { secret = \"the first key,\nlong enough\" }", &[]),
             ("ike-a : secrets.ike-b { secret = \"a second key, long enough\" }\nike-b { }", &[2, 4]),
             ("ike-a { id = north }", &[]),
+            ("ike-b { id = north : PSK \"long enough\" }", &[]),
+            ("ike-a { secret = \"the second key, long enough\" }\n}", &[]),
             ("ike-b { secret = \"the second key, long enough\" }", &[]),
         ] {
             let text =

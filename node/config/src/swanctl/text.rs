@@ -63,9 +63,15 @@ pub fn hide_secrets(files: &mut Files, trees: [Section; 2], diagnostics: &[Diagn
 
 /// Collects the locations of secrets, including replaced ones. Below `secrets`, that is any value but an identity or a file name.
 fn collect(section: &Section, in_secrets: bool, spans: &mut Vec<Range<usize>>) {
-    let is_secret =
-        |key: &str| SECRET_KEYS.contains(&key) || in_secrets && !key.starts_with("id") && key != "file";
-    let values = section.values.iter().chain(&section.replaced);
-    spans.extend(values.filter(|(key, _)| is_secret(key)).map(|(_, value)| value.span.clone()));
+    // Several words that form no DN may be an identity with its key, as in `ipsec.secrets`.
+    let is_identity =
+        |key: &str, text: &str| key.starts_with("id") && (text.contains('=') || !text.contains(' '));
+    for (key, value) in section.values.iter().chain(&section.replaced) {
+        if SECRET_KEYS.contains(&key.as_str())
+            || in_secrets && key != "file" && !is_identity(key, &value.text)
+        {
+            spans.push(value.span.clone());
+        }
+    }
     section.sections.iter().for_each(|(name, inner)| collect(inner, in_secrets || name == "secrets", spans));
 }
