@@ -44,7 +44,7 @@ use crate::notes::{Format, Notes};
 pub fn load(path: &Path, text: String, dialect: Dialect, service: &[IpAddr]) -> Loaded {
     let mut files = Files::default();
     let whole = grammar::parse(&mut files, path, &text);
-    repeats::report(&whole, &files.notes);
+    repeats::report(&whole, &mut files);
     let base = path.parent().unwrap_or(Path::new(""));
     translate(files, whole, Format::Swanctl, base, CredentialDirs::of(base), dialect, service)
 }

@@ -3,31 +3,32 @@
 //! strongSwan merges such sections and keeps the last value, and so does the import.
 
 use super::grammar::Section;
-use crate::notes::Notes;
-
-/// Any other section may be a mistyped `secrets`, whose lines must not be shown.
-const SECTIONS: [&str; 4] = ["connections", "pools", "authorities", "secrets"];
+use super::keys::READ;
+use crate::files::Files;
 
 /// Adds a warning at each value that is lost, and one at the value that counts.
-pub fn report(root: &Section, notes: &Notes) {
-    // After a syntax error, secrets may lie in another section.
-    if notes.has_errors() {
+pub fn report(root: &Section, files: &mut Files) {
+    // After a syntax error, the rest of a secret may be taken for a name.
+    if files.notes.has_errors() {
         return;
     }
-    for (name, section) in root.sections.iter().filter(|(name, _)| SECTIONS.contains(&name.as_str())) {
-        report_below(name, section, notes);
+    for (name, section) in root.sections.iter().filter(|(name, _)| READ.contains(&name.as_str())) {
+        report_below(name, section, files);
     }
 }
 
-fn report_below(name: &str, section: &Section, notes: &Notes) {
+fn report_below(name: &str, section: &Section, files: &mut Files) {
     for (key, lost) in &section.replaced {
         let Some(kept) = section.value(key).filter(|kept| kept.text != lost.text) else { continue };
         let help = "only the last value counts, also across sections of one name; remove one, or rename a key or a section";
-        notes.advice(&lost.span, format!("this value in {name:?} is lost: its key is set again")).help(help);
-        notes.advice(&kept.span, format!("this value in {name:?} replaces an earlier one")).help(help);
+        for (value, outcome) in [(lost, "is lost: its key is set again"), (kept, "replaces an earlier one")] {
+            files.notes.advice(&value.span, format!("this value in {name:?} {outcome}")).help(help);
+            // The key has not been checked yet, so any value may be a misplaced secret.
+            files.hide(value.span.clone());
+        }
     }
     for (name, inner) in &section.sections {
-        report_below(name, inner, notes);
+        report_below(name, inner, files);
     }
 }
 
@@ -42,6 +43,8 @@ mod tests {
             ("ike-a { secret = \"the first key,\nlong enough\" }", &[]),
             ("ike-a : secrets.ike-b { secret = \"a second key, long enough\" }\nike-b { }", &[2, 4]),
             ("ike-a { id = north }", &[]),
+            ("ike-b { id = north : PSK 0senough== }", &[]),
+            ("ike-a { file = a.pem:enough }\nike-a { file = b.pem }", &[4, 5]),
             ("ike-b { id = north : PSK \"long enough\" }", &[]),
             ("ike-a { secret = \"the second key, long enough\" }\n}", &[]),
             ("ike-b { secret = \"the second key, long enough\" }", &[]),

@@ -63,13 +63,10 @@ pub fn hide_secrets(files: &mut Files, trees: [Section; 2], diagnostics: &[Diagn
 
 /// Collects the locations of secrets, including replaced ones. Below `secrets`, that is any value but an identity or a file name.
 fn collect(section: &Section, in_secrets: bool, spans: &mut Vec<Range<usize>>) {
-    // Several words that form no DN may be an identity with its key, as in `ipsec.secrets`.
-    let is_identity =
-        |key: &str, text: &str| key.starts_with("id") && (text.contains('=') || !text.contains(' '));
     for (key, value) in section.values.iter().chain(&section.replaced) {
-        if SECRET_KEYS.contains(&key.as_str())
-            || in_secrets && key != "file" && !is_identity(key, &value.text)
-        {
+        // Several words may be an identity or a file with its key, as in `ipsec.secrets`.
+        let is_name = (key.starts_with("id") || key == "file") && !value.text.contains(' ');
+        if SECRET_KEYS.contains(&key.as_str()) || in_secrets && !is_name {
             spans.push(value.span.clone());
         }
     }
