@@ -1,4 +1,4 @@
-//! BGP through two tunnels to strongSwan and BIRD, with 1,000 prefixes (docs/clients/bgp.md).
+//! BGP through two tunnels to strongSwan and BIRD, with 1,000 prefixes, and OSPF through one (docs/clients/bgp.md).
 
 use testbed_net::fixtures::cloud::{self, Cloud, EXTRA, HOST, PREFIXES, SERVER_TABLE, TUNNELS, table};
 
@@ -21,6 +21,8 @@ scenarios! {
     "bgp::azure" => |env| provider(env, "Azure", &manual_block(PROVIDERS, "Azure", "toml")?),
     /// the manual's example for Google Cloud
     "bgp::google" => |env| provider(env, "Google Cloud", &manual_block(PROVIDERS, "Google Cloud", "toml")?),
+    /// the manual's OSPF with a configured neighbour: routes in both directions, also after a move and a takeover
+    "bgp::ospf" => ospf,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -202,6 +204,62 @@ fn provider(env: &TestEnv, name: &str, example: &str) -> Result {
     cloud.cluster.fail_over(cloud.owner(0)?)?;
     cloud.wait_converged().context("after a takeover")?;
     carries(&cloud, 0)
+}
+
+/// The peer's `bird.conf` for OSPF. It announces the network of `HOST`, and `EXTRA`, which the manual's filter rejects.
+const OSPF_ROUTER: &str = r#"
+    log stderr all;
+    router id 169.254.10.1;
+    protocol device {}
+    protocol kernel { ipv4 { export where source = RTS_OSPF; }; }
+    protocol static { ipv4; route 10.27.206.0/24 unreachable; route 10.40.0.0/24 unreachable; }
+    protocol ospf v2 {
+        ipv4 { export where source = RTS_STATIC; };
+        area 0 { interface "tunnel1" { type ptmp; neighbors { 169.254.10.2; }; hello 1; dead 10; }; };
+    }
+"#;
+
+fn ospf(env: &TestEnv) -> Result {
+    exec::require("bird")?;
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &cloud::gateway())?;
+    cluster.wait_rebalanced()?;
+    let router = Netns::create("router")?;
+    let end = cloud::establish(&mut cluster, &router, 0)?;
+    router.address("lo", &format!("{HOST}/32"))?;
+    router.address(TUNNELS[0], "169.254.10.1/30")?;
+    router.ip(&format!("link set {} up", TUNNELS[0]))?;
+    let config = manual_block("clients/bgp.md", "OSPF", "text")?;
+    let mut birds = vec![cloud::bird(&router, &cluster.path("router"), OSPF_ROUTER)?];
+    for edge in cluster.edges() {
+        birds.push(cloud::bird(cluster.machine(edge), &cluster.path(&format!("{edge}/bird")), &config)?);
+    }
+    let sa = end.0.only_sa(TUNNELS[0])?;
+    let first = wait_ospf_routes(env, &cluster, &sa)?;
+
+    cluster.move_segment(cluster.segment_of(&sa)?, cluster.other_than(&[first])?)?;
+    let second = wait_ospf_routes(env, &cluster, &sa).context("after a move")?;
+    ensure!(second != first, "the tunnel has stayed on {first}");
+
+    cluster.fail_over(second)?;
+    wait_ospf_routes(env, &cluster, &sa).context("after a takeover").map(drop)
+}
+
+/// Waits until BIRD on the tunnel's owner has the peer's network, and the server reaches it. Returns the owner.
+fn wait_ospf_routes(env: &TestEnv, cluster: &Cluster, sa: &IkeSa) -> Result<Edge> {
+    let started = Instant::now();
+    let owner = eventually(TIMEOUT, || {
+        // Retained routes would carry the ping without an adjacency, so the owner's own table is checked too.
+        let owner = cluster.owner_of(sa)?;
+        expect_text(&table(cluster.machine(owner), 100)?, &["10.27.206.0/24 via 169.254.10.1"])?;
+        let routes = cluster.any()?.json(&["routes", "--connection", TUNNELS[0]])?;
+        let learned = &routes["children"][0]["announced"];
+        ensure!(*learned == json!(["10.27.206.0/24"]), "the learned routes are {learned}");
+        ping(&cluster.server, "", &HOST.to_string())?;
+        Ok(owner)
+    })?;
+    env.note(format_args!("{owner} has the routes after {:.1?}", started.elapsed()));
+    cluster.node(owner).wait_health("dynamic-routes", None, TIMEOUT)?;
+    Ok(owner)
 }
 
 /// Checks the sessions, the link addresses, the traffic and the announcements inside. Returns the tunnels' owners.

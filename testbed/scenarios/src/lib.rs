@@ -99,6 +99,7 @@ mod timing;
 mod troubleshooting;
 mod upgrade;
 mod users;
+mod windows_routes;
 mod wire;
 mod witness;
 mod workers;
@@ -240,6 +241,7 @@ pub fn all() -> Vec<Scenario> {
         upgrade::rolling::LIST,
         upgrade::unit_user::LIST,
         users::LIST,
+        windows_routes::LIST,
         wire::LIST,
         witness::LIST,
         witness::distant::LIST,
