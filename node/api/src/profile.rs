@@ -44,6 +44,9 @@ pub struct ProfileSettings {
     pub children: Vec<ProfileChild>,
     pub dns: Vec<String>,
     pub domains: Vec<String>,
+    /// The device connects and reconnects by itself.
+    #[serde(default)]
+    pub always_on: bool,
     /// The user's password is in the profile.
     pub has_password: bool,
     /// The profile has a password, a shared key or a private key.

@@ -55,6 +55,9 @@ pub struct ProfileArgs {
     /// Issue no certificate, because the device has one
     #[arg(long)]
     pub without_certificate: bool,
+    /// Make the device connect and reconnect by itself (apple, swanctl)
+    #[arg(long)]
+    pub always_on: bool,
 }
 
 pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError> {
@@ -70,6 +73,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
             ca: ca.clone().map(HexSecret),
             password: password.map(HexSecret),
             without_certificate: args.without_certificate,
+            always_on: args.always_on,
         };
         context.slow_call(call, TIMEOUT)
     };
@@ -80,6 +84,10 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
         if !typed.is_empty() {
             reply = call(Some(typed))?;
         }
+    }
+    if args.always_on && !reply.settings.always_on {
+        return Err(UserError::failed("the node runs an older release, which lacks --always-on")
+            .hint("restart or upgrade it"));
     }
     let done = write(reply, path.as_deref(), context)?;
     for warning in &done.settings.warnings {
@@ -196,7 +204,7 @@ fn text(done: &ProfileWritten) -> String {
         ClientKind::Windows => format!("next:  as an administrator, run  powershell -ExecutionPolicy Bypass -File {base}"),
         ClientKind::Swanctl => {
             let key = if key_file.is_some() { " and the key to /etc/swanctl/private/" } else { "" };
-            let initiate = settings.children.iter().map(|it| format!("\n       swanctl --initiate --ike {name} --child {}", it.name));
+            let initiate = settings.children.iter().filter(|_| !settings.always_on).map(|it| format!("\n       swanctl --initiate --ike {name} --child {}", it.name));
             let initiate: String = initiate.collect();
             format!("next:  copy the file to /etc/swanctl/conf.d/{key} on the client, and run\n       swanctl --load-all{initiate}")
         }

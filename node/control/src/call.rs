@@ -122,6 +122,8 @@ calls! {
             ca: Option<HexSecret>,
             password: Option<HexSecret>,
             without_certificate: bool,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            always_on: bool,
         } -> wire::ProfileReply, Admin, audit_offline(user, client, connection);
 
         /// Deletes one SA. Returns when the delete is committed.

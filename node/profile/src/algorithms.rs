@@ -29,6 +29,20 @@ pub(super) fn ike(client: ClientKind, connection: &Connection) -> Result<IkeProp
         .ok_or_else(|| unsupported(client, "ike", &format!("connections.{}", connection.name), COMMON_IKE))
 }
 
+/// Returns `ike` with the gateway's best additional key exchanges, if the profile can make them optional. Only Apple's can.
+pub(super) fn with_post_quantum(
+    client: ClientKind,
+    connection: &Connection,
+    ike: &IkeProposal,
+) -> Option<IkeProposal> {
+    let extends = |it: &&IkeProposal| {
+        !it.additional.is_none()
+            && IkeProposal::new(it.protection, it.prf, it.group) == *ike
+            && apple::ike(it).is_some()
+    };
+    connection.ike.iter().find(extends).copied().filter(|_| client == ClientKind::Apple)
+}
+
 /// Where the gateway leaves the group for rekeys to the peer, that of `ike` gives perfect forward secrecy.
 pub(super) fn esp(
     client: ClientKind,

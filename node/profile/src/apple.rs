@@ -12,7 +12,7 @@ use ipsec::policy::{AdditionalKe, EspProposal, IkeProposal};
 use node_api::profile::ClientAuth;
 
 use super::algorithms::hash_of;
-use super::{MARK, Profile, text_of};
+use super::{MARK, Profile, Tunnel, text_of};
 
 /// A value of a property list.
 #[derive(Debug)]
@@ -84,7 +84,16 @@ fn ikev2(profile: &Profile) -> Entries {
         ("EnablePFS", Value::Integer(child.group.is_some().into())),
     ];
     entries.extend(profile.server.has_own_addresses.then(|| ("DeadPeerDetectionRate", text("High"))));
-    entries.extend(ike(&profile.ike).map(|it| ("IKESecurityAssociationParameters", it)));
+    if profile.always_on {
+        // The payload type `AlwaysOn` needs a supervised device. A rule without conditions matches on every network.
+        let rule = Value::Dictionary(vec![("Action", text("Connect"))]);
+        entries.extend([("OnDemandEnabled", Value::Integer(1)), ("OnDemandRules", Value::Array(vec![rule]))]);
+    }
+    // Releases before 26 ignore this key and the additional key exchanges.
+    entries.extend(profile.preferred_ike.map(|_| ("AllowPostQuantumKeyExchangeFallback", Value::Integer(1))));
+    entries.extend(
+        ike(&profile.preferred_ike.unwrap_or(profile.ike)).map(|it| ("IKESecurityAssociationParameters", it)),
+    );
     entries.extend(esp(child).map(|it| ("ChildSecurityAssociationParameters", it)));
     entries.extend(profile.auth.uses_password().then(|| ("AuthName", text(&profile.user))));
     entries.extend(profile.password.as_ref().map(|password| ("AuthPassword", text(text_of(password)))));
@@ -95,6 +104,22 @@ fn ikev2(profile: &Profile) -> Entries {
         entries.extend([("PPKIdentifier", text(id)), ("PPK", Value::Data(key.as_bytes().to_vec()))]);
     }
     entries
+}
+
+/// Returns the warnings about settings with which some releases do not work.
+pub(super) fn warnings(
+    ike: &IkeProposal,
+    tunnel: &Tunnel,
+    leases_ipv6: bool,
+) -> impl Iterator<Item = String> {
+    let is_removed = ike.is_legacy() || tunnel.esp.is_legacy();
+    let removed = is_removed
+        .then_some("macOS 26 and iOS 26 have removed SHA-1 and modp1024; add \"modern\" to ike and esp");
+    let is_split = leases_ipv6 && !tunnel.routes().iter().any(|it| it.prefix == 0 && it.address.is_ipv6());
+    let split = is_split.then_some(
+        "Apple's client is reported to fail with an IPv6 address and a split tunnel; add ::/0 to local_ts, or use a pool without IPv6",
+    );
+    removed.into_iter().chain(split).map(String::from)
 }
 
 /// A split tunnel's servers are used only for the listed domains. The empty one stands for all.

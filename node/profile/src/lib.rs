@@ -50,6 +50,8 @@ pub struct Request {
     pub password: Option<Secret>,
     /// The device has a certificate already.
     pub without_certificate: bool,
+    /// The device is to connect and reconnect by itself.
+    pub always_on: bool,
 }
 
 /// What the cluster knows.
@@ -82,6 +84,9 @@ pub struct Profile {
     auth: ClientAuth,
     server: server::Server,
     ike: IkeProposal,
+    /// `ike` with a post-quantum key exchange, for a client that can fall back to `ike`.
+    preferred_ike: Option<IkeProposal>,
+    always_on: bool,
     /// Not empty. Only strongSwan on Linux has several.
     tunnels: Vec<Tunnel>,
     /// Whether the client leases an IPv4 address, and an IPv6 address.
@@ -189,6 +194,7 @@ impl Profile {
             children: self.tunnels.iter().map(child).collect(),
             dns: self.dns.iter().map(ToString::to_string).collect(),
             domains: self.domains.clone(),
+            always_on: self.always_on,
             has_password: self.password.is_some(),
             has_secret: secrets.contains(&true),
             serial: self.certificate().map(|certificate| hex::encode(&certificate.serial)),
@@ -213,6 +219,8 @@ impl Tunnel {
     fn routes(&self) -> Vec<Network> {
         let networks = self.selectors.iter().filter_map(|selector| cover(selector.start, selector.end));
         let mut routes: Vec<Network> = networks.flatten().collect();
+        // A selector for the broadcast address only admits DHCPINFORM. Its route would divert the device's own DHCP.
+        routes.retain(|route| route.address != std::net::Ipv4Addr::BROADCAST);
         routes.sort();
         routes.dedup();
         routes

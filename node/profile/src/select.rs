@@ -14,7 +14,7 @@ use node_api::error::UserError;
 use node_api::profile::{ClientAuth, ClientKind};
 
 use super::server::Server;
-use super::{Profile, Request, Sources, Tunnel, algorithms, plain_name};
+use super::{Profile, Request, Sources, Tunnel, algorithms, apple, plain_name};
 
 /// The longest user name in bytes (RFC 2759, 4).
 const USER_LEN_MAX: usize = 256;
@@ -43,6 +43,7 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
             "expected 1 to {USER_LEN_MAX} bytes of visible characters, without a space at either end"
         )));
     }
+    check_always_on(request)?;
     let fit = choose(request, gateway)?;
     check_password(request, sources, &fit)?;
     let needs_certificate = needs_certificate(request, gateway, &fit)?;
@@ -65,6 +66,12 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
         let release = if client == ClientKind::Apple { "macOS 26 or iOS 26" } else { "strongSwan 6" };
         warnings.push(format!("additional key exchanges need {release}"));
     }
+    if client == ClientKind::Apple {
+        warnings.extend(apple::warnings(&ike, &tunnels[0], families.1));
+    }
+    // The fallback would apply to the child's required key exchanges too.
+    let may_fall_back = tunnels.iter().all(|tunnel| tunnel.esp.additional.is_none());
+    let preferred_ike = algorithms::with_post_quantum(client, connection, &ike).filter(|_| may_fall_back);
     let pools = || gateway.pools_of(connection);
     let dns = distinct(pools().flat_map(|pool| pool.dns.iter().copied()).filter(|ip| is_leased(*ip)));
     let domains = distinct(pools().flat_map(|pool| pool.domains.iter().cloned()).filter(|_| !dns.is_empty()));
@@ -78,6 +85,8 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
         auth,
         server,
         ike,
+        preferred_ike,
+        always_on: request.always_on,
         tunnels,
         families,
         dns,
@@ -91,6 +100,21 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
         seed: sha256(&[sources.cluster_id, connection.name.as_bytes(), b"/", user.as_bytes()]),
         warnings,
     })
+}
+
+/// Refuses `--always-on` for a format without such a setting.
+fn check_always_on(request: &Request) -> Result<(), UserError> {
+    let instead = match request.client {
+        ClientKind::Android if request.always_on => {
+            "leave it out, and turn on Always-on VPN in the device's VPN settings"
+        }
+        ClientKind::Windows if request.always_on => {
+            "leave it out; Windows takes that setting only from device management"
+        }
+        _ => return Ok(()),
+    };
+    Err(UserError::usage(format!("a profile for {} cannot contain --always-on", request.client.product()))
+        .hint(instead))
 }
 
 /// Returns the named connection, or else the only one that fits.

@@ -37,14 +37,21 @@ pub(super) fn write(profile: &Profile) -> String {
     }
     connection.extend(section("local", local(profile)));
     connection.extend(section("remote", remote(profile)));
-    connection.extend(section("children", profile.tunnels.iter().flat_map(child).collect()));
+    connection.extend(section(
+        "children",
+        profile.tunnels.iter().flat_map(|it| child(it, profile.always_on)).collect(),
+    ));
 
     let mut lines = vec![
         format!("# {MARK}. Copy it to /etc/swanctl/conf.d/, then run:"),
         "#   swanctl --load-all".to_owned(),
     ];
     lines.extend(
-        profile.tunnels.iter().map(|it| format!("#   swanctl --initiate --ike {name} --child {}", it.name)),
+        profile
+            .tunnels
+            .iter()
+            .filter(|_| !profile.always_on)
+            .map(|it| format!("#   swanctl --initiate --ike {name} --child {}", it.name)),
     );
     if profile.server.has_own_addresses {
         lines.push(RETRANSMISSION_ADVICE.to_owned());
@@ -105,13 +112,16 @@ fn trusted(profile: &Profile) -> Option<String> {
     }
 }
 
-fn child(tunnel: &Tunnel) -> Vec<String> {
+fn child(tunnel: &Tunnel, always_on: bool) -> Vec<String> {
     let selectors: Vec<String> = tunnel.selectors.iter().map(ToString::to_string).collect();
-    let lines = vec![
+    let mut lines = vec![
         format!("remote_ts = {}", selectors.join(", ")),
         format!("esp_proposals = {}", esp_text(&tunnel.esp)),
         "dpd_action = restart".to_owned(),
     ];
+    if always_on {
+        lines.extend(["start_action = start", "close_action = start"].map(String::from));
+    }
     section(&tunnel.name, lines)
 }
 

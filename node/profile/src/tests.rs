@@ -57,6 +57,7 @@ fn request(client: ClientKind) -> Request {
         ca: Vec::new(),
         password: None,
         without_certificate: false,
+        always_on: false,
     }
 }
 
@@ -291,6 +292,54 @@ fn apple_profile_lists_required_post_quantum_key_exchanges() {
         );
     }
     assert_eq!(written.settings.warnings, ["additional key exchanges need macOS 26 or iOS 26"]);
+}
+
+fn compact(toml: &str, request: &Request) -> String {
+    text_of(&derive(toml, request).unwrap().content).split_whitespace().collect()
+}
+
+#[test]
+fn apple_profile_offers_ml_kem_with_a_fallback_if_the_gateway_has_both() {
+    let fallback = "<key>AllowPostQuantumKeyExchangeFallback</key><integer>1</integer>";
+    let method = "<key>PostQuantumKeyExchangeMethods</key><array><integer>36</integer></array>";
+    for (ike, expected) in [
+        ("modern", (true, true)),
+        ("aes256gcm16-prfsha384-x25519", (false, false)),
+        ("aes256gcm16-prfsha384-x25519-ke1_mlkem768", (false, true)),
+    ] {
+        let xml = compact(&with_proposals(&format!("{ike:?}"), r#""modern""#), &request(Apple));
+        assert_eq!((xml.contains(fallback), xml.contains(method)), expected, "{ike}");
+    }
+}
+
+#[test]
+fn always_on_is_written_or_refused() {
+    let rule =
+        "<key>OnDemandRules</key><array><dict><key>Action</key><string>Connect</string></dict></array>";
+    for (client, setting) in [(Apple, rule), (Swanctl, "start_action=startclose_action=start")] {
+        let has_setting =
+            |always_on| compact(STAFF, &Request { always_on, ..request(client) }).contains(setting);
+        assert_eq!([false, true].map(has_setting), [false, true], "{client:?}");
+    }
+    for client in [Android, Windows] {
+        let error = derive(STAFF, &Request { always_on: true, ..request(client) }).unwrap_err();
+        assert!(error.what.contains("--always-on"), "{error:?}");
+    }
+}
+
+#[test]
+fn apple_profile_warns_of_removed_algorithms_and_a_dual_stack_split_tunnel() {
+    let dual_stack = STAFF.replace("\"10.99.0.0/16\"", "[\"10.99.0.0/16\", \"fd00:99::/112\"]");
+    for (toml, expected) in [
+        (with_proposals(r#""legacy""#, r#""modern""#), Some("have removed SHA-1")),
+        (with_proposals(r#""modern""#, r#""legacy""#), Some("have removed SHA-1")),
+        (dual_stack.clone(), Some("split tunnel")),
+        (dual_stack.replace("fd00:10::/64", "::/0"), None),
+    ] {
+        let warnings = derive(&toml, &request(Apple)).unwrap().settings.warnings;
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{warnings:?}");
+    }
 }
 
 #[test]

@@ -26,6 +26,7 @@ impl Handle<call::Profile> for Daemon {
         let (gateway, user) = (self.gateway.selected(), request.user.clone());
         let managed = state.users().get(&UserName::of_login(user.as_bytes()));
         let is_inactive = managed.is_some_and(|it| !it.is_active(self.clock.utc()));
+        let has_fixed_address = managed.is_some_and(|it| !it.addresses.is_empty());
         let selected = gateway.clone();
         let mut profile = blocking(move || derive(&request, &selected, &state)).await??;
         if profile.needs_certificate() {
@@ -36,6 +37,11 @@ impl Handle<call::Profile> for Daemon {
         let Written { mut settings, content, key, passphrase } = profile.write();
         if is_inactive {
             settings.warnings.push(format!("the user {user} is disabled or has expired"));
+        }
+        if settings.always_on && has_fixed_address {
+            settings.warnings.push(format!(
+                "{user} has a fixed address: install this on one device only, or two will keep taking it from each other"
+            ));
         }
         if !is_confirmed {
             settings
@@ -58,8 +64,8 @@ impl Daemon {
         chain: &[Certificate],
     ) -> ControlResult<()> {
         let trusted = gateway.connection(connection).and_then(|it| it.remote_auth.trust_store());
-        let verified =
-            trusted.map(|trusted| trusted.verify(chain, &[CLIENT_AUTH], self.clock.utc().0 / 1_000));
+        let verified = trusted
+            .map(|trusted| trusted.verify(chain, &[CLIENT_AUTH], self.clock.utc().0 / 1_000));
         verified.transpose().map(drop).map_err(|why| {
             UserError::usage(format!(
                 "connection {connection} does not accept the certificates that the cluster issues"
@@ -71,7 +77,8 @@ impl Daemon {
 }
 
 fn request(call: call::Profile) -> ControlResult<Request> {
-    let call::Profile { user, client, connection, server, ca, password, without_certificate } = call;
+    let call::Profile { user, client, connection, server, ca, password, without_certificate, always_on } =
+        call;
     let ca = ca.map(|HexSecret(pem)| Certificate::from_pem(pem.as_bytes())).transpose();
     let ca = ca.map_err(|_| UserError::usage("--ca contains no readable certificate"))?.unwrap_or_default();
     Ok(Request {
@@ -82,6 +89,7 @@ fn request(call: call::Profile) -> ControlResult<Request> {
         ca,
         password: password.map(|it| it.0),
         without_certificate,
+        always_on,
     })
 }
 
