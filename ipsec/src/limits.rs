@@ -57,8 +57,17 @@ pub mod login {
     pub const ENDED_PER_IDENTITY: usize = 16;
 }
 
-/// Child SAs under one IKE SA.
+/// Live Child SAs under one IKE SA.
 pub const CHILDREN_PER_IKE_SA: usize = 64;
+
+/// The same with those that are replaced or closing: a peer may rekey all before it deletes any, with one collision.
+pub const CHILDREN_WITH_REKEYS_MAX: usize = 2 * CHILDREN_PER_IKE_SA + 1;
+
+/// Returns how many Child SAs a record may have at this cluster version. Each replica enforces that itself, so the result
+/// for a released version must never change (I10).
+pub fn children_with_rekeys_max(cluster_version: u32) -> usize {
+    if cluster_version < 5 { CHILDREN_PER_IKE_SA } else { CHILDREN_WITH_REKEYS_MAX }
+}
 
 /// Half-open IKE SAs per segment. Beyond this, the oldest one from the source with the most is evicted.
 pub const HALF_OPEN_PER_SEGMENT: usize = 256;
@@ -208,6 +217,22 @@ pub const START_WAIT_SILENT_MS_MAX: u64 = 4_000;
 pub const UNRESPONSIVE_TRIES: u32 = 3;
 pub const UNRESPONSIVE_WAIT_MS: u64 = 2_000;
 
+/// A login that finds the pool full has its user's other IKE SAs checked.
+pub mod reclaim {
+    /// The IKE SAs that one login has checked.
+    pub const CHECKS_MAX: usize = 16;
+    /// A peer that was heard this recently is not checked, which also limits the rate of its checks.
+    pub const SILENCE_MIN_MS: u64 = 2_000;
+    /// The retransmissions of such a check. About 6 s in total: Android retries after 8 s, and then only after 38 s.
+    pub const TRIES: u32 = 2;
+}
+
+/// A tunnel is reported when it has sent ESP for this long, and before this many liveness checks, without receiving any.
+pub mod one_way {
+    pub const DURATION_MS: u64 = 5_000;
+    pub const SAMPLES: u32 = 3;
+}
+
 /// The time that the peer has to request a missing Child SA itself, on an IKE SA that it has opened.
 pub const CHILD_GRACE_MS: u64 = 2_000;
 /// A Child SA that exists this long after our request counts as successful, and is requested again without backoff.
@@ -330,7 +355,7 @@ pub mod recovery {
     pub const RETRY_MS: u64 = 1_000;
     /// Refused rekeys after which a stale IKE SA is deleted.
     pub const IKE_REFUSALS_MAX: u32 = 5;
-    /// Requests to replace one stale Child SA after which its IKE SA is deleted.
+    /// Requests to replace one stale Child SA after which it is deleted.
     pub const CHILD_REQUESTS_MAX: u32 = 10;
 }
 

@@ -266,7 +266,7 @@ impl Client {
             waits_for_peer: !ours,
             unconfirmed: (!ours).then_some(sa.spi),
         };
-        self.add_child(child, Some(old));
+        self.add_child(child, (old != super::sa::NO_CHILD).then_some(old));
         let redundant = if it.lost_collision { spi_in } else { old };
         if let Some(child) = self.child_mut(redundant) {
             child.phase = if ours { ChildPhase::Closing } else { ChildPhase::Replaced };

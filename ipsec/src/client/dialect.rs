@@ -25,6 +25,12 @@ pub struct Dialect {
     pub requires_pfs: bool,
     /// The notify with which to reject gateway-initiated Child SA rekeys.
     pub refusal: Option<Notify>,
+    /// While a request of its own is unanswered, answers all but a Delete with an INFORMATIONAL TEMPORARY_FAILURE.
+    pub refuses_while_busy: bool,
+    /// Ends the session at a KE payload in a gateway-initiated Child SA rekey.
+    pub fails_on_rekey_ke: bool,
+    /// Accepts a request with any message ID above the last one.
+    pub skips_message_ids: bool,
 }
 
 /// One position in a request.

@@ -217,6 +217,8 @@ pub enum EndReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCommand {
     Liveness,
+    /// Requests another Child SA with the configured selectors.
+    CreateChild,
     RekeyChild(ChildSpi),
     RekeyIke,
     DeleteChild(ChildSpi),
@@ -398,6 +400,7 @@ impl Client {
         let known = |spi: ChildSpi| self.children.iter().any(|child| child.spi_in == spi);
         let queued = match command {
             ClientCommand::Liveness => QueuedRequest::Liveness,
+            ClientCommand::CreateChild => QueuedRequest::RekeyChild(sa::NO_CHILD),
             ClientCommand::RekeyIke => QueuedRequest::RekeyIke,
             ClientCommand::Delete => QueuedRequest::DeleteIke,
             ClientCommand::RekeyChild(spi) if self.can_rekey(spi) => QueuedRequest::RekeyChild(spi),

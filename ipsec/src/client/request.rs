@@ -15,7 +15,7 @@ use crate::wire::{
 
 use super::additional_ke::{NegotiatedSa, NewSa};
 use super::auth::narrowed;
-use super::sa::{IkePhase, IkeSa, Outstanding, QueuedRequest, RekeyChild, RekeyIke, RequestState};
+use super::sa::{IkePhase, IkeSa, NO_CHILD, Outstanding, QueuedRequest, RekeyChild, RekeyIke, RequestState};
 use super::{ChildPhase, Client, EndReason, Event, offer};
 
 impl Client {
@@ -82,10 +82,10 @@ impl Client {
         old: ChildSpi,
         rng: &mut dyn Rng,
     ) -> Option<(ExchangeType, Payloads, RequestState)> {
-        if !self.can_rekey(old) {
+        if old != NO_CHILD && !self.can_rekey(old) {
             return None;
         }
-        let child = self.children.iter().find(|child| child.spi_in == old)?;
+        let child = self.children.iter().find(|child| child.spi_in == old);
         let spi_in = self.fresh_child_spi(rng);
         let first = self.config.esp.first().and_then(|suite| suite.group);
         let preferred =
@@ -94,17 +94,14 @@ impl Client {
         let offer = self.esp_offer(spi_in, group.is_some());
         let private = group.map(|group| PrivateKey::generate(group, rng));
         let nonce = Nonce::random(rng);
-        let mut payloads = Payloads::default()
-            .with(Notify::about_child(NotifyType::REKEY_SA, old))
-            .with(offer.clone())
-            .with(nonce.clone());
+        let rekeyed = child.map(|_| Payload::from(Notify::about_child(NotifyType::REKEY_SA, old)));
+        let mut payloads = Payloads::from_iter(rekeyed).with(offer.clone()).with(nonce.clone());
         if let Some(private) = &private {
             payloads.push(Ke::new(private.group(), private.public()));
         }
-        let (local_ts, remote_ts) = if self.config.dialect.widens_selectors {
-            (self.own_selectors(), self.config.remote_ts.clone())
-        } else {
-            (child.local_ts.clone(), child.remote_ts.clone())
+        let (local_ts, remote_ts) = match child.filter(|_| !self.config.dialect.widens_selectors) {
+            Some(child) => (child.local_ts.clone(), child.remote_ts.clone()),
+            None => (self.own_selectors(), self.config.remote_ts.clone()),
         };
         payloads.push(Payload::TsI(Ts::new(local_ts)));
         payloads.push(Payload::TsR(Ts::new(remote_ts)));
@@ -250,10 +247,11 @@ impl Client {
         let successor = rekey.collision.as_ref().map(|(_, spi)| *spi);
         let model =
             self.children.iter().find(|child| child.spi_in == rekey.old || Some(child.spi_in) == successor);
-        let late = model.is_none();
+        let late = model.is_none() && rekey.old != NO_CHILD;
         let (local_ts, remote_ts) = match model {
             Some(model) => narrowed(payloads, &model.local_ts, &model.remote_ts)?,
-            None => (Vec::new(), Vec::new()),
+            None if late => (Vec::new(), Vec::new()),
+            None => narrowed(payloads, &self.own_selectors(), &self.config.remote_ts)?,
         };
         let nonces = Nonces { initiator: &rekey.nonce, responder: &nonce.0 };
         //= IK-74

@@ -41,7 +41,8 @@ impl Client {
                 == (header.receiver_spi(), header.sender_spi(), header.initiator)
         });
         let at = at.ok_or(Ignored::UnknownSpi)?;
-        let received = self.sas[at].receive(header, &datagram.octets)?;
+        let received =
+            self.sas[at].receive(header, &datagram.octets, self.config.dialect.skips_message_ids)?;
         self.last_received = now;
         match received {
             Received::Fragment => {}
@@ -69,6 +70,18 @@ impl Client {
     ) {
         // The window size is one, so a new request confirms that the previous response arrived.
         self.confirm(self.sas[at].spi);
+        let is_busy = self.config.dialect.refuses_while_busy && self.sas[at].outstanding.is_some();
+        if is_busy && !payloads.deletes().any(|delete| *delete == Delete::Ike) {
+            let header = Header { exchange: ExchangeType::INFORMATIONAL, ..*header };
+            let refusal = Payloads::default().with(Notify::bare(NotifyType::TEMPORARY_FAILURE));
+            return self.reply(at, &header, datagram, refusal);
+        }
+        if self.config.dialect.fails_on_rekey_ke
+            && payloads.has_notify(NotifyType::REKEY_SA)
+            && payloads.ke().is_some()
+        {
+            return self.finish(EndReason::BadResponse("a KE payload in a child rekey"));
+        }
         match header.exchange {
             //= IK-83
             ExchangeType::INFORMATIONAL => {

@@ -96,6 +96,9 @@ pub(super) enum RequestState {
     Reject,
 }
 
+/// The SPI that stands for the old Child SA in a request for a new one. No SA has it.
+pub(super) const NO_CHILD: ChildSpi = ChildSpi(0);
+
 pub(super) struct RekeyChild {
     pub old: ChildSpi,
     pub spi_in: ChildSpi,
@@ -243,7 +246,7 @@ impl IkeSa {
     //= IK-15
     //= IK-17
     //= IK-96
-    pub fn receive(&mut self, header: &Header, octets: &[u8]) -> Result<Received, Ignored> {
+    pub fn receive(&mut self, header: &Header, octets: &[u8], skips_ids: bool) -> Result<Received, Ignored> {
         if header.response {
             let id = self.outstanding.as_ref().map(|outstanding| outstanding.message_id);
             if id != Some(header.message_id) {
@@ -259,11 +262,11 @@ impl IkeSa {
             let reply = reply.clone();
             return self.open(header, octets).map(|_| Received::Repeated(reply));
         }
-        if header.message_id != self.expected {
+        if header.message_id < self.expected || header.message_id > self.expected && !skips_ids {
             return Err(Ignored::Window);
         }
         let Some(payloads) = self.open(header, octets)? else { return Ok(Received::Fragment) };
-        self.expected = self.expected.next().ok_or(Ignored::Window)?;
+        self.expected = header.message_id.next().ok_or(Ignored::Window)?;
         Ok(Received::Request(payloads))
     }
 

@@ -342,7 +342,7 @@ pub(super) fn validate_chain(
     chain: &[Certificate],
     ctx: &Context<'_>,
 ) -> Result<CertificationPath, Reason> {
-    authorities.verify(chain, PURPOSES, ctx.utc.0 / 1_000).map_err(Reason::from)
+    authorities.verify(chain, PURPOSES, ctx.certificate_time().0 / 1_000).map_err(Reason::from)
 }
 
 /// Parses the certificates of a message: the sender's own first, then possible intermediates. Malformed intermediates

@@ -30,7 +30,7 @@ impl Endpoint {
     /// be more.
     //= RV-5
     pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
-        let (checks, now) = (&mut self.certificates, ctx.utc.0 / 1_000);
+        let (checks, now) = (&mut self.certificates, ctx.certificate_time().0 / 1_000);
         checks.follow((ctx.gateway.revision, ctx.gateway.revocations.generation()));
         let (mut checked, mut closed) = (0, 0);
         while closed < TERMINATE_BATCH_MAX

@@ -76,6 +76,14 @@ pub trait View {
     fn supports_address_updates(&self) -> bool {
         true
     }
+    /// Returns how many Child SAs a record may have, in any phase.
+    fn children_max(&self) -> usize {
+        crate::limits::CHILDREN_PER_IKE_SA
+    }
+    /// Returns the UTC time by which certificates are checked, if that is not `Context::utc`.
+    fn certificate_time(&self) -> Option<Millis> {
+        None
+    }
     /// Returns true if ESP must be UDP-encapsulated because of a 1:1 NAT, which public addresses hide from NAT detection.
     fn forces_encapsulation(&self) -> bool {
         false
@@ -109,6 +117,11 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Returns the UTC time by which certificates are checked.
+    pub(super) fn certificate_time(&self) -> Millis {
+        self.view.certificate_time().unwrap_or(self.utc)
+    }
+
     /// Returns the IKE SAs of one peer on the named connection, in all segments and phases.
     pub(super) fn sas_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         let mut sas = self.view.of_peer(connection, peer);

@@ -21,7 +21,6 @@ use crypto::Secret;
 use crypto::kex::{Group, PrivateKey};
 
 use crate::admission::selector_budget;
-use crate::limits;
 use crate::peer_address::ProvenAddress;
 use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, Selector};
 use crate::record::{
@@ -129,7 +128,11 @@ impl Endpoint {
         let gateway = ctx.gateway;
         let connection =
             gateway.connection(&record.connection).ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
-        if record.children.len() >= limits::CHILDREN_PER_IKE_SA {
+        let has_room = match replaces {
+            Some(_) => record.has_room_for_rekey(ctx.view.children_max()),
+            None => record.has_room_for_new_child(ctx.view.children_max()),
+        };
+        if !has_room {
             return Err(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
         }
         let nonce_i = payloads.nonce().ok_or(Notify::bare(NotifyType::INVALID_SYNTAX))?;

@@ -67,7 +67,7 @@ impl Endpoint {
         if held.contains(&spi) {
             return Some(Action::Drop(DropReason::Busy));
         }
-        let now_s = ctx.utc.0 / 1_000;
+        let now_s = ctx.certificate_time().0 / 1_000;
         let missing =
             chains.flat_map(|it| discovery.authorities.missing_crls(it, authentication::PURPOSES, now_s));
         let missing: Vec<MissingCrl> = missing.collect();

@@ -18,7 +18,6 @@ use crate::limits;
 use crate::record::IkeRecord;
 use crate::types::Millis;
 
-use super::informational::liveness_request;
 use super::{Action, Context, Endpoint};
 
 /// The capacity of the log for liveness checks.
@@ -124,7 +123,8 @@ impl Endpoint {
 
         delay.turn = Turn::NotDelayed;
         timers.last_activity = ctx.now;
-        self.request_with(record, Vec::new(), liveness_request(), ctx)
+        let request = self.periodic_check(record.spi, ctx);
+        self.request_with(record, Vec::new(), request, ctx)
     }
 
     /// Advances the first checks of a segment's newly loaded SAs by up to nine tenths of their interval. They would

@@ -20,7 +20,7 @@ use super::diagnosis::{self, Cause};
 use super::fragments::Decrypted;
 use super::{
     Action, Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, fragments, mobike,
-    path_change,
+    path_change, recovery,
 };
 
 /// The result of processing a peer's request.
@@ -304,9 +304,13 @@ impl Endpoint {
         match &outstanding.purpose {
             // The Delete of the IKE SA comes next, and also removes the Child SA that the peer has created.
             purpose if is_closing && creates_child(purpose) => Conclusion::default(),
-            Purpose::Liveness | Purpose::DeleteIke | Purpose::DeleteChildren { .. } => {
-                self.conclude_informational(record, &outstanding.purpose)
-            }
+            Purpose::DeleteChildren { spis_in } => recovery::close_if_unknown(record, spis_in, payloads, ctx)
+                .unwrap_or_else(|| self.conclude_informational(record, &outstanding.purpose)),
+            Purpose::DeleteIke => self.conclude_informational(record, &outstanding.purpose),
+            Purpose::Liveness => Conclusion {
+                events: Vec::from_iter(self.check_inbound_esp(record, ctx)),
+                ..Conclusion::default()
+            },
             Purpose::AddressUpdate => self.relocation.conclude_update(record).unwrap_or_default(),
             // The peer deletes the IKE SA if it follows.
             Purpose::Redirect => Conclusion::default(),

@@ -10,7 +10,6 @@
 
 use std::sync::Arc;
 
-use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::Connection;
 use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{ChildSpi, Millis, Spi};
@@ -52,7 +51,7 @@ impl Endpoint {
             let is_replaced = record.children.iter().any(|it| it.replaces == Some(old.spi_in));
             let needs_successor = (old.phase == ChildPhase::Live
                 || !is_replaced && !lifetime.is_successor_requested)
-                && record.children.len() < CHILDREN_PER_IKE_SA;
+                && record.has_room_for_rekey(ctx.view.children_max());
             if needs_successor && let Some(request) = self.child_rekey_request(record, old, ctx) {
                 self.sas.get_mut(&record.spi)?.timers.expired_child = Some(old.spi_in);
                 let close = Step::SetChildPhase { spi_in: old.spi_in, phase: ChildPhase::Closing { why } };

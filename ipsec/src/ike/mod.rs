@@ -24,7 +24,7 @@
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `dpd`, `expiry`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
-//! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision` and `tunnel_limit` (I14) |
+//! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision`, `child_limit` and `tunnel_limit` (I14) |
 //! | peers that change their address | `path_change`, `mobike` |
 //! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
@@ -33,6 +33,7 @@ pub mod keys;
 
 mod authentication;
 mod certificate_checks;
+mod child_limit;
 mod collision;
 mod context;
 mod create_child;
@@ -86,8 +87,9 @@ pub use dpd::LogLoad;
 pub use eap::radius::{RadiusQuery, RadiusQueryError, Ticket};
 pub use event::{ChildName, DropReason, Event, ExchangeResult, IkeName, RekeyFailure};
 pub use initiator::StartTrigger;
-pub use initiator::gap::incomplete_children;
+pub use initiator::gap::{incomplete_children, missing_networks};
 pub use initiator::notice::{Notice, NoticeKind};
+pub use initiator::packet::TriggerPacket;
 pub use negotiate::fits_one_offer;
 pub use nodes::{NodeAddress, NodeState};
 pub use outline::{HandshakeKeys, Outline};
@@ -186,6 +188,8 @@ pub enum SaCommand {
     RekeyChild(Spi, ChildSpi),
     /// Requests the next missing Child SA of the current round (`initiator::child`).
     CreateMissingChildren(Spi),
+    /// Sends a liveness check, whatever `dpd` says.
+    CheckLiveness(Spi),
     /// Sets the time (UTC) at which a session authorized by RADIUS ends.
     SetSessionEnd(Spi, Millis),
 }
@@ -198,7 +202,9 @@ impl SaCommand {
             SaCommand::TerminateChild(_, child) => Some(SaCommand::TerminateChild(new_spi, child)),
             SaCommand::RekeyChild(_, child) => Some(SaCommand::RekeyChild(new_spi, child)),
             SaCommand::SetSessionEnd(_, until) => Some(SaCommand::SetSessionEnd(new_spi, until)),
-            SaCommand::RekeyIke(_) | SaCommand::CreateMissingChildren(_) => None,
+            SaCommand::RekeyIke(_) | SaCommand::CreateMissingChildren(_) | SaCommand::CheckLiveness(_) => {
+                None
+            }
         }
     }
 }
@@ -434,6 +440,7 @@ impl Endpoint {
         | SaCommand::RekeyIke(spi)
         | SaCommand::RekeyChild(spi, _)
         | SaCommand::CreateMissingChildren(spi)
+        | SaCommand::CheckLiveness(spi)
         | SaCommand::SetSessionEnd(spi, _)) = command;
         let Some(record) = ctx.view.record(spi) else { return false };
         // The SA may be committed although the engine has not been notified yet.

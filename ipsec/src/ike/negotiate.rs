@@ -245,6 +245,7 @@ pub(super) enum ChildMismatch {
 }
 
 /// Selects the first configured child whose selectors and proposals match the offer; with `Matching::Best`, the closest.
+/// A child that carries the packet behind the request goes first.
 /// `with_group` means that the exchange may carry a key exchange (CREATE_CHILD_SA). Dynamic selectors stand for
 /// `service` and `peer`.
 pub(super) fn child<'a>(
@@ -262,6 +263,11 @@ pub(super) fn child<'a>(
             let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
             Reverse(closeness(ts_ours, &local) + closeness(ts_peer, &remote))
         });
+    } else if let Some((to, from)) = trigger(ts_ours).zip(trigger(ts_peer)) {
+        policies.sort_by_cached_key(|policy| {
+            let has = |allowed: &[Selector], host| allowed.iter().any(|it| it.intersect(host).is_some());
+            !(has(&policy.local_selectors(&[service]), to) && has(&policy.remote_selectors(peer), from))
+        });
     }
     for policy in policies {
         let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
@@ -275,6 +281,12 @@ pub(super) fn child<'a>(
         }
     }
     Err(if selectors_matched { ChildMismatch::Proposal } else { ChildMismatch::TrafficSelectors })
+}
+
+/// Returns the first selector if it is that of the packet which has caused the request (RFC 7296, 2.9).
+fn trigger(requested: &Ts) -> Option<&Selector> {
+    let (first, others) = requested.selectors.split_first()?;
+    (first.start == first.end && others.iter().any(|it| it.covers(first))).then_some(first)
 }
 
 /// Rates how closely configured selectors fit the requested ones, with strongSwan's weights: an equal selector counts five

@@ -14,6 +14,7 @@
 mod children;
 mod ike_sa;
 mod probe;
+mod unknown_child;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,9 @@ use crate::types::{Millis, Spi};
 
 use super::{Action, Context, Endpoint, Event};
 use children::StaleChildren;
+pub(super) use children::close_if_unknown;
 use ike_sa::{StaleIke, has_fresh_request};
+use unknown_child::Childless;
 
 /// The unfinished recoveries of one segment.
 #[derive(Default)]
@@ -33,6 +36,7 @@ pub(super) struct Recovery {
     ike: BTreeMap<Spi, StaleIke>,
     /// Keyed by the new IKE SA that has inherited them.
     children: BTreeMap<Spi, StaleChildren>,
+    childless: Childless,
     /// No probe is sent before this time.
     next_probe: Millis,
     /// A peer was far ahead of its record, so the log has really gone back.
@@ -61,6 +65,7 @@ struct Task {
 impl Recovery {
     /// Updates the recovery state from the current record.
     pub fn track(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        self.childless.track(record);
         if !ctx.view.is_stale_ike(record.spi) {
             if children::next_stale(record, ctx).is_some() {
                 self.children.entry(record.spi).or_default();
@@ -96,6 +101,7 @@ impl Recovery {
         self.queue.remove(&(true, spi));
         self.ike.remove(&spi);
         self.children.remove(&spi);
+        self.childless.forget(spi);
     }
 }
 

@@ -7,6 +7,7 @@
 //! ```
 
 use crypto::kex::Group;
+use crypto::prf::Prf;
 
 use crate::limits;
 use crate::policy::EspProposal;
@@ -109,7 +110,8 @@ impl Endpoint {
     ///
     /// Client profiles ask for PFS with the IKE SA's group, which IKE_AUTH cannot show. So the first rekey of a client's
     /// Child SA offers it, unless the client has refused a request. Legacy suites are exempt, because Windows with its
-    /// defaults rejects a KE payload. So are stale Child SAs, which are all rekeyed at once.
+    /// defaults rejects a KE payload. So are the only PRFs of Android 11, which ends its session at one, and stale Child
+    /// SAs, which are all rekeyed at once.
     fn optional_group(&self, record: &IkeRecord, old: &ChildRecord, ctx: &Context<'_>) -> Option<Group> {
         let group = record.suite.group;
         let preferred = *rekey_suites(record, old, ctx).first()?;
@@ -118,6 +120,7 @@ impl Endpoint {
         let was_refused = self.sas.get(&record.spi).is_some_and(|sa| sa.child_ke.contains_key(&old.name));
         let is_exempt = record.inner_addresses.is_empty()
             || EspProposal::new(old.suite.protection, Some(group), None).is_legacy()
+            || matches!(record.suite.prf, Prf::HmacSha1 | Prf::AesXcbc)
             || ctx.view.is_stale_child(old.spi_in);
         (is_open && is_first && !was_refused && !is_exempt).then_some(group)
     }

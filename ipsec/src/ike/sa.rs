@@ -13,6 +13,7 @@ use crate::rate::Bucket;
 use crate::record::{IkeKeys, IkeRecord, Side};
 use crate::types::{Epoch, Millis, Revision};
 
+use super::diagnosis::one_way::OneWay;
 use super::initiator::child::Round;
 use super::ke_retry::KeRetry;
 use super::login::{Login, Successor};
@@ -38,6 +39,7 @@ pub(super) struct Sa {
     pub login: Login,
     pub successor: Option<Box<Successor>>,
     pub count: Count,
+    pub one_way: Option<OneWay>,
     /// The time of the peer's last authentic message, or at which this owner loaded the SA.
     pub last_heard: Millis,
     /// The repeated responses to the peer's known address, and to any other. Replays from elsewhere use only the second.
@@ -77,6 +79,7 @@ impl Sa {
             login: Login::default(),
             successor: None,
             count: Count::Done,
+            one_way: None,
             last_heard: ctx.now,
             resent_to_peer: Bucket::default(),
             resent_elsewhere: Bucket::default(),
@@ -98,8 +101,12 @@ impl Sa {
     /// Records an authenticated message from the peer.
     //= IK-87
     pub fn note_activity(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        self.timers.last_activity = self.timers.last_activity.max(ctx.now);
+        // Without a Child SA, the peer's own checks must not postpone ours, which may carry a Delete (`recovery`).
+        if !record.children.is_empty() {
+            self.timers.last_activity = self.timers.last_activity.max(ctx.now);
+        }
         self.last_heard = ctx.now;
+        self.timers.is_reclaimed = false;
         self.schedule(record, ctx);
     }
 

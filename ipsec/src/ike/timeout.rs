@@ -11,7 +11,7 @@ use crate::types::{ChildSpi, Spi};
 use crate::wire::ExchangeType;
 
 use super::exchange::{OutgoingRequest, down_event};
-use super::informational::{delete_children, delete_ike};
+use super::informational::{delete_children, delete_ike, liveness_request};
 use super::terminate::closing_steps;
 use super::{
     Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike, path_change,
@@ -113,7 +113,13 @@ impl Endpoint {
         timer.tries += 1;
         //= IK-105
         let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
-        let tries = if uses_mobike { limits::RETRANSMIT_TRIES_MOBIKE } else { limits::RETRANSMIT_TRIES };
+        let tries = if sa.timers.is_reclaimed {
+            limits::reclaim::TRIES
+        } else if uses_mobike {
+            limits::RETRANSMIT_TRIES_MOBIKE
+        } else {
+            limits::RETRANSMIT_TRIES
+        };
         if timer.tries > tries {
             return self.remove_unanswered(record, ctx);
         }
@@ -235,7 +241,7 @@ impl Endpoint {
         let sa = self.sas.get_mut(&record.spi)?;
         // With `follow_up`, the peer is in the additional key exchanges for an SA of its own.
         let must_wait = record.follow_up.is_some() || is_provisional || sa.login.is_exhausted(ctx.now);
-        let is_full = record.children.len() >= limits::CHILDREN_PER_IKE_SA;
+        let is_full = !record.has_room_for_rekey(ctx.view.children_max());
         if creates_sa && must_wait || is_full && matches!(command, SaCommand::RekeyChild(..)) {
             sa.timers.postpone(command, ctx.now);
             return None;
@@ -260,6 +266,7 @@ impl Endpoint {
                 self.sas.get_mut(&record.spi)?.busy = true;
                 Some(self.commit(record, vec![Step::LimitSession(until)], Vec::new(), Vec::new(), ctx))
             }
+            SaCommand::CheckLiveness(_) => self.request_with(record, Vec::new(), liveness_request(), ctx),
             SaCommand::CreateMissingChildren(_) => {
                 let request = self.missing_child_request(record, ctx)?;
                 self.request_with(record, Vec::new(), request, ctx)

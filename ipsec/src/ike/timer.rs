@@ -55,6 +55,8 @@ pub(super) struct Timers {
     pub removal: Option<Millis>,
     /// The IKE SA has lost a rekey collision, and its record does not show that yet.
     pub has_lost: bool,
+    /// Another login of the user needs an address, so the IKE SA is removed early unless its peer is heard.
+    pub is_reclaimed: bool,
     /// The time of the next return routability check, if the peer's address needs one.
     pub routability: Option<Millis>,
 }
@@ -126,6 +128,7 @@ impl Timers {
             close: None,
             removal: None,
             has_lost: false,
+            is_reclaimed: false,
             routability: None,
         };
         timers.refresh(record, ctx);
@@ -236,7 +239,10 @@ impl Timers {
             }
             // The initiator checks for missing Child SAs periodically.
             SaCommand::CreateMissingChildren(_) => {}
-            SaCommand::Terminate(_) | SaCommand::TerminateChild(..) | SaCommand::SetSessionEnd(..) => {}
+            SaCommand::Terminate(_)
+            | SaCommand::TerminateChild(..)
+            | SaCommand::SetSessionEnd(..)
+            | SaCommand::CheckLiveness(_) => {}
         }
     }
 
@@ -246,9 +252,10 @@ impl Timers {
             SaCommand::RekeyIke(_) | SaCommand::RekeyChild(..) | SaCommand::CreateMissingChildren(_) => {
                 self.postpone(command, now)
             }
-            SaCommand::Terminate(_) | SaCommand::TerminateChild(..) | SaCommand::SetSessionEnd(..) => {
-                self.enqueue(command)
-            }
+            SaCommand::Terminate(_)
+            | SaCommand::TerminateChild(..)
+            | SaCommand::SetSessionEnd(..)
+            | SaCommand::CheckLiveness(_) => self.enqueue(command),
         }
     }
 

@@ -19,10 +19,11 @@ use crate::types::{MessageId, Spi};
 
 use super::diagnosis::{Cause, Failure};
 use super::informational::colliding_ike_sa;
+use super::initiator::coexistence::coexisting_max;
 use super::{Action, Context, Endpoint};
 
-/// The logins that `unique = "replace"` can leave on purpose: the new one, those of a site that reopens them, and ours.
-const REPLACING_LOGINS_MAX: usize = REOPENED_MAX + 2;
+/// The duplicates that `unique = "replace"` can leave on purpose: those of a site that reopens its IKE SAs, and ours.
+const DUPLICATES_MAX: usize = REOPENED_MAX + 1;
 
 /// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
 const RECOUNTED_MS: u64 = 10 * 60_000;
@@ -175,7 +176,7 @@ fn may_have_lost_collision(record: &IkeRecord) -> bool {
 
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {
     let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
-    let implied = (connection.unique == Unique::Replace).then_some(REPLACING_LOGINS_MAX);
+    let implied = (connection.unique == Unique::Replace).then(|| coexisting_max(connection) + DUPLICATES_MAX);
     configured.into_iter().chain(implied).min().filter(|_| !connection.is_unverified(peer))
 }
 

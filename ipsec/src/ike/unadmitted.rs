@@ -94,7 +94,9 @@ impl Endpoint {
 fn deletion(record: &IkeRecord, ctx: &Context<'_>) -> Option<Deletion> {
     let newest = ctx.view.is_newest(ctx.gateway.revision);
     let by_routes = || has_learned_address(record, ctx).then_some(Deletion::Ike(Denial::Children));
-    newest.then(|| admission::deletion(ctx.gateway, record, ctx.utc).or_else(by_routes)).flatten()
+    newest
+        .then(|| admission::deletion(ctx.gateway, record, ctx.certificate_time()).or_else(by_routes))
+        .flatten()
 }
 
 /// Returns true if a child has the peer's outer address, and another connection has since learned a route to it.

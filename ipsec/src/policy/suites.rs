@@ -59,6 +59,15 @@ pub fn legacy_ike() -> Vec<IkeProposal> {
     suites.filter(IkeProposal::is_legacy).collect()
 }
 
+/// Returns the IKE proposals that `legacy` also has from cluster version 5. Android 11 has no PRF with SHA-2, and no
+/// integrity algorithm with SHA-1.
+pub fn legacy_aead_ike() -> Vec<IkeProposal> {
+    let suites = |protection| {
+        [Group::Modp4096, Group::Modp2048].map(|group| IkeProposal::new(protection, Prf::HmacSha1, group))
+    };
+    protections(&[(Cipher::AesGcm256, None)]).flat_map(suites).collect()
+}
+
 /// Returns the `legacy` ESP proposals. With any group, Windows offers only HMAC-SHA-1 for ESP integrity.
 //= IN-2
 pub fn legacy_esp() -> Vec<EspProposal> {

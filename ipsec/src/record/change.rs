@@ -116,14 +116,32 @@ pub enum Step {
 /// The result of applying a change: the new value of each modified record, or `None` if it was deleted.
 pub type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
+/// The sizes in applying a change that depend on the cluster version.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    /// The sequence numbers that a new Child SA gets.
+    pub first_block: u64,
+    /// The Child SAs of one record, in any phase.
+    pub children_max: usize,
+}
+
+impl Sizes {
+    pub fn of_cluster_version(version: u32) -> Sizes {
+        Sizes {
+            first_block: limits::first_block(version),
+            children_max: limits::children_with_rekeys_max(version),
+        }
+    }
+}
+
 impl Change {
-    /// Applies the change to copies of the records that `lookup` returns. A new Child SA gets `first_block` numbers.
+    /// Applies the change to copies of the records that `lookup` returns.
     ///
     /// The caller must have checked the guard, and must check constraints across records (SPIs in use, leases) before
     /// writing. An error has no side effects.
     pub fn apply(
         &self,
-        first_block: u64,
+        sizes: Sizes,
         lookup: &dyn Fn(Spi) -> Option<Arc<IkeRecord>>,
     ) -> Result<Writes, Refusal> {
         if self.spi.segment() != self.guard.segment {
@@ -133,7 +151,7 @@ impl Change {
         if before.as_ref().map_or(Revision::default(), |record| record.revision) != self.revision {
             return Err(Refusal::Stale);
         }
-        let mut draft = Draft { change: self, first_block, lookup, writes: Writes::new() };
+        let mut draft = Draft { change: self, sizes, lookup, writes: Writes::new() };
         for step in &self.steps {
             draft.step(step)?;
         }
@@ -182,7 +200,7 @@ impl Change {
 
 struct Draft<'a> {
     change: &'a Change,
-    first_block: u64,
+    sizes: Sizes,
     lookup: &'a dyn Fn(Spi) -> Option<Arc<IkeRecord>>,
     writes: Writes,
 }
@@ -209,8 +227,8 @@ impl Draft<'_> {
             }
             Step::RekeyCollision { nonce, spi } => self.record()?.record_collision(nonce, *spi),
             Step::AddChild(child) => {
-                let (epoch, first_block) = (self.change.guard.epoch, self.first_block);
-                self.record()?.add_child(child, epoch, first_block)
+                let (epoch, sizes) = (self.change.guard.epoch, self.sizes);
+                self.record()?.add_child(child, epoch, sizes)
             }
             Step::SetChildPhase { spi_in, phase } => self.record()?.set_child_phase(*spi_in, *phase),
             Step::RemoveChild { spi_in, .. } => self.record()?.remove_child(*spi_in),
@@ -267,7 +285,7 @@ impl Draft<'_> {
         record.revision = Revision::default();
         let children = std::mem::take(&mut record.children);
         for child in &children {
-            record.add_child(child, self.change.guard.epoch, self.first_block)?;
+            record.add_child(child, self.change.guard.epoch, self.sizes)?;
         }
         self.writes.insert(spi, Some(record));
         Ok(())
@@ -345,21 +363,21 @@ impl IkeRecord {
     }
 
     /// Also grants the first block, so that one commit both creates the Child SA and lets it send.
-    fn add_child(&mut self, child: &ChildRecord, epoch: Epoch, first_block: u64) -> Result<(), Refusal> {
+    fn add_child(&mut self, child: &ChildRecord, epoch: Epoch, sizes: Sizes) -> Result<(), Refusal> {
         if child.spi_in.segment() != self.spi.segment() || child.spi_in.0 < ChildSpi::FIRST {
             return Err(Refusal::SpiTaken);
         }
         if self.child(child.spi_in).is_some() {
             return Err(Refusal::SpiTaken);
         }
-        if self.children.len() >= limits::CHILDREN_PER_IKE_SA {
+        if self.children.len() >= sizes.children_max {
             return Err(Refusal::LimitReached);
         }
         let mut child = child.clone();
         child.granted = EspSeq(0);
         child.block = Block::NONE;
         child.claimed = child.claimed.map(|_| Claimed::FIRST);
-        child.grant(epoch, first_block).ok_or(Refusal::Exhausted)?;
+        child.grant(epoch, sizes.first_block).ok_or(Refusal::Exhausted)?;
         self.children.push(child);
         Ok(())
     }

@@ -26,7 +26,7 @@ mod used_secret;
 mod window;
 
 pub use auth_lifetime::AuthLifetime;
-pub use change::{Change, Guard, Step};
+pub use change::{Change, Guard, Sizes, Step};
 pub use codec::DecodeError;
 pub use follow_up::{AgreedSa, AwaitedFollowUp, FollowUp, PendingSa, SharedSecrets};
 pub use refusal::Refusal;

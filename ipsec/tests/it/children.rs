@@ -1,6 +1,8 @@
 //! Which Child SAs the initiator requests: `start` per child, and the networks that a peer has narrowed away.
 
-use ipsec::ike::{Event, SaCommand, StartTrigger};
+use ipsec::datagram::Datagram;
+use ipsec::ike::{Event, SaCommand, StartTrigger, missing_networks};
+use ipsec::limits::CHILDREN_PER_IKE_SA;
 use ipsec::policy::{Child, Gateway, Start};
 use ipsec::record::ChildRecord;
 use ipsec::wire::NotifyType;
@@ -31,7 +33,7 @@ pub fn add_child<'a>(gateway: &'a mut Gateway, ours: &str, theirs: &str) -> &'a 
     gateway.connections[0].children.last_mut().unwrap()
 }
 
-fn child(gateway: &Gateway, name: &str, ours: &[&str], theirs: &[&str]) -> Child {
+pub fn child(gateway: &Gateway, name: &str, ours: &[&str], theirs: &[&str]) -> Child {
     let model = gateway.connections[0].children[0].clone();
     Child { name: name.into(), local_ts: selectors(ours), remote_ts: selectors(theirs), ..model }
 }
@@ -162,4 +164,37 @@ fn response_after_terminate_adds_no_child() {
     assert!(sites.lyon.records.values().all(|it| it.children.is_empty()));
     sites.pass_in_steps(500);
     assert!(sites.paris.records.values().all(|it| it.children.len() < 2), "the Delete has reached the peer");
+}
+
+#[test]
+fn rekeys_do_not_count_towards_the_limit_of_children() {
+    let networks =
+        |second: u8, count: u8| Vec::from_iter((0..count).map(|third| format!("10.{second}.{third}.0/24")));
+    let (ours, theirs) = (networks(10, 9), networks(20, 8));
+    let (ours, theirs) =
+        (Vec::from_iter(ours.iter().map(String::as_str)), Vec::from_iter(theirs.iter().map(String::as_str)));
+    let mut sites = Sites::initiating(|lyon, paris| {
+        lyon.connections[0].children = vec![child(lyon, "net", &ours, &theirs)];
+        let pairs = ours.iter().flat_map(|lyon| theirs.iter().map(move |own| (*lyon, *own)));
+        let singles =
+            pairs.map(|(lyon, own)| child(paris, &format!("{lyon} {own}"), &[own], &[lyon])).collect();
+        paris.connections[0].children = singles;
+    });
+    let mut to_paris = sites.lyon.sleep(0);
+    for _ in 0..2 * CHILDREN_PER_IKE_SA {
+        let reversed = |all: Vec<Datagram>| Vec::from_iter(all.iter().map(Datagram::reversed));
+        let to_lyon = reversed(sites.paris.deliver_all(&reversed(to_paris)));
+        to_paris = [sites.lyon.deliver_all(&to_lyon), sites.lyon.sleep(0)].concat();
+    }
+    for at_paris in [false, true] {
+        let lab = if at_paris { &mut sites.paris } else { &mut sites.lyon };
+        let old = lab.only().children[0].spi_in;
+        lab.submit(lab.child_rekey());
+        sites.pass(0);
+        let record = if at_paris { sites.paris.only() } else { sites.lyon.only() };
+        assert_eq!((record.children.len(), record.child(old)), (CHILDREN_PER_IKE_SA, None));
+    }
+    let (gateway, record) = (&sites.lyon.gateway, sites.lyon.only());
+    let missing = missing_networks(gateway, &gateway.connections[0], &record, std::slice::from_ref(&record));
+    assert_eq!((missing.len(), missing[0].as_str()), (8, "net (10.10.8.0/24 to 10.20.0.0/24)"));
 }

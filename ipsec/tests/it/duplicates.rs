@@ -1,13 +1,16 @@
-//! A site that opens a new IKE SA for each that the gateway deletes.
+//! Sites with more than one IKE SA: after a failover, for each child, or for each that the gateway deletes.
 
 use crypto::rng::SeededRng;
+use ipsec::client::{Client, Config, Dialect, PayloadSlot};
 use ipsec::datagram::Datagram;
 use ipsec::ike::Event;
-use ipsec::policy::{Start, Unique};
-use ipsec::record::Phase;
+use ipsec::policy::{Identity, Start, Unique};
+use ipsec::record::{Phase, Side};
 use ipsec::types::Segment;
+use ipsec::wire::PayloadType;
 
-use crate::common::lab::Lab;
+use crate::children::child;
+use crate::common::lab::{Lab, client_config, policy, selectors};
 use crate::start::{NAME, Sites};
 
 const STEP_MS: u64 = 100;
@@ -55,4 +58,78 @@ fn run(seed: u64, first_ms: u64, reopen_ms: u64) -> (usize, usize) {
     }
     let created = lyon.events.iter().filter(|it| matches!(it, Event::Up { .. })).count();
     (created, lyon.records.values().filter(|it| it.phase == Phase::Established).count())
+}
+
+/// The seeds let either IKE SA have the higher SPI.
+#[test]
+fn peer_that_fails_over_right_after_our_call_keeps_its_new_sa() {
+    for seed in 0..8 {
+        let mut sites = Sites::new(Start::Always, Start::None).connect();
+        sites.pass(2_000);
+        sites.paris.records.clear();
+        (sites.paris.rng, sites.paris.gateway.connections[0].start) =
+            (SeededRng::new(100 + seed), Start::Always);
+        sites.paris.take_over();
+        sites.pass(0);
+        let live = sites.paris.only().spis();
+        sites.pass_in_steps(100_000);
+        sites.assert_one();
+        assert_eq!(
+            (sites.lyon.only().spis(), sites.lyon.only().initiator),
+            (live, Side::Peer),
+            "seed {seed}"
+        );
+    }
+}
+
+/// Returns a gateway for a site with the networks 10.20.0.0/24 to 10.20.7.0/24.
+fn for_eight_networks() -> Lab {
+    let mut gateway = policy();
+    let theirs = Vec::from_iter((0..8).map(|third| format!("10.20.{third}.0/24")));
+    let children =
+        vec![child(&gateway, "net", &["10.10.0.0/24"], &Vec::from_iter(theirs.iter().map(String::as_str)))];
+    let connection = &mut gateway.connections[0];
+    (connection.pools, connection.children, connection.dpd_ms) = (Vec::new(), children, 0);
+    Lab::with(gateway)
+}
+
+/// Opens an IKE SA for one network, later than those of a site that reopens them would come.
+fn open_later(lab: &mut Lab, network: &str, initial_contact: bool) -> Client {
+    lab.sleep(100_000);
+    let (local_id, local_ts) = (Identity::parse("site@example.org"), selectors(&[network]));
+    lab.connect(Config { local_id, local_ts, ask_ip4: false, initial_contact, ..client_config("site") })
+}
+
+fn networks(lab: &Lab) -> Vec<String> {
+    let mut all = Vec::from_iter(
+        lab.records.values().flat_map(|it| &it.children).map(|it| it.remote_ts[0].to_string()),
+    );
+    all.sort();
+    all
+}
+
+#[test]
+fn site_keeps_one_ike_sa_for_each_configured_pair() {
+    let mut lab = for_eight_networks();
+    let mut expected = Vec::from_iter((0..8).map(|third| format!("10.20.{third}.0/24")));
+    expected.iter().for_each(|network| drop(open_later(&mut lab, network, false)));
+    assert_eq!(networks(&lab), expected);
+
+    open_later(&mut lab, "10.30.0.0/24", false);
+    assert_eq!(networks(&lab), expected, "a refused child replaces nothing");
+
+    let auth = [PayloadType::IDi, PayloadType::AUTH].map(PayloadSlot::Own).to_vec();
+    let dialect = Dialect { auth, ..Dialect::default() };
+    lab.gateway.dialect = ipsec::policy::Dialect::V2;
+    lab.attempt(Config { dialect, ask_ip4: false, ..client_config("site") });
+    assert_eq!(networks(&lab), expected, "nor does a login without a child");
+
+    for part in ["10.20.7.0/25", "10.20.7.128/25"] {
+        open_later(&mut lab, part, false);
+        expected[7] = part.to_owned();
+        assert_eq!(networks(&lab), expected);
+    }
+
+    open_later(&mut lab, "10.20.3.0/24", true);
+    assert_eq!(networks(&lab), ["10.20.3.0/24"]);
 }

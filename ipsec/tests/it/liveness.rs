@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use ipsec::client::Client;
-use ipsec::ike::LogLoad;
+use ipsec::ike::{Cause, Event, LogLoad};
 use ipsec::limits::{LIVENESS_BATCHED_SPACING_MS, LIVENESS_BURST, LIVENESS_TICK_MS};
+use ipsec::types::Millis;
 use ipsec::wire::Header;
 
-use crate::common::lab::{Lab, client_config};
+use crate::common::lab::{Lab, client_config, connected};
 
 const CLIENTS: u64 = 80;
 const DPD_MS: u64 = 30_000;
@@ -98,4 +99,22 @@ fn answered_check_ends_nothing_while_the_log_is_unavailable() {
     lab.hold = false;
     lab.pass(&mut client, 2_000);
     assert_eq!((lab.downs(), &lab.only().outstanding), (vec![], &None));
+}
+
+#[test]
+fn tunnel_that_only_sends_is_reported_once() {
+    for (rounds, receives, expected) in [("sssssss", false, 1), ("sssssss", true, 0), ("ss.ss.s", false, 0)] {
+        let (mut lab, mut client) = connected();
+        let child = lab.only().children[0].spi_in;
+        for round in rounds.chars() {
+            if round == 's' {
+                lab.last_outbound.insert(child, Millis(lab.now + DPD_MS));
+                lab.last_inbound.extend(receives.then_some((child, Millis(lab.now + 1))));
+            }
+            lab.pass(&mut client, DPD_MS + 1_000);
+        }
+        let is_report =
+            |it: &&Event| matches!(it, Event::Abandoned { diagnosis, .. } if diagnosis.cause == Cause::NoEsp);
+        assert_eq!(lab.events.iter().filter(is_report).count(), expected, "{rounds} {receives}");
+    }
 }

@@ -16,6 +16,7 @@ use ipsec::wire::{
 
 use crate::common::crafted;
 use crate::common::lab::{Lab, client_config, connected, net, policy};
+use crate::reclaim::at_port;
 
 /// Returns the causes that the gateway has reported.
 fn causes(lab: &Lab) -> Vec<Cause> {
@@ -360,12 +361,18 @@ fn lab_with_max_tunnels(max_tunnels: usize) -> Lab {
     Lab::with(gateway)
 }
 
+/// Returns the configuration of another device of Anna, at a port that no IKE SA has.
+fn next_device(lab: &Lab) -> ipsec::client::Config {
+    let highest = lab.records.values().map(|record| record.path.peer.port()).max();
+    at_port("anna", highest.unwrap_or(5_000) + 1)
+}
+
 #[test]
 fn login_beyond_max_tunnels_replaces_the_longest_silent() {
     let mut lab = lab_with_max_tunnels(3);
     let log_in = |lab: &mut Lab| {
         lab.now += 1_000;
-        lab.connect(client_config("anna"))
+        lab.connect(next_device(lab))
     };
     let [mut oldest, silent, mut rekeyed] = [(); 3].map(|()| log_in(&mut lab));
     lab.connect(client_config("bert"));
@@ -427,7 +434,7 @@ fn new_owner_counts_the_logins_that_the_previous_one_has_not() {
     let mut lab = lab_with_max_tunnels(0);
     let log_in = |_| {
         lab.now += 1_000;
-        spi_of(&lab.connect(client_config("anna")))
+        spi_of(&lab.connect(next_device(&lab)))
     };
     let [active, _, newest] = [(); 3].map(log_in);
     lab.gateway.connections[0].max_tunnels = 2;
@@ -455,8 +462,8 @@ fn new_owner_does_not_count_a_colliding_rekey_as_a_login() {
 #[test]
 fn login_frees_the_address_of_one_that_closed_during_its_commit() {
     let mut lab = lab_with_max_tunnels(2);
-    let [oldest, closing] = [(); 2].map(|()| spi_of(&lab.connect(client_config("anna"))));
-    let (_, request) = lab.complete_init(client_config("anna"));
+    let [oldest, closing] = [(); 2].map(|()| spi_of(&lab.connect(next_device(&lab))));
+    let (_, request) = lab.complete_init(next_device(&lab));
     lab.hold = true;
     lab.deliver_all(&request);
     lab.hold = false;
@@ -510,6 +517,7 @@ fn malformed_response_to_a_delete_removes_the_sa() {
 #[test]
 fn refused_changes_count_as_commits() {
     let (mut lab, mut client) = connected();
+    lab.cluster.is_before_version_5 = true;
     let first = lab.only().children[0].spi_in;
     let add_child = |lab: &mut Lab, client: &Client| {
         assert_eq!(request_child(lab, client, vec![Selector::network(net("10.10.0.0/24"))]), None);

@@ -4,6 +4,7 @@
 //! Each test ends with the check of `Lab` that no IV was used twice, over both histories.
 
 mod faults;
+mod peers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,11 +48,16 @@ fn restore(lab: &mut Lab, Backup(records, epoch): &Backup) {
     lab.take_over();
 }
 
+/// Makes all SAs stale, without a lost history.
+pub fn cold_start(lab: &mut Lab) {
+    let backup = back_up(lab);
+    restore(lab, &backup);
+}
+
 /// Returns a gateway that was restored right after its backup, and its client.
 fn restored() -> (Lab, Client) {
     let (mut lab, client) = connected();
-    let backup = back_up(&mut lab);
-    restore(&mut lab, &backup);
+    cold_start(&mut lab);
     (lab, client)
 }
 
@@ -73,7 +79,7 @@ fn liveness_checks(lab: &mut Lab, client: &mut Client, count: u32) -> Vec<Datagr
 }
 
 /// Runs the engine's timers for `millis`. Without a client, all sent datagrams are lost.
-fn run(lab: &mut Lab, mut client: Option<&mut Client>, millis: u64) {
+pub fn run(lab: &mut Lab, mut client: Option<&mut Client>, millis: u64) {
     let end = lab.now + millis;
     while let Some(Millis(at)) = lab.engine(|endpoint, _| endpoint.next_timeout()).filter(|at| at.0 <= end) {
         let before = lab.now;
@@ -102,7 +108,7 @@ fn assert_nothing_stale(lab: &Lab) {
     assert!(record.children.iter().all(|child| !lab.stale.children.contains(&child.spi_in)));
 }
 
-fn assert_recovered(lab: &Lab, client: &Client) {
+pub fn assert_recovered(lab: &Lab, client: &Client) {
     lab.assert_in_sync(client);
     assert_nothing_stale(lab);
     assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 1);

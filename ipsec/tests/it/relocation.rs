@@ -334,3 +334,18 @@ fn tunnel_without_mobike_closes_when_its_node_returns_with_another_address() {
     lab.sleep(0);
     assert!(lab.records.values().all(|it| it.phase == Phase::Closing { why: CloseReason::Unconfigured }));
 }
+
+#[test]
+fn partner_that_knows_one_node_is_called_from_each_in_turn() {
+    let mut sites = Sites::initiating(|_, paris| paris.connections[0].remote_address = node(3).into());
+    set_nodes(&mut sites.lyon, &[Serving; 3]);
+    sites.pass_in_steps(60_000);
+    sites.assert_one();
+    assert_eq!(sites.lyon.only().path.local.ip(), node(3));
+
+    let failures = sites.failures().len();
+    sites.paris.submit(SaCommand::Terminate(sites.paris.only().spi));
+    sites.pass_in_steps(3_000);
+    sites.assert_one();
+    assert_eq!(sites.failures().len(), failures, "the address that has worked goes first");
+}

@@ -27,6 +27,9 @@ pub struct ConnectionStatus {
     pub child_sas: u64,
     /// It remains after the connection has recovered.
     pub last_error: Option<ConnectionError>,
+    /// The children and pairs of networks for which its IKE SA has no room, at most 64 for each child.
+    #[serde(default)]
+    pub left_out: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -9,10 +9,20 @@ use node_control::call;
 
 use super::{Context, time};
 
+/// The missing children and pairs of networks that a warning names.
+const LEFT_OUT_NAMED_MAX: usize = 16;
+
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let document = context.call(call::Connections)?;
     for missing in &document.unanswered {
         context.out.warn(&format!("warning: the errors on {} are missing: {}", missing.node, missing.why));
+    }
+    for it in document.connections.iter().filter(|it| !it.left_out.is_empty()) {
+        let missing = node_api::text::abridged(&it.left_out, LEFT_OUT_NAMED_MAX, ", ");
+        context.out.warn(&format!(
+            "warning: the IKE SA of {} has no room for more child SAs, and lacks {missing}",
+            it.name
+        ));
     }
     context.finish(&document, text, rows)
 }

@@ -367,6 +367,21 @@ pub struct NoticeRequest {
     pub kind: u32,
     #[prost(string, repeated, tag = "4")]
     pub children: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "5")]
+    pub packet: ::core::option::Option<NoticePacket>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoticePacket {
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub destination: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub protocol: u32,
+    #[prost(uint32, optional, tag = "4")]
+    pub source_port: ::core::option::Option<u32>,
+    #[prost(uint32, optional, tag = "5")]
+    pub destination_port: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NoticeResponse {

@@ -112,6 +112,7 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Tap(tap) => self.taps.add(*tap),
             WorkerCommand::Untap { id } => self.taps.remove(id),
+            WorkerCommand::Narrowed(narrowed) => self.traps.set_narrowed(narrowed),
             WorkerCommand::Traps(traps) => {
                 let lost = self.traps.set(traps);
                 self.stats.drops.add(DropReason::NoPolicy, lost);

@@ -62,6 +62,7 @@ mod intake;
 pub mod lease;
 mod message;
 mod moderation;
+pub mod narrowed;
 mod outbound;
 mod ports;
 mod progress;

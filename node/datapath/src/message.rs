@@ -15,7 +15,7 @@ use super::held::{DigestKey, Forwarded};
 use super::relay::{Owner, RelayLink};
 use super::tap::Tap;
 use super::transit::TunnelRoutes;
-use super::traps::Trap;
+use super::traps::{Trap, Triggered};
 
 /// A command for a worker. Stale commands, such as those for a deleted Child SA or an old epoch, are ignored: the log
 /// has advanced, and later commands bring the worker up to date.
@@ -76,6 +76,8 @@ pub enum WorkerCommand {
     CatchUp(oneshot::Sender<()>),
     /// Set the traps that initiate a connection for packets without an SA.
     Traps(Vec<Trap>),
+    /// Replaces the children whose packets without an SA are reported, but not queued.
+    Narrowed(Vec<Trap>),
     /// Start copying a peer's packets for a capture.
     Tap(Box<Tap>),
     /// Remove the tap of this capture.
@@ -117,7 +119,7 @@ pub enum WorkerReport {
     /// ESP events of this loop iteration; see `ipsec::esp::Event`.
     Events(Vec<Event>),
     /// Packets are waiting for these traps' connections.
-    TrapsTriggered(Vec<Trap>),
+    TrapsTriggered(Vec<Triggered>),
     /// A socket or the TUN device failed and the worker has exited. Fatal to the process.
     Failed(String),
 }

@@ -7,11 +7,16 @@
 //! ```
 //!
 //! Packets are queued like those that wait for sequence numbers: in order, and bounded in size and time.
+//!
+//! A child with `start = "always"` has no trap. While the peer has narrowed it (`narrowed`), a sample of the packets for the
+//! rest is reported in the same way. These packets are not queued.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipsec::esp::selectors::Selectors;
 use ipsec::esp::{DropReason, Flow};
+use ipsec::ike::TriggerPacket;
 use ipsec::policy::{Child, Connection, Gateway, Selector, Start};
 use ipsec::types::{Millis, Segment};
 use node_io::clock::Clock;
@@ -21,8 +26,11 @@ use super::relay::RelayDrop;
 use super::waiting::WaitQueues;
 use super::worker_core::WorkerCore;
 
-/// Minimum interval between reports of the same trap to the control side.
+/// Minimum interval between reports of the same trap and slot to the control side.
 const REPORT_INTERVAL_MS: u64 = 100;
+
+/// The slots of one trap. A busy flow that the peer refuses takes only the reports of its own slot.
+const REPORT_SLOTS: usize = 13;
 
 /// A configured Child SA that is created on demand by a matching packet.
 #[derive(Clone, Debug)]
@@ -32,6 +40,16 @@ pub struct Trap {
     pub segment: Segment,
     pub remote: Vec<Selector>,
     selectors: Selectors,
+}
+
+/// A packet without an SA, for the engine of `segment`.
+#[derive(Clone, Debug)]
+pub struct Triggered {
+    pub connection: Arc<str>,
+    pub segment: Segment,
+    pub packet: TriggerPacket,
+    /// False if it is for the rest of a narrowed child.
+    pub is_trapped: bool,
 }
 
 impl Trap {
@@ -47,7 +65,7 @@ impl Trap {
         trapped.into_iter().map(|(connection, child)| Trap::new(gateway, connection, child)).collect()
     }
 
-    fn new(gateway: &Gateway, connection: &Connection, child: &Child) -> Trap {
+    pub(super) fn new(gateway: &Gateway, connection: &Connection, child: &Child) -> Trap {
         let remote = connection.destinations(child, gateway.dialect);
         Trap {
             connection: connection.name.as_str().into(),
@@ -56,23 +74,38 @@ impl Trap {
             remote,
         }
     }
+
+    fn triggered_by(&self, flow: &Flow, is_trapped: bool) -> Triggered {
+        Triggered {
+            connection: self.connection.clone(),
+            segment: self.segment,
+            packet: flow.into(),
+            is_trapped,
+        }
+    }
 }
 
 /// The traps of the active configuration, identified by index, and their queued packets.
 #[derive(Debug, Default)]
 pub(super) struct Traps {
-    /// Each trap with the time when it was last reported.
-    all: Vec<(Trap, Option<Millis>)>,
+    /// Each trap with its last reports.
+    all: Vec<(Trap, Reports)>,
     waiting: WaitQueues<usize>,
-    /// Traps still to be reported to the control side.
-    triggered: Vec<Trap>,
+    /// Like `all`, for the narrowed children.
+    narrowed: Vec<(Trap, Reports)>,
+    /// Packets still to be reported to the control side.
+    triggered: Vec<Triggered>,
 }
 
 impl Traps {
     /// Replaces the traps. Returns the number of queued packets discarded.
     pub fn set(&mut self, all: Vec<Trap>) -> u64 {
-        self.all = all.into_iter().map(|trap| (trap, None)).collect();
+        self.all = all.into_iter().map(|trap| (trap, Reports::default())).collect();
         self.clear()
+    }
+
+    pub fn set_narrowed(&mut self, narrowed: Vec<Trap>) {
+        self.narrowed = narrowed.into_iter().map(|trap| (trap, Reports::default())).collect();
     }
 
     pub fn clear(&mut self) -> u64 {
@@ -84,14 +117,14 @@ impl Traps {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.all.is_empty() && self.narrowed.is_empty()
     }
 
     pub fn is_idle(&self) -> bool {
         self.waiting.len() == 0
     }
 
-    pub fn take_triggered(&mut self) -> Vec<Trap> {
+    pub fn take_triggered(&mut self) -> Vec<Triggered> {
         std::mem::take(&mut self.triggered)
     }
 
@@ -99,19 +132,49 @@ impl Traps {
         self.all.iter().position(|(trap, _)| trap.selectors.admit_outbound(flow).is_ok())
     }
 
-    fn trigger(&mut self, index: usize, now: Millis) {
-        let (trap, reported_at) = &mut self.all[index];
-        if reported_at.is_none_or(|reported_at| now.since(reported_at) >= REPORT_INTERVAL_MS) {
-            *reported_at = Some(now);
-            self.triggered.push(trap.clone());
+    fn trigger(&mut self, index: usize, flow: &Flow, now: Millis) {
+        let (trap, reports) = &mut self.all[index];
+        if reports.take_turn(flow, now) {
+            self.triggered.push(trap.triggered_by(flow, true));
         }
+    }
+
+    /// Returns the report for a packet to the rest of a narrowed child, if one is due.
+    fn sample_narrowed(&mut self, flow: &Flow, now: Millis) -> Option<Triggered> {
+        let (trap, reports) =
+            self.narrowed.iter_mut().find(|(it, _)| it.selectors.admit_outbound(flow).is_ok())?;
+        reports.take_turn(flow, now).then(|| trap.triggered_by(flow, false))
+    }
+}
+
+/// The time of a trap's last report in each slot.
+#[derive(Debug, Default)]
+struct Reports([Option<Millis>; REPORT_SLOTS]);
+
+impl Reports {
+    /// Returns true, and notes the time, if the last report in the slot of `flow` is `REPORT_INTERVAL_MS` ago.
+    fn take_turn(&mut self, flow: &Flow, now: Millis) -> bool {
+        let destination = match flow.destination {
+            IpAddr::V4(ip) => ip.to_bits().into(),
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        let slot = destination.wrapping_add(flow.protocol.into()) % REPORT_SLOTS as u128;
+        let reported_at = &mut self.0[slot as usize];
+        let is_due = reported_at.is_none_or(|reported_at| now.since(reported_at) >= REPORT_INTERVAL_MS);
+        if is_due {
+            *reported_at = Some(now);
+        }
+        is_due
     }
 }
 
 impl<C: Clock> WorkerCore<C> {
-    /// Queues or relays the packets of a flow without an SA. Returns false, leaving them untouched, if no trap matches.
+    /// Queues or relays the packets of a flow without an SA. Returns false if no trap matches: the caller drops the rest.
     pub fn trap<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) -> bool {
-        let Some(index) = self.traps.find(flow) else { return false };
+        let Some(index) = self.traps.find(flow) else {
+            self.report_narrowed(now, flow, packets);
+            return false;
+        };
         let segment = self.traps.all[index].0.segment;
         if !self.serves(segment) {
             // A relayed packet is not relayed again: it could loop between two nodes with different configurations.
@@ -130,8 +193,20 @@ impl<C: Clock> WorkerCore<C> {
             lost += u64::from(!self.traps.waiting.push(index, now, packet));
         }
         self.stats.drops.add(DropReason::NoPolicy, lost);
-        self.traps.trigger(index, now);
+        self.traps.trigger(index, flow, now);
         true
+    }
+
+    /// Reports a sample for a narrowed child, or relays its packet to the node that initiates the connection.
+    fn report_narrowed<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
+        let Some(sample) = self.traps.sample_narrowed(flow, now) else { return };
+        if self.serves(sample.segment) {
+            self.traps.triggered.push(sample);
+        } else if !packets.is_relayed()
+            && let Some(packet) = packets.next()
+        {
+            self.relay_inner(sample.segment, flow, packet);
+        }
     }
 
     /// Sends the packets that waited for a Child SA to these networks.

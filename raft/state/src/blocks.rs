@@ -12,7 +12,7 @@
 //! The arithmetic is in `ChildRecord::grant`, so that a Child SA can be created with its first block. This module
 //! decides the size of each grant and checks the result independently.
 
-use ipsec::limits::{first_block, largest_block};
+use ipsec::limits::largest_block;
 use ipsec::mutants::Mutant;
 use ipsec::record::{self, Block, ChildRecord, Guard, IkeRecord};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Spi};
@@ -48,9 +48,9 @@ pub(super) struct Renewal {
 }
 
 impl State {
-    /// Returns the size of a first block for the entry that is being applied.
-    pub(super) fn first_block(&self) -> u64 {
-        first_block(self.cluster.as_ref().map_or(1, |cluster| cluster.version))
+    /// Returns the sizes of the current cluster version.
+    pub fn sizes(&self) -> record::Sizes {
+        record::Sizes::of_cluster_version(self.cluster.as_ref().map_or(1, |cluster| cluster.version))
     }
 }
 

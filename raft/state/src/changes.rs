@@ -46,8 +46,8 @@ impl State {
         let affects_stale = !self.stale.is_empty() || self.stale.has_process(change.guard.incarnation);
         let before = affects_stale
             .then(|| Vec::from_iter(change.spis().into_iter().filter_map(|spi| self.sas.get(spi).cloned())));
-        let first_block = self.first_block();
-        let written = self.sas.apply(&mut self.leases, self.applied, first_block, change)?;
+        let sizes = self.sizes();
+        let written = self.sas.apply(&mut self.leases, self.applied, sizes, change)?;
         if let Some(before) = before {
             self.stale.update(change, &written, &before, &self.sas);
         }

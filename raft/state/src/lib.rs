@@ -211,7 +211,7 @@ impl State {
                 let deposed = if is_released { Default::default() } else { self.segments.deposed_by(assign) };
                 let assigned = self.segments.assign(assign, &self.members)?;
                 deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
-                let count = self.first_block() as u32;
+                let count = self.sizes().first_block as u32;
                 for &(segment, epoch) in &assigned {
                     self.sas.records.renew(segment, blocks::Renewal { epoch, count });
                 }

@@ -206,11 +206,11 @@ impl Sas {
         &mut self,
         leases: &mut Leases,
         index: u64,
-        first_block: u64,
+        sizes: ipsec::record::Sizes,
         change: &Change,
     ) -> Result<Vec<Spi>, Refusal> {
         change.steps.iter().try_for_each(|step| self.check_step(change, step))?;
-        let writes = change.apply(first_block, &|spi| self.get(spi).cloned())?;
+        let writes = change.apply(sizes, &|spi| self.get(spi).cloned())?;
         check_child_spis(&writes)?;
         debug_assert!(writes.keys().all(|spi| change.spis().contains(spi)), "a change names what it writes");
         self.move_leases(leases, index, &writes)?;

@@ -116,8 +116,12 @@ fn one_user(env: &TestEnv) -> Result {
     };
     let fixture = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings)?;
     let devices: Vec<String> = (0..DEVICES).map(|number| format!("device{number}")).collect();
-    for device in &devices {
-        fixture.client.load(&Connection { local_id: ALICE.to_owned(), ..Connection::ipv4_client(device) })?;
+    for (host, device) in (100..).zip(&devices) {
+        // Logins from one address and port are one device.
+        let address = Ipv4Addr::new(198, 51, 100, host);
+        fixture.cluster.client.address("eth0", &format!("{address}/24"))?;
+        let (local_id, local_address) = (ALICE.to_owned(), Some(address.into()));
+        fixture.client.load(&Connection { local_id, local_address, ..Connection::ipv4_client(device) })?;
     }
     let (started, mark) = (Instant::now(), fixture.client.log_length());
     let connect = |device: &String| fixture.client.initiate_within(device, CONNECT_TIMEOUT).context(device);

@@ -18,6 +18,8 @@ scenarios! {
     "own::deadline" => deadline,
     /// a site without MOBIKE: the new owner initiates
     "own::site" => site,
+    /// a site that knows only one node's address is called from there, through the relay
+    "own::site_knows_one_node" => site_knows_one_node,
     /// with snat = "node", the inside sees the address of the present owner
     "own::snat" => snat,
 }
@@ -190,6 +192,21 @@ fn site(env: &TestEnv) -> Result {
     fixture.cluster.drain(repaired()?)?;
     repaired()?;
     fixture.cluster.check_source_addresses()
+}
+
+fn site_knows_one_node(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { steering: "own", ..ClusterSpec::wan() };
+    let cluster = Cluster::start(env, spec, &initiator::psk_config("none"))?;
+    let client = initiator::start_branch(&cluster.client, &cluster.path("branch"), &Settings::default())?;
+    cluster.wait_rebalanced()?;
+    let known = cluster.other_than(&[initiator::owner(&cluster)?])?;
+    client.load(&Connection {
+        remote_address: client_of(known, BRANCH).remote_address,
+        ..initiator::branch()
+    })?;
+    cluster.any()?.apply(&initiator::psk_config("always"))?;
+    initiator::expect_tunnel(&client, cluster.any()?, &cluster.client)?;
+    cluster.check_source_addresses()
 }
 
 /// Connects a MOBIKE client to `edge`, which must become its owner.

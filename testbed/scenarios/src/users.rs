@@ -28,6 +28,8 @@ scenarios! {
 
 const PASSWORD: &str = "grüner Tee am Nachmittag";
 const NEW_PASSWORD: &str = "a password typed at a terminal";
+/// The outer address of a user's second device. Logins from one address and port are one device.
+const SECOND_DEVICE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
 const FIXED: &str = "10.99.0.1";
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -47,6 +49,7 @@ impl Office {
         let gateway = password_gateway(env, &root, Key::Rsa, "the password in [secrets]")?;
         let gateway = Gateway { pools: vec!["10.99.0.0/30".into()], unique: "never", ..gateway };
         let cluster = Cluster::start(env, ClusterSpec::relaxed(), &without_secrets(&gateway))?;
+        cluster.client.address("eth0", &format!("{SECOND_DEVICE}/24"))?;
         let client = cluster.start_client(&mschapv2::settings())?;
         let password_file = cluster.path("password").display().to_string();
         let text = format!("\u{feff}{PASSWORD}\r\n");
@@ -59,7 +62,9 @@ impl Office {
     }
 
     fn load(&self, device: &str, user: &str, password: &str) -> Result {
-        let connection = Connection::ipv4_client(device);
+        let address = if ["tablet", "laptop"].contains(&device) { SECOND_DEVICE } else { CLIENT };
+        let connection =
+            Connection { local_address: Some(address.into()), ..Connection::ipv4_client(device) };
         // charon's control interface takes other names than ASCII only in hexadecimal.
         let user = if user.is_ascii() { user.to_owned() } else { format!("fqdn:#{}", hex::encode(user)) };
         self.fixture.client.load_exclusively(&connection.with_password(&user, password, &self.root))

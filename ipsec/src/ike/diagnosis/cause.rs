@@ -102,6 +102,8 @@ causes! {
     Reconfigured "reconfigured"
     Overload "overload"
     Internal "internal"
+    /// The peer of an established tunnel is alive, and only outbound ESP flows.
+    NoEsp "no-esp"
     /// Source NAT refuses connections of an established tunnel.
     SnatPorts "snat-ports"
     SnatLimit "snat-limit"

@@ -8,12 +8,14 @@
 //! | `authentication` | refusals in IKE_AUTH, for the nearest connection |
 //! | `child` | refused Child SAs and rekeys |
 //! | `abandoned` | attempts that the peer gives up |
+//! | `one_way` | established tunnels without inbound ESP |
 
 pub(super) mod abandoned;
 pub(super) mod authentication;
 mod cause;
 pub(super) mod child;
 pub(super) mod format;
+pub(super) mod one_way;
 mod unverified;
 
 pub use cause::{Cause, Reason};

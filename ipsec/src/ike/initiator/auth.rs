@@ -20,6 +20,7 @@ use crate::wire::{
 };
 
 use super::child::ADDRESS_LEFT_OUT;
+use super::gap::Origin;
 use crate::ike::authentication::AuthInput;
 use crate::ike::create_child::{RequestedChild, child_from_response, remote_ts_to_request};
 use crate::ike::diagnosis::authentication::with_ppk;
@@ -92,7 +93,12 @@ impl Endpoint {
         let local_id = connection.own_identity(None, path.local.ip());
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
         let (mut seal, open) = made.ok_or(Cause::Internal.because("the keys do not fit the suite"))?;
-        let (policy, remote_ts) = self.first_child(connection, path, ctx)?;
+        let (trapped, packet) = self.starts.trapped(connection, path, ctx).unzip();
+        let (policy, mut remote_ts) = self.first_child(connection, trapped, path, ctx)?;
+        let mut local_ts = policy.local_selectors(&[path.local.ip()]).into_owned();
+        if let Some(packet) = packet {
+            packet.prepend_to(&mut local_ts, &mut remote_ts, Origin::Packet);
+        }
         let spi_in = self.fresh_child_spi(ctx).ok_or(Cause::Internal.because("no free SPI"))?;
 
         let id_i = Id::new(&local_id);
@@ -125,7 +131,7 @@ impl Endpoint {
         payloads.push(auth);
         if connection.childless != Childless::Force {
             payloads.push(Sa::new(proposals.collect()));
-            payloads.push(Payload::TsI(Ts::new(policy.local_selectors(&[path.local.ip()]).into_owned())));
+            payloads.push(Payload::TsI(Ts::new(local_ts)));
             payloads.push(Payload::TsR(Ts::new(remote_ts)));
         }
         announce_fragments(&mut payloads);
@@ -189,10 +195,11 @@ impl Endpoint {
     fn first_child<'c>(
         &self,
         connection: &'c Connection,
+        trapped: Option<&'c Child>,
         path: Path,
         ctx: &Context<'_>,
     ) -> Result<(&'c Child, Vec<Selector>), Reason> {
-        let preferred = self.starts.wanted(connection).next().or(connection.children.first());
+        let preferred = trapped.or(self.starts.wanted(connection).next()).or(connection.children.first());
         let preferred = preferred.ok_or(Cause::Reconfigured.because("the connection has no child"))?;
         let automatic = connection.children.iter().filter(|child| connection.start_of(child) != Start::None);
         let candidates = [preferred].into_iter().chain(self.starts.wanted(connection)).chain(automatic);

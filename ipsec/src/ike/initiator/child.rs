@@ -3,16 +3,15 @@
 //! A round requests each gap of some children once. `reconcile` decides when a round begins.
 
 use std::collections::BTreeSet;
-use std::slice::from_ref;
 
-use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::{Child, EspProposal};
-use crate::record::{AgreedSa, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
+use crate::record::{AgreedSa, ChildRecord, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
 use crate::types::Spi;
 use crate::wire::{ExchangeType, NotifyType, Payloads};
 
 use super::failure_event;
-use super::gap::{Gap, Pair, gaps, serves, with_siblings};
+use super::gap::{Gap, Origin, Pair, gaps, serves, with_siblings};
+use super::packet::TriggerPacket;
 use crate::ike::create_child::{
     RequestedChild, child_from_response, is_at_learned_address, remote_ts_to_request,
 };
@@ -29,12 +28,14 @@ use crate::ike::{Context, Endpoint, Event, SaCommand};
 pub(in crate::ike) struct Round {
     /// The names of the children. Empty between rounds.
     children: BTreeSet<String>,
+    /// The packet that has begun the round, if any.
+    packet: Option<TriggerPacket>,
     requested: Option<Gap>,
     answered: BTreeSet<Gap>,
     /// The pairs whose refusal has been reported, in this round or an earlier one.
     reported: BTreeSet<Pair>,
-    /// The pairs for which the peer has created a Child SA with other networks. Only an administrator repeats them.
-    abandoned: BTreeSet<Pair>,
+    /// The gaps for which the peer has created a Child SA with other networks. Only an administrator repeats them.
+    abandoned: BTreeSet<Gap>,
 }
 
 /// The failure of a child whose only remote selector stands for an address that the peer may not have (I15).
@@ -43,10 +44,17 @@ pub(super) const ADDRESS_LEFT_OUT: Reason =
 
 impl Endpoint {
     /// Begins a round for these children, or adds them to the current one.
-    pub(super) fn begin_round(&mut self, spi: Spi, names: Vec<String>, by_administrator: bool) {
+    pub(super) fn begin_round(
+        &mut self,
+        spi: Spi,
+        names: Vec<String>,
+        by_administrator: bool,
+        packet: Option<TriggerPacket>,
+    ) {
         let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale) else { return };
         let round = sa.round.get_or_insert_default();
         round.children.extend(names);
+        round.packet = round.packet.or(packet);
         if by_administrator {
             round.answered.clear();
             round.reported.clear();
@@ -66,13 +74,16 @@ impl Endpoint {
         ours.name == theirs.name && pair.is_none_or(|pair| serves(theirs, &pair))
     }
 
-    /// Selects the next gap of the round, or ends the round.
-    fn next_gap<'a>(&mut self, record: &IkeRecord, ctx: &Context<'a>) -> Option<(&'a Child, Option<Pair>)> {
+    /// Selects the next gap of the round, or ends the round. Returns it with its child and the round's packet.
+    fn next_gap<'a>(
+        &mut self,
+        record: &IkeRecord,
+        ctx: &Context<'a>,
+    ) -> Option<(&'a Child, Gap, Option<TriggerPacket>)> {
         let connection = ctx.gateway.connection(&record.connection)?;
         let round = self.sas.get_mut(&record.spi)?.round.as_deref_mut()?;
         let sas = with_siblings(record, ctx);
-        // A rekey needs room for one more Child SA.
-        let has_room = record.children.len() + 1 < CHILDREN_PER_IKE_SA;
+        let has_room = record.may_request_child(ctx.view.children_max());
         let is_eligible = |policy: &&Child| {
             has_room
                 && round.children.contains(&policy.name)
@@ -80,17 +91,17 @@ impl Endpoint {
                 && !remote_ts_to_request(ctx.gateway, connection, policy, record.path).is_empty()
         };
         let next = connection.children.iter().filter(is_eligible).find_map(|policy| {
-            let gap = gaps(ctx.gateway, connection, policy, record, &sas).into_iter().find(|gap| {
-                !round.answered.contains(gap) && gap.pair.is_none_or(|pair| !round.abandoned.contains(&pair))
-            })?;
-            Some((policy, gap))
+            let of_packet = round.packet.iter().flat_map(|it| it.gaps(connection, policy, record, &sas, ctx));
+            let mut all = of_packet.chain(gaps(ctx.gateway, connection, policy, record, &sas));
+            Some((policy, all.find(|gap| !round.answered.contains(gap) && !round.abandoned.contains(gap))?))
         });
         let Some((policy, gap)) = next else {
             round.children.clear();
             round.answered.clear();
+            round.packet = None;
             return None;
         };
-        Some((policy, round.requested.insert(gap).pair))
+        Some((policy, round.requested.insert(gap).clone(), round.packet))
     }
 
     pub(in crate::ike) fn missing_child_request(
@@ -98,16 +109,23 @@ impl Endpoint {
         record: &IkeRecord,
         ctx: &mut Context<'_>,
     ) -> Option<OutgoingRequest> {
-        let (policy, pair) = self.next_gap(record, ctx)?;
+        let (policy, gap, packet) = self.next_gap(record, ctx)?;
         let esp: Vec<&EspProposal> = policy.esp.iter().collect();
         let preferred = self.sas.get(&record.spi).and_then(|sa| sa.child_ke.get(&policy.name)?.group);
         let allowed = |group: &_| esp.iter().any(|suite| suite.group.is_none_or(|own| own == *group));
         let group = preferred.filter(allowed).or(esp.first()?.group);
-        let local = policy.local_selectors(&[record.path.local.ip()]);
         let connection = ctx.gateway.connection(&record.connection)?;
-        let remote = remote_ts_to_request(ctx.gateway, connection, policy, record.path);
+        let (mut local, mut remote) = match gap.pair {
+            Some((ours, theirs)) => (vec![ours], vec![theirs]),
+            None => (
+                policy.local_selectors(&[record.path.local.ip()]).into_owned(),
+                remote_ts_to_request(ctx.gateway, connection, policy, record.path).into_owned(),
+            ),
+        };
+        if let Some(packet) = packet {
+            packet.prepend_to(&mut local, &mut remote, gap.origin);
+        }
         let selectors = (&local[..], &remote[..]);
-        let selectors = pair.as_ref().map_or(selectors, |(ours, theirs)| (from_ref(ours), from_ref(theirs)));
         let wanted = (&esp[..], group, record.suite.additional);
         let (payloads, child) =
             self.child_request(Payloads::default(), &policy.name, wanted, selectors, ctx)?;
@@ -136,7 +154,7 @@ impl Endpoint {
                 sa.timers.enqueue(SaCommand::CreateMissingChildren(record.spi));
                 return Conclusion { refused: true, ..Conclusion::default() };
             }
-            let pair = self.continue_round(record.spi);
+            let pair = self.continue_round(record.spi).and_then(|gap| gap.pair);
             if let Some(pair) = pair.filter(|_| error.kind != NotifyType::TEMPORARY_FAILURE) {
                 let events =
                     Vec::from_iter(self.report_pair(record, &requested.name, pair, Some(error.kind)));
@@ -175,13 +193,7 @@ impl Endpoint {
         // As in a rekey, the peer may have created a Child SA that we cannot accept.
         let Some(half_made) = made else { return Conclusion::protocol_violation() };
         let declined = match (&half_made.sa, self.continue_round(record.spi)) {
-            (AgreedSa::Child(child), Some(pair)) if !serves(child, &pair) => {
-                // Each further round would add another such Child SA.
-                if let Some(round) = self.sas.get_mut(&record.spi).and_then(|sa| sa.round.as_mut()) {
-                    round.abandoned.insert(pair);
-                }
-                self.report_pair(record, &requested.name, pair, None)
-            }
+            (AgreedSa::Child(child), Some(gap)) => self.check_filled(record, child, gap),
             _ => None,
         };
         let mut conclusion = match half_made.next() {
@@ -193,15 +205,37 @@ impl Endpoint {
         conclusion
     }
 
-    /// Marks the outstanding request as answered and queues the next. Returns its pair, if it was for a single one.
-    fn continue_round(&mut self, spi: Spi) -> Option<Pair> {
+    /// Keeps further rounds from adding Child SAs without end, if `new` does not fill the gap. Returns the warning.
+    fn check_filled(&mut self, record: &IkeRecord, new: &ChildRecord, gap: Gap) -> Option<Event> {
+        let (sa, pair) = (self.sas.get_mut(&record.spi)?, gap.pair?);
+        let round = sa.round.as_mut()?;
+        let is_filled = match gap.origin {
+            Origin::Configuration => serves(new, &pair),
+            _ => round.packet.is_some_and(|it| it.is_carried_by(new)),
+        };
+        if is_filled {
+            return None;
+        }
+        let is_duplicate =
+            record.children.iter().any(|it| it.local_ts == new.local_ts && it.remote_ts == new.remote_ts);
+        if is_duplicate && gap.origin != Origin::Configuration {
+            sa.timers.enqueue(SaCommand::TerminateChild(record.spi, new.spi_in));
+        }
+        // The gap of one packet stays open, because the peer may accept the next packet with the same gap.
+        if matches!(gap.origin, Origin::Configuration | Origin::PacketAfterHostPair) {
+            round.abandoned.insert(gap);
+        }
+        if serves(new, &pair) { None } else { self.report_pair(record, &new.name, pair, None) }
+    }
+
+    /// Marks the outstanding request as answered and queues the next. Returns its gap.
+    fn continue_round(&mut self, spi: Spi) -> Option<Gap> {
         let sa = self.sas.get_mut(&spi)?;
         let round = sa.round.as_deref_mut()?;
         let gap = round.requested.take()?;
-        let pair = gap.pair;
-        round.answered.insert(gap);
+        round.answered.insert(gap.clone());
         sa.timers.enqueue(SaCommand::CreateMissingChildren(spi));
-        pair
+        Some(gap)
     }
 
     /// Returns the warning for a pair that the peer has declined, unless it is a repetition.

@@ -3,6 +3,9 @@
 //! If both sides initiate at the same time, both IKE SAs come up, and we delete the one with the lower initiator SPI. Both
 //! sides see both SAs, so two pontoon clusters choose the same one, and other peers need not know the rule.
 //!
+//! A peer that has failed over calls in the same way, and has lost our IKE SA. The other is therefore deleted only after
+//! the chosen one has answered a liveness check. If it does not, `unresponsive` replaces it.
+//!
 //! Many firewalls open a new IKE SA for each that we delete (strongSwan: `close_action = start`). Deleting the next
 //! duplicate too would never end, so such a peer keeps its two.
 
@@ -12,11 +15,23 @@ use crate::ike::{Context, reauth};
 use crate::limits::{REOPEN_MS, REOPENED_MAX, SIMULTANEOUS_START_MS};
 use crate::policy::{Connection, Unique};
 use crate::record::{IkeRecord, Phase, Side};
-use crate::types::Spi;
+use crate::types::{MessageId, Spi};
 
-/// The last pair of duplicates of one connection: the IKE SA that we initiated, and the peer's.
+use super::coexistence::{Networks, can_coexist};
+
+/// The last pair of duplicates of one connection.
 #[derive(Default)]
-pub(super) struct Duplicates(Option<(Spi, Spi)>);
+pub(super) struct Duplicates(Option<Found>);
+
+#[derive(Clone, Copy)]
+struct Found {
+    /// The IKE SA that we initiated, and the peer's.
+    ours: Spi,
+    theirs: Spi,
+    /// The next message IDs of the winner when the pair was found: of our requests, and of the peer's.
+    next_request: MessageId,
+    expected: MessageId,
+}
 
 impl Duplicates {
     /// Returns (winner, loser) if both we and the same peer initiated an IKE SA for a connection that allows only one.
@@ -30,19 +45,33 @@ impl Duplicates {
         let current = || sas.iter().filter(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx));
         let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
         let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
-            let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id.is_same(&ours.peer_id))?;
+            let theirs = initiated_by(Side::Peer).find(|theirs| {
+                let has_other_children =
+                    !theirs.children.is_empty() && can_coexist(connection, ours, Networks::of(theirs));
+                theirs.peer_id.is_same(&ours.peer_id) && !has_other_children
+            })?;
             Some((ours, theirs))
         })?;
         let is_reopened = match self.0 {
-            Some((known, other)) if known == ours.spi => other != theirs.spi,
+            Some(known) if known.ours == ours.spi => known.theirs != theirs.spi,
             // An earlier owner has kept both.
             _ => ours.established_at < theirs.established_at && !is_recent(theirs, ctx),
         };
         if is_reopened || connection.unique != Unique::Replace {
             return None;
         }
-        self.0 = Some((ours.spi, theirs.spi));
-        Some(if ours.spis() > theirs.spis() { (ours, theirs) } else { (theirs, ours) })
+        let (winner, loser) = if ours.spis() > theirs.spis() { (ours, theirs) } else { (theirs, ours) };
+        if self.0.is_none_or(|known| known.ours != ours.spi) {
+            let IkeRecord { next_request, expected, .. } = **winner;
+            self.0 = Some(Found { ours: ours.spi, theirs: theirs.spi, next_request, expected });
+        }
+        Some((winner, loser))
+    }
+
+    /// Returns true if the peer has used the winner, which has no request outstanding, since `find` first returned it.
+    pub fn has_answered(&self, winner: &IkeRecord) -> bool {
+        self.0
+            .is_some_and(|found| winner.next_request > found.next_request || winner.expected > found.expected)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Compares the configured children and their pairs of networks with the Child SAs that exist.
 //!
 //! Many peers accept only one pair of networks per Child SA, and narrow a request to it (RFC 7296, 2.9). Each remaining
-//! pair needs a Child SA of its own, under the same name. A pair that the peer has narrowed in itself counts as served.
+//! pair needs a Child SA of its own, under the same name. A pair that the peer has narrowed in itself counts as served
+//! here; `packet` requests the rest when traffic needs it.
 
 use std::sync::Arc;
 
@@ -19,6 +20,20 @@ pub(super) type Pair = (Selector, Selector);
 pub(super) struct Gap {
     pub child: String,
     pub pair: Option<Pair>,
+    pub origin: Origin,
+}
+
+/// Why a gap is requested.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Origin {
+    Configuration,
+    /// A packet needs it. The request begins with that packet's selectors.
+    Packet,
+    /// Like `Packet`, where the Child SAs lack only its protocol or ports. These select the number, so that a service which
+    /// the peer refuses seldom shares its backoff with another.
+    PacketPorts(u16),
+    /// Like `Packet`, without those selectors. The peer may have taken only the first selectors of an earlier request.
+    PacketAfterHostPair,
 }
 
 /// Returns the names of the children that `sas` lack, wholly or in part. `record` is the one of them whose addresses
@@ -34,6 +49,21 @@ pub fn incomplete_children(
         .iter()
         .filter(|policy| !gaps(gateway, connection, policy, record, sas).is_empty());
     incomplete.map(|policy| policy.name.clone()).collect()
+}
+
+/// Like `incomplete_children`, but describes each missing child or pair of networks.
+pub fn missing_networks(
+    gateway: &Gateway,
+    connection: &Connection,
+    record: &IkeRecord,
+    sas: &[Arc<IkeRecord>],
+) -> Vec<String> {
+    let all = connection.children.iter().flat_map(|policy| gaps(gateway, connection, policy, record, sas));
+    let describe = |Gap { child, pair, .. }| match pair {
+        Some((local, remote)) => format!("{child} ({local} to {remote})"),
+        None => child,
+    };
+    all.map(describe).collect()
 }
 
 /// Returns `record` and the other IKE SAs of its peer whose Child SAs stay in use. Some peers open one for each child.
@@ -54,10 +84,8 @@ pub(super) fn gaps(
     record: &IkeRecord,
     sas: &[Arc<IkeRecord>],
 ) -> Vec<Gap> {
-    let gap = |pair| Gap { child: policy.name.clone(), pair };
-    let is_open =
-        |sa: &&ChildRecord| sa.name == policy.name && !matches!(sa.phase, ChildPhase::Closing { .. });
-    let open: Vec<&ChildRecord> = sas.iter().flat_map(|sa| &sa.children).filter(is_open).collect();
+    let gap = |pair| Gap { child: policy.name.clone(), pair, origin: Origin::Configuration };
+    let open = open_children(policy, sas);
     if open.is_empty() {
         return vec![gap(None)];
     }
@@ -81,12 +109,19 @@ pub(super) fn gaps(
     found
 }
 
+/// Returns the Child SAs of `policy` that are not being deleted.
+pub(super) fn open_children<'a>(policy: &Child, sas: &'a [Arc<IkeRecord>]) -> Vec<&'a ChildRecord> {
+    let is_open =
+        |sa: &&ChildRecord| sa.name == policy.name && !matches!(sa.phase, ChildPhase::Closing { .. });
+    sas.iter().flat_map(|sa| &sa.children).filter(is_open).collect()
+}
+
 /// Returns true if `sa` carries traffic of `pair`.
 pub(super) fn serves(sa: &ChildRecord, (ours, theirs): &Pair) -> bool {
     overlaps(ours, &sa.local_ts) && overlaps(theirs, &sa.remote_ts)
 }
 
-fn overlaps(selector: &Selector, others: &[Selector]) -> bool {
+pub(super) fn overlaps(selector: &Selector, others: &[Selector]) -> bool {
     others.iter().any(|other| selector.intersect(other).is_some())
 }
 

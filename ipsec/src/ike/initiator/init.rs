@@ -17,7 +17,6 @@ use crate::wire::{Auth, ExchangeType, Header, Ke, Message, Nonce, Notify, Notify
 use super::Attempt;
 use super::auth::Negotiated;
 use super::redirect::{self, Redirect};
-use super::target::sources;
 use crate::ike::diagnosis::{Cause, Reason, peer_error};
 use crate::ike::keys::{IntAuth, Nonces};
 use crate::ike::responder::half_open::Announced;
@@ -37,12 +36,11 @@ impl Endpoint {
     pub(in crate::ike) fn initiate(
         &mut self,
         connection: &Connection,
-        peer: IpAddr,
+        (local, peer): (IpAddr, IpAddr),
         ctx: &mut Context<'_>,
     ) -> Option<Action> {
         // Legacy suites come last, as in the offer.
         let first = connection.ike.iter().min_by_key(|suite| suite.is_legacy())?;
-        let local = *sources(connection, peer, ctx.gateway).first()?;
         let ends = [local, peer].map(|ip| SocketAddr::new(ip, PORT_IKE));
         let init = Init {
             spi: self.fresh_spi(peer, ctx)?,

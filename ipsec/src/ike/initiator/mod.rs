@@ -14,15 +14,17 @@
 //! That owner also repairs the connection, whichever side has opened its IKE SA. `reconcile` schedules the requests for
 //! missing Child SAs (`gap`), and `unresponsive` has a silent IKE SA replaced. Both reach the SA's segment by `notice`.
 //!
-//! Both sides may initiate at the same time; see `duplicates`.
+//! Both sides may initiate at the same time; see `duplicates` and `coexistence`. `packet` handles traffic without a Child SA.
 
 pub(super) mod auth;
 pub(super) mod child;
+pub(super) mod coexistence;
 pub(super) mod duplicates;
 pub(super) mod gap;
 pub(super) mod init;
 pub(super) mod intermediate;
 pub(super) mod notice;
+pub(super) mod packet;
 mod reconcile;
 mod redirect;
 mod target;
@@ -49,6 +51,7 @@ use super::{Action, Context, Endpoint, Event, ExchangeResult, reauth};
 use duplicates::Duplicates;
 use gap::Gap;
 use notice::{Notice, NoticeKind};
+use packet::TriggerPacket;
 use reconcile::Retry;
 use redirect::Redirect;
 use unresponsive::Unresponsive;
@@ -73,6 +76,8 @@ pub(super) struct Starts {
 struct Start {
     /// The children that were requested, by name. `start = "always"` needs no request.
     wanted: BTreeSet<String>,
+    /// The latest outbound packet without a Child SA, until a check of the established connection has used it.
+    packet: Option<TriggerPacket>,
     retries: BTreeMap<Gap, Retry>,
     unresponsive: Unresponsive,
     duplicates: Duplicates,
@@ -87,6 +92,8 @@ struct Start {
     attempt: Option<Attempt>,
     /// The address of the last attempt.
     target: Option<IpAddr>,
+    /// Selects the node from whose own address the attempts are made. It stays after a success.
+    source_turn: usize,
     redirect: Option<Box<Redirect>>,
     /// The times of the redirects that count towards the loop limit.
     redirected_at: Vec<Millis>,
@@ -213,11 +220,15 @@ impl Endpoint {
             return self.delete_duplicate(new, old, CloseReason::PeerSilent, ctx);
         }
         // An IKE SA with an outstanding request may turn out to be unresponsive.
-        if let Some((winner, loser)) =
-            start.duplicates.find(connection, sas, ctx).or_else(|| reauth::needless_pair(sas, ctx))
+        let duplicates = start.duplicates.find(connection, sas, ctx);
+        if let Some((winner, loser)) = duplicates.or_else(|| reauth::needless_pair(sas, ctx))
             && winner.outstanding.is_none()
         {
-            return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
+            if duplicates.is_none() || start.duplicates.has_answered(winner) {
+                return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
+            }
+            // The repair goes on meanwhile, because an owner of an earlier release ignores this notice.
+            self.starts.notices.push(Notice::about(winner, NoticeKind::Check));
         }
         let up = sas.iter().find(|sa| sa.phase == Phase::Established && !start.needs_replacement(sa, ctx))?;
         start.lost_state = false;
@@ -233,12 +244,13 @@ impl Endpoint {
         for old in sas.iter().filter(|old| up.initiator == Side::Us && reauth::is_due(old, ctx)) {
             start.wanted.extend(reauth::live_children(old).cloned());
         }
-        let names = start.due_children(connection, up, ctx);
+        let packet = start.packet.take();
+        let names = start.due_children(connection, up, packet, ctx);
         if !names.is_empty() {
             let mut due = connection.children.iter().filter(|policy| names.contains(&policy.name));
             let is_left_out =
                 due.any(|policy| remote_ts_to_request(ctx.gateway, connection, policy, up.path).is_empty());
-            self.starts.notify(up, NoticeKind::RequestChildren { names, by_administrator: false });
+            self.starts.notify(up, NoticeKind::RequestChildren { names, by_administrator: false, packet });
             return is_left_out.then(|| {
                 let failure = (child::ADDRESS_LEFT_OUT.into(), None);
                 let event = failure_event(&connection.name, failure, Some(up.path.peer.ip()), None, ctx);
@@ -304,6 +316,7 @@ impl Endpoint {
         };
         let wait_ms = start.map(|start| {
             start.wanted.clear();
+            start.packet = None;
             start.redirect = None;
             start.back_off(max_ms, ctx)
         });
@@ -322,7 +335,7 @@ fn failure_event(
     if let Some(known) = ctx.gateway.connection(connection) {
         failure.diagnosis.address = target.or_else(|| known.remote_address.hosts().next());
         failure.diagnosis.peer = failure.diagnosis.peer.take().or_else(|| known.peer_identity());
-        failure = target::explain_source((failure.on(known), notify), known, ctx.gateway);
+        failure = target::explain_source((failure.on(known), notify), known, ctx);
     }
     let Failure { reason, diagnosis } = failure;
     Event::StartFailed { connection: connection.to_owned(), notify, reason, again_ms, diagnosis }
@@ -474,6 +487,7 @@ impl Default for Start {
     fn default() -> Start {
         Start {
             wanted: BTreeSet::new(),
+            packet: None,
             retries: BTreeMap::new(),
             unresponsive: Unresponsive::default(),
             duplicates: Duplicates::default(),
@@ -483,6 +497,7 @@ impl Default for Start {
             up: None,
             attempt: None,
             target: None,
+            source_turn: 0,
             redirect: None,
             redirected_at: Vec::new(),
             resolving: None,

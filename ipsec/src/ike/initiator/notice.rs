@@ -1,15 +1,16 @@
-//! Messages between the segment of a connection and the segment of one of its IKE SAs.
+//! Messages between the segment of an IKE SA and another: that of its connection, or of another login of its peer.
 //!
 //! An IKE SA that the peer opens can be in any segment, and so on any node. A lost notice only delays a repair: the
 //! sender repeats it, or the connection's next check reads the same from the records.
 
-use crate::ike::{Action, Context, Endpoint};
+use crate::ike::{Action, Context, Endpoint, SaCommand};
 use crate::limits::START_POLL_INTERVAL_MS;
 use crate::policy::Connection;
 use crate::record::{IkeRecord, Side};
 use crate::types::{Segment, Spi};
 
 use super::Starts;
+use super::packet::TriggerPacket;
 
 /// A message about one IKE SA, for the engine of [`Notice::segment`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,15 +27,25 @@ pub enum NoticeKind {
     /// The peer does not answer our request on it.
     Unresponsive,
     /// Its owner is to request what these children lack. For an administrator, it also reports repeated refusals.
-    RequestChildren { names: Vec<String>, by_administrator: bool },
+    RequestChildren { names: Vec<String>, by_administrator: bool, packet: Option<TriggerPacket> },
+    /// Its owner is to send a liveness check.
+    Check,
+    /// Its owner is to remove it soon if the peer is silent, because another login of the user needs an address.
+    Reclaim,
 }
 
 impl Notice {
+    pub(super) fn about(record: &IkeRecord, kind: NoticeKind) -> Notice {
+        Notice { connection: record.connection.clone(), spi: record.spi, kind }
+    }
+
     /// Returns the segment to which the notice is addressed.
     pub fn segment(&self) -> Segment {
         match self.kind {
             NoticeKind::Opened | NoticeKind::Unresponsive => Segment::of_connection(&self.connection),
-            NoticeKind::RequestChildren { .. } => self.spi.segment(),
+            NoticeKind::RequestChildren { .. } | NoticeKind::Check | NoticeKind::Reclaim => {
+                self.spi.segment()
+            }
         }
     }
 }
@@ -43,9 +54,16 @@ impl Endpoint {
     /// Processes a notice for this segment. The resulting actions come from `timeout`.
     pub fn notice(&mut self, Notice { connection, spi, kind }: Notice, ctx: &Context<'_>) {
         match (kind, self.starts.connections.get_mut(&connection)) {
-            (NoticeKind::RequestChildren { names, by_administrator }, _) => {
-                self.begin_round(spi, names, by_administrator);
+            (NoticeKind::RequestChildren { names, by_administrator, packet }, _) => {
+                self.begin_round(spi, names, by_administrator, packet);
             }
+            (NoticeKind::Check, _) => {
+                if let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale && sa.timers.is_idle()) {
+                    sa.timers.enqueue(SaCommand::CheckLiveness(spi));
+                    sa.wake();
+                }
+            }
+            (NoticeKind::Reclaim, _) => self.reclaim(spi, ctx),
             // Ends a long backoff. This node may not have applied the record yet.
             (NoticeKind::Opened, Some(start)) => {
                 start.at = start.at.min(ctx.now.after(START_POLL_INTERVAL_MS))
@@ -80,7 +98,7 @@ impl Starts {
         }
     }
 
-    pub(super) fn notify(&mut self, record: &IkeRecord, kind: NoticeKind) {
-        self.notices.push(Notice { connection: record.connection.clone(), spi: record.spi, kind });
+    pub fn notify(&mut self, record: &IkeRecord, kind: NoticeKind) {
+        self.notices.push(Notice::about(record, kind));
     }
 }

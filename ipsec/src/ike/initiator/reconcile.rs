@@ -10,7 +10,8 @@ use crate::policy::{Child, Connection, Start as When};
 use crate::record::{IkeRecord, Side};
 use crate::types::Millis;
 
-use super::gap::{Gap, gaps, with_siblings};
+use super::gap::{Gap, Origin, gaps, with_siblings};
+use super::packet::TriggerPacket;
 use super::{Start, backoff_ms};
 
 /// The backoff of one gap.
@@ -27,6 +28,7 @@ impl Start {
         &mut self,
         connection: &Connection,
         up: &IkeRecord,
+        packet: Option<TriggerPacket>,
         ctx: &mut Context<'_>,
     ) -> Vec<String> {
         let (now, demanded, sas) = (ctx.now, std::mem::take(&mut self.wanted), with_siblings(up, ctx));
@@ -34,9 +36,17 @@ impl Start {
             |child: &Child| connection.start_of(child) == When::Always || demanded.contains(&child.name);
         let compared =
             connection.children.iter().filter(|child| is_wanted(child) || !self.retries.is_empty());
-        let missing: Vec<Gap> =
-            compared.flat_map(|child| gaps(ctx.gateway, connection, child, up, &sas)).collect();
-        self.retries.retain(|gap, retry| now.since(retry.since) < CHILD_STABLE_MS || missing.contains(gap));
+        let mut missing: Vec<Gap> = Vec::new();
+        for child in compared {
+            missing.extend(packet.iter().flat_map(|packet| packet.gaps(connection, child, up, &sas, ctx)));
+            missing.extend(gaps(ctx.gateway, connection, child, up, &sas));
+        }
+        self.retries.retain(|gap, retry| {
+            // The gap of a packet is not found again until the next one arrives.
+            let kept_ms =
+                if gap.origin == Origin::Configuration { CHILD_STABLE_MS } else { 2 * START_WAIT_MS_MAX };
+            now.since(retry.since) < kept_ms || missing.contains(gap)
+        });
         // The side that opened the IKE SA requests first.
         let grace_ms = if up.initiator == Side::Peer { CHILD_GRACE_MS } else { 0 };
         let peer_is_adding = up.children.iter().any(|child| {
@@ -50,7 +60,8 @@ impl Start {
             for gap in missing.iter().filter(|gap| gap.child == child.name) {
                 let first = Retry { requests: 0, since: now, not_before: now.after(grace_ms) };
                 let retry = self.retries.entry(gap.clone()).or_insert(first);
-                is_due |= retry.requests == 0 && demanded.contains(&child.name);
+                let is_demanded = demanded.contains(&child.name) || gap.origin != Origin::Configuration;
+                is_due |= retry.requests == 0 && is_demanded;
                 is_due |= retry.not_before <= now && !peer_is_adding;
             }
             for (_, retry) in

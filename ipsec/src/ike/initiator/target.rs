@@ -1,5 +1,8 @@
 //! Chooses the addresses of an attempt. Names are resolved again before each attempt, and consecutive
 //! failures move on through the addresses.
+//!
+//! If the nodes have their own addresses, a partner may know only one of them. After all of the peer's addresses have failed,
+//! the attempts therefore continue from the next node's address. That node relays the packets.
 
 use std::net::IpAddr;
 
@@ -8,6 +11,7 @@ use crate::policy::{Connection, Gateway, GatewayId, PeerName, RemoteAddress};
 use crate::wire::{ExchangeType, NotifyType};
 
 use crate::ike::diagnosis::{Failure, format};
+use crate::ike::nodes::Nodes;
 use crate::ike::{Action, Cause, Context, Endpoint, ExchangeResult};
 
 impl Endpoint {
@@ -45,8 +49,12 @@ impl Endpoint {
         };
         targets.retain(|peer| !sources(connection, *peer, ctx.gateway).is_empty());
         start.target = (start.failures as usize).checked_rem(targets.len()).map(|turn| targets[turn]);
-        match start.target {
-            Some(target) => self.initiate(connection, target, ctx),
+        if start.failures > 0 && start.target.as_ref() == targets.first() {
+            start.source_turn = start.source_turn.wrapping_add(1);
+        }
+        let turn = start.source_turn;
+        match start.target.and_then(|target| Some((source(connection, target, turn, ctx)?, target))) {
+            Some(ends) => self.initiate(connection, ends, ctx),
             None => {
                 let result = (ExchangeType::IKE_SA_INIT, ExchangeResult::Refused);
                 Some(self.attempt_failed(connection, (Cause::Unresolved.because(reason), None), result, ctx))
@@ -55,8 +63,17 @@ impl Endpoint {
     }
 }
 
-/// Returns the service addresses from which the connection can reach `peer`. An attempt uses the first.
-pub(super) fn sources(connection: &Connection, peer: IpAddr, gateway: &Gateway) -> Vec<IpAddr> {
+/// Returns the address from which to call `peer`. Turn 0 is this node, and the others are the nodes with other addresses.
+fn source(connection: &Connection, peer: IpAddr, turn: usize, ctx: &Context<'_>) -> Option<IpAddr> {
+    let own = *sources(connection, peer, ctx.gateway).first()?;
+    let mut all = Nodes::of(ctx).serving();
+    all.retain(|ip| ip.is_ipv4() == peer.is_ipv4() && !ctx.gateway.addresses.contains(ip));
+    all.insert(0, own);
+    Some(all[turn % all.len()])
+}
+
+/// Returns this node's service addresses from which the connection can reach `peer`. An attempt uses the first.
+fn sources(connection: &Connection, peer: IpAddr, gateway: &Gateway) -> Vec<IpAddr> {
     let own = connection.service_addresses(gateway).iter().copied();
     own.filter(|local| local.is_ipv4() == peer.is_ipv4() && gateway.addresses.contains(local)).collect()
 }
@@ -66,9 +83,10 @@ pub(super) fn sources(connection: &Connection, peer: IpAddr, gateway: &Gateway) 
 pub(super) fn explain_source(
     (mut failure, notify): (Failure, Option<NotifyType>),
     connection: &Connection,
-    gateway: &Gateway,
+    ctx: &Context<'_>,
 ) -> Failure {
-    let all = failure.diagnosis.address.map(|peer| sources(connection, peer, gateway)).unwrap_or_default();
+    let peer = failure.diagnosis.address.filter(|_| Nodes::of(ctx).share_addresses());
+    let all = peer.map(|peer| sources(connection, peer, ctx.gateway)).unwrap_or_default();
     let Some((used, others)) = all.split_first().filter(|(_, others)| !others.is_empty()) else {
         return failure;
     };

@@ -1,20 +1,23 @@
 //! Replaces the stale Child SAs that a new IKE SA has inherited, one at a time.
 //!
 //! ```text
-//!   rekey ── refused, or unknown to the peer ─> new Child SA with the same selectors ── refused ─> delete the IKE SA
+//!   rekey ── refused ─> new Child SA with the same selectors ── refused ─> delete it ── unknown to the peer ─> delete the IKE SA
 //! ```
+//!
+//! Windows behind a NAT refuses both requests, and creates a deleted Child SA again when it has traffic. A peer that does not
+//! know the Child SA has replaced it in the lost history, and only a Delete of the IKE SA removes that replacement.
 //!
 //! The request for a new Child SA is the rekey request without REKEY_SA, and has the same `Purpose`. So its response is
 //! checked against the selectors of the stale Child SA, that SA is deleted afterwards, and any owner can conclude it.
 
 use crate::limits::recovery::{CHILD_REQUESTS_MAX, RETRY_MS};
-use crate::record::{ChildPhase, ChildRecord, ChildRekey, CloseReason, IkeRecord, Phase};
+use crate::record::{ChildPhase, ChildRecord, ChildRekey, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{ChildSpi, Millis, Revision};
 use crate::wire::{NotifyType, Payloads};
 
 use super::failed;
 use crate::ike::exchange::Conclusion;
-use crate::ike::informational::delete_ike;
+use crate::ike::informational::{delete_children, delete_ike};
 use crate::ike::rekey_child::without_rekey_notify;
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint, Event, SaCommand};
@@ -39,6 +42,28 @@ enum Method {
     Rekey,
     Create,
     GiveUp,
+}
+
+/// The phase of a stale Child SA that the peer has refused to replace.
+const NOT_REPLACED: ChildPhase = ChildPhase::Closing { why: CloseReason::Refused };
+
+/// Deletes the IKE SA if `response` shows that the peer did not know a stale Child SA that it has refused to replace.
+pub(in crate::ike) fn close_if_unknown(
+    record: &IkeRecord,
+    deleted: &[ChildSpi],
+    response: &Payloads,
+    ctx: &Context<'_>,
+) -> Option<Conclusion> {
+    let mut children = deleted.iter().filter_map(|&spi| record.child(spi));
+    let was_refused = children.any(|it| it.phase == NOT_REPLACED && ctx.view.is_stale_child(it.spi_in));
+    (was_refused && record.phase == Phase::Established && response.deletes().next().is_none()).then(|| {
+        Conclusion {
+            steps: closing_steps(record, CloseReason::Refused),
+            events: vec![failed(record, "the peer refuses to replace a child SA")],
+            next_request: Some(delete_ike()),
+            refused: true,
+        }
+    })
 }
 
 /// Returns the next stale Child SA to replace. Those that are replaced or closing are only deleted.
@@ -71,11 +96,10 @@ impl Endpoint {
         stale.not_before = ctx.now.after(RETRY_MS);
         stale.requests += u32::from(stale.decided_on.replace(record.revision) != Some(record.revision));
         let method = if stale.requests > CHILD_REQUESTS_MAX { Method::GiveUp } else { stale.method };
-        let (mut steps, mut events) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
         let request = if method == Method::GiveUp {
-            steps = closing_steps(record, CloseReason::Refused);
-            events.push(failed(record, "the peer refuses to replace a child SA"));
-            delete_ike()
+            steps.push(Step::SetChildPhase { spi_in: child.spi_in, phase: NOT_REPLACED });
+            delete_children(vec![child.spi_in])
         } else if let Some(request) = self.child_rekey_request(record, child, ctx) {
             if method == Method::Rekey { request } else { without_rekey_notify(request) }
         } else {
@@ -86,7 +110,7 @@ impl Endpoint {
         let (asked, datagrams) = self.seal_request(record, request)?;
         steps.push(asked);
         self.sas.get_mut(&record.spi)?.busy = true;
-        Some(self.commit(record, steps, datagrams, events, ctx))
+        Some(self.commit(record, steps, datagrams, Vec::new(), ctx))
     }
 
     /// Concludes a request to replace a stale Child SA. After a refusal, chooses what to request next.

@@ -5,7 +5,8 @@
 //! | message | effect |
 //! |---|---|
 //! | request | dropped; the SA is recovered before those of silent peers |
-//! | response to a probe, or to a request from before the discontinuity | raises the lower bound of `Search`; its payloads are not read |
+//! | response to a probe, or to a request from before the discontinuity | raises the lower bound of `Search` |
+//! | TEMPORARY_FAILURE with the ID of a later request, in any exchange | counts as a refusal of that request |
 //! | response to a later request | concluded as usual; our fresh nonce and key share make any resulting keys new |
 //!
 //! Probes are not committed: they change no state, and their IVs are random. They are the one exception to I3.
@@ -19,7 +20,7 @@ use crate::limits::recovery::{
 };
 use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Phase, Purpose, Step};
 use crate::types::{MessageId, Millis};
-use crate::wire::Header;
+use crate::wire::{Header, NotifyType};
 
 use super::children::next_stale;
 use super::failed;
@@ -28,7 +29,7 @@ use crate::ike::exchange::down_event;
 use crate::ike::informational::{delete_ike, liveness_request};
 use crate::ike::terminate::closing_steps;
 use crate::ike::timer::Timers;
-use crate::ike::{Action, Context, DropReason, Endpoint, mobike};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, mobike};
 
 pub(super) struct StaleIke {
     /// A request from the peer, or a packet for one of the Child SAs, has arrived.
@@ -55,16 +56,14 @@ pub(super) struct StaleIke {
 impl StaleIke {
     /// Returns false if the IKE SA can only be deleted.
     pub fn is_recoverable(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-        record.phase == Phase::Established
-            && ctx.gateway.connection(&record.connection).is_some()
-            && next_stale(record, ctx).is_some()
+        record.phase == Phase::Established && ctx.gateway.connection(&record.connection).is_some()
     }
 
     pub fn new(record: &IkeRecord, peer_active: bool, ctx: &Context<'_>) -> StaleIke {
         // A connection that we initiate can wait for the network with IKE_SA_INIT instead.
         let connection = ctx.gateway.connection(&record.connection);
         let timeout_ms = match connection {
-            Some(_) if next_stale(record, ctx).is_none() => 0,
+            Some(_) if record.phase != Phase::Established => 0,
             Some(connection) if !connection.starts_automatically() => TIMEOUT_MS,
             Some(_) => INITIATOR_TIMEOUT_MS,
             None => 0,
@@ -199,30 +198,60 @@ impl Endpoint {
         }
         let stale = self.recovery.ike.get_mut(&record.spi).ok_or(DropReason::Stale)?;
         let request = stale.fresh_request(record).and_then(|request| Header::peek(&request.octets));
-        if request.is_some_and(|it| (it.message_id, it.exchange) == (header.message_id, header.exchange)) {
-            if sa.busy {
+        let request = request.filter(|request| request.message_id == header.message_id);
+        let is_busy = sa.busy;
+        if request.is_some_and(|request| request.exchange == header.exchange) {
+            if is_busy {
                 return Err(DropReason::Busy);
             }
-            let mut action = self.response(record, header, datagram, ctx)?;
-            if let Action::Commit(decision) = &mut action {
-                // A response that does not fit our request may be a recorded one. It counts as a refusal.
-                let misbehaved = Step::SetPhase(Phase::Closing { why: CloseReason::Misbehaved });
-                decision.change.steps.retain(|step| *step != misbehaved);
-                // If the commit is rejected, the peer must keep this response and is not silent.
-                if let Some(stale) = self.recovery.ike.get_mut(&record.spi).filter(|stale| !stale.ending) {
-                    stale.search.requested(header.message_id, ctx.now);
-                    stale.deadline = ctx.now.after(stale.timeout_ms);
-                }
-            }
-            return Ok(action);
+            let action = self.response(record, header, datagram, ctx)?;
+            return Ok(self.amend_stale_conclusion(record, header, action, ctx));
         }
         if !stale.search.expects(header.message_id) {
             return Err(DropReason::Stale);
         }
-        self.fragments.open(header, &datagram.octets, (&sa.open, record.path.peer), ctx.now)?;
+        let opened = self.fragments.open(header, &datagram.octets, (&sa.open, record.path.peer), ctx.now)?;
+        let payloads = opened.and_then(|opened| opened.payloads.ok());
+        // Android refuses in an INFORMATIONAL response while a request of its own is unanswered.
+        let refusal = payloads.filter(|it| request.is_some() && it.has_notify(NotifyType::TEMPORARY_FAILURE));
+        if let Some(refusal) = refusal {
+            if is_busy {
+                return Err(DropReason::Busy);
+            }
+            let action = self.decide_response(record, header, Some(&refusal), ctx)?;
+            return Ok(self.amend_stale_conclusion(record, header, action, ctx));
+        }
         self.recovery.has_gap |= header.message_id.0 - stale.search.floor.0 >= GAP_MIN;
-        stale.search.answered(header.message_id);
+        stale.search.probe_answered(header.message_id);
         Ok(Action::Wait)
+    }
+
+    /// Adapts the ordinary conclusion of a request to a stale IKE SA.
+    fn amend_stale_conclusion(
+        &mut self,
+        record: &IkeRecord,
+        response: &Header,
+        mut action: Action,
+        ctx: &Context<'_>,
+    ) -> Action {
+        let Action::Commit(decision) = &mut action else { return action };
+        // A response that does not fit our request may be a recorded one. It counts as a refusal.
+        let misbehaved = Step::SetPhase(Phase::Closing { why: CloseReason::Misbehaved });
+        decision.change.steps.retain(|step| *step != misbehaved);
+        // If the commit is rejected, the peer must keep this response and is not silent.
+        if let Some(stale) = self.recovery.ike.get_mut(&record.spi).filter(|stale| !stale.ending) {
+            stale.search.requested(response.message_id, ctx.now);
+            stale.deadline = ctx.now.after(stale.timeout_ms);
+        }
+        // Without a Child SA to replace, the rekey of the IKE SA completes the recovery.
+        for step in decision.change.steps.iter().filter(|_| next_stale(record, ctx).is_none()) {
+            if let Step::AddIke(new) = step
+                && new.phase == Phase::Established
+            {
+                decision.events.push(Event::Recovered { ike: (&**new).into() });
+            }
+        }
+        action
     }
 
     /// Sends the next batch of probes. A fresh outstanding request goes first, in place of a new probe with its ID.
@@ -291,10 +320,6 @@ impl Endpoint {
             (Phase::Established, Some(why)) => (closing_steps(record, why), Vec::new()),
             (Phase::Established, None) if ctx.gateway.connection(&record.connection).is_none() => {
                 give_up(CloseReason::Unconfigured, "its connection is not configured")
-            }
-            // The peer may have created Child SAs in the lost history. Only a Delete makes it remove them.
-            (Phase::Established, None) if next_stale(record, ctx).is_none() => {
-                give_up(CloseReason::Terminated, "it has no child SA")
             }
             (Phase::Established, None) if refused => {
                 give_up(CloseReason::Refused, "the peer refuses to rekey the IKE SA")

@@ -9,6 +9,10 @@
 //! An unanswered request may therefore have too low an ID, but far more often it or its response was lost. The search then resumes
 //! slowly, because wide rounds would add to the congestion. It probes the ID after the request last: a peer keeps only its latest
 //! response, and would replace that to the request. Retransmissions have their own timer, because a round can wait for minutes.
+//!
+//! Libreswan answers any ID above the last one. Every later probe would displace its response to the request, and leave it with
+//! an IKE SA that we do not have. A peer that has answered the highest probe of a batch may be of that kind, so all higher IDs wait.
+//! A new owner does not assume that: its predecessor's probes may have spent several IDs.
 
 use std::ops::Range;
 
@@ -38,10 +42,14 @@ pub(super) struct Search {
     pub floor: MessageId,
     /// The peer has answered the ID before `floor`, so a request should use `floor`.
     pub found: bool,
+    /// The peer may answer IDs above the one that it expects.
+    peer_may_skip_ids: bool,
     /// When the next batch is due.
     pub at: Millis,
     /// IDs from this one on have not been probed.
     probed_end: u32,
+    /// The ID that the last batch has sent first.
+    last_highest: Option<MessageId>,
     round: Round,
     /// No probe is assumed to be in flight from this time on.
     drained_at: Millis,
@@ -75,8 +83,10 @@ impl Search {
         Search {
             floor,
             found: false,
+            peer_may_skip_ids: false,
             at: now,
             probed_end: floor.0,
+            last_highest: None,
             round: Round::default(),
             drained_at: now,
             request: None,
@@ -92,6 +102,7 @@ impl Search {
         let request = Retransmission::first(now);
         *self = Search {
             request: Some(request),
+            peer_may_skip_ids: self.peer_may_skip_ids,
             at: request.at.after(PAUSE_MS),
             // The retransmissions take the place of the narrowest round.
             round: Round { number: 1, ..Round::default() },
@@ -143,6 +154,12 @@ impl Search {
         (self.floor.0..self.probed_end).contains(&id.0)
     }
 
+    /// Like `answered`, for a response that does not conclude a request.
+    pub fn probe_answered(&mut self, id: MessageId) {
+        self.peer_may_skip_ids |= id > self.floor && Some(id) == self.last_highest;
+        self.answered(id);
+    }
+
     /// Records an authentic response with this ID.
     pub fn answered(&mut self, id: MessageId) {
         self.floor = self.floor.max(MessageId(id.0.saturating_add(1)));
@@ -154,6 +171,10 @@ impl Search {
     pub fn next_batch(&mut self, is_cautious: bool, now: Millis) -> Vec<MessageId> {
         if let Some(request) = self.request.as_mut().filter(|request| request.at <= now) {
             request.back_off(now);
+            return vec![self.floor];
+        }
+        if self.peer_may_skip_ids && self.has_fewer_tries(PROTECTED_TRIES) {
+            self.at = now.after(PAUSE_MS);
             return vec![self.floor];
         }
         self.drained_at = now.after(REORDER_MS);
@@ -169,7 +190,9 @@ impl Search {
         } else {
             self.continue_round(is_cautious, now)
         };
-        self.ids(offsets)
+        let ids = self.ids(offsets);
+        self.last_highest = ids.first().copied();
+        ids
     }
 
     /// Probes a few IDs in one batch, and leaves the wider round for later. Returns their offsets from `floor`.

@@ -66,6 +66,8 @@ impl Endpoint {
         let address_sources = (payloads.config(), &fixed[..], granted);
         let leases =
             lease(connection, &record.peer_id, address_sources, &replaced.releasing_addresses(), ctx);
+        let leased = leases.as_ref().map_or(&[][..], |leases| &leases.addresses);
+        self.reclaim_addresses(connection, &record, (payloads.config(), leased), ctx);
         let mut response = auth.auth_payloads.clone();
         let child_event = self.add_first_child(&mut record, connection, &auth, leases, &mut response, ctx)?;
 

@@ -8,5 +8,6 @@ pub(super) mod half_open;
 pub(super) mod init;
 pub(super) mod intermediate;
 mod lease;
+mod reclaim;
 mod redirect;
 mod replaced;

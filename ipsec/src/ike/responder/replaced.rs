@@ -10,17 +10,19 @@ use crate::wire::{NotifyType, Payloads};
 
 use super::half_open::VerifiedAuth;
 use super::lease::requested_addresses;
+use crate::ike::create_child::dynamic_addresses;
 use crate::ike::diagnosis::{Cause, Reason};
+use crate::ike::initiator::coexistence::{Networks, can_coexist, coexisting_max};
 use crate::ike::initiator::duplicates::{may_be_simultaneous, spare_reopened};
 use crate::ike::nodes::{NodeState, Nodes};
 use crate::ike::tunnel_limit::Ended;
-use crate::ike::{Context, managed_users};
+use crate::ike::{Context, managed_users, negotiate};
 
 /// The IKE SAs that a new login ends or removes.
 pub(super) struct Replaced {
     /// Those that are established.
     older: Vec<Arc<IkeRecord>>,
-    /// INITIAL_CONTACT or the `unique` policy replaces `older`. Otherwise the peer reauthenticates it, if there is one.
+    /// INITIAL_CONTACT or the `unique` policy replaces `older`. Otherwise they are of the same device.
     by_policy: bool,
     ended: Ended,
 }
@@ -36,15 +38,19 @@ impl Replaced {
         let VerifiedAuth { datagram, payloads, .. } = auth;
         let peer = &record.peer_id;
         let mut older = superseded(connection, peer, payloads, ctx);
+        let is_initial_contact = payloads.has_notify(NotifyType::INITIAL_CONTACT);
+        if !is_initial_contact && !older.is_empty() {
+            spare_other_children(&mut older, record, connection, payloads, ctx);
+        }
         let by_policy = !older.is_empty();
         if !by_policy {
-            older.extend(reauthenticated(connection, peer, payloads, datagram, ctx));
+            older.extend(of_same_device(connection, peer, payloads, datagram, ctx));
         }
         if older.iter().any(|other| has_overtaken(other, record, ctx)) {
             return Err(Cause::Superseded
                 .because("the peer has established a newer IKE SA since this attempt started"));
         }
-        if !payloads.has_notify(NotifyType::INITIAL_CONTACT) {
+        if !is_initial_contact {
             spare_reopened(&mut older, record, ctx);
         }
         Ok(Replaced { older, by_policy, ended: Ended::of(connection, peer, ctx) })
@@ -106,31 +112,61 @@ fn superseded(
     older
 }
 
-/// Returns the IKE SA that the peer replaces in a make-before-break reauthentication: one from the same outer address
-/// and port whose inner address it requests. Another device of that user may request the address too, because it had it
-/// before, but not from that port. An address has one holder (I9), so the old IKE SA ends at once.
-fn reauthenticated(
+/// Removes the IKE SAs from `older` that carry other networks than the login requests. Some sites open an IKE SA for each
+/// child. A request that will be refused conflicts with no Child SA. Neither does a login without a request (RFC 6023),
+/// unless the connection has only one pair of networks.
+fn spare_other_children(
+    older: &mut Vec<Arc<IkeRecord>>,
+    new: &IkeRecord,
+    connection: &Connection,
+    request: &Payloads,
+    ctx: &Context<'_>,
+) {
+    if !connection.pools.is_empty() || request.sa().is_none() && coexisting_max(connection) == 1 {
+        return;
+    }
+    let peer = dynamic_addresses(connection, new, &[], ctx);
+    let choose = || {
+        let (offer, ts_i, ts_r) = (request.sa()?, request.ts_i()?, request.ts_r()?);
+        negotiate::child(connection, offer, ts_i, ts_r, (new.path.local.ip(), &peer), false).ok()
+    };
+    let choice = choose();
+    let requested = choice.as_ref().map(|it| Networks {
+        child: &it.policy.name,
+        local: &it.local_ts,
+        remote: &it.remote_ts,
+    });
+    older.retain(|old| !can_coexist(connection, old, requested.into_iter()));
+}
+
+/// Returns the IKE SAs of a device that logs in again without a Delete, or in a make-before-break reauthentication: those at
+/// the same outer address and port that have an inner address, or were refused one. An address has one holder (I9), so
+/// they end at once.
+fn of_same_device(
     connection: &Connection,
     peer: &Identity,
     payloads: &Payloads,
     datagram: &Datagram,
     ctx: &Context<'_>,
-) -> Option<Arc<IkeRecord>> {
-    let request = payloads.config()?;
-    let requested = [true, false].into_iter().flat_map(|v4| requested_addresses(request, v4)).flatten();
-    let requested: Vec<IpAddr> = requested.filter(|ip| !ip.is_unspecified()).collect();
+) -> Vec<Arc<IkeRecord>> {
+    let Some(request) = payloads.config().filter(|_| !connection.pools.is_empty()) else { return Vec::new() };
+    let requested: Vec<_> =
+        [true, false].into_iter().flat_map(|v4| requested_addresses(request, v4)).collect();
     if requested.is_empty() || connection.is_unverified(peer) {
-        return None;
+        return Vec::new();
     }
     let nodes = Nodes::of(ctx);
-    ctx.sas_of_peer(&connection.name, peer).into_iter().find(|old| {
-        // A NAT may choose another port towards another node.
-        let left_node = old.path.peer.ip() == datagram.peer.ip()
-            && nodes.state(old.path.local.ip()) != NodeState::Serving;
+    let mut sas = ctx.sas_of_peer(&connection.name, peer);
+    sas.retain(|old| {
+        // A NAT may choose another port towards another node. Only the requested address identifies the device then.
+        let has_left_node = old.path.peer.ip() == datagram.peer.ip()
+            && nodes.state(old.path.local.ip()) != NodeState::Serving
+            && old.inner_addresses.iter().any(|ip| requested.contains(&Some(*ip)));
         old.phase == Phase::Established
-            && (left_node || [old.path.peer, old.ike_path().peer].contains(&datagram.peer))
-            && old.inner_addresses.iter().any(|ip| requested.contains(ip))
-    })
+            && (!old.inner_addresses.is_empty() || old.children.is_empty())
+            && (has_left_node || [old.path.peer, old.ike_path().peer].contains(&datagram.peer))
+    });
+    sas
 }
 
 /// Returns true if `other` was established after `attempt` started. The delayed or replayed IKE_AUTH of an abandoned

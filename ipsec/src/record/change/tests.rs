@@ -15,7 +15,7 @@ fn change(record: &IkeRecord, steps: Vec<Step>) -> Change {
 }
 
 fn apply(store: &Store, change: &Change) -> Result<Writes, Refusal> {
-    change.apply(limits::SMALLEST_BLOCK, &|spi| store.get(&spi).cloned())
+    change.apply(Sizes::of_cluster_version(1), &|spi| store.get(&spi).cloned())
 }
 
 #[test]

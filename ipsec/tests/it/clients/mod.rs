@@ -20,6 +20,7 @@ use crate::ca::Key;
 use crate::certificates::{Corp, start, trusting};
 use crate::common::lab::{CLIENT, Lab, client_config, net, policy};
 use crate::eap::{self, ANNA, PASSWORD, settle_with_takeovers};
+use crate::recovery;
 use profiles::{PROFILES, Profile, Quirk};
 
 const MINUTES: u64 = 600;
@@ -61,6 +62,29 @@ fn every_profile_stays_connected_for_ten_hours() {
     }
 }
 
+/// A client that refuses the gateway's rekey loses only its Child SA, and creates one again when it has traffic.
+#[test]
+fn every_profile_survives_a_drain_and_a_cold_start() {
+    let corp = Corp::new(Key::Rsa);
+    for profile in PROFILES {
+        println!("{}", profile.name);
+        let mut lab = Lab::with(gateway(profile, &corp));
+        let mut client = connect(&mut lab, profile, &corp);
+        lab.take_over_with(|endpoint, ctx| Some(endpoint.export(ctx)));
+        lab.pass(&mut client, MINUTE_MS);
+        lab.assert_in_sync(&client);
+
+        recovery::cold_start(&mut lab);
+        recovery::run(&mut lab, Some(&mut client), 5_000);
+        if profile.quirks.contains(&Quirk::RefusesPeerRekey) {
+            assert!(client.is_up() && client.children().is_empty());
+            lab.run(&mut client, ClientCommand::CreateChild);
+        }
+        recovery::assert_recovered(&lab, &client);
+        Packets::default().pass(&mut lab, &mut client);
+    }
+}
+
 /// Windows with default settings is refused unless the `legacy` proposals are configured.
 //= test IN-2
 //= test IK-30
@@ -82,7 +106,7 @@ fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
     for &word in profile.configured {
         let (ike, esp) = match word {
             "modern" => (suites::modern_ike(), suites::modern_esp()),
-            "legacy" => (suites::legacy_ike(), suites::legacy_esp()),
+            "legacy" => ([suites::legacy_ike(), suites::legacy_aead_ike()].concat(), suites::legacy_esp()),
             suite => {
                 (notation::known_ike(&notation::proposals(ProtocolId::IKE, &[suite])), suites::modern_esp())
             }
@@ -161,6 +185,9 @@ fn start_client(lab: &mut Lab, profile: &Profile, corp: &Corp) -> (Client, Vec<D
             widens_selectors: has(Quirk::WidensSelectors),
             keeps_proposal_number: has(Quirk::KeepsProposalNumber),
             requires_pfs: has(Quirk::RequiresPfs),
+            refuses_while_busy: has(Quirk::RefusesWhileBusy),
+            fails_on_rekey_ke: has(Quirk::FailsOnRekeyKe),
+            skips_message_ids: has(Quirk::SkipsMessageIds),
             refusal: has(Quirk::RefusesPeerRekey).then_some(refusal),
         },
         ..client_config("anna")

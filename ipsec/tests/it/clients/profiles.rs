@@ -32,6 +32,12 @@ pub enum Quirk {
     KeepsProposalNumber,
     /// Refuses Child SA rekeys that it did not initiate, with a private error notify.
     RefusesPeerRekey,
+    /// Refuses the gateway's requests while one of its own is unanswered.
+    RefusesWhileBusy,
+    /// Ends its session at a KE payload in the gateway's Child SA rekey.
+    FailsOnRekeyKe,
+    /// Accepts any message ID above the last one.
+    SkipsMessageIds,
     /// Requires PFS for every Child SA except the first.
     RequiresPfs,
     /// Is offered EAP-TLS first, and requests MSCHAPv2 with a Nak.
@@ -41,7 +47,10 @@ pub enum Quirk {
     Machine { fragments: usize },
 }
 
-use Quirk::{KeepsProposalNumber, Machine, Naks, RefusesPeerRekey, RequiresPfs, WidensSelectors};
+use Quirk::{
+    FailsOnRekeyKe, KeepsProposalNumber, Machine, Naks, RefusesPeerRekey, RefusesWhileBusy, RequiresPfs,
+    SkipsMessageIds, WidensSelectors,
+};
 
 const MODERN: &[&str] = &["modern"];
 const LEGACY: &[&str] = &["modern", "legacy"];
@@ -152,7 +161,7 @@ pub const PROFILES: &[Profile] = &[
         ..APPLE
     },
     Profile {
-        name: "Android 11 and later",
+        name: "Android 12 and later",
         configured: MODERN,
         ike: &[
             "aes256ctr-aes256-aes192ctr-aes192-aes128ctr-aes128-sha512-sha384-sha256-aesxcbc-aescmac-\
@@ -170,8 +179,23 @@ pub const PROFILES: &[Profile] = &[
         auth: "IDi IDr SA TSi TSr CPRQ(ADDR ADDR6 DNS DNS6) N(MOBIKE_SUP)",
         networks: &[],
         rekeys: (60, 120),
-        quirks: &[],
+        quirks: &[RefusesWhileBusy],
         expected: ("aes256gcm16-prfsha256-modp4096", "aes256gcm16"),
+    },
+    Profile {
+        name: "Android 11",
+        configured: LEGACY,
+        ike: &[
+            "aes256-aes192-aes128-sha512-sha384-sha256-aesxcbc-modp4096-modp3072-modp2048-prfaesxcbc-prfsha1",
+            "aes256gcm16-aes192gcm16-aes128gcm16-modp4096-modp3072-modp2048-prfaesxcbc-prfsha1",
+        ],
+        esp: &["aes256-aes192-aes128-sha512-sha384-sha256", "aes256gcm16-aes192gcm16-aes128gcm16"],
+        init: SITE_INIT,
+        auth: "IDi IDr SA TSi TSr CPRQ(ADDR ADDR6 DNS DNS6)",
+        networks: &[],
+        rekeys: (0, 120),
+        quirks: &[RefusesWhileBusy, FailsOnRekeyKe],
+        expected: ("aes256gcm16-prfsha1-modp4096", "aes256gcm16"),
     },
     Profile {
         name: "Libreswan",
@@ -187,7 +211,7 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: &["10.20.0.0/16"],
         rekeys: (470, 470),
-        quirks: &[],
+        quirks: &[SkipsMessageIds],
         expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
     },
     Profile {

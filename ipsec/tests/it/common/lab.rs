@@ -16,9 +16,10 @@ use ipsec::ike::{
     Action, Context, CrlWait, Decision, DropReason, Endpoint, Event, ExchangeResult, LogLoad, RadiusQuery,
     RadiusQueryError, SaCommand, Ticket,
 };
+use ipsec::limits::SMALLEST_BLOCK;
 use ipsec::policy::*;
 use ipsec::radius::AccessResponse;
-use ipsec::record::{Change, CloseReason, Guard, IkeRecord, Phase, Refusal, Tombstone};
+use ipsec::record::{Change, CloseReason, Guard, IkeRecord, Phase, Refusal, Sizes, Tombstone};
 use ipsec::types::*;
 use ipsec::wire::{ExchangeType, Header, NotifyType};
 
@@ -274,7 +275,8 @@ impl Lab {
         if change.guard != self.guard {
             return Err(Refusal::Deposed);
         }
-        let writes = change.apply(ipsec::limits::SMALLEST_BLOCK, &|spi| self.records.get(&spi).cloned())?;
+        let sizes = Sizes { first_block: SMALLEST_BLOCK, children_max: self.cluster.children_max() };
+        let writes = change.apply(sizes, &|spi| self.records.get(&spi).cloned())?;
         if change.steps.iter().any(|step| matches!(step, ipsec::record::Step::Requested(_))) {
             self.stale.requested.insert(change.spi);
         }

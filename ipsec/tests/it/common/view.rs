@@ -19,11 +19,18 @@ pub struct Cluster {
     pub behind_nat: bool,
     pub is_unfit: bool,
     pub is_before_version_3: bool,
+    pub is_before_version_5: bool,
     pub throttle: Throttle,
     pub quotas: Quotas,
     pub redirect: Option<GatewayId>,
     /// The routes that another connection has learned.
     pub learned: Vec<Network>,
+}
+
+impl Cluster {
+    pub fn children_max(&self) -> usize {
+        ipsec::limits::children_with_rekeys_max(if self.is_before_version_5 { 4 } else { 5 })
+    }
 }
 
 #[derive(Default)]
@@ -108,6 +115,9 @@ impl View for LabView<'_> {
     }
     fn supports_address_updates(&self) -> bool {
         !self.cluster.is_before_version_3
+    }
+    fn children_max(&self) -> usize {
+        self.cluster.children_max()
     }
     fn is_learned_elsewhere(&self, address: IpAddr, _: &str) -> bool {
         self.cluster.learned.iter().any(|network| network.contains(address))

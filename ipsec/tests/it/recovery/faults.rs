@@ -7,7 +7,7 @@ use ipsec::limits::recovery::CROWDED_FROM;
 use super::*;
 
 /// Returns a gateway after a cold start, and its clients, which are all sending.
-fn cold_start(count: usize) -> (Lab, Vec<Client>) {
+fn restarted(count: usize) -> (Lab, Vec<Client>) {
     let mut lab = Lab::new();
     lab.gateway.pools[0].addresses[0].prefix = 16;
     lab.gateway.connections[0].dpd_ms = 0;
@@ -42,7 +42,7 @@ fn working(lab: &Lab, clients: &[Client]) -> usize {
 /// The engine runs once a second, so the queue takes every turn to probe for longer than a minute.
 #[test]
 fn a_long_queue_does_not_stop_the_retransmissions_of_a_rekey() {
-    let (mut lab, mut clients) = cold_start(80);
+    let (mut lab, mut clients) = restarted(80);
     let (unlucky, mut lost) = (*lab.records.keys().next().unwrap(), 0);
     for _ in 0..120 {
         let mut requests = lab.sleep(1_000);
@@ -159,7 +159,7 @@ enum InFlight {
 #[test]
 fn no_tunnel_is_lost_under_random_faults() {
     for seed in 0..120 {
-        let (mut lab, mut clients) = cold_start(3);
+        let (mut lab, mut clients) = restarted(3);
         lab.hold = true;
         run_with_faults(&mut lab, &mut clients, seed);
         assert_eq!(

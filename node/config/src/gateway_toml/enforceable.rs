@@ -95,15 +95,18 @@ impl Compiler<'_> {
                     "connection {name:?} has {subnets} local networks; clients can be sent {SUBNETS_MAX}"
                 ));
             }
-            // A rekey needs room for one more Child SA.
-            if connection.children.len() >= CHILDREN_PER_IKE_SA {
-                let (count, limit) = (connection.children.len(), CHILDREN_PER_IKE_SA - 1);
+            // Before cluster version 5, a rekey needs the room of one Child SA.
+            let limit = CHILDREN_PER_IKE_SA - usize::from(self.dialect < Dialect::V5);
+            let count = connection.children.len();
+            if count > limit {
                 let text = format!("connection {name:?} has {count} children; one IKE SA carries {limit}");
                 if connection.starts_automatically() {
                     error(text)
                 } else {
                     warn(text)
                 };
+            } else if let Some(text) = left_out_pairs(connection, limit) {
+                warn(text).help("combine networks into larger ones, or split them over two connections");
             }
             let long_esp = connection.children.iter().any(|child| child.esp.len() > PROPOSALS_MAX);
             let known =
@@ -120,6 +123,30 @@ impl Compiler<'_> {
             }
         }
     }
+}
+
+/// Describes the pairs of networks of a site beyond the first `limit`, in the order in which they are requested.
+fn left_out_pairs(connection: &Connection, limit: usize) -> Option<String> {
+    let children = || connection.children.iter().filter(|_| connection.pools.is_empty());
+    let of_family = |all: &[Selector], v4| all.iter().filter(|it| it.start.is_ipv4() == v4).count();
+    let counts = children()
+        .flat_map(|it| [true, false].map(|v4| of_family(&it.local_ts, v4) * of_family(&it.remote_ts, v4)));
+    let count: usize = counts.sum();
+    let pairs = children().flat_map(|child| {
+        child
+            .local_ts
+            .iter()
+            .flat_map(move |local| child.remote_ts.iter().map(move |remote| (child, local, remote)))
+    });
+    let (child, local, remote) =
+        pairs.filter(|(_, local, remote)| local.start.is_ipv4() == remote.start.is_ipv4()).nth(limit)?;
+    Some(format!(
+        "connection {:?} has {count} pairs of networks, and one IKE SA carries {limit} child SAs: if the peer needs one for \
+         each pair, the last {} get none; the first of them is {local} to {remote} in child {:?}",
+        connection.name,
+        count - limit,
+        child.name
+    ))
 }
 
 #[cfg(test)]
@@ -144,6 +171,22 @@ mod tests {
                 &format!("[connections.c.children.n{n}]\nlocal_ts = {local_ts}\nremote_ts = {remote_ts}\n");
         }
         GatewaySource { toml, ..GatewaySource::default() }
+    }
+
+    #[test]
+    fn pairs_beyond_the_limit_of_an_ike_sa_are_named() {
+        let warnings = |local| {
+            let source =
+                source("addresses = \"10.99.0.0/16\"", "", &[(networks(local, 10), networks(8, 20))]);
+            let gateway = compile(&source.with_dialect(ipsec::policy::Dialect::V5), 1).unwrap();
+            super::left_out_pairs(&gateway.connections[0], super::CHILDREN_PER_IKE_SA)
+        };
+        assert_eq!(warnings(8), None);
+        let text = warnings(9).unwrap();
+        assert!(
+            text.contains("the last 8 get none; the first of them is 10.10.8.0/24 to 10.20.0.0/24"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Cluster time, which every node uses for log timestamps, ages and lifetimes (CL-53).
 //!
 //! ```text
-//!   clocks of all members ──> median ──┐ slewed
-//!   local monotonic clock ─────────────┴──────> ClusterClock::utc ──> proposals, ages, certificates
+//!   clocks of all members ──> median ──┬──────> ClusterClock::certificate_time ──> certificates, CRLs
+//!                                      │ slewed
+//!   local monotonic clock ─────────────┴──────> ClusterClock::utc ──> proposals, ages
 //! ```
 //!
 //! A new owner computes an SA's age from a timestamp that another node wrote. With local clocks, a node that is hours
@@ -11,6 +12,8 @@
 //! clocks (`tasks::time_sync`), by at most 10% of real time. Changes to a minority of the clocks do not affect
 //! it. If a majority is stepped, nothing expires before 90% of its lifetime. Only an error of a day or more is
 //! corrected in one step.
+//!
+//! The dates in certificates come from other clocks, so they are compared with the median itself.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -33,7 +36,13 @@ const UNKNOWN: Offset = 0;
 
 /// The cluster time. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterClock(Arc<AtomicI64>);
+pub struct ClusterClock(Arc<Offsets>);
+
+#[derive(Debug, Default)]
+struct Offsets {
+    slewed: AtomicI64,
+    median: AtomicI64,
+}
 
 impl ClusterClock {
     /// Returns milliseconds since the Unix epoch. Uses the local clock until the cluster's offset is known.
@@ -43,18 +52,33 @@ impl ClusterClock {
         Millis(SystemClock.now().0.saturating_add_signed(offset))
     }
 
-    /// Returns `utc` in seconds, the unit of certificates and CRLs.
-    pub fn utc_s(&self) -> i64 {
-        i64::try_from(self.utc().0 / 1_000).unwrap_or(i64::MAX)
+    /// Returns the median of the members' clocks, or `utc` until a majority of them is known.
+    pub fn certificate_time(&self) -> Millis {
+        self.median()
+            .map_or_else(|| self.utc(), |offset| Millis(SystemClock.now().0.saturating_add_signed(offset)))
+    }
+
+    /// Returns `certificate_time` in seconds, the unit of certificates and CRLs.
+    pub fn certificate_time_s(&self) -> i64 {
+        i64::try_from(self.certificate_time().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
+    /// Returns the offset of the median, or `None` until a majority of the clocks is known.
+    pub fn median(&self) -> Option<Offset> {
+        Some(self.0.median.load(Relaxed)).filter(|offset| *offset != UNKNOWN)
+    }
+
+    pub fn set_median(&self, offset: Offset) {
+        self.0.median.store(offset, Relaxed);
     }
 
     /// Returns `None` until the offset is known.
     pub fn offset(&self) -> Option<Offset> {
-        Some(self.0.load(Relaxed)).filter(|offset| *offset != UNKNOWN)
+        Some(self.0.slewed.load(Relaxed)).filter(|offset| *offset != UNKNOWN)
     }
 
     pub fn set(&self, offset: Offset) {
-        self.0.store(offset, Relaxed);
+        self.0.slewed.store(offset, Relaxed);
     }
 }
 

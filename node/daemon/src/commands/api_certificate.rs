@@ -34,6 +34,6 @@ impl Daemon {
             return self.api_certificates.load(files).await;
         }
         let state = self.member()?.state();
-        self.api_certificates.issue(&self.config, &state, self.clock.utc(), local).await
+        self.api_certificates.issue(&self.config, &state, self.clock.certificate_time(), local).await
     }
 }

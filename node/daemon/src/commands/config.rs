@@ -91,8 +91,8 @@ impl ConfigStore for Daemon {
         let cluster = self.member()?;
         let wanted = StatsRequest { host: true, ..StatsRequest::default() };
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
-        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
-        let (paths, now_s) = (PathReports::new(&state, &nodes), self.clock.utc_s());
+        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.certificate_time());
+        let (paths, now_s) = (PathReports::new(&state, &nodes), self.clock.certificate_time_s());
         blocking(move || {
             let (impact, mut notices) = impact(&state, &old, &new, utc);
             notices.extend(paths.notices(&old, &new, now_s));
@@ -255,7 +255,7 @@ impl Daemon {
         let mut revoked = Vec::new();
         for record in state.records() {
             if state.segment(record.segment()).owner.is_none_or(|owner| !upgraded.contains(&owner.node)) {
-                match admission::deletion(&gateway, record, self.clock.utc()) {
+                match admission::deletion(&gateway, record, self.clock.certificate_time()) {
                     Some(Deletion::Ike(_)) => revoked.push(SaRef::Ike(record.spi)),
                     Some(Deletion::Children(children)) => {
                         revoked.extend(children.into_iter().map(SaRef::Child))

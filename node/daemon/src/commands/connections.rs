@@ -3,16 +3,21 @@
 
 use std::sync::Arc;
 
-use ipsec::policy::Gateway;
+use ipsec::ike;
+use ipsec::limits::CHILDREN_PER_IKE_SA;
+use ipsec::policy::{Connection, Gateway};
 use node_api::Unanswered;
 use node_api::connections::{ConnectionStatus, Connections};
 use node_control::{ControlResult, Handle, call};
 use node_observe::Observe;
 use raft::Cluster;
+use raft::state::State;
 
 use super::fan_out::OLDER_RELEASE;
 use crate::cluster::method;
 use crate::daemon::Daemon;
+use crate::segment::notices::usable_sas;
+use crate::segment::view::sas_of;
 use crate::tasks::health::connections::check;
 
 impl Handle<call::Connections> for Daemon {
@@ -47,7 +52,17 @@ fn list(observe: &Observe, gateway: &Arc<Gateway>, cluster: &Cluster) -> Vec<Con
     let counted = gateway.connections.iter().zip(observe.metrics().usage().cluster_sas(gateway));
     let listed = counted.filter_map(|(connection, sas)| {
         let status = observe.connections().status(&connection.name)?;
-        Some(ConnectionStatus { ike_sas: sas.ike, child_sas: sas.children, ..status })
+        // One IKE SA is full only with this many, so most connections are not compared.
+        let may_be_full = connection.pools.is_empty() && sas.children + 1 >= CHILDREN_PER_IKE_SA as u64;
+        let left_out = if may_be_full { left_out(&cluster.state(), gateway, connection) } else { Vec::new() };
+        Some(ConnectionStatus { ike_sas: sas.ike, child_sas: sas.children, left_out, ..status })
     });
     listed.collect()
+}
+
+/// Describes the children and pairs of networks for which an IKE SA of `connection` has no room.
+fn left_out(state: &State, gateway: &Gateway, connection: &Connection) -> Vec<String> {
+    let full =
+        sas_of(state, &connection.name, None).find(|it| !it.may_request_child(state.sizes().children_max));
+    full.map(|it| ike::missing_networks(gateway, connection, it, &usable_sas(state, it))).unwrap_or_default()
 }

@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use ipsec::ike::{Notice, NoticeKind, StartTrigger};
-use ipsec::limits::CHILDREN_PER_IKE_SA;
+use ipsec::ike::{Notice, NoticeKind};
 use ipsec::policy::Identity;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
@@ -69,13 +68,13 @@ impl Handle<call::Initiate> for Daemon {
             let owner = state.segment(record.segment()).owner;
             initiated |= started || !names.is_empty();
             if !names.is_empty() {
-                if record.children.len() + 1 >= CHILDREN_PER_IKE_SA {
+                if !record.may_request_child(state.sizes().children_max) {
                     return Err(failed(format!(
                         "its IKE SA has no room for the rest of {}",
                         names.join(", ")
                     )));
                 }
-                let kind = NoticeKind::RequestChildren { names, by_administrator: true };
+                let kind = NoticeKind::RequestChildren { names, by_administrator: true, packet: None };
                 let notice = Notice { connection: connection.clone(), spi: record.spi, kind };
                 let result = notices::send(&self.rpc, &state, notice).await.map_err(|error| {
                     match owner.and_then(|owner| state.members().get(owner.node)) {
@@ -113,8 +112,7 @@ impl Handle<call::Initiate> for Daemon {
 /// Makes the engine initiate the connection's IKE SA, regardless of its backoff.
 async fn start(mailbox: &Mailbox<Message>, connection: &str) -> ControlResult<()> {
     let (answer, accepted) = oneshot::channel();
-    let caller = StartTrigger::Administrator;
-    mailbox.send(Message::Start { connection: connection.to_owned(), caller, answer: Some(answer) }).await;
+    mailbox.send(Message::Start { connection: connection.to_owned(), answer }).await;
     match accepted.await {
         Ok(true) => Ok(()),
         _ => Err(UserError::failed(format!("the owner of {connection} has just changed")).hint("try again")),

@@ -65,8 +65,11 @@ impl Daemon {
             )
         })?;
         let state = self.member()?.state();
-        let now_s =
-            record::issue_time(state.certificates().iter(), &request.name, self.clock.utc().0 / 1_000);
+        let now_s = record::issue_time(
+            state.certificates().iter(),
+            &request.name,
+            self.clock.certificate_time().0 / 1_000,
+        );
         let issue = move || {
             let authority = Authority::load(ca.certificates.as_bytes(), ca.key.as_bytes());
             authority.map_err(UserError::failed)?.issue(&request, now_s)
@@ -81,7 +84,7 @@ impl Daemon {
     pub(super) async fn record_certificates(&self, records: &[IssuedCertificate]) -> ControlResult<()> {
         let cluster = self.member()?;
         for part in records.chunks(CERTIFICATES_PER_COMMAND_MAX) {
-            let at = self.clock.utc().0 / 1_000;
+            let at = self.clock.certificate_time().0 / 1_000;
             let command = Command::RecordCertificates(RecordCertificates { certificates: part.to_vec(), at });
             cluster.propose(command).await.map_err(|error| match error {
                 ProposeError::Refused(Refusal::VersionTooLow { .. }) => proposal_error(error).hint("pontoon upgrade"),

@@ -65,7 +65,7 @@ impl Daemon {
     ) -> ControlResult<()> {
         let trusted = gateway.connection(connection).and_then(|it| it.remote_auth.trust_store());
         let verified = trusted
-            .map(|trusted| trusted.verify(chain, &[CLIENT_AUTH], self.clock.utc().0 / 1_000));
+            .map(|trusted| trusted.verify(chain, &[CLIENT_AUTH], self.clock.certificate_time().0 / 1_000));
         verified.transpose().map(drop).map_err(|why| {
             UserError::usage(format!(
                 "connection {connection} does not accept the certificates that the cluster issues"

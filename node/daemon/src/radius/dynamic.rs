@@ -217,7 +217,8 @@ impl<S: Sessions> RequestHandler<S> {
             }
         }
         let (demand, radius) = opened?;
-        let now = self.cluster_clock.utc();
+        // Like the dates in a certificate, the timestamp comes from another machine's clock.
+        let now = self.cluster_clock.certificate_time();
         if demand.at.is_some_and(|at| u128::from(at.0.abs_diff(now.0)) > REPLAY_WINDOW.as_millis()) {
             return Err(DiscardReason::Stale);
         }

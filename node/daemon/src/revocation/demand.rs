@@ -61,7 +61,7 @@ impl CrlUpdater {
 
     fn needed_urls(&self, missing: &MissingCrl) -> Vec<String> {
         let (revocations, issuer) = (self.gateway.load().revocations.clone(), IssuerId::of(&missing.issuer));
-        match revocations.coverage(issuer, &missing.certificate, self.cluster_clock.utc_s()) {
+        match revocations.coverage(issuer, &missing.certificate, self.cluster_clock.certificate_time_s()) {
             Coverage::NoBase => [missing.urls.clone(), missing.delta_urls.clone()].concat(),
             Coverage::OutdatedBase => [missing.urls.clone(), self.outdated_bases(issuer)].concat(),
             Coverage::NoDelta => revocations.delta_urls(issuer, &missing.certificate),
@@ -71,7 +71,8 @@ impl CrlUpdater {
 
     /// Returns the URLs of this CA's base CRLs that are too old for their delta CRL.
     pub(super) fn outdated_bases(&self, issuer: IssuerId) -> Vec<String> {
-        let (lists, now_s) = (self.gateway.load().revocations.lists_of(issuer), self.cluster_clock.utc_s());
+        let (lists, now_s) =
+            (self.gateway.load().revocations.lists_of(issuer), self.cluster_clock.certificate_time_s());
         let own = self.cache().all().into_iter().filter(|(_, it)| it.list.issuer() == issuer);
         own.filter(|(_, it)| it.list.coverage(&lists, now_s) == Coverage::OutdatedBase)
             .map(|(url, _)| url)

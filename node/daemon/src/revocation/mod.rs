@@ -294,7 +294,7 @@ impl CrlUpdater {
         let gateway = self.gateway.load().clone();
         if gateway.revision > 0 {
             // A learned URL that has never worked, or whose CA has expired, is kept only if a peer names it again.
-            let now_s = self.cluster_clock.utc_s();
+            let now_s = self.cluster_clock.certificate_time_s();
             let is_awaited = |url: &String| {
                 self.waiting
                     .iter()
@@ -361,7 +361,7 @@ impl CrlUpdater {
                 self.fetches.get(url).is_some_and(|state| now.duration_since(state.since) < health::GRACE);
             is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
         };
-        let (responders, now_s) = (self.ocsp_failures.messages(), self.cluster_clock.utc_s());
+        let (responders, now_s) = (self.ocsp_failures.messages(), self.cluster_clock.certificate_time_s());
         health::check(&self.observe, &gateway, &sources, responders, now_s, is_available);
         if self.fetches.is_empty() && gateway.crl_discovery.is_none() {
             return;

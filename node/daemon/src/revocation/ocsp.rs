@@ -150,7 +150,9 @@ impl OcspClient {
         let _permit = permits.acquire().await;
         let (MissingCrl { responders, issuer, anchor, .. }, link) =
             (&request.missing, request.missing.link());
-        if request.settled.is_closed() || !self.cache().statuses().is_due(&link, self.cluster_clock.utc_s()) {
+        if request.settled.is_closed()
+            || !self.cache().statuses().is_due(&link, self.cluster_clock.certificate_time_s())
+        {
             return;
         }
         let answer = self.ask(responders, issuer, &link).await;
@@ -189,7 +191,7 @@ impl OcspClient {
         let statuses = self.cache().statuses();
         let is_revoked = || statuses.get(link).is_some_and(|status| status.is_revoked);
         let was_revoked = is_revoked();
-        statuses.record(link, answer, self.cluster_clock.utc_s());
+        statuses.record(link, answer, self.cluster_clock.certificate_time_s());
         if is_revoked() && !was_revoked {
             self.updated.notify_one();
         }
@@ -237,7 +239,8 @@ impl OcspClient {
         link: &PathLink,
     ) -> Result<OcspStatus, (String, bool)> {
         let address = HttpUrl::parse(url).map_err(|(why, _)| (why, true))?;
-        let (revocations, now_s) = (self.gateway.load().revocations.clone(), self.cluster_clock.utc_s());
+        let (revocations, now_s) =
+            (self.gateway.load().revocations.clone(), self.cluster_clock.certificate_time_s());
         let response = query(&address, (issuer, &link.serial[..]), &revocations, now_s).await;
         let response = response.map_err(|error| (error.to_string(), true))?;
         response.map_err(|error| {
@@ -267,7 +270,7 @@ impl OcspClient {
         let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
         let others = Vec::from_iter((self.fetch_order)().others.into_iter().map(|(node, _)| node));
         let responses = self.rpc.call_all(others, method::OCSP, request, RPC_TIMEOUT).await;
-        let now_s = self.cluster_clock.utc_s();
+        let now_s = self.cluster_clock.certificate_time_s();
         let usable =
             responses.into_values().filter(|it| it.is_known && (it.is_revoked || now_s < it.next_update));
         let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =

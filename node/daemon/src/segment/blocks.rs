@@ -11,7 +11,7 @@ use super::commits::{Completion, resolve_unknown};
 /// Maximum Child SAs in one request for sequence numbers.
 const RESERVE_BATCH_MAX: usize = 256;
 
-const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH_MAX);
+const _: () = assert!(limits::CHILDREN_WITH_REKEYS_MAX <= RESERVE_BATCH_MAX);
 
 impl SegmentActor {
     /// Queues a request for sequence numbers. The latest request for each direction wins.

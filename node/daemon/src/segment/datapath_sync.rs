@@ -56,8 +56,8 @@ impl SegmentActor {
         if let Some(record) = record {
             let (gateway, stats) =
                 (self.context.gateway.load(), self.context.worker.segment_stats(spi.segment()));
-            let now =
-                Installed::new(record, state, &gateway, self.context.cluster_clock.utc()).suspending(expired);
+            let now = Installed::new(record, state, &gateway, self.context.cluster_clock.certificate_time())
+                .suspending(expired);
             let worker_counters = self.context.worker_counters(spi.segment());
             let installs = now.installs(before.as_ref(), state, &gateway, &stats, &worker_counters);
             commands.extend(installs.into_iter().map(|install| WorkerCommand::Install(Box::new(install))));
@@ -82,9 +82,11 @@ impl SegmentActor {
     }
 
     /// Handles ESP for a Child SA that the worker lacks. If the SA is stale, its peer is waiting, so recover it first.
-    pub(super) fn unknown_spi(&mut self, child: ChildSpi) {
+    pub(super) fn unknown_spi(&mut self, child: ChildSpi, peer: std::net::IpAddr) {
         if let Some(ike) = self.context.cluster.state().find_child(child).map(|(record, _)| record.spi) {
             self.engine(|endpoint, ctx| endpoint.prioritize_recovery(ike, ctx));
+        } else {
+            self.endpoint.unknown_child(child, peer);
         }
     }
 

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use ipsec::datagram::Datagram;
 use ipsec::esp;
-use ipsec::ike::{self, SaCommand, StartTrigger};
+use ipsec::ike::{self, SaCommand};
 use ipsec::types::{ChildSpi, EspSeq, Segment};
-use node_datapath::traps::Trap;
+use node_datapath::traps::Triggered;
 use node_datapath::{Reports, WorkerReport};
 use node_observe::{Observe, Queue};
 use raft::state::BlockRequest;
@@ -81,13 +81,9 @@ impl Dispatcher {
 
     /// Requests the initiation of connections for which packets are waiting. If a mailbox is full, the next packet
     /// retries.
-    fn initiate_trapped(&self, traps: Vec<Trap>) {
+    fn initiate_trapped(&self, traps: Vec<Triggered>) {
         for trap in traps {
-            let start = Message::Start {
-                connection: trap.connection.to_string(),
-                caller: StartTrigger::Packet,
-                answer: None,
-            };
+            let start = Message::Unserved(Box::new(trap.clone()));
             if let Some(mailbox) = self.mailboxes.get(trap.segment)
                 && mailbox.try_send(start).is_err()
             {
@@ -126,8 +122,10 @@ impl Dispatcher {
                 esp::Event::UnknownSpi { child, peer } => {
                     tracing::info!(reason = "unknown_spi", %child, %peer, "packet refused");
                     // Only a hint, so it may be dropped if the mailbox is full.
-                    let _ =
-                        self.mailboxes.get(child.segment()).map(|to| to.try_send(Message::UnknownSpi(child)));
+                    let _ = self
+                        .mailboxes
+                        .get(child.segment())
+                        .map(|to| to.try_send(Message::UnknownSpi(child, peer.ip())));
                 }
                 esp::Event::Active { child } => active.entry(child.segment()).or_default().push(child),
                 esp::Event::FirstInbound { .. } => {}

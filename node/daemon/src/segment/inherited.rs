@@ -44,7 +44,7 @@ impl Inherited {
             state: context.cluster.state(),
             migrated,
             since,
-            utc: context.cluster_clock.utc(),
+            utc: context.cluster_clock.certificate_time(),
             gateway: context.gateway.load().clone(),
             stats: context.worker.segment_stats(segment),
             worker_counters: context.worker_counters(segment),

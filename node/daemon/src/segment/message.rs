@@ -1,8 +1,9 @@
 //! The messages of a segment's actor.
 
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Notice, SaCommand, StartTrigger};
+use ipsec::ike::{Notice, SaCommand};
 use ipsec::types::{ChildSpi, Spi};
+use node_datapath::traps::Triggered;
 use raft::state::{BlockRequest, NodeId};
 use tokio::sync::oneshot;
 
@@ -25,15 +26,16 @@ pub enum Message {
         local: std::net::SocketAddr,
         peer: std::net::SocketAddr,
     },
-    /// The SPI of a sampled ESP packet for which the worker has no SA.
-    UnknownSpi(ChildSpi),
+    /// The SPI and the source of a sampled ESP packet for which the worker has no SA.
+    UnknownSpi(ChildSpi, std::net::IpAddr),
     Command(SaCommand, Option<oneshot::Sender<bool>>),
-    /// Requests the initiation of a connection in this segment.
+    /// An administrator's request to initiate a connection of this segment.
     Start {
         connection: String,
-        caller: StartTrigger,
-        answer: Option<oneshot::Sender<bool>>,
+        answer: oneshot::Sender<bool>,
     },
+    /// A packet for a connection of this segment has no SA.
+    Unserved(Box<Triggered>),
     Notice(Box<Notice>),
     /// Closes the segment for a planned move to another node. This is the actor's last message.
     Close {

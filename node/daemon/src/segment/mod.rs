@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::rng::OsRng;
-use ipsec::ike::{Action, Context, CrlWait, Endpoint, RadiusQuery, SilenceQuery};
+use ipsec::ike::{Action, Context, CrlWait, Endpoint, RadiusQuery, SilenceQuery, StartTrigger};
 use ipsec::record::Guard;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::WorkerCommand;
@@ -292,16 +292,21 @@ impl SegmentActor {
                 }
             }
             Message::Active(children) => self.accounts.on_active(&self.context.cluster.state(), &children),
-            Message::UnknownSpi(child) => self.unknown_spi(child),
+            Message::UnknownSpi(child, peer) => self.unknown_spi(child, peer),
             Message::Command(command, answer) => {
                 let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));
                 self.hurry();
                 // The requester may be gone.
                 let _ = answer.map(|answer| answer.send(accepted));
             }
-            Message::Start { connection, caller, answer } => {
-                let accepted = self.engine(|endpoint, ctx| endpoint.start(&connection, caller, ctx));
-                let _ = answer.map(|answer| answer.send(accepted));
+            Message::Start { connection, answer } => {
+                let accepted = self
+                    .engine(|endpoint, ctx| endpoint.start(&connection, StartTrigger::Administrator, ctx));
+                // The requester may be gone.
+                let _ = answer.send(accepted);
+            }
+            Message::Unserved(it) => {
+                self.engine(|endpoint, ctx| endpoint.unserved(&it.connection, it.packet, it.is_trapped, ctx));
             }
             Message::Notice(notice) => self.engine(|endpoint, ctx| endpoint.notice(*notice, ctx)),
             Message::ReportBytes(spis) => self.meters.report(&self.context, spis),
@@ -414,6 +419,7 @@ fn engine<T>(
         throttle: Some(&context.throttle),
         quotas: Some(&context.quotas),
         monitor: Some(&context.monitor),
+        clock: Some(&context.cluster_clock),
     };
     let now = SystemClock.now();
     let utc = context.cluster_clock.utc();

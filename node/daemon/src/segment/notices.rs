@@ -2,11 +2,12 @@
 //!
 //! A node of an earlier release has no handler, so the IKE SAs and connections that it owns are not repaired.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use ipsec::ike::{self, Notice, NoticeKind};
+use ipsec::ike::{self, Notice, NoticeKind, TriggerPacket};
 use ipsec::policy::Gateway;
-use ipsec::record::Phase;
+use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Spi;
 use node_observe::Event;
 use raft::state::State;
@@ -17,7 +18,7 @@ use super::view::sas_of;
 use super::{Message, NodeContext};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
-use crate::proto::{NoticeRequest, NoticeResponse};
+use crate::proto::{NoticePacket, NoticeRequest, NoticeResponse};
 
 /// The time for which the handler waits for the result of an administrator's request.
 const RESULT_WAIT: Duration = Duration::from_secs(3);
@@ -74,10 +75,14 @@ pub fn register_handler(context: &NodeContext, mailboxes: Mailboxes) {
 /// Returns the names of the children that the peer of this IKE SA lacks, or `None` if the SA or its connection is gone.
 pub fn incomplete_children(state: &State, gateway: &Gateway, spi: Spi) -> Option<Vec<String>> {
     let record = state.record(spi)?;
-    let sas = sas_of(state, &record.connection, Some(&record.peer_id));
-    let sas: Vec<_> =
-        sas.filter(|sa| sa.phase == Phase::Established && !state.stale().has_ike(sa.spi)).cloned().collect();
+    let sas = usable_sas(state, record);
     Some(ike::incomplete_children(gateway, gateway.connection(&record.connection)?, record, &sas))
+}
+
+/// Returns the established IKE SAs of the peer of `record` that are not stale.
+pub fn usable_sas(state: &State, record: &IkeRecord) -> Vec<Arc<IkeRecord>> {
+    let sas = sas_of(state, &record.connection, Some(&record.peer_id));
+    sas.filter(|sa| sa.phase == Phase::Established && !state.stale().has_ike(sa.spi)).cloned().collect()
 }
 
 /// Returns the reason if `event` reports a failed request of ours for this connection.
@@ -92,27 +97,59 @@ const OPENED: u32 = 1;
 const UNRESPONSIVE: u32 = 2;
 const CHILDREN: u32 = 3;
 const BY_ADMINISTRATOR: u32 = 4;
+const CHECK: u32 = 5;
+const RECLAIM: u32 = 6;
 
 fn encode(Notice { connection, spi, kind }: Notice) -> NoticeRequest {
-    let (kind, children) = match kind {
-        NoticeKind::Opened => (OPENED, Vec::new()),
-        NoticeKind::Unresponsive => (UNRESPONSIVE, Vec::new()),
-        NoticeKind::RequestChildren { names, by_administrator: false } => (CHILDREN, names),
-        NoticeKind::RequestChildren { names, by_administrator: true } => (BY_ADMINISTRATOR, names),
-    };
-    NoticeRequest { connection, spi: spi.0, kind, children }
+    let of_kind = |kind| NoticeRequest { connection, spi: spi.0, kind, ..NoticeRequest::default() };
+    match kind {
+        NoticeKind::Opened => of_kind(OPENED),
+        NoticeKind::Unresponsive => of_kind(UNRESPONSIVE),
+        NoticeKind::Check => of_kind(CHECK),
+        NoticeKind::Reclaim => of_kind(RECLAIM),
+        NoticeKind::RequestChildren { names, by_administrator, packet } => NoticeRequest {
+            children: names,
+            packet: packet.map(encode_packet),
+            ..of_kind(if by_administrator { BY_ADMINISTRATOR } else { CHILDREN })
+        },
+    }
 }
 
-fn decode(NoticeRequest { connection, spi, kind, children }: NoticeRequest) -> Option<Notice> {
+fn decode(NoticeRequest { connection, spi, kind, children, packet }: NoticeRequest) -> Option<Notice> {
     let kind = match kind {
         OPENED => NoticeKind::Opened,
         UNRESPONSIVE => NoticeKind::Unresponsive,
-        CHILDREN | BY_ADMINISTRATOR => {
-            NoticeKind::RequestChildren { names: children, by_administrator: kind == BY_ADMINISTRATOR }
-        }
+        CHECK => NoticeKind::Check,
+        RECLAIM => NoticeKind::Reclaim,
+        CHILDREN | BY_ADMINISTRATOR => NoticeKind::RequestChildren {
+            names: children,
+            by_administrator: kind == BY_ADMINISTRATOR,
+            packet: packet.as_ref().and_then(decode_packet),
+        },
         _ => return None,
     };
     Some(Notice { connection, spi: Spi(spi), kind })
+}
+
+fn encode_packet(packet: TriggerPacket) -> NoticePacket {
+    let (source_port, destination_port) = packet.ports.unzip();
+    NoticePacket {
+        source: packet.source.to_string(),
+        destination: packet.destination.to_string(),
+        protocol: packet.protocol.into(),
+        source_port: source_port.map(u32::from),
+        destination_port: destination_port.map(u32::from),
+    }
+}
+
+fn decode_packet(packet: &NoticePacket) -> Option<TriggerPacket> {
+    let port = |port: Option<u32>| u16::try_from(port?).ok();
+    Some(TriggerPacket {
+        source: packet.source.parse().ok()?,
+        destination: packet.destination.parse().ok()?,
+        protocol: packet.protocol.try_into().ok()?,
+        ports: port(packet.source_port).zip(port(packet.destination_port)),
+    })
 }
 
 #[cfg(test)]
@@ -121,9 +158,21 @@ mod tests {
 
     #[test]
     fn kinds_keep_their_numbers() {
-        let children =
-            |by_administrator| NoticeKind::RequestChildren { names: vec!["net".into()], by_administrator };
-        let kinds = [NoticeKind::Opened, NoticeKind::Unresponsive, children(false), children(true)];
+        let (source, destination) = ([10, 10, 0, 1].into(), [10, 20, 2, 5].into());
+        let packet = TriggerPacket { source, destination, protocol: 6, ports: Some((40_000, 22)) };
+        let children = |by_administrator, packet| NoticeKind::RequestChildren {
+            names: vec!["net".into()],
+            by_administrator,
+            packet,
+        };
+        let kinds = [
+            NoticeKind::Opened,
+            NoticeKind::Unresponsive,
+            children(false, Some(packet)),
+            children(true, None),
+            NoticeKind::Check,
+            NoticeKind::Reclaim,
+        ];
         for (number, kind) in (1_u32..).zip(kinds) {
             let notice = Notice { connection: "branch".into(), spi: Spi(7), kind };
             let request = encode(notice.clone());

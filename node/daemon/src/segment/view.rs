@@ -16,6 +16,7 @@ use raft::state::State;
 use tokio::sync::Notify;
 
 use super::{NodeContext, own_addresses};
+use crate::cluster::time::ClusterClock;
 use crate::failover::monitor::PeerMonitor;
 
 /// Inner addresses in this node's pending proposals. Without this reservation, two segments deciding concurrently could
@@ -93,6 +94,7 @@ pub struct SegmentView<'a> {
     pub throttle: Option<&'a Throttle>,
     pub quotas: Option<&'a Quotas>,
     pub monitor: Option<&'a PeerMonitor>,
+    pub clock: Option<&'a ClusterClock>,
     /// Only with `steering = "own"`.
     pub own: Option<&'a NodeContext>,
 }
@@ -194,6 +196,14 @@ impl View for SegmentView<'_> {
 
     fn supports_address_updates(&self) -> bool {
         self.state.cluster().is_some_and(|it| Dialect::of_cluster_version(it.version) >= Dialect::V3)
+    }
+
+    fn children_max(&self) -> usize {
+        self.state.sizes().children_max
+    }
+
+    fn certificate_time(&self) -> Option<Millis> {
+        self.clock.map(ClusterClock::certificate_time)
     }
 
     /// A tunnel can move to a node behind a NAT, even to one that joins later.

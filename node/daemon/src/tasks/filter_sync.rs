@@ -11,6 +11,7 @@ use ipsec::types::{Epoch, Segment, Spi};
 use node_config::active::CurrentGateway;
 use node_datapath::destinations::ChildRoutes;
 use node_datapath::directory::Directory;
+use node_datapath::narrowed::NarrowedChildren;
 use node_datapath::traps::Trap;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
@@ -44,7 +45,9 @@ pub async fn run(
         filter,
         directory,
         cluster,
+        gateway: gateway.clone(),
         routes: ChildRoutes::default(),
+        narrowed: NarrowedChildren::default(),
         opened: IncomingSegments::default(),
         known: BTreeSet::new(),
     };
@@ -55,7 +58,7 @@ pub async fn run(
         while let Err(error) = done {
             observe.raise(HealthCode::SteeringFilter, error.to_string());
             tokio::time::sleep(REBUILD_DELAY).await;
-            done = sync.rebuild(&Trap::from_config(&gateway.load()));
+            done = sync.rebuild();
         }
         observe.clear(HealthCode::SteeringFilter);
         done = tokio::select! {
@@ -88,23 +91,25 @@ struct FilterSync {
     filter: Filter,
     directory: Directory,
     cluster: Cluster,
+    gateway: CurrentGateway,
     routes: ChildRoutes,
+    narrowed: NarrowedChildren,
     opened: IncomingSegments,
     known: BTreeSet<Spi>,
 }
 
 impl FilterSync {
-    fn rebuild(&mut self, traps: &[Trap]) -> io::Result<()> {
+    fn rebuild(&mut self) -> io::Result<()> {
         self.filter.clear()?;
-        self.sync_traps(traps)?;
         self.sync_all()
     }
 
     fn reconfigure(&mut self, gateway: &Gateway) -> io::Result<()> {
         if self.routes.update(gateway) {
-            self.sync_all()?;
+            return self.sync_all();
         }
-        self.sync_traps(&Trap::from_config(gateway))
+        self.narrowed.reload(&self.cluster.state(), gateway);
+        self.sync_traps()
     }
 
     fn sync_all(&mut self) -> io::Result<()> {
@@ -112,7 +117,9 @@ impl FilterSync {
         self.sync_owned(&state)?;
         let now: BTreeSet<Spi> = state.records().map(|record| record.spi).collect();
         let gone: Vec<Spi> = self.known.difference(&now).copied().collect();
-        self.sync_networks(&state, gone.into_iter().chain(now))
+        self.sync_networks(&state, gone.into_iter().chain(now))?;
+        self.narrowed.reload(&state, &self.gateway.load());
+        self.sync_traps()
     }
 
     fn on_applied(&mut self, touched: &[Touched]) -> io::Result<()> {
@@ -124,7 +131,8 @@ impl FilterSync {
             Touched::Ike(spi) => Some(*spi),
             _ => None,
         });
-        self.sync_networks(&state, spis)
+        self.sync_networks(&state, spis.clone())?;
+        if self.narrowed.update(&state, &self.gateway.load(), spis) { self.sync_traps() } else { Ok(()) }
     }
 
     fn handle_request(&mut self, FilterRequest { segments, open, done }: FilterRequest) -> io::Result<()> {
@@ -142,7 +150,9 @@ impl FilterSync {
     }
 
     /// Steers traffic that has no SA to the node that initiates its connection.
-    fn sync_traps(&mut self, traps: &[Trap]) -> io::Result<()> {
+    fn sync_traps(&mut self) -> io::Result<()> {
+        let gateway = self.gateway.load();
+        let traps = [Trap::from_config(&gateway), self.narrowed.traps(&gateway)].concat();
         let remote_of = |segment: Segment| {
             let own = traps.iter().filter(move |trap| trap.segment == segment);
             (segment, own.flat_map(|trap| trap.remote.clone()).collect())

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ipsec::types::{Segment, Spi};
 use node_config::active::CurrentGateway;
 use node_datapath::destinations::ChildRoutes;
+use node_datapath::narrowed::NarrowedChildren;
 use node_datapath::relay::Owner;
 use node_datapath::relay::budget::Known;
 use node_datapath::traps::Trap;
@@ -35,8 +36,15 @@ pub async fn run(
     filled: oneshot::Sender<()>,
 ) {
     let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
-    let mut sync =
-        OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default(), held, senders: Vec::new() };
+    let mut sync = OwnerSync {
+        me: cluster.node(),
+        worker,
+        gateway: gateway.clone(),
+        routes: ChildRoutes::default(),
+        narrowed: NarrowedChildren::default(),
+        held,
+        senders: Vec::new(),
+    };
     sync.routes.update(&gateway.load());
     let mut result = sync.sync_all(&cluster.state()).await;
     // The caller may have stopped waiting.
@@ -53,8 +61,7 @@ pub async fn run(
                 if sync.routes.update(&gateway.load()) {
                     sync.sync_all_sas(&cluster.state()).await;
                 }
-                let traps = Trap::from_config(&gateway.load());
-                sync.worker.broadcast(|| WorkerCommand::Traps(traps.clone())).await
+                sync.sync_traps(&cluster.state()).await
             }
             result = next_applied(&mut applied) => match result {
                 Ok(Applied::Command { touched, .. }) => sync.on_applied(&cluster.state(), &touched).await,
@@ -75,7 +82,9 @@ impl Drop for OwnerSync {
 struct OwnerSync {
     me: NodeId,
     worker: DatapathHandle,
+    gateway: CurrentGateway,
     routes: ChildRoutes,
+    narrowed: NarrowedChildren,
     held: Vec<IpAddr>,
     /// The addresses from which only another member may send, as the workers have them.
     senders: Vec<(IpAddr, NodeId)>,
@@ -86,7 +95,20 @@ impl OwnerSync {
         self.sync_senders(state).await?;
         self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
         self.sync_all_sas(state).await;
-        Ok(())
+        self.narrowed.reload(state, &self.gateway.load());
+        self.send_narrowed().await
+    }
+
+    async fn sync_traps(&mut self, state: &State) -> Result<(), Stopped> {
+        let traps = Trap::from_config(&self.gateway.load());
+        self.worker.broadcast(|| WorkerCommand::Traps(traps.clone())).await?;
+        self.narrowed.reload(state, &self.gateway.load());
+        self.send_narrowed().await
+    }
+
+    async fn send_narrowed(&self) -> Result<(), Stopped> {
+        let narrowed = self.narrowed.traps(&self.gateway.load());
+        self.worker.broadcast(|| WorkerCommand::Narrowed(narrowed.clone())).await
     }
 
     async fn sync_all_sas(&self, state: &State) {
@@ -110,8 +132,9 @@ impl OwnerSync {
         };
         self.sync_owners(state, &touched.iter().filter_map(of_segment).collect::<Vec<_>>()).await?;
         let spis: BTreeSet<Spi> = touched.iter().filter_map(of_sa).collect();
+        let has_narrowed = self.narrowed.update(state, &self.gateway.load(), spis.iter().copied());
         self.sync_sas(state, &Vec::from_iter(spis)).await;
-        Ok(())
+        if has_narrowed { self.send_narrowed().await } else { Ok(()) }
     }
 
     async fn sync_senders(&mut self, state: &State) -> Result<(), Stopped> {

@@ -31,7 +31,7 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 const START_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Difference from the cluster time at which a clock is reported as wrong.
+/// Difference from the median at which a clock is reported as wrong.
 const SKEW_LIMIT_MS: u64 = 5_000;
 
 /// The last known clock offsets of all members, including this node.
@@ -86,7 +86,8 @@ pub async fn run(
         let now = SystemClock.now();
         clocks.adjust(&cluster, &cluster_time, now.since(std::mem::replace(&mut before, now)));
         let state = cluster.state();
-        let wrong = cluster_time.offset().map(|offset| clocks.skewed(&state, offset)).unwrap_or_default();
+        let reference = cluster_time.median().or(cluster_time.offset());
+        let wrong = reference.map(|offset| clocks.skewed(&state, offset)).unwrap_or_default();
         observe.check(HealthCode::ClocksDiffer, !wrong.is_empty(), || wrong.join(", "));
     }
 }
@@ -113,6 +114,14 @@ impl MemberClocks {
         if let Some(offset) = self.next_offset(cluster_time.offset(), members, passed_ms) {
             cluster_time.set(offset);
         }
+        if let Some(offset) = self.median(members, cluster_time.median().or(cluster_time.offset())) {
+            cluster_time.set_median(offset);
+        }
+    }
+
+    /// Returns the median of the wall clocks that is nearest to `now`, if a majority of them is known.
+    fn median(&self, members: usize, now: Option<Offset>) -> Option<Offset> {
+        median(self.0.values().map(|sample| sample.clock), now).filter(|_| 2 * self.0.len() > members)
     }
 
     /// Computes the new cluster time offset. A node without one adopts the others'. Wall clocks count only if a
@@ -120,21 +129,19 @@ impl MemberClocks {
     //= CL-53
     fn next_offset(&self, cluster_time: Option<Offset>, members: usize, passed_ms: u64) -> Option<Offset> {
         let theirs = median(self.0.values().filter_map(|sample| sample.cluster_time), None);
-        let has_majority = 2 * self.0.len() > members;
-        let clocks = || self.0.values().map(|sample| sample.clock).filter(move |_| has_majority);
         match cluster_time {
-            Some(now) => median(clocks(), Some(now)).map(|target| slew(now, target, passed_ms)),
-            None => theirs.or_else(|| median(clocks(), None)),
+            Some(now) => self.median(members, Some(now)).map(|target| slew(now, target, passed_ms)),
+            None => theirs.or_else(|| self.median(members, None)),
         }
     }
 
-    /// Describes each clock that differs from the cluster time by `SKEW_LIMIT_MS` or more.
-    fn skewed(&self, state: &State, cluster_time: Offset) -> Vec<String> {
-        let wrong = self.0.iter().filter(|(_, sample)| sample.clock.abs_diff(cluster_time) >= SKEW_LIMIT_MS);
+    /// Describes each clock that differs from `median` by `SKEW_LIMIT_MS` or more.
+    fn skewed(&self, state: &State, median: Offset) -> Vec<String> {
+        let wrong = self.0.iter().filter(|(_, sample)| sample.clock.abs_diff(median) >= SKEW_LIMIT_MS);
         let describe = |(&node, sample): (&NodeId, &ClockSample)| {
             let name = &state.members().get(node)?.name;
-            let side = if sample.clock > cluster_time { "ahead" } else { "behind" };
-            Some(format!("the clock of {name} is {} s {side}", sample.clock.abs_diff(cluster_time) / 1_000))
+            let side = if sample.clock > median { "ahead" } else { "behind" };
+            Some(format!("the clock of {name} is {} s {side}", sample.clock.abs_diff(median) / 1_000))
         };
         wrong.filter_map(describe).collect()
     }
@@ -195,6 +202,21 @@ mod tests {
         assert_eq!(wrong(cluster_time - 7_000), ["the clock of edge-1 is 7 s behind"]);
         let (_, sample) = sample_node(&member.rpc, member.cluster.node()).await;
         assert!(sample.unwrap().cluster_time.unwrap().abs_diff(cluster_time) < 2_000);
+        member.end().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn certificates_are_checked_by_a_clock_as_soon_as_it_is_set() {
+        let member = TestMember::serving().await;
+        let cluster_time = ClusterClock::default();
+        clocks(&[(local_offset() - 3 * HOUR, None)]).adjust(&member.cluster, &cluster_time, 0);
+        let corrected = clocks(&[(local_offset(), None)]);
+        corrected.adjust(&member.cluster, &cluster_time, 1_000);
+        let hours_behind =
+            |time: ipsec::types::Millis| (SystemClock.utc().since(time) as f64 / HOUR as f64).round();
+        assert_eq!([cluster_time.utc(), cluster_time.certificate_time()].map(hours_behind), [3.0, 0.0]);
+        assert_eq!(corrected.skewed(&member.cluster.state(), cluster_time.median().unwrap()), [""; 0]);
+        assert_eq!(clocks(&[(0, None), (HOUR, None), (1, None)]).median(3, Some(0)), Some(1), "a minority");
         member.end().await;
     }
 

@@ -82,3 +82,12 @@ fn relayed_packet_is_not_relayed_again_by_trap() {
     env.run_once();
     assert_eq!((socket.take().len(), env.relay_dropped(RelayDrop::Hops)), (0, 1));
 }
+
+#[test]
+fn packets_for_a_narrowed_child_are_sampled_and_dropped() {
+    let mut env = TestWorker::serving_all(WorkerCommand::Narrowed(traps()));
+    for payload in [100, 200] {
+        env.receive_inner(&downstream(payload));
+    }
+    assert_eq!((triggered(&mut env), env.dropped(DropReason::NoPolicy)), (vec!["branch".to_owned()], 2));
+}

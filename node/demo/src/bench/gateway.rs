@@ -34,6 +34,8 @@ const INCARNATION: Incarnation = Incarnation(1);
 /// Maximum round trips of a connection attempt. EAP takes seven.
 const ROUNDS_MAX: usize = 32;
 
+const FIRST_PORT: u16 = 5_000;
+
 /// A client's configuration and credentials.
 #[derive(Clone, Debug)]
 pub struct TestClient {
@@ -54,6 +56,8 @@ pub struct Connected {
 pub struct Gateway {
     env: EngineEnv,
     endpoint: Endpoint,
+    /// The port of the latest client.
+    last_port: u16,
 }
 
 /// The engine's inputs.
@@ -86,12 +90,15 @@ impl Gateway {
         let epoch = env.state.segment(SEGMENT).epoch;
         let guard = Guard { segment: SEGMENT, epoch, incarnation: INCARNATION };
         let endpoint = env.with_context(|ctx| Endpoint::new(guard, ctx));
-        Ok(Gateway { env, endpoint })
+        Ok(Gateway { env, endpoint, last_port: FIRST_PORT })
     }
 
     /// Runs all exchanges until the client has a Child SA, or returns a description of the failure.
     pub fn connect(&mut self, test_client: &TestClient) -> Result<Connected, String> {
-        let TestClient { config, certificates, user } = test_client.clone();
+        let TestClient { mut config, certificates, user } = test_client.clone();
+        // A login from the port of an earlier one would replace it.
+        self.last_port = self.last_port.checked_add(1).unwrap_or(FIRST_PORT);
+        config.local_nat_t.set_port(self.last_port);
         let now = SystemClock.now();
         let ((mut client, Output { datagrams, .. }), setup) =
             timed(1, || Client::with_certificates(config, certificates, now, &mut OsRng));
@@ -165,6 +172,7 @@ impl EngineEnv {
             requested,
             worker,
             monitor: None,
+            clock: None,
             own: None,
             is_congested: false,
             throttle: None,

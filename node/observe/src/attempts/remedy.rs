@@ -143,6 +143,10 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
         Cause::PoolFull => {
             "add addresses to the pool under [pools], or end unused tunnels (pontoon sas lists them)".into()
         }
+        Cause::NoEsp => format!(
+            "if a firewall or a provider drops IP protocol 50, set {table}.encap = true; otherwise check that the \
+             hosts behind the peer respond, and that the peer routes their replies into the tunnel without NAT"
+        ),
         Cause::SnatPorts => "list more addresses in the pool's snat, or make the pool smaller".into(),
         Cause::SnatLimit => {
             "find the program that opens them; otherwise raise the pool's snat_connections or nf_conntrack_max".into()

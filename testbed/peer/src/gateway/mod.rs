@@ -286,6 +286,7 @@ impl Gateway {
             throttle: None,
             quotas: Some(quotas),
             monitor: None,
+            clock: None,
             own: None,
         };
         let now = self.now;

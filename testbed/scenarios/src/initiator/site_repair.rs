@@ -12,6 +12,8 @@ scenarios! {
     "initiator::repair_children" => children,
     /// a peer that has opened the tunnel with MOBIKE reboots, and is called again
     "initiator::repair_reboot" => reboot,
+    /// the peer has three parts of our network: each is requested by its traffic, and ESP that is filtered is diagnosed
+    "initiator::repair_narrowed" => narrowed,
     /// the peer knows the gateway by its second service address
     "initiator::local_address" => local_address,
 }
@@ -46,6 +48,46 @@ fn children(env: &TestEnv) -> Result {
         let sa = node.only_sa()?;
         let children = sa["children"].as_array().map_or(0, Vec::len);
         ensure!(sa["spi_i"] == *opened.spi_i && children == 2, "expected two children on {opened:?}: {sa}");
+        Ok(())
+    })
+}
+
+fn narrowed(env: &TestEnv) -> Result {
+    let toml = |start| psk_config(start).replace(FIRST, "10.20.0.0/16").replace("\"5s\"", "\"2s\"");
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &toml("trap"))?;
+    let (node, peer) = (cluster.any()?, default_branch(&cluster.client, &cluster.path("branch"))?);
+    let mut children = String::new();
+    for part in 1..=3 {
+        cluster.client.address("lo", &format!("10.20.{part}.1/32"))?;
+        children += &format!(
+            "part{part} {{\nlocal_ts = 10.20.{part}.0/24\nremote_ts = {NET}\nesp_proposals = {ESP}\n}}\n"
+        );
+    }
+    let conf = format!(
+        "connections {{\n{BRANCH} {{\nproposals = {IKE}\nlocal {{\nauth = psk\nid = {BRANCH}\n}}\n\
+         remote {{\nauth = psk\nid = gw\n}}\nchildren {{\n{children}}}\n}}\n}}\n"
+    );
+    let file = cluster.path("parts.conf");
+    std::fs::write(&file, conf).context("parts.conf")?;
+    peer.swanctl(&["--load-conns", "--file", &file.display().to_string()])?;
+    cluster.wait_no_moves()?;
+    let ping =
+        |part: u8| cluster.server.run("ping", &["-n", "-c", "1", "-W", "1", &format!("10.20.{part}.1")]);
+    let children = || Ok(node.only_sa()?["children"].as_array().map_or(0, Vec::len));
+
+    eventually(TIMEOUT, || ping(2))?;
+    ensure!(children()? == 1, "the first request did not name the packet's network");
+    eventually(TIMEOUT, || ping(1))?;
+    node.apply(&toml("always"))?;
+    eventually(TIMEOUT, || ping(3))?;
+    wait_eq(TIMEOUT, "Child SAs", 3, children)?;
+
+    // IKE messages begin with four zero bytes.
+    cluster.fabric.add_rule("iifname out-client udp sport 4500 @th,64,32 != 0 drop")?;
+    eventually(TIMEOUT, || {
+        ensure!(ping(1).is_err(), "ESP is not filtered");
+        let attempts = &node.json(&["diagnose", BRANCH])?["attempts"];
+        ensure!(attempts[0]["cause"] == "no-esp", "{attempts}");
         Ok(())
     })
 }

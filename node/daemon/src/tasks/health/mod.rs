@@ -330,7 +330,7 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let unconfigured = state.configuration().is_none();
     observe.check(HealthCode::NoConfig, unconfigured, || "no gateway configuration has been applied");
     let gateway = context.gateway.load();
-    certificates::check(observe, &gateway, context.cluster_clock.utc_s());
+    certificates::check(observe, &gateway, context.cluster_clock.certificate_time_s());
     observe.metrics().usage().follow(&gateway, &state, cluster.node());
     pools::check(observe);
     context.radius.check_health(&gateway.radius, tokio::time::Instant::now());

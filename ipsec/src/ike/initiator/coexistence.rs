@@ -1,0 +1,61 @@
+//! Decides whether two IKE SAs of a site are parts of one tunnel and no duplicates.
+//!
+//! Some peers open an IKE SA for each child. Such IKE SAs stay beside each other despite `unique = "replace"`, if they
+//! have no leases and no configured pair of networks in common. The configuration therefore bounds their number (I14).
+
+use super::gap::overlaps;
+use crate::policy::{Connection, Selector};
+use crate::record::{ChildPhase, IkeRecord};
+
+/// What a Child SA carries.
+#[derive(Clone, Copy)]
+pub(in crate::ike) struct Networks<'a> {
+    /// The name of the configured child.
+    pub child: &'a str,
+    pub local: &'a [Selector],
+    pub remote: &'a [Selector],
+}
+
+impl<'a> Networks<'a> {
+    /// Returns those of the live Child SAs of `record`.
+    pub fn of(record: &'a IkeRecord) -> impl Iterator<Item = Networks<'a>> + Clone {
+        let live = record.children.iter().filter(|child| child.phase == ChildPhase::Live);
+        live.map(|child| Networks { child: &child.name, local: &child.local_ts, remote: &child.remote_ts })
+    }
+
+    /// Returns true if the two carry the same traffic, or parts of the same configured pair.
+    fn conflict(self, other: Networks<'_>, connection: &Connection) -> bool {
+        let policy = connection.children.iter().find(|it| it.name == self.child && it.name == other.child);
+        let meet = |ours: &[Selector], theirs: &[Selector], configured: Option<&Vec<Selector>>| {
+            ours.iter().any(|it| overlaps(it, theirs))
+                || configured.into_iter().flatten().any(|it| overlaps(it, ours) && overlaps(it, theirs))
+        };
+        meet(self.local, other.local, policy.map(|it| &it.local_ts))
+            && meet(self.remote, other.remote, policy.map(|it| &it.remote_ts))
+    }
+}
+
+/// Returns true if `record` may stay beside an IKE SA of the same peer that carries `others`.
+pub(in crate::ike) fn can_coexist<'a>(
+    connection: &Connection,
+    record: &IkeRecord,
+    mut others: impl Iterator<Item = Networks<'a>>,
+) -> bool {
+    let own = Networks::of(record);
+    connection.pools.is_empty()
+        && own.clone().next().is_some()
+        && !others.any(|other| own.clone().any(|it| it.conflict(other, connection)))
+}
+
+/// Returns how many IKE SAs of one peer can coexist on `connection`.
+pub(in crate::ike) fn coexisting_max(connection: &Connection) -> usize {
+    if !connection.pools.is_empty() {
+        return 1;
+    }
+    let pairs = connection.children.iter().map(|child| {
+        let local = child.local_ts.len() + child.dynamic.local.len();
+        let remote = child.remote_ts.len() + child.dynamic.remote.len();
+        local.max(1) * remote.max(1)
+    });
+    pairs.sum::<usize>().max(1)
+}
