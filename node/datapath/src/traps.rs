@@ -14,6 +14,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipsec::esp::flow::Ports;
 use ipsec::esp::selectors::Selectors;
 use ipsec::esp::{DropReason, Flow};
 use ipsec::ike::TriggerPacket;
@@ -158,7 +159,12 @@ impl Reports {
             IpAddr::V4(ip) => ip.to_bits().into(),
             IpAddr::V6(ip) => ip.to_bits(),
         };
-        let slot = destination.wrapping_add(flow.protocol.into()) % REPORT_SLOTS as u128;
+        let port = match flow.ports {
+            Ports::Visible { destination, .. } => destination,
+            Ports::None | Ports::Hidden => 0,
+        };
+        let slot =
+            destination.wrapping_add(u128::from(flow.protocol) + u128::from(port)) % REPORT_SLOTS as u128;
         let reported_at = &mut self.0[slot as usize];
         let is_due = reported_at.is_none_or(|reported_at| now.since(reported_at) >= REPORT_INTERVAL_MS);
         if is_due {

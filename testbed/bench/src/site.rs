@@ -111,7 +111,8 @@ impl Setups {
     }
 
     fn add_round(&mut self, target: &Target<'_>, credentials: &ClientCredentials) -> Result {
-        let (mut pool, mut stats) = (ClientPool::with_credentials(target.client, credentials.clone())?, None);
+        let (mut pool, mut stats) =
+            (ClientPool::with_credentials(target.client, credentials.clone(), self.count)?, None);
         let usage = measure_all(&target.pids, || {
             stats = Some(pool.connect(self.count, self.concurrency)?);
             Ok(0)

@@ -1,10 +1,10 @@
 //! The built-in initiator as a load generator: many concurrent clients, or one client with a TUN device that carries
 //! traffic.
 //!
-//! All clients of a pool share one UDP socket and send to port 4500 from the first message, as RFC 7296, 2.23 allows.
-//! They pretend to be behind a NAT, so ESP is UDP-encapsulated. A `Driver` runs them.
+//! The clients send to port 4500 from the first message, as RFC 7296, 2.23 allows. They pretend to be behind a NAT, so
+//! ESP is UDP-encapsulated. A `Driver` runs them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crypto::cipher::Cipher;
@@ -46,9 +46,11 @@ pub struct ClientCredentials {
     pub user: Option<User>,
 }
 
-/// Clients that share a socket.
+/// Clients in one namespace.
 pub struct ClientPool {
     credentials: ClientCredentials,
+    /// The addresses of the sockets, which the clients use in turn.
+    locals: Vec<SocketAddr>,
     /// The number in the identity of the first client.
     pub(crate) first_number: usize,
     pub(crate) driver: Driver,
@@ -68,14 +70,25 @@ pub struct ConnectStats {
 impl ClientPool {
     /// Creates a pool that uses the pre-shared key.
     pub fn open(namespace: &Netns) -> Result<ClientPool> {
-        ClientPool::with_credentials(namespace, ClientCredentials::default())
+        ClientPool::with_credentials(namespace, ClientCredentials::default(), 1)
     }
 
-    /// Like `open`, with other credentials.
-    pub fn with_credentials(namespace: &Netns, credentials: ClientCredentials) -> Result<ClientPool> {
-        let socket = namespace.within(|| UdpSocket::open((CLIENT, PORT_NAT_T).into()))?;
-        let driver = Driver::new(vec![socket.context("the clients' socket")?])?;
-        Ok(ClientPool { credentials, first_number: 0, driver, segments: Vec::new() })
+    /// Like `open`, with other credentials for `count` clients.
+    ///
+    /// Clients with one identity get a port each, because a login replaces the SA of the same identity, address and port.
+    /// Other clients share one socket.
+    pub fn with_credentials(
+        namespace: &Netns,
+        credentials: ClientCredentials,
+        count: usize,
+    ) -> Result<ClientPool> {
+        let sockets = if credentials.name.is_some() { count } else { 1 };
+        let locals: Vec<SocketAddr> =
+            (PORT_NAT_T..).take(sockets).map(|port| (CLIENT, port).into()).collect();
+        let opened = locals.clone().into_iter();
+        let open = move || opened.map(UdpSocket::open).collect::<std::result::Result<_, _>>();
+        let driver = Driver::new(namespace.within(open)?.context("the clients' sockets")?)?;
+        Ok(ClientPool { credentials, locals, first_number: 0, driver, segments: Vec::new() })
     }
 
     /// Connects `count` more clients, `concurrency` at a time. Returns when all are established.
@@ -144,6 +157,8 @@ impl ClientPool {
         let ClientCredentials { name, certificates, user } = self.credentials.clone();
         let number = self.first_number + self.driver.clients().len();
         let config = config(&name.unwrap_or_else(|| format!("client{number}")))?;
+        let local = self.locals[number % self.locals.len()];
+        let config = Config { local, local_nat_t: local, ..config };
         let (mut client, output) =
             Client::with_certificates(config, certificates, SystemClock.now(), &mut OsRng);
         user.into_iter().for_each(|user| client.log_in_as(user));

@@ -91,3 +91,14 @@ fn packets_for_a_narrowed_child_are_sampled_and_dropped() {
     }
     assert_eq!((triggered(&mut env), env.dropped(DropReason::NoPolicy)), (vec!["branch".to_owned()], 2));
 }
+
+#[test]
+fn busy_port_does_not_take_the_reports_of_another() {
+    let mut env = TestWorker::serving_all(WorkerCommand::Narrowed(traps()));
+    for port in [53_u16, 53, 123] {
+        let mut packet = downstream(100);
+        packet[22..24].copy_from_slice(&port.to_be_bytes());
+        env.receive_inner(&packet);
+    }
+    assert_eq!(triggered(&mut env).len(), 2);
+}
