@@ -285,6 +285,8 @@ fn formats(env: &TestEnv) -> Result {
 
     let apple = parse(&write(AWKWARD, "apple", &["--password-file", &password])?)?;
     let suite = json!({ "EncryptionAlgorithm": "AES-256-GCM", "IntegrityAlgorithm": "SHA2-256", "DiffieHellmanGroup": 31 });
+    let mut with_ml_kem = suite.clone();
+    with_ml_kem["PostQuantumKeyExchangeMethods"] = json!([36]);
     let vpn = json!({
         "/PayloadType": "com.apple.vpn.managed",
         "/IKEv2/RemoteAddress": SERVICE,
@@ -292,7 +294,8 @@ fn formats(env: &TestEnv) -> Result {
         "/IKEv2/ExtendedAuthEnabled": 1,
         "/IKEv2/AuthName": AWKWARD,
         "/IKEv2/AuthPassword": PASSWORD,
-        "/IKEv2/IKESecurityAssociationParameters": suite,
+        "/IKEv2/IKESecurityAssociationParameters": with_ml_kem,
+        "/IKEv2/AllowPostQuantumKeyExchangeFallback": 1,
         "/IKEv2/ChildSecurityAssociationParameters": suite,
         "/DNS/ServerAddresses": ["10.10.0.53"],
         "/DNS/SupplementalMatchDomains": ["corp.example.org"],

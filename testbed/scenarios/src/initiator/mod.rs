@@ -221,11 +221,15 @@ fn crossed(env: &TestEnv) -> Result {
     let client = start_branch(&cluster.client, &cluster.path("branch"), &own_sas())?;
     client.load(&branch())?;
     cluster.impair(Impairment { delay: Duration::from_millis(40), ..Impairment::default() })?;
-    let rounds = env.choose(6, 40);
-    let crossed = initiate_from_both_sides(&client, cluster.any()?, &cluster.client, rounds)?;
+    let wanted = env.choose(4, 21);
+    let (mut rounds, mut crossed) = (0, 0);
+    // A busy machine may start one side's command later than the link delay. Such a round has no collision to check.
+    while crossed < wanted {
+        ensure!(rounds < 5 * wanted, "the initiations collided only {crossed} times in {rounds} rounds");
+        crossed += initiate_from_both_sides(&client, cluster.any()?, &cluster.client, 1)?;
+        rounds += 1;
+    }
     env.note(format_args!("two IKE SAs came up and one remained in {crossed} of {rounds} rounds"));
-    // A busy machine may delay one side by more than the link delay.
-    ensure!(crossed * 2 > rounds, "the initiations collided only {crossed} times");
     settles_with_reopening_peer(&client, &cluster)
 }
 
