@@ -30,7 +30,7 @@ use super::worker_core::WorkerCore;
 /// Minimum interval between reports of the same trap and slot to the control side.
 const REPORT_INTERVAL_MS: u64 = 100;
 
-/// The slots of one trap. A busy flow that the peer refuses takes only the reports of its own slot.
+/// The slots of one trap for hosts, and again for ports.
 const REPORT_SLOTS: usize = 13;
 
 /// A configured Child SA that is created on demand by a matching packet.
@@ -148,14 +148,20 @@ impl Traps {
     }
 }
 
-/// The time of a trap's last report in each slot.
+/// Samples the packets of one trap, so that flows which the peer refuses do not take all reports. A flow that shares both
+/// slots with busy ones competes with them, and its Child SA comes some seconds later.
 #[derive(Debug, Default)]
-struct Reports([Option<Millis>; REPORT_SLOTS]);
+struct Reports {
+    /// A scan of one host's ports fills only one of these slots.
+    by_host: Slots,
+    /// A busy port of a host fills only one of these.
+    by_port: Slots,
+}
 
 impl Reports {
-    /// Returns true, and notes the time, if the last report in the slot of `flow` is `REPORT_INTERVAL_MS` ago.
+    /// Returns true if one of the two slots of `flow` is due.
     fn take_turn(&mut self, flow: &Flow, now: Millis) -> bool {
-        let destination = match flow.destination {
+        let destination: u128 = match flow.destination {
             IpAddr::V4(ip) => ip.to_bits().into(),
             IpAddr::V6(ip) => ip.to_bits(),
         };
@@ -163,9 +169,21 @@ impl Reports {
             Ports::Visible { destination, .. } => destination,
             Ports::None | Ports::Hidden => 0,
         };
-        let slot =
-            destination.wrapping_add(u128::from(flow.protocol) + u128::from(port)) % REPORT_SLOTS as u128;
-        let reported_at = &mut self.0[slot as usize];
+        let host = destination.wrapping_add(flow.protocol.into());
+        let is_host_due = self.by_host.take_turn(host, now);
+        let is_port_due = self.by_port.take_turn(host.wrapping_add(port.into()), now);
+        is_host_due || is_port_due
+    }
+}
+
+/// The time of the last report in each slot.
+#[derive(Debug, Default)]
+struct Slots([Option<Millis>; REPORT_SLOTS]);
+
+impl Slots {
+    /// Returns true, and notes the time, if the last report in the slot of `key` is `REPORT_INTERVAL_MS` ago.
+    fn take_turn(&mut self, key: u128, now: Millis) -> bool {
+        let reported_at = &mut self.0[(key % REPORT_SLOTS as u128) as usize];
         let is_due = reported_at.is_none_or(|reported_at| now.since(reported_at) >= REPORT_INTERVAL_MS);
         if is_due {
             *reported_at = Some(now);

@@ -102,3 +102,16 @@ fn busy_port_does_not_take_the_reports_of_another() {
     }
     assert_eq!(triggered(&mut env).len(), 2);
 }
+
+#[test]
+fn port_scan_does_not_take_the_reports_of_another_host() {
+    let mut env = TestWorker::serving_all(WorkerCommand::Narrowed(traps()));
+    for port in 1..=20_u16 {
+        let mut packet = downstream(100);
+        packet[22..24].copy_from_slice(&port.to_be_bytes());
+        env.receive_inner(&packet);
+    }
+    assert_eq!(triggered(&mut env).len(), 13);
+    env.receive_inner(&udp([10, 1, 2, 3], [10, 9, 0, 8], 100, true));
+    assert_eq!(triggered(&mut env).len(), 1);
+}
