@@ -9,7 +9,7 @@ use crate::prelude::*;
 scenarios! {
     /// a revocation closes a tunnel after a kill and after a restart; nodes share statuses
     "ocsp::cluster" => cluster,
-    /// certificate_urls decides what is fetched; a CRL stands in for a failed responder
+    /// certificate_urls decides what is fetched; a CRL stands in for a failed responder; a responder serves one CA of two
     "ocsp::certificate_urls" => certificate_urls,
 }
 
@@ -108,5 +108,27 @@ fn certificate_urls(env: &TestEnv) -> Result {
         let fetched = (asked, !crls.readers("/test.crl").is_empty());
         ensure!(fetched == (statuses, has_crl), "after serial {serial}, statuses and CRL are {fetched:?}");
     }
-    Ok(())
+    responder_of_issuing_ca(env, &connected, &gateway, &root)
+}
+
+/// The responder cannot answer for the root. That must not keep the node from asking it about the next peer.
+fn responder_of_issuing_ca(env: &TestEnv, connected: &Connected, gateway: &Gateway, root: &Ca) -> Result {
+    let Connected { client, node, world } = connected;
+    let (issuing, port) = (root.intermediate("issuing", |_| {}), PORT + 2);
+    let signer = signer(&issuing, "responder");
+    let _responder =
+        Responder::start((&world.server, port), &env.path("issuing"), (&issuing, &signer), (&[6], &[7]))?;
+    let both = format!("{}{}", root.certificate, issuing.certificate);
+    std::fs::write(env.path("certificates").join("authority.pem"), both).context("authority.pem")?;
+    let configured = format!("[authorities.test]\nocsp.url = \"{}\"\n", url(port));
+    node.apply(&gateway.toml().replace("[authorities.test]\n", &configured))?;
+    let present = |serial| {
+        let own = issuing.issue_numbered(ALICE, &[ALICE], serial);
+        client.load_exclusively(&Connection::client(ALICE).with_certificate(&own, root))
+    };
+    present(6)?;
+    client.initiate(ALICE)?;
+    client.terminate(ALICE)?;
+    present(7)?;
+    expect_login_refused(client, node, REFUSED).context("a revoked certificate of the issuing CA")
 }

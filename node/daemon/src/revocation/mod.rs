@@ -19,6 +19,7 @@ pub mod fetch;
 pub(crate) mod health;
 pub(crate) mod ldap;
 mod ocsp;
+mod ocsp_failures;
 mod ocsp_query;
 mod replicated;
 pub mod share;
@@ -173,7 +174,7 @@ pub struct CrlUpdater {
     revision: u64,
     /// Notified when a new CRL takes effect.
     updated: Arc<Notify>,
-    ocsp_failures: ocsp::Failures,
+    ocsp_failures: ocsp_failures::Failures,
     /// Changes when the revision in force is applied again.
     reapplied: watch::Receiver<()>,
 }
@@ -259,7 +260,7 @@ impl CrlUpdater {
             next_sync: Instant::now(),
             revision: 0,
             updated: Arc::default(),
-            ocsp_failures: ocsp::Failures::default(),
+            ocsp_failures: ocsp_failures::Failures::default(),
             reapplied,
         }
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, IssuerId, MissingCrl, OcspError, OcspStatus, PathLink, name_text};
+use crypto::certificate::{Certificate, IssuerId, MissingCrl, OcspStatus, PathLink, name_text};
 use futures_util::StreamExt as _;
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
@@ -20,12 +20,11 @@ use node_config::crl_cache::CrlCache;
 use node_config::crl_points::{POINTS_MAX, Request};
 use node_config::url::HttpUrl;
 use node_observe::{Event, Observe};
-use parking_lot::{Mutex, MutexGuard};
 use raft::task::SpawnBoxed;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
+use super::ocsp_failures::{Failures, PAUSE, Scope};
 use super::ocsp_query::query;
 use super::{FetchOrder, TICK};
 use crate::cluster::method;
@@ -33,39 +32,10 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::proto::{StatusRequest, StatusResponse};
 
-/// The time for which a URL is skipped after it has failed, and the least time between two events about it.
-const PAUSE: Duration = Duration::from_secs(10);
-/// The time for which a failure counts for the health of the node, unless the URL answers.
-const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 /// Maximum concurrent requests for authentications, and for established tunnels.
 const AUTHENTICATIONS_MAX: usize = 16;
 const REFRESHES_MAX: usize = 4;
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The last failure of each URL that has not answered since. Clones share state.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Failures(Arc<Mutex<BTreeMap<String, Failure>>>);
-
-#[derive(Debug)]
-struct Failure {
-    at: Instant,
-    why: String,
-    /// False if the responder works, and only lacks the status of one certificate.
-    is_general: bool,
-}
-
-impl Failures {
-    /// Returns a message for each responder that does not work.
-    pub(super) fn messages(&self) -> Vec<String> {
-        let all = self.lock();
-        let current = all.iter().filter(|(_, it)| it.is_general && it.at.elapsed() < FAILURE_MEMORY);
-        current.map(|(url, failure)| format!("no OCSP status from {url}: {}", failure.why)).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Failure>> {
-        self.0.lock()
-    }
-}
 
 pub(super) struct OcspClient {
     pub reapplied: watch::Receiver<()>,
@@ -123,11 +93,13 @@ impl OcspClient {
 
     /// Makes all statuses due, and forgets the learned responders that do not work.
     fn reconfigured(&self) {
-        let (gateway, failures) = (self.gateway.load().clone(), std::mem::take(&mut *self.failures.lock()));
-        let works = |url: &String| failures.get(url).is_none_or(|failure| !failure.is_general);
+        let (gateway, failures) = (self.gateway.load().clone(), self.failures.take());
+        let works = |url: &String, ca: &Certificate| failures.failed_at(url, IssuerId::of(ca)).is_none();
         let served = self.served(&gateway);
         self.cache().statuses().reconsider(|ca| served.contains_key(&ca));
-        self.cache().responders().retain(&gateway, |source| source.urls.iter().all(works));
+        self.cache().responders().retain(&gateway, |source| {
+            source.urls.iter().all(|url| source.certificates.iter().any(|ca| works(url, ca)))
+        });
     }
 
     fn served(&self, gateway: &Gateway) -> Served {
@@ -165,7 +137,7 @@ impl OcspClient {
                     let why = format!(
                         "the limit of {POINTS_MAX} OCSP responders, or of CAs for this one, is reached"
                     );
-                    self.failed(url, issuer, why, false);
+                    self.failed(url, issuer, why, Scope::Certificate);
                 }
                 self.record(&link, Some(status));
             }
@@ -204,12 +176,10 @@ impl OcspClient {
         issuer: &Certificate,
         link: &PathLink,
     ) -> Option<(&'u String, OcspStatus)> {
-        let failed_at =
-            |url: &String| self.failures.lock().get(url).filter(|it| it.is_general).map(|it| it.at);
         let mut urls: Vec<&String> = urls.iter().collect();
-        urls.sort_by_cached_key(|url| failed_at(url));
+        urls.sort_by_cached_key(|url| self.failures.failed_at(url, link.issuer));
         for url in urls {
-            if failed_at(url).is_some_and(|at| at.elapsed() < PAUSE) {
+            if self.failures.is_paused(url) {
                 continue;
             }
             match self.post(url, issuer, link).await {
@@ -219,50 +189,42 @@ impl OcspClient {
                     } else {
                         "ocsp-good"
                     });
-                    self.failures.lock().retain(|failed, failure| failed != url || !failure.is_general);
+                    self.failures.on_status(url, link.issuer);
                     return Some((url, status));
                 }
-                Err((why, is_general)) => {
+                Err((why, scope)) => {
                     self.observe.metrics().revocations_fetched("ocsp-failed");
-                    self.failed(url, issuer, why, is_general);
+                    self.failed(url, issuer, why, scope);
                 }
             }
         }
         None
     }
 
-    /// The error is the reason, and whether other certificates would get no status either.
     async fn post(
         &self,
         url: &str,
         issuer: &Certificate,
         link: &PathLink,
-    ) -> Result<OcspStatus, (String, bool)> {
-        let address = HttpUrl::parse(url).map_err(|(why, _)| (why, true))?;
+    ) -> Result<OcspStatus, (String, Scope)> {
+        let address = HttpUrl::parse(url).map_err(|(why, _)| (why, Scope::Url))?;
         let (revocations, now_s) =
             (self.gateway.load().revocations.clone(), self.cluster_clock.certificate_time_s());
         let response = query(&address, (issuer, &link.serial[..]), &revocations, now_s).await;
-        let response = response.map_err(|error| (error.to_string(), true))?;
-        response.map_err(|error| {
-            let is_particular =
-                matches!(error, OcspError::Unknown | OcspError::Refused(6) | OcspError::Validity);
-            (error.text().to_owned(), !is_particular)
-        })
+        let response = response.map_err(|error| (error.to_string(), Scope::of_fetch(&error, link.issuer)))?;
+        response.map_err(|error| (error.text().to_owned(), Scope::of_response(&error, link.issuer)))
     }
 
-    fn failed(&self, url: &str, issuer: &Certificate, why: String, is_general: bool) {
-        let mut failures = self.failures.lock();
-        if failures.get(url).is_some_and(|last| last.at.elapsed() < PAUSE && (last.is_general || !is_general))
-        {
-            return;
+    fn failed(&self, url: &str, issuer: &Certificate, why: String, scope: Scope) {
+        let authority = name_text(&issuer.subject).unwrap_or_default();
+        let message = match scope {
+            Scope::Issuer(_) => format!("{why} (asked about a certificate from {authority})"),
+            Scope::Url | Scope::Certificate => why.clone(),
+        };
+        if self.failures.add(url, scope, &message) {
+            let url = url.to_owned();
+            self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s: PAUSE.as_secs() });
         }
-        if failures.len() >= POINTS_MAX && !failures.contains_key(url) {
-            failures.pop_first();
-        }
-        failures.insert(url.to_owned(), Failure { at: Instant::now(), why: why.clone(), is_general });
-        drop(failures);
-        let (authority, url) = (name_text(&issuer.subject).unwrap_or_default(), url.to_owned());
-        self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s: PAUSE.as_secs() });
     }
 
     /// Returns the newest usable status of any other node, so that the outcome does not depend on the node.
