@@ -33,10 +33,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum concurrent Access-Requests, of which the peers at one address get half at most. Further clients have to retry.
+/// Maximum concurrent Access-Requests of one `[radius]` section, of which the peers at one address get half at most.
+/// Further clients have to retry.
 const ACCESS_REQUESTS_MAX: u64 = 512;
 
-/// Maximum concurrent Accounting-Requests. A takeover causes many at once.
+/// Maximum concurrent Accounting-Requests of one section. A takeover causes many at once.
 const ACCOUNTING_REQUESTS_MAX: usize = 64;
 
 /// Delay before an accounting request is retried on all servers. It doubles after each round.
@@ -56,11 +57,27 @@ pub struct RadiusClient(Arc<ClientInner>);
 
 #[derive(Debug)]
 struct ClientInner {
-    access_requests: Mutex<Shares<IpAddr>>,
-    accounting_permits: Semaphore,
+    /// By the name of the section, so that a dead server does not hold up the requests to another section's.
+    pending: Mutex<HashMap<String, Arc<Pending>>>,
     /// Unresponsive servers, with the time of their latest failure.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
     observe: Observe,
+}
+
+/// The requests of one section that wait for a response.
+#[derive(Debug)]
+struct Pending {
+    access_requests: Mutex<Shares<IpAddr>>,
+    accounting_permits: Semaphore,
+}
+
+impl Default for Pending {
+    fn default() -> Pending {
+        Pending {
+            access_requests: Mutex::new(Shares::new(ACCESS_REQUESTS_MAX)),
+            accounting_permits: Semaphore::new(ACCOUNTING_REQUESTS_MAX),
+        }
+    }
 }
 
 /// A pending Access-Request, which counts for its source until it is dropped.
@@ -81,12 +98,7 @@ impl Drop for AccessPermit<'_> {
 
 impl RadiusClient {
     pub fn new(observe: Observe) -> RadiusClient {
-        RadiusClient(Arc::new(ClientInner {
-            access_requests: Mutex::new(Shares::new(ACCESS_REQUESTS_MAX)),
-            accounting_permits: Semaphore::new(ACCOUNTING_REQUESTS_MAX),
-            silent: Mutex::default(),
-            observe,
-        }))
+        RadiusClient(Arc::new(ClientInner { pending: Mutex::default(), silent: Mutex::default(), observe }))
     }
 
     /// Relays an EAP message in an Access-Request. Returns the responding server and its response.
@@ -96,8 +108,9 @@ impl RadiusClient {
         query: &RadiusQuery,
     ) -> Result<(SocketAddr, AccessResponse), RadiusQueryError> {
         let RadiusQuery { radius, access, server, source, .. } = query;
+        let pending = self.pending(radius);
         let _permit =
-            AccessPermit::acquire(&self.0.access_requests, *source).ok_or(RadiusQueryError::Overload)?;
+            AccessPermit::acquire(&pending.access_requests, *source).ok_or(RadiusQueryError::Overload)?;
         let order = server.map_or_else(|| self.in_order(radius.servers.clone()), |server| vec![server]);
         for (index, &server) in order.iter().enumerate() {
             let timeout_ms = timeout_ms(radius, index + 1 == order.len());
@@ -125,9 +138,10 @@ impl RadiusClient {
         let servers = radius.servers.iter().map(|server| SocketAddr::new(server.ip(), server.port() + 1));
         let servers: Vec<SocketAddr> = servers.collect();
         let (start, mut wait) = (Instant::now(), ACCOUNTING_BACKOFF_MIN);
+        let pending = self.pending(radius);
         loop {
             // The semaphore is never closed.
-            let permits = self.0.accounting_permits.acquire().await;
+            let permits = pending.accounting_permits.acquire().await;
             for server in self.in_order(servers.clone()) {
                 let delay_s = u32::try_from(start.elapsed().as_secs()).unwrap_or(u32::MAX);
                 let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
@@ -144,6 +158,13 @@ impl RadiusClient {
             tokio::time::sleep(wait).await;
             wait = (2 * wait).min(ACCOUNTING_BACKOFF_MAX);
         }
+    }
+
+    fn pending(&self, radius: &Radius) -> Arc<Pending> {
+        let mut all = self.0.pending.lock();
+        // This also forgets the sections of earlier revisions.
+        all.retain(|_, pending| Arc::strong_count(pending) > 1);
+        all.entry(radius.name.clone()).or_default().clone()
     }
 
     /// Returns the servers in configured order, with recently silent ones last.

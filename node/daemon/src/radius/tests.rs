@@ -121,10 +121,15 @@ async fn concurrent_access_requests_are_limited() {
     let silent = server().await;
     let radius = radius(&[&silent]);
     let servers = RadiusClient::new(Observe::new());
-    let acquire = |host: u8| AccessPermit::acquire(&servers.0.access_requests, [198, 51, 100, host].into());
+    let pending = servers.pending(&radius);
+    let acquire = |host: u8| AccessPermit::acquire(&pending.access_requests, [198, 51, 100, host].into());
     let permits: Vec<_> = (0..ACCESS_REQUESTS_MAX).map_while(|_| acquire(7)).collect();
     assert!(permits.len() == 256 && acquire(8).is_some(), "one address leaves room for another");
     assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Overload));
+    let healthy = server().await;
+    let other = Radius { name: "guests".into(), ..self::radius(&[&healthy]) };
+    tokio::spawn(serve(healthy, 0));
+    assert!(authenticate(&servers, &other, None).await.is_ok(), "another section has its own permits");
     drop(permits);
     assert_eq!(authenticate(&servers, &radius, None).await, Err(RadiusQueryError::Timeout));
 }
