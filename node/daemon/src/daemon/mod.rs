@@ -200,7 +200,7 @@ async fn run_daemon(
     } else {
         daemon.accept_configurations();
     }
-    daemon.spawn_services().await?;
+    daemon.spawn_services(member.is_some()).await?;
     let mut ended = std::pin::pin!(daemon.until_stopped());
     if let Some(cluster) = member {
         // Without a quorum this blocks, but the node must still answer queries and handle signals.
@@ -355,7 +355,7 @@ impl Daemon {
     }
 
     /// Spawns the actors that every node runs whether or not it is a member.
-    async fn spawn_services(self: &Arc<Self>) -> Result<(), UserError> {
+    async fn spawn_services(self: &Arc<Self>, starts_as_member: bool) -> Result<(), UserError> {
         self.serve_events();
         self.serve_log_level();
         self.serve_applied();
@@ -363,6 +363,7 @@ impl Daemon {
         self.spawn("audit", async move { daemon.audit.backlog.run(daemon.member.clone()).await });
         let context = HealthContext {
             member: self.member.clone(),
+            starts_as_member,
             worker: self.worker.clone(),
             links: self.links.clone(),
             monitor: self.peer_monitor.clone(),

@@ -52,6 +52,8 @@ const DIGEST_ENTRIES_PER_CHECK: usize = 200;
 #[derive(Debug)]
 pub struct HealthContext {
     pub member: MemberWatch,
+    /// Whether the data directory had a cluster at the start. `member` is set a moment later then.
+    pub starts_as_member: bool,
     pub worker: DatapathHandle,
     pub links: TlsLinks,
     pub monitor: PeerMonitor,
@@ -106,6 +108,7 @@ async fn watch(context: &HealthContext) {
         metrics.queue_length(Queue::Ike, mailboxes.map(|mailbox| mailbox.len()).sum());
         match context.member.get() {
             Some(cluster) => checker.check(context, &cluster).await,
+            None if context.starts_as_member => {}
             None => observe.raise(HealthCode::NotMember, "this node is not a member of a cluster"),
         }
         observe.log_lasting_health(checker.is_change_planned);
