@@ -89,7 +89,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
         return Err(UserError::failed("the node runs an older release, which lacks --always-on")
             .hint("restart or upgrade it"));
     }
-    let done = write(reply, path.as_deref(), context)?;
+    let done = write(reply, &args.user, path.as_deref(), context)?;
     for warning in &done.settings.warnings {
         context.out.warn(&format!("warning: {warning}"));
     }
@@ -141,15 +141,19 @@ fn read_ca(path: &Path) -> Result<Secret, UserError> {
     Ok(Contents { key: None, ..contents }.to_pem())
 }
 
-fn write(reply: ProfileReply, path: Option<&Path>, context: &Context) -> Result<ProfileWritten, UserError> {
+fn write(
+    reply: ProfileReply,
+    user: &str,
+    path: Option<&Path>,
+    context: &Context,
+) -> Result<ProfileWritten, UserError> {
     let ProfileReply { settings, content: HexSecret(content), key, passphrase } = reply;
     let mut key_file = None;
     if let Some(HexSecret(key)) = key {
         // swanctl loads the keys in `private`, beside its main file.
         let dir = path.and_then(Path::parent).unwrap_or(Path::new(""));
         let dir = dir.parent().filter(|_| dir.ends_with("conf.d")).unwrap_or(dir).join("private");
-        let file =
-            dir.join(format!("{}-{}.key", settings.user, settings.serial.as_deref().unwrap_or_default()));
+        let file = dir.join(key_name(user, settings.serial.as_deref().unwrap_or_default())?);
         files::create_dir(&dir)?;
         files::write(&file, key.as_bytes(), SECRET)?;
         key_file = Some(file.display().to_string());
@@ -165,6 +169,14 @@ fn write(reply: ProfileReply, path: Option<&Path>, context: &Context) -> Result<
         passphrase: passphrase.map(|HexSecret(it)| String::from_utf8_lossy(it.as_bytes()).into_owned()),
         settings,
     })
+}
+
+/// Returns the name of the key's file. Root may run this command, so a confined daemon must not be able to choose a path.
+fn key_name(user: &str, serial: &str) -> Result<String, UserError> {
+    if serial.is_empty() || !serial.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err(UserError::failed("the node has sent an invalid serial number; nothing was written"));
+    }
+    Ok(format!("{}-{serial}.key", user.replace('/', "_")))
 }
 
 fn text(done: &ProfileWritten) -> String {
@@ -222,4 +234,21 @@ fn rows(it: &ProfileWritten) -> Rows {
         key_file = it.key_file.as_deref().unwrap_or_default(),
         passphrase = it.passphrase.as_deref().unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_stays_in_its_directory() {
+        for (user, serial, expected) in [
+            ("anna@example.org", "0af3", Some("anna@example.org-0af3.key")),
+            ("../anna", "0af3", Some(".._anna-0af3.key")),
+            ("anna", "/../../etc/gw", None),
+            ("anna", "", None),
+        ] {
+            assert_eq!(key_name(user, serial).ok().as_deref(), expected);
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! `pontoon prepare`, which the unit runs as root before each start: gives the unit's user access to the paths in `node.toml`.
 //!
-//! It changes no path that leads through a directory of that user, who could make it name another file.
+//! It uses no path that the user could make name another file: one that leads, also by a link, through a directory that the
+//! user can change.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -17,7 +18,11 @@ use raft::store::seal;
 /// The copy of `storage.key_file` in the runtime directory. The unit removes it when the daemon stops.
 const KEY_COPY: &str = "key_file.copy";
 const READ: u32 = 0o4;
+const WRITE: u32 = 0o2;
 const SEARCH: u32 = 0o1;
+const STICKY: u32 = 0o1000;
+/// Maximum depth of symbolic links, as in Linux.
+const LINKS_MAX: u32 = 40;
 
 /// Prepares the paths of `config`, which was read from the absolute path `file`, and reports each change to `report`.
 /// A failure for one path does not affect the others.
@@ -28,21 +33,24 @@ pub fn prepare(file: &Path, config: &NodeConfig, report: &dyn Fn(String)) -> Res
     // systemd has given it to the unit's `User=` and `Group=`.
     let owner = fs::metadata(&runtime_dir).map_err(|error| not_in_unit().why(error))?;
     let user = User { uid: owner.uid(), gid: owner.gid(), runtime_dir, report };
-    if user.controls(file) || user.owns(file) {
+    if user.owns(file) || !user.admits(file) {
         return Ok(());
     }
     node_control::ensure_not_running(&config.control_socket)?;
     let mut failures = Vec::new();
     let mut step = |path: &Path, action: &dyn Fn(&Path) -> io::Result<()>| {
-        if !user.controls(path)
-            && !path.starts_with(seal::CREDENTIALS)
+        if !path.starts_with(seal::CREDENTIALS)
+            && user.admits(path)
             && let Err(error) = action(path)
         {
             failures.push(format!("{}: {error}", path.display()));
         }
     };
     step(&config.data_dir, &|dir| user.give_data_dir(dir, file));
-    step(&config.control_socket, &|socket| user.link_socket(socket));
+    // The socket itself is not followed: it is a link into the user's runtime directory.
+    if let Some(dir) = config.control_socket.parent().filter(|dir| !user.owns(dir)) {
+        step(dir, &|_| user.link_socket(&config.control_socket));
+    }
     if let Some(key) = &config.storage_key {
         step(key, &|key| create_key(config).and_then(|()| user.copy_key(key)));
     }
@@ -100,8 +108,44 @@ impl User<'_> {
         fs::metadata(path).is_ok_and(|it| it.uid() == self.uid)
     }
 
+    /// Returns whether root can safely use `path`. Reports a refusal, except below a directory of the user, which needs no help.
+    fn admits(&self, path: &Path) -> bool {
+        let is_controlled = self.controls(path);
+        if is_controlled && !path.ancestors().skip(1).any(|dir| self.owns(dir)) {
+            let path = path.display();
+            (self.report)(format!(
+                "{path} is not prepared: it leads through a directory that user {} can change",
+                self.uid
+            ));
+        }
+        !is_controlled
+    }
+
+    /// Returns whether the user can change which file `path` names.
     fn controls(&self, path: &Path) -> bool {
-        path.ancestors().skip(1).any(|dir| self.owns(dir))
+        self.controls_within(path, LINKS_MAX)
+    }
+
+    fn controls_within(&self, path: &Path, links_left: u32) -> bool {
+        // With a final slash, `read_link` would follow the link.
+        let path: &Path = &path.components().collect::<PathBuf>();
+        let Some(dir) = path.parent() else { return false };
+        // The directory comes first, so that the other checks follow only links that the user cannot change.
+        if self.controls_within(dir, links_left) || self.can_replace(dir, path) {
+            return true;
+        }
+        let follow =
+            |target: PathBuf| links_left == 0 || self.controls_within(&dir.join(target), links_left - 1);
+        path.read_link().is_ok_and(follow)
+    }
+
+    /// Returns whether the user can create or replace `entry` in `dir`.
+    fn can_replace(&self, dir: &Path, entry: &Path) -> bool {
+        let Ok(dir) = fs::metadata(dir) else { return false };
+        let rights = if dir.gid() == self.gid { dir.mode() >> 3 } else { dir.mode() };
+        let is_protected =
+            dir.mode() & STICKY != 0 && entry.symlink_metadata().is_ok_and(|it| it.uid() != self.uid);
+        dir.uid() == self.uid || (rights & WRITE != 0 && !is_protected)
     }
 
     fn give_data_dir(&self, dir: &Path, config_file: &Path) -> io::Result<()> {
@@ -177,5 +221,47 @@ impl User<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_through_a_directory_that_the_user_can_change_is_controlled() {
+        let top = tempfile::tempdir().unwrap();
+        let at = |name: &str| top.path().join(name);
+        for (dir, mode) in [("fixed", 0o755), ("open", 0o777), ("sticky", 0o1777)] {
+            fs::create_dir(at(dir)).unwrap();
+            fs::set_permissions(at(dir), Permissions::from_mode(mode)).unwrap();
+            fs::write(at(dir).join("key"), "").unwrap();
+        }
+        for (link, target) in [
+            ("open/back", "../fixed"),
+            ("to-fixed", "fixed/key"),
+            ("to-open", "open/key"),
+            ("through-open", "open/back"),
+            ("with-slash", "through-open/"),
+            ("loop", "loop"),
+        ] {
+            symlink(target, at(link)).unwrap();
+        }
+        let user = User { uid: 64_999, gid: 64_999, runtime_dir: PathBuf::new(), report: &drop };
+        for (path, is_controlled) in [
+            ("fixed/key", false),
+            ("fixed/missing/key", false),
+            ("to-fixed", false),
+            ("sticky/key", false),
+            ("sticky/missing", true),
+            ("open/key", true),
+            ("to-open", true),
+            ("through-open/key", true),
+            ("through-open/", true),
+            ("with-slash/key", true),
+            ("loop", true),
+        ] {
+            assert_eq!(user.controls(&at(path)), is_controlled, "{path}");
+        }
     }
 }
