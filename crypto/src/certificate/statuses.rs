@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Certificate, IssuerId, OcspStatus, PathLink, PathRules, has_scheme};
+use super::{CLOCK_SKEW_S, Certificate, IssuerId, OcspStatus, PathLink, PathRules, has_scheme};
 
 /// The most certificates whose status is kept.
 const STATUSES_MAX: usize = 200_000;
@@ -179,9 +179,15 @@ impl Table {
     /// Returns when to ask again, provided that the status does not expire between `now` and then.
     fn due_at(&self, link: &PathLink, now: i64, retry_s: i64) -> i64 {
         let Some(entry) = self.entries.get(link) else { return now };
+        // The clock was ahead at the last question.
+        if entry.asked_at > now.saturating_add(CLOCK_SKEW_S) {
+            return now;
+        }
         let pause = match entry.status.filter(|status| now < status.next_update) {
             Some(status) => {
-                ((status.next_update - status.this_update) / 2).clamp(REFRESH_S_MIN, REFRESH_S_MAX)
+                // Repeating a failed question keeps the warning about its responder raised.
+                let longest = if entry.is_answered { REFRESH_S_MAX } else { TUNNEL_RETRY_S };
+                ((status.next_update - status.this_update) / 2).clamp(REFRESH_S_MIN, longest)
             }
             // The status has expired since it was received.
             None if entry.is_answered && entry.status.is_some_and(|it| entry.asked_at < it.next_update) => 0,
@@ -293,5 +299,20 @@ mod tests {
         statuses.reconsider(|_| true);
         assert_eq!((statuses.get(&by_ca), statuses.get(&by_signer)), (status(false, 1_000), None));
         assert!(statuses.is_due(&by_ca, 1_001));
+    }
+
+    #[test]
+    fn lasting_status_is_due_after_a_failure_or_a_corrected_clock() {
+        let (statuses, link) = (Statuses::default(), PathLink { issuer: CA, serial: vec![7] });
+        statuses.record(
+            &link,
+            status(false, 1_000).map(|it| OcspStatus { next_update: 90_000, ..it }),
+            1_000,
+        );
+        assert!(!statuses.is_due(&link, 1_300));
+        for asked_at in [1_000, 9_000_000] {
+            statuses.record(&link, None, asked_at);
+            assert!(statuses.is_due(&link, 1_300), "{asked_at}");
+        }
     }
 }

@@ -30,7 +30,8 @@ const FOLDER: &str = "revocations";
 const LISTS_MAX: usize = 4;
 /// The extension of the file that holds the learned source of a CRL.
 const POINT_EXTENSION: &str = "point";
-/// The file with the learned OCSP responders. It has a folder of its own, which `retain` leaves alone.
+/// The file with the learned OCSP responders, and the distribution points that have no CRL yet. It has a folder of its
+/// own, which `retain` leaves alone.
 const RESPONDERS_FILE: &str = "ocsp/responders";
 /// The part of `WAIT_MAX` that OCSP may take: two responders that time out, and the other nodes.
 const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
@@ -48,6 +49,8 @@ struct Inner {
     learned: LearnedPoints,
     responders: LearnedPoints,
     statuses: Statuses,
+    /// The CAs on the certification paths of the cluster's tunnels. `None` while the log is replayed.
+    cas_in_use: Mutex<Option<BTreeSet<IssuerId>>>,
 }
 
 impl Default for Inner {
@@ -58,6 +61,7 @@ impl Default for Inner {
             learned: LearnedPoints::default(),
             responders: LearnedPoints::of_responders(),
             statuses: Statuses::default(),
+            cas_in_use: Mutex::default(),
         }
     }
 }
@@ -170,14 +174,38 @@ impl CrlCache {
         let _ = tokio::time::timeout_at(deadline, self.0.learned.fetch(&rest)).await;
     }
 
-    /// Stores the learned OCSP responders if they differ from `saved`, the content of the previous call.
-    pub fn save_responders(&self, gateway: &Gateway, saved: &mut Vec<u8>) {
-        let list = CrlResponse { responders: self.0.responders.export_all(), ..CrlResponse::default() };
-        let (bytes, Some(dir)) = (list.encode_to_vec(), &self.0.dir) else { return };
+    pub fn set_cas_in_use(&self, cas: BTreeSet<IssuerId>) {
+        *self.0.cas_in_use.lock() = Some(cas);
+    }
+
+    /// Returns whether a tunnel may depend on the URLs of this CA. A record names the CAs of its peer, but no URL.
+    pub fn is_in_use(&self, ca: &Certificate) -> bool {
+        self.0.cas_in_use.lock().as_ref().is_none_or(|cas| cas.contains(&IssuerId::of(ca)))
+    }
+
+    /// Returns the learned distribution points that have supplied no CRL, and on which a tunnel depends. Returns `None`
+    /// while the tunnels are unknown.
+    pub fn unanswered_points(&self) -> Option<Vec<DistributionPoint>> {
+        let in_use = self.0.cas_in_use.lock().clone()?;
+        Some(self.0.learned.export_if(|source| {
+            source.urls.iter().all(|url| self.get(url).is_none())
+                && source.certificates.iter().any(|ca| in_use.contains(&IssuerId::of(ca)))
+        }))
+    }
+
+    /// Stores the learned URLs that are not stored with a CRL, if they have changed. `saved` keeps the content of the
+    /// file between calls.
+    pub fn save_urls(&self, gateway: &Gateway, saved: &mut Option<Vec<u8>>) {
+        let Some((dir, points)) = self.0.dir.as_ref().zip(self.unanswered_points()) else { return };
+        let file = dir.join(RESPONDERS_FILE);
+        let saved = saved.get_or_insert_with(|| read_bounded(&file, CRL_LEN_MAX).unwrap_or_default());
+        let list =
+            CrlResponse { points, responders: self.0.responders.export_all(), ..CrlResponse::default() };
+        let bytes = list.encode_to_vec();
         // Without a configuration, the stored ones have not been loaded yet.
         if gateway.revision > 0 && bytes != *saved {
-            if let Err(error) = write(&dir.join(RESPONDERS_FILE), &bytes) {
-                tracing::warn!(%error, "cannot save the OCSP responders to disk");
+            if let Err(error) = write(&file, &bytes) {
+                tracing::warn!(%error, "cannot save the URLs from certificates to disk");
             }
             *saved = bytes;
         }
@@ -207,6 +235,7 @@ impl CrlCache {
         let stored =
             self.0.dir.as_ref().and_then(|dir| read_bounded(&dir.join(RESPONDERS_FILE), CRL_LEN_MAX).ok());
         let list = stored.and_then(|bytes| CrlResponse::decode(&bytes[..]).ok()).unwrap_or_default();
+        list.points.iter().for_each(|point| self.0.learned.import(point, gateway));
         list.responders.iter().for_each(|point| self.0.responders.import(point, gateway));
     }
 

@@ -9,6 +9,7 @@ use crypto::certificate::{Certificate, IssuerId, MissingCrl, name_text};
 use ipsec::policy::{CrlSource, Gateway};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use crate::proto::DistributionPoint;
 
@@ -18,6 +19,8 @@ pub const POINTS_MAX: usize = 64;
 const ISSUERS_MAX: usize = 8;
 /// The longest time for which an authentication waits for a CRL.
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The time for which a URL is kept for the login that has named it, which has no tunnel yet.
+const LOGIN_GRACE: Duration = WAIT_MAX.saturating_mul(3);
 
 #[derive(Debug, Default)]
 pub struct LearnedPoints {
@@ -34,6 +37,8 @@ struct Point {
     source: Arc<CrlSource>,
     /// The configured CA that vouches for the issuers.
     anchor: IssuerId,
+    /// When a login at this node last needed the URL.
+    named_at: Option<Instant>,
 }
 
 /// A request for one CRL.
@@ -76,6 +81,14 @@ impl LearnedPoints {
     /// Records that `issuer`, which has a valid path to `anchor`, publishes its CRL at `url`. Returns false if a limit
     /// is reached.
     pub fn learn(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
+        let is_known = self.insert(url, issuer, anchor);
+        if let Some(point) = self.points.lock().get_mut(url) {
+            point.named_at = Some(Instant::now());
+        }
+        is_known
+    }
+
+    fn insert(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
         let mut points = self.points.lock();
         let mut certificates = match points.get(url) {
             Some(point) => point.source.certificates.clone(),
@@ -91,7 +104,8 @@ impl LearnedPoints {
         certificates.push(issuer.clone());
         let authority = name_text(&issuer.subject).unwrap_or_default();
         let source = Arc::new(CrlSource { authority, certificates, urls: vec![url.to_owned()] });
-        points.insert(url.to_owned(), Point { source, anchor });
+        let named_at = points.get(url).and_then(|point| point.named_at);
+        points.insert(url.to_owned(), Point { source, anchor, named_at });
         true
     }
 
@@ -101,7 +115,7 @@ impl LearnedPoints {
         let anchor = point.anchor.as_slice().try_into().ok().map(IssuerId);
         let Some(anchor) = anchor.filter(|anchor| self.follows(gateway, *anchor)) else { return };
         for issuer in point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()) {
-            self.learn(&point.url, &issuer, anchor);
+            self.insert(&point.url, &issuer, anchor);
         }
     }
 
@@ -114,7 +128,17 @@ impl LearnedPoints {
     }
 
     pub fn export_all(&self) -> Vec<DistributionPoint> {
-        let urls: Vec<String> = self.points.lock().keys().cloned().collect();
+        self.export_if(|_| true)
+    }
+
+    pub fn export_if(&self, is_wanted: impl Fn(&CrlSource) -> bool) -> Vec<DistributionPoint> {
+        let urls: Vec<String> = self
+            .points
+            .lock()
+            .iter()
+            .filter(|(_, it)| is_wanted(&it.source))
+            .map(|(url, _)| url.clone())
+            .collect();
         urls.iter().filter_map(|url| self.export(url)).collect()
     }
 
@@ -132,9 +156,12 @@ impl LearnedPoints {
         self.points.lock().values().for_each(|point| gateway.revocations.add_cas(&point.source.certificates));
     }
 
-    /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects.
+    /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects unless a login needs them.
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
-        self.points.lock().retain(|_, point| self.follows(gateway, point.anchor) && keep(&point.source));
+        self.points.lock().retain(|_, point| {
+            let is_recent = point.named_at.is_some_and(|at| at.elapsed() < LOGIN_GRACE);
+            self.follows(gateway, point.anchor) && (is_recent || keep(&point.source))
+        });
     }
 
     /// Returns whether `gateway` follows such URLs below this CA.

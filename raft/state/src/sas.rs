@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use crypto::certificate::{IssuerId, PathLink};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
@@ -41,6 +42,8 @@ pub struct Sas {
     by_connection: Index<Spi>,
     by_peer_address: Index<Spi>,
     by_certificate: Index<Spi>,
+    /// The number of certificates from each CA on the certification paths of the peers.
+    issuers: OrdMap<IssuerId, u64>,
     /// The records with a RADIUS session, by its id and by its user name.
     by_session: Index<Spi>,
     by_session_user: Index<Spi>,
@@ -133,6 +136,11 @@ impl Sas {
         let key = (issued.issuer, &issued.serial[..]);
         let candidates = self.by_certificate.candidates(&key, ALL_SPIS).filter_map(|spi| self.get(spi));
         candidates.filter(move |record| presented(record) == Some(key))
+    }
+
+    /// Returns the CAs that have issued a certificate on the certification path of any peer.
+    pub fn issuers(&self) -> impl Iterator<Item = IssuerId> {
+        self.issuers.keys().copied()
     }
 
     /// Returns the records that carry the RADIUS session `id`.
@@ -365,6 +373,7 @@ impl Sas {
         self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
         self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
         self.by_certificate.update(spi, old.and_then(presented), new.and_then(presented));
+        self.update_issuers(path_links(old), path_links(new));
         self.connections.update(spi.segment(), old, new);
         self.by_session.update(spi, old.and_then(session_id), new.and_then(session_id));
         self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
@@ -372,6 +381,22 @@ impl Sas {
             (false, true) => drop(self.requesting.insert(spi)),
             (true, false) => drop(self.requesting.remove(&spi)),
             (true, true) | (false, false) => {}
+        }
+    }
+
+    fn update_issuers(&mut self, old: &[PathLink], new: &[PathLink]) {
+        if old == new {
+            return;
+        }
+        for link in new {
+            *self.issuers.entry(link.issuer).or_insert(0) += 1;
+        }
+        for link in old {
+            let count = self.issuers.get_mut(&link.issuer).expect("the issuers of each record are counted");
+            *count -= 1;
+            if *count == 0 {
+                self.issuers.remove(&link.issuer);
+            }
         }
     }
 
@@ -466,4 +491,8 @@ fn check_child_spis(writes: &Writes) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     let mut children = writes.values().flatten().flat_map(|record| &record.children);
     if children.all(|child| seen.insert(child.spi_in)) { Ok(()) } else { Err(Refusal::SpiTaken) }
+}
+
+fn path_links(record: Option<&IkeRecord>) -> &[PathLink] {
+    record.and_then(|it| it.certified.as_ref()).map_or(&[], |path| &path.links)
 }

@@ -11,6 +11,8 @@ scenarios! {
     "ocsp::cluster" => cluster,
     /// certificate_urls decides what is fetched; a CRL stands in for a failed responder; a responder serves one CA of two
     "ocsp::certificate_urls" => certificate_urls,
+    /// a responder and a CRL server that have never answered outlast an apply, a takeover and a restart
+    "ocsp::never_answered" => never_answered,
 }
 
 const PORT: u16 = 8880;
@@ -69,6 +71,44 @@ fn cluster(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         expect_text(&fixture.cluster.node(other).json(&["status"])?.to_string(), &["no OCSP status from"])
     })
+}
+
+fn never_answered(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let mut fixture = ClusterFixture::loaded(env, ClusterSpec::wan(), &gateway, &Settings::default())?;
+    let urls = [url(PORT), format!("{}/test.crl", url(CRL_PORT))];
+    let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| {
+        name_responder(params, 1, PORT);
+        params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris: vec![urls[1].clone()] }];
+    });
+    fixture.client.load_exclusively(&Connection::ipv4_client(ALICE).with_certificate(&own, &root))?;
+    fixture.client.initiate(ALICE)?;
+    let expect_warnings = |fixture: &ClusterFixture| {
+        eventually(TIMEOUT, || {
+            let health = fixture.cluster.node(fixture.owner()?).health()?;
+            let text = health.get("revocations-missing").context("the owner does not warn")?;
+            expect_text(text, &[urls[0].as_str(), urls[1].as_str()])
+        })
+    };
+    expect_warnings(&fixture)?;
+
+    let owner = fixture.owner()?;
+    fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"relaxed\""))?;
+    fixture.cluster.kill_and_settle(owner)?;
+    expect_warnings(&fixture).context("after an apply and a takeover")?;
+
+    fixture.cluster.kill_all()?;
+    fixture.cluster.restart_all()?;
+    fixture.cluster.wait_ready()?;
+    fixture.cluster.wait_served()?;
+    expect_warnings(&fixture).context("after a restart of all nodes")?;
+
+    let (place, signer) = ((&fixture.cluster.server, PORT), signer(&root, "responder"));
+    let _responder = Responder::start(place, &env.path("responder"), (&root, &signer), (&[], &[1]))?;
+    // The next question would otherwise be due in five minutes.
+    fixture.cluster.any()?.apply(&gateway.toml())?;
+    wait_no_sas(&fixture.client, fixture.cluster.any()?, TIMEOUT).context("once the responder is up")
 }
 
 /// Each of alice's certificates is revoked, and names a responder and a CRL.

@@ -106,6 +106,8 @@ impl FetchOrder {
 struct FetchState {
     /// When the URL was configured. A CRL that no node has confirmed is due from then.
     since: Instant,
+    /// When this node learned of the URL. Unlike `since`, it outlasts a new configuration, and so does the warning.
+    known_since: Instant,
     /// The earliest time for the next attempt.
     next: Instant,
     backoff: Duration,
@@ -122,6 +124,7 @@ impl FetchState {
     fn new(now: Instant) -> FetchState {
         FetchState {
             since: now,
+            known_since: now,
             next: now,
             backoff: BACKOFF_MIN,
             version: Validators::default(),
@@ -225,6 +228,7 @@ pub async fn run(
     tokio::select! {
         () = updater.run() => {}
         () = ocsp.run() => {}
+        () = replicated::follow_cas_in_use(followed.clone(), gateway.clone()) => {}
         () = replicated::follow(followed, gateway.clone(), updated.clone()) => {}
         () = recheck_certificates(routes, gateway, updated) => {}
     }
@@ -294,16 +298,13 @@ impl CrlUpdater {
     fn reconfigured(&mut self) {
         let gateway = self.gateway.load().clone();
         if gateway.revision > 0 {
-            // A learned URL that has never worked, or whose CA has expired, is kept only if a peer names it again.
+            // A learned URL that has never worked, or whose CA has expired, is kept only while a tunnel depends on it.
             let now_s = self.cluster_clock.certificate_time_s();
-            let is_awaited = |url: &String| {
-                self.waiting
-                    .iter()
-                    .any(|it| it.missing.urls.contains(url) || it.missing.delta_urls.contains(url))
-            };
             self.cache().learned().retain(&gateway, |source| {
-                source.urls.iter().any(|url| self.cache().get(url).is_some() || is_awaited(url))
-                    && source.certificates.iter().any(|ca| ca.valid.1 >= now_s)
+                let has_worked = source.urls.iter().any(|url| self.cache().get(url).is_some());
+                let is_needed =
+                    |ca: &Certificate| self.cache().is_in_use(ca) || has_worked && ca.valid.1 >= now_s;
+                source.certificates.iter().any(is_needed)
             });
         }
         let sources = self.cache().sources(&gateway);
@@ -324,7 +325,12 @@ impl CrlUpdater {
 
     fn make_all_due(&mut self) {
         self.cache().mark_unconfirmed();
-        self.fetches.retain(|_, state| state.started_at.is_some() && !self.waiting.is_empty());
+        for state in self.fetches.values_mut() {
+            let is_awaited = state.started_at.is_some() && !self.waiting.is_empty();
+            if !is_awaited {
+                *state = FetchState { known_since: state.known_since, ..FetchState::new(Instant::now()) };
+            }
+        }
     }
 
     /// Adds a fetch state for each URL that has none.
@@ -358,8 +364,10 @@ impl CrlUpdater {
         let covered: Vec<&String> =
             learned.filter(|it| it.certificates.iter().any(has_crl)).flat_map(|it| &it.urls).collect();
         let is_available = |url: &str| {
-            let is_new =
-                self.fetches.get(url).is_some_and(|state| now.duration_since(state.since) < health::GRACE);
+            let is_new = self
+                .fetches
+                .get(url)
+                .is_some_and(|state| now.duration_since(state.known_since) < health::GRACE);
             is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
         };
         let (responders, now_s) = (self.ocsp_failures.messages(), self.cluster_clock.certificate_time_s());

@@ -5,8 +5,8 @@
 //!   a tunnel whose status is due ─> the responders of its CA in turn ─────────────────────┴─> Statuses
 //! ```
 //!
-//! A status concerns one tunnel, so its owner asks. Only the URLs that have answered are shared and stored, like CRL
-//! distribution points: with them, a new owner can ask about a certificate that it has never seen.
+//! A status concerns one tunnel, so its owner asks. Only the URLs are shared and stored, like CRL distribution
+//! points: with them, a new owner can ask about a certificate that it has never seen.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ impl OcspClient {
         let (client, permits) = (Arc::new(self), Arc::new(Semaphore::new(AUTHENTICATIONS_MAX)));
         let (mut authentications, mut refresh) = (JoinSet::new(), JoinSet::new());
         let (mut enforced, mut ticker) = (client.gateway.enforced(), crate::runtime::aligned_ticker(TICK));
-        let (mut saved, mut reapplied) = (Vec::new(), client.reapplied.clone());
+        let (mut saved, mut reapplied) = (None, client.reapplied.clone());
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => client.reconfigured(),
@@ -75,7 +75,7 @@ impl OcspClient {
                     let gateway = client.gateway.load().clone();
                     let (cache, current) = (client.cache().clone(), gateway.clone());
                     let save = move || {
-                        cache.save_responders(&current, &mut saved);
+                        cache.save_urls(&current, &mut saved);
                         saved
                     };
                     saved = raft::blocking::run_blocking(save).await.unwrap_or_default();
@@ -91,14 +91,22 @@ impl OcspClient {
         self.gateway.crl_cache()
     }
 
-    /// Makes all statuses due, and forgets the learned responders that do not work.
+    /// Makes all statuses due. Forgets the failures, and the learned responders that fail, unless a tunnel needs them.
     fn reconfigured(&self) {
-        let (gateway, failures) = (self.gateway.load().clone(), self.failures.take());
-        let works = |url: &String, ca: &Certificate| failures.failed_at(url, IssuerId::of(ca)).is_none();
-        let served = self.served(&gateway);
+        let gateway = self.gateway.load().clone();
+        let works = |url: &String, ca: &Certificate| self.failures.failed_at(url, IssuerId::of(ca)).is_none();
+        let mut served = self.served(&gateway);
         self.cache().statuses().reconsider(|ca| served.contains_key(&ca));
         self.cache().responders().retain(&gateway, |source| {
-            source.urls.iter().all(|url| source.certificates.iter().any(|ca| works(url, ca)))
+            let is_needed =
+                |ca: &Certificate| self.cache().is_in_use(ca) || source.urls.iter().all(|url| works(url, ca));
+            source.certificates.iter().any(is_needed)
+        });
+        served.retain(|_, (ca, _)| self.cache().is_in_use(ca));
+        self.failures.reconsider(|url, scope| match scope {
+            Scope::Url => served.values().any(|(_, urls)| urls.contains(url)),
+            Scope::Issuer(ca) => served.get(&ca).is_some_and(|(_, urls)| urls.contains(url)),
+            Scope::Certificate => false,
         });
     }
 
@@ -120,28 +128,30 @@ impl OcspClient {
     /// Gets the status for which an authentication waits. Dropping the request ends the wait.
     async fn answer(self: Arc<Self>, request: Request, permits: Arc<Semaphore>) {
         let _permit = permits.acquire().await;
-        let (MissingCrl { responders, issuer, anchor, .. }, link) =
-            (&request.missing, request.missing.link());
-        if request.settled.is_closed()
-            || !self.cache().statuses().is_due(&link, self.cluster_clock.certificate_time_s())
-        {
+        let missing = &request.missing;
+        let link = missing.link();
+        if !self.cache().statuses().is_due(&link, self.cluster_clock.certificate_time_s()) {
             return;
         }
-        let answer = self.ask(responders, issuer, &link).await;
-        let sources = self.gateway.load().revocations.sources();
-        let is_configured =
-            |url: &String| sources.ocsp.get(&link.issuer).is_some_and(|it| it.urls.contains(url));
-        match answer {
-            Some((url, status)) => {
-                if !is_configured(url) && !self.cache().responders().learn(url, issuer, *anchor) {
-                    let why = format!(
-                        "the limit of {POINTS_MAX} OCSP responders, or of CAs for this one, is reached"
-                    );
-                    self.failed(url, issuer, why, Scope::Certificate);
-                }
-                self.record(&link, Some(status));
-            }
-            None => self.record(&link, self.ask_other_nodes(&link).await),
+        // A peer may be admitted without a status. Any of its responders may then be the first to return.
+        let learn_all = || missing.responders.iter().for_each(|url| self.learn(url, missing));
+        if request.settled.is_closed() {
+            learn_all();
+        } else if let Some((url, status)) = self.ask(&missing.responders, &missing.issuer, &link).await {
+            self.learn(url, missing);
+            self.record(&link, Some(status));
+        } else {
+            learn_all();
+            self.record(&link, self.ask_other_nodes(&link).await);
+        }
+    }
+
+    /// Learns `url` if the certificate names it. It then remains if it is removed from the configuration.
+    fn learn(&self, url: &String, MissingCrl { certificate, issuer, anchor, .. }: &MissingCrl) {
+        if certificate.ocsp_urls.contains(url) && !self.cache().responders().learn(url, issuer, *anchor) {
+            let why =
+                format!("the limit of {POINTS_MAX} OCSP responders, or of CAs for this one, is reached");
+            self.failed(url, issuer, why, Scope::Certificate);
         }
     }
 

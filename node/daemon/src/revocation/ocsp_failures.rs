@@ -58,6 +58,7 @@ pub(super) struct Failures(Arc<Mutex<BTreeMap<(String, Scope), Failure>>>);
 #[derive(Debug)]
 struct Failure {
     at: Instant,
+    paused_until: Instant,
     why: String,
 }
 
@@ -76,19 +77,20 @@ impl Failures {
     }
 
     pub fn is_paused(&self, url: &str) -> bool {
-        self.at(url, Scope::Url).is_some_and(|at| at.elapsed() < PAUSE)
+        self.0.lock().get(&(url.to_owned(), Scope::Url)).is_some_and(|it| Instant::now() < it.paused_until)
     }
 
     /// Records a failure. Returns false if it repeats one of the last `PAUSE`.
     pub fn add(&self, url: &str, scope: Scope, why: &str) -> bool {
         let (mut all, key) = (self.0.lock(), (url.to_owned(), scope));
-        if all.get(&key).is_some_and(|last| last.at.elapsed() < PAUSE) {
+        let now = Instant::now();
+        if all.get(&key).is_some_and(|last| now < last.paused_until) {
             return false;
         }
         if all.len() >= FAILURES_MAX && !all.contains_key(&key) {
             all.pop_first();
         }
-        all.insert(key, Failure { at: Instant::now(), why: why.to_owned() });
+        all.insert(key, Failure { at: now, paused_until: now + PAUSE, why: why.to_owned() });
         true
     }
 
@@ -98,9 +100,12 @@ impl Failures {
         self.0.lock().retain(|(failed, scope), _| failed != url || !ended.contains(scope));
     }
 
-    /// Removes and returns all failures.
-    pub fn take(&self) -> Failures {
-        Failures(Arc::new(Mutex::new(std::mem::take(&mut *self.0.lock()))))
+    /// Ends all pauses for a new configuration, and forgets the failures that `keep` rejects.
+    pub fn reconsider(&self, keep: impl Fn(&String, Scope) -> bool) {
+        self.0.lock().retain(|(url, scope), failure| {
+            failure.paused_until = failure.at;
+            keep(url, *scope)
+        });
     }
 
     fn at(&self, url: &str, scope: Scope) -> Option<Instant> {
@@ -145,5 +150,15 @@ mod tests {
         failures.add(URL, Scope::Issuer(ROOT), "wrong signature");
         failures.on_status(URL, ISSUING);
         assert_eq!(failures.messages(), [format!("no OCSP status from {URL}: wrong signature")]);
+    }
+
+    #[test]
+    fn new_configuration_ends_the_pause_but_not_the_warning() {
+        let failures = Failures::default();
+        failures.add(URL, Scope::Url, "timed out");
+        failures.add("http://unused.example.org", Scope::Url, "timed out");
+        failures.reconsider(|url, _| url == URL);
+        assert!(!failures.is_paused(URL));
+        assert_eq!(failures.messages(), [format!("no OCSP status from {URL}: timed out")]);
     }
 }

@@ -1,4 +1,4 @@
-//! Puts the revocations of `pontoon pki revoke` into force as soon as they are committed.
+//! Follows the replicated state: the revocations of `pontoon pki revoke`, and the CAs on which tunnels depend.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use raft::{Applied, Cluster};
 use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 
-/// Notifies `updated` after each new revocation. Runs until the process exits.
+/// Puts each committed revocation into force, and notifies `updated`. Runs until the process exits.
 pub(super) async fn follow(cluster: Cluster, gateway: CurrentGateway, updated: Arc<Notify>) {
     // A revision that was being compiled during a revocation lacks it.
     let (mut applied, mut selection) = (cluster.applied(), gateway.watch_agreed());
@@ -25,6 +25,18 @@ pub(super) async fn follow(cluster: Cluster, gateway: CurrentGateway, updated: A
                     Err(RecvError::Closed) => std::future::pending::<()>().await,
                 },
             }
+        }
+    }
+}
+
+/// Keeps `CrlCache::is_in_use` current. Runs until the process exits.
+pub(super) async fn follow_cas_in_use(cluster: Cluster, gateway: CurrentGateway) {
+    let mut ticker = crate::runtime::aligned_ticker(super::TICK);
+    loop {
+        ticker.tick().await;
+        // While the log is replayed, the state lacks tunnels.
+        if cluster.is_started() {
+            gateway.crl_cache().set_cas_in_use(cluster.state().sas().issuers().collect());
         }
     }
 }

@@ -224,7 +224,7 @@ async fn named_crl_is_in_force_when_the_wait_ends() {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), copied).await.expect("the leader copies the CRL");
-    assert_eq!(leader.crl_cache().sources(&leader.load()).len(), 1, "only a URL that has worked is shared");
+    assert_eq!(leader.crl_cache().sources(&leader.load()).len(), 1, "no tunnel needs the broken URL");
 }
 
 #[test]
@@ -244,4 +244,36 @@ fn learned_points_are_bounded_stored_and_tied_to_their_ca() {
         restarted.fill(&gateway);
         assert_eq!(gateway.revocations.lists_of(point.anchor).len(), lists);
     }
+}
+
+#[tokio::test]
+async fn unanswered_point_is_stored_shared_and_kept_while_a_tunnel_depends_on_it() {
+    const URL: &str = "http://pki.example.org/corp.crl";
+    let dir = tempfile::tempdir().unwrap();
+    let root = Ca::root("corp");
+    let gateway = following(&root);
+    let MissingCrl { issuer, anchor, .. } = missing(&root, &[]);
+    let wire = TestNetwork::default();
+    let [owner_rpc, rpc] = [1, 2].map(|node| wire.connect(NodeId(node)));
+    let owner = CrlCache::open(dir.path());
+    share::register_handler(&owner_rpc, owner.clone());
+    let mut standby = new_updater(&rpc, &gateway, FetchOrder::default());
+
+    owner.learned().learn(URL, &issuer, anchor);
+    owner.learned().retain(&gateway, |_| false);
+    assert_eq!(owner.sources(&gateway).len(), 1, "the login is still in progress");
+    for cas in [BTreeSet::from([anchor]), BTreeSet::new()] {
+        owner.set_cas_in_use(cas.clone());
+        owner.save_urls(&gateway, &mut None);
+        let restarted = CrlCache::open(dir.path());
+        restarted.restore_points(&gateway);
+        assert_eq!(restarted.sources(&gateway).len(), cas.len());
+
+        standby.cache().set_cas_in_use(cas.clone());
+        share::sync_from(&rpc, NodeId(1), standby.cache(), &gateway).await.unwrap();
+        standby.reconfigured();
+        assert_eq!(standby.fetches.len(), cas.len());
+    }
+    share::sync_from(&rpc, NodeId(1), standby.cache(), &gateway).await.unwrap();
+    assert!(standby.cache().sources(&gateway).is_empty(), "a forgotten URL does not return");
 }
