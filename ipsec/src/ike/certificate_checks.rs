@@ -1,7 +1,7 @@
 //! Rechecks the certificates of connected peers, and closes the IKE SAs of those that are no longer valid.
 //!
 //! An SA is due when its record has changed, when its certificate expires and when its OCSP status should be renewed.
-//! All SAs are due after a change of the configuration or of the revocations.
+//! All SAs are due after a change of the configuration or of the revocations, and after the clock was set back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +20,14 @@ pub(super) struct CertificateChecks {
     order: BTreeSet<(u64, Spi)>,
     /// The revision of the configuration and the generation of its revocations, as of the last check.
     checked_against: (u64, u64),
+    checked_at: u64,
 }
 
 /// IKE SAs that one call checks. A call that takes a second counts as a hang.
 const CHECK_BATCH_MAX: usize = 256;
+
+/// The largest backward step of the clock by which the scheduled checks may be late.
+const CLOCK_STEP_S_MAX: u64 = 60;
 
 impl Endpoint {
     /// Checks the certificates that are due, and closes up to `TERMINATE_BATCH_MAX` IKE SAs. Returns true if there may
@@ -31,7 +35,7 @@ impl Endpoint {
     //= RV-5
     pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
         let (checks, now) = (&mut self.certificates, ctx.certificate_time().0 / 1_000);
-        checks.follow((ctx.gateway.revision, ctx.gateway.revocations.generation()));
+        checks.follow((ctx.gateway.revision, ctx.gateway.revocations.generation()), now);
         let (mut checked, mut closed) = (0, 0);
         while closed < TERMINATE_BATCH_MAX
             && checked < CHECK_BATCH_MAX
@@ -69,9 +73,10 @@ impl CertificateChecks {
         }
     }
 
-    /// Makes all SAs due if the basis of their last check has changed.
-    fn follow(&mut self, basis: (u64, u64)) {
-        if std::mem::replace(&mut self.checked_against, basis) != basis {
+    /// Makes all SAs due if the basis of their last check has changed, or if the clock was ahead then.
+    fn follow(&mut self, basis: (u64, u64), now: u64) {
+        let was_ahead = std::mem::replace(&mut self.checked_at, now) > now + CLOCK_STEP_S_MAX;
+        if std::mem::replace(&mut self.checked_against, basis) != basis || was_ahead {
             self.due.values_mut().for_each(|at| *at = 0);
             self.order = self.due.keys().map(|&spi| (0, spi)).collect();
         }
@@ -100,5 +105,21 @@ fn revalidate(record: &IkeRecord, now: u64, ctx: &Context<'_>) -> Result<u64, Cl
         Ok(()) => Ok(authorities.next_revalidation(path, now)),
         Err(ChainError::Revoked) => Err(CloseReason::Revoked),
         Err(_) => Err(CloseReason::Distrusted),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_are_due_after_the_clock_is_set_back() {
+        let mut checks = CertificateChecks::default();
+        checks.follow((1, 1), 9_000_000);
+        checks.schedule(Spi(7), 9_000_300);
+        for (now, due) in [(8_999_999, None), (1_000, Some(Spi(7)))] {
+            checks.follow((1, 1), now);
+            assert_eq!(checks.take_due(now), due);
+        }
     }
 }

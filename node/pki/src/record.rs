@@ -57,11 +57,15 @@ pub fn renewal(record: &IssuedCertificate) -> CertificateRequest {
 
 /// Returns the time of issue for a new certificate of `name`: `now_s`, but after all its others, which orders them.
 pub fn issue_time<'a>(records: impl Iterator<Item = &'a IssuedCertificate>, name: &str, now_s: u64) -> u64 {
-    /// A record from further in the future came from a wrong clock, and must not delay the new certificate's validity.
-    const AHEAD_MAX_S: u64 = 600;
-    let earlier =
-        records.filter(|it| it.name.eq_ignore_ascii_case(name) && it.issued_at < now_s + AHEAD_MAX_S);
+    // A postdated record must not delay the new certificate's validity.
+    let earlier = records.filter(|it| it.name.eq_ignore_ascii_case(name) && !is_postdated(it, now_s));
     earlier.map(|it| it.issued_at + 1).fold(now_s, u64::max)
+}
+
+/// Returns whether a record is from so far in the future that a clock was wrong.
+pub fn is_postdated(record: &IssuedCertificate, now_s: u64) -> bool {
+    const AHEAD_MAX_S: u64 = 600;
+    record.issued_at >= now_s + AHEAD_MAX_S
 }
 
 fn kind(record: &IssuedCertificate) -> CertificateKind {

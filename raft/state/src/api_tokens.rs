@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::State;
+use super::expiry::Expiry;
 use super::limits::API_TOKENS_MAX;
 use super::outcome::Refusal;
 use super::version::check_name;
@@ -15,9 +16,14 @@ use crate::proto::admin::{ApiRole, ApiToken};
 pub(super) struct ApiTokens(Arc<Vec<ApiToken>>);
 
 impl ApiTokens {
-    /// Adds a token, and drops those that had expired when it was created.
-    pub fn create(&mut self, token: &ApiToken) -> Result<(), Refusal> {
-        Arc::make_mut(&mut self.0).retain(|old| old.expires_at > token.created_at);
+    /// Adds a token. It takes the place of an expired one if that has its name, or if the table is full.
+    pub fn create(&mut self, token: &ApiToken, expiry: Expiry) -> Result<(), Refusal> {
+        let all = Arc::make_mut(&mut self.0);
+        let has_expired = |old: &ApiToken| old.expires_at <= token.created_at;
+        all.retain(|old| old.name != token.name || !has_expired(old));
+        let expired = all.iter().filter(|old| has_expired(old)).map(|old| (old.expires_at, old.name.clone()));
+        let removed = expiry.removable(expired, usize::from(all.len() >= API_TOKENS_MAX));
+        all.retain(|old| !removed.contains(&old.name));
         self.insert(token.clone())
     }
 

@@ -10,7 +10,9 @@ use ipsec::policy::UserName;
 use ipsec::record::IkeRecord;
 use ipsec::types::Millis;
 
+use super::State;
 use super::codec::DecodeError;
+use super::expiry::Expiry;
 use super::limits::{CERTIFICATE_LEN_MAX, CERTIFICATES_MAX, CERTIFICATES_PER_COMMAND_MAX};
 use super::members::ensure;
 use super::outcome::{Effect, Refusal, Touched};
@@ -35,7 +37,7 @@ pub struct IssuedCertificate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordCertificates {
     pub certificates: Vec<IssuedCertificate>,
-    /// Unix seconds. A full table drops the entries that have expired by then.
+    /// Unix seconds. A full table drops entries that have expired by then.
     pub at: u64,
 }
 
@@ -67,26 +69,16 @@ impl Certificates {
         self.table.get(&(issuer, serial.to_vec())).map(|entry| &**entry)
     }
 
-    /// Returns the valid certificates of a user as they would be after a revocation at the UTC time `at`.
-    pub fn revocations_of(&self, name: &UserName, at: Millis) -> Vec<IssuedCertificate> {
-        let now_s = at.0 / 1_000;
-        let valid = self.of_user(name).filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s);
-        valid.map(|it| IssuedCertificate { revoked_at: Some(now_s), ..it.clone() }).collect()
-    }
-
-    /// Revokes the valid certificates of a user. Returns whether there were any.
-    pub(super) fn revoke_all(&mut self, name: &UserName, at: Millis) -> bool {
-        let revoked = self.revocations_of(name, at);
-        revoked.iter().for_each(|entry| self.insert(entry.clone()));
-        !revoked.is_empty()
-    }
-
     fn insert(&mut self, entry: IssuedCertificate) {
         self.by_user.extend(entry.users().map(|user| (user, entry.key())));
         self.table.insert(entry.key(), Arc::new(entry));
     }
 
-    pub(super) fn record(&mut self, record: &RecordCertificates) -> Result<(Effect, Vec<Touched>), Refusal> {
+    pub(super) fn record(
+        &mut self,
+        record: &RecordCertificates,
+        expiry: Expiry,
+    ) -> Result<(Effect, Vec<Touched>), Refusal> {
         if record.certificates.len() > CERTIFICATES_PER_COMMAND_MAX
             || !record.certificates.iter().all(IssuedCertificate::is_small)
         {
@@ -105,10 +97,11 @@ impl Certificates {
             changed = true;
         }
         if self.table.len() > CERTIFICATES_MAX {
-            let expired: Vec<_> =
-                self.table.values().filter(|it| it.expires_at < record.at).cloned().collect();
-            for entry in expired {
-                self.table.remove(&entry.key());
+            let expired = self.table.iter().filter(|(_, it)| it.expires_at < record.at);
+            let excess = self.table.len() - CERTIFICATES_MAX;
+            let removable = expiry.removable(expired.map(|(key, it)| (it.expires_at, key)), excess);
+            for key in Vec::from_iter(removable.into_iter().cloned()) {
+                let entry = self.table.remove(&key).expect("the entry was just found");
                 for user in entry.users() {
                     self.by_user.remove(&(user, entry.key()));
                 }
@@ -128,6 +121,23 @@ impl Certificates {
         ensure(!self.table.contains_key(&entry.key()), "a duplicate certificate record")?;
         self.insert(entry);
         Ok(())
+    }
+}
+
+impl State {
+    /// Returns the certificates that the removal of a user at the UTC time `at` revokes, as they would be afterwards.
+    pub fn revocations_of(&self, name: &UserName, at: Millis) -> Vec<IssuedCertificate> {
+        let now_s = at.0 / 1_000;
+        let unrevoked = self.certificates.of_user(name).filter(|it| it.revoked_at.is_none());
+        let usable = unrevoked.filter(|it| self.expiry() == Expiry::Reversible || it.expires_at >= now_s);
+        usable.map(|it| IssuedCertificate { revoked_at: Some(now_s), ..it.clone() }).collect()
+    }
+
+    /// Revokes the certificates of a user. Returns whether there were any.
+    pub(super) fn revoke_certificates(&mut self, name: &UserName, at: Millis) -> bool {
+        let revoked = self.revocations_of(name, at);
+        revoked.iter().for_each(|entry| self.certificates.insert(entry.clone()));
+        !revoked.is_empty()
     }
 }
 
@@ -215,7 +225,9 @@ mod tests {
     }
 
     fn record(table: &mut Certificates, certificate: IssuedCertificate, at: u64) -> Result<Effect, Refusal> {
-        table.record(&RecordCertificates { certificates: vec![certificate], at }).map(|(effect, _)| effect)
+        table
+            .record(&RecordCertificates { certificates: vec![certificate], at }, Expiry::Reversible)
+            .map(|(effect, _)| effect)
     }
 
     #[test]
@@ -241,7 +253,11 @@ mod tests {
         }
         assert_eq!(record(&mut table.clone(), issued(u32::MAX, 100, None), 50), Err(Refusal::TooLarge));
         assert_eq!(record(&mut table, issued(1, 100, Some(3)), 50), Ok(Effect::Done));
-        assert_eq!(record(&mut table, issued(u32::MAX, 100, None), 51), Ok(Effect::Done));
-        assert_eq!(table.iter().filter(|it| it.expires_at == 100).count(), CERTIFICATES_MAX);
+        // By the second clock, all entries have expired.
+        for at in [51, 9_000] {
+            let mut table = table.clone();
+            assert_eq!(record(&mut table, issued(u32::MAX, 100, None), at), Ok(Effect::Done));
+            assert_eq!(table.iter().filter(|it| it.expires_at == 100).count(), CERTIFICATES_MAX);
+        }
     }
 }

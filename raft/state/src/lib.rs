@@ -37,6 +37,7 @@ mod command;
 mod config;
 mod cookies;
 mod digest;
+mod expiry;
 #[cfg(test)]
 #[path = "../../../crypto/tests/common/golden.rs"]
 mod golden;
@@ -248,7 +249,7 @@ impl State {
             Command::SaBatch(changes) => self.change_sas(changes),
             Command::Terminate(terminate) => self.terminate(terminate),
             Command::CreateApiToken(token) => {
-                self.api_tokens.create(token).map(|()| (Effect::Done, vec![Touched::Tokens]))
+                self.api_tokens.create(token, self.expiry()).map(|()| (Effect::Done, vec![Touched::Tokens]))
             }
             Command::RevokeApiToken(name) => {
                 self.api_tokens.revoke(name).map(|()| (Effect::Done, vec![Touched::Tokens]))
@@ -280,7 +281,7 @@ impl State {
                 let revision = self.configurations.add_part(part)?;
                 Ok((revision.map_or(Effect::Done, Effect::Configured), vec![Touched::Configuration]))
             }
-            Command::RecordCertificates(record) => self.certificates.record(record),
+            Command::RecordCertificates(record) => self.certificates.record(record, self.expiry()),
             Command::LearnRoutes(learn) => self.learn_routes(learn),
             Command::ForgetRoutes(connection) => {
                 self.learned.forget(connection);
@@ -297,7 +298,7 @@ impl State {
             }
             Command::CreateToken(_) if self.rotation.is_active() => Err(Refusal::Rotating),
             Command::CreateToken(create) => {
-                self.tokens.create(create)?;
+                self.tokens.create(create, self.expiry())?;
                 Ok((Effect::Done, vec![Touched::Tokens]))
             }
             Command::SetSuffrage { node, suffrage } => match self.members.set_suffrage(*node, *suffrage)? {
@@ -305,7 +306,7 @@ impl State {
                 false => Ok((Effect::Unchanged, Vec::new())),
             },
             #[cfg(feature = "next-version")]
-            Command::SweepTokens(at) => match self.tokens.sweep(*at) {
+            Command::SweepTokens(at) => match self.tokens.sweep(*at, expiry::Expiry::Final, 0) {
                 true => Ok((Effect::Done, vec![Touched::Tokens])),
                 false => Ok((Effect::Unchanged, Vec::new())),
             },
@@ -327,7 +328,7 @@ impl State {
         }
         let reused = add.replaces.filter(|_| Mutant::OldNode.is_injected());
         let id = reused.unwrap_or(NodeId(self.applied));
-        let suffrage = self.tokens.consume(&add.token, add.at)?;
+        let suffrage = self.tokens.consume(&add.token, add.at, self.expiry())?;
         let mut touched = vec![Touched::Members, Touched::Tokens];
         match add.replaces {
             None => self.members.add(id, &add.member, add.key, suffrage, add.at, version)?,

@@ -2,8 +2,8 @@
 //!
 //! The state stores only the hash of a token's secret, so reading it does not allow a join. The command that adds the
 //! member also consumes the use, so the count is exact whichever node handles the join. Expiry is checked against the
-//! proposer's timestamp, because `apply` has no clock. A used-up token is kept until it expires, so that a late join
-//! gets a precise error.
+//! proposer's timestamp, because `apply` has no clock. A used-up token is kept at least until it expires, so that a
+//! late join gets a precise error.
 //!
 //! Invariants: ids are unique; the number of tokens is bounded; a token expires after its creation time.
 
@@ -12,9 +12,13 @@ use std::fmt;
 use imbl::OrdMap;
 use ipsec::types::Millis;
 
+use super::expiry::Expiry;
 use super::limits::TOKENS_MAX;
 use super::members::{Suffrage, ensure};
 use super::outcome::Refusal;
+
+/// How far a token's creation may lie ahead of a join. Cluster time steps back only by more than this.
+const CREATED_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
 
 /// A token's id, chosen at random by its creator. Not secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -84,11 +88,11 @@ impl Tokens {
         Ok(token)
     }
 
-    pub(super) fn create(&mut self, create: &CreateToken) -> Result<(), Refusal> {
+    pub(super) fn create(&mut self, create: &CreateToken, expiry: Expiry) -> Result<(), Refusal> {
         if create.uses == 0 || create.expires_at <= create.at || self.table.contains_key(&create.id) {
             return Err(Refusal::BadToken);
         }
-        self.sweep(create.at);
+        self.sweep(create.at, expiry, usize::from(self.table.len() >= TOKENS_MAX));
         if self.table.len() >= TOKENS_MAX {
             return Err(Refusal::TooManyTokens);
         }
@@ -105,18 +109,22 @@ impl Tokens {
     }
 
     /// Consumes one use and returns the token's role.
-    pub(super) fn consume(&mut self, it: &TokenUse, at: Millis) -> Result<Suffrage, Refusal> {
-        let role = self.check_use(it, at)?.role;
+    pub(super) fn consume(&mut self, it: &TokenUse, at: Millis, expiry: Expiry) -> Result<Suffrage, Refusal> {
+        let &Token { role, created_at, .. } = self.check_use(it, at)?;
+        // A token from a clock that was years ahead would otherwise last for years.
+        if expiry == Expiry::Reversible && created_at.since(at) > CREATED_AHEAD_MS_MAX {
+            return Err(Refusal::TokenExpired);
+        }
         let token = self.table.get_mut(&it.id).expect("the token was just found");
         token.uses_left -= 1;
-        self.sweep(at);
+        self.sweep(at, expiry, 0);
         Ok(role)
     }
 
-    /// Removes expired tokens and returns whether there were any.
-    pub(super) fn sweep(&mut self, at: Millis) -> bool {
+    /// Removes the tokens that `Expiry::removable` selects, and returns whether there were any.
+    pub(super) fn sweep(&mut self, at: Millis, expiry: Expiry, excess: usize) -> bool {
         let expired = self.iter().filter(|token| token.expires_at <= at);
-        let expired: Vec<TokenId> = expired.map(|token| token.id).collect();
+        let expired = expiry.removable(expired.map(|token| (token.expires_at.0, token.id)), excess);
         for id in &expired {
             self.table.remove(id);
         }

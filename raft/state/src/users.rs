@@ -179,7 +179,7 @@ impl State {
             let ending = match self.users.get(&change.name) {
                 Some(user) => user.end().filter(|&(at, _)| at <= change.at).map(|(_, why)| why),
                 None => {
-                    if self.has_user_settings() && self.certificates.revoke_all(&change.name, change.at) {
+                    if self.has_user_settings() && self.revoke_certificates(&change.name, change.at) {
                         touched.push(Touched::Certificates);
                     }
                     Some(CloseReason::UserRemoved)

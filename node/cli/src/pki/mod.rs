@@ -248,10 +248,10 @@ fn revoke(
         }
     }
     chosen.retain(|it| it.revoked_at.is_none());
-    if superseded {
-        chosen.pop();
-    }
     let at = now_s();
+    if superseded && let Some(newest) = chosen.pop() {
+        check_supersedes(&newest, at)?;
+    }
     chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
     store.revoke(&chosen, context)?;
     let text = |revoked: &Listed| {
@@ -267,6 +267,22 @@ fn revoke(
         )
     };
     context.finish(&listed(store.source(), &chosen), text, rows)
+}
+
+/// Refuses to revoke the other certificates in favour of one that a wrong clock has made the newest.
+fn check_supersedes(newest: &IssuedCertificate, now_s: u64) -> Result<(), UserError> {
+    if !record::is_postdated(newest, now_s) {
+        return Ok(());
+    }
+    let name = &newest.name;
+    Err(UserError::failed(format!(
+        "the newest certificate of {name} is dated in the future; nothing was revoked"
+    ))
+    .why(format!("its date is {}, so a clock is or was wrong", record::format_time(newest.issued_at)))
+    .hint(format!(
+        "check this host's clock, or revoke that certificate first with --serial {}",
+        hex::encode(&newest.serial)
+    )))
 }
 
 fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
@@ -287,4 +303,25 @@ fn rows(listed: &Listed) -> Rows {
         name = it.record.name, kind = it.record.kind, serial = it.record.serial, state,
         expires_at = it.record.expires_at, revoked_at = it.record.revoked_at
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn postdated_certificate_supersedes_no_other() {
+        let newest = IssuedCertificate {
+            issuer: [7; 32],
+            serial: vec![1],
+            name: "alice".into(),
+            alternative_names: Vec::new(),
+            is_gateway: false,
+            issued_at: 9_000,
+            expires_at: 10_000,
+            revoked_at: None,
+        };
+        assert!(check_supersedes(&newest, 8_999).is_ok());
+        assert!(check_supersedes(&newest, 1_000).is_err());
+    }
 }

@@ -45,9 +45,6 @@ const PLACEMENT_INTERVAL: Duration = Duration::from_millis(250);
 /// The cookie secret length that the replicated state requires.
 const COOKIE_SECRET_LEN: usize = 32;
 
-/// Rotation interval of the cookie secret. Each stays valid for two (RFC 7296, 2.6: "change it frequently").
-const COOKIE_ROTATION_MS: u64 = 10 * 60 * 1000;
-
 /// Starts all actors of a member. Returns once the incarnation is committed and they run, and waits for a majority
 /// without a time limit. After an error the caller must stop Raft.
 pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), UserError> {
@@ -269,8 +266,7 @@ async fn run_placement(
             propose(&cluster, Command::SetStandby(set)).await;
         }
         let cookies = state.cookies();
-        let age_ms = now.since(cookies.rotated_at);
-        if cookies.current.is_none() || age_ms >= COOKIE_ROTATION_MS {
+        if cookies.is_due(now) {
             let secret = Secret::from(OsRng.vec(COOKIE_SECRET_LEN));
             let expected_version = cookies.version;
             let rotate = RotateCookieSecret { expected_version, secret, at: now };

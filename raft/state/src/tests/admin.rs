@@ -102,3 +102,18 @@ fn outcome_is_final_and_operators_displace_only_operators() {
     let long = AuditRecord { call: "x".repeat(AUDIT_RECORD_LEN_MAX), ..drain(1) };
     assert_eq!(trail.record(long), Err(Refusal::TooLarge));
 }
+
+#[test]
+fn wrong_clock_removes_only_the_api_token_whose_place_is_needed_from_version_5() {
+    for (version, left) in [(4, 3), (5, API_TOKENS_MAX)] {
+        let mut world = super::users::at_version(version);
+        for number in 1..API_TOKENS_MAX {
+            world.apply_ok(create_token(&number.to_string(), if number == 7 { 1 } else { 2 }));
+        }
+        for name in ["last-place", "9", "one-too-many"] {
+            world.apply_ok(create_token(name, 9_000_000));
+        }
+        assert_eq!(world.state.api_tokens().len(), left);
+        assert!(world.state.api_tokens().iter().all(|token| token.name != "7"));
+    }
+}

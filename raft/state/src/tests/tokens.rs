@@ -110,3 +110,20 @@ fn invalid_tokens_are_refused_and_expired_ones_swept() {
     let left: Vec<u64> = world.state.tokens().iter().map(|token| token.id.0).collect();
     assert_eq!(left, [0, 1]);
 }
+
+#[test]
+fn wrong_clock_neither_removes_nor_prolongs_join_tokens_from_version_5() {
+    const AHEAD: Millis = Millis(365 * 86_400_000);
+    let postdated = TokenUse { id: TokenId(3), ..ONCE };
+    for (version, is_reversible) in [(4, false), (5, true)] {
+        let mut world = super::users::at_version(version);
+        world.apply_ok(token(ONCE, Suffrage::Voter, 1, 1_000));
+        let TokenUse { id, proof } = postdated;
+        let create =
+            CreateToken { id, proof, role: Suffrage::Voter, uses: 1, expires_at: AHEAD.after(10), at: AHEAD };
+        world.apply_ok(Command::CreateToken(create));
+        assert_eq!(world.state.tokens().check_use(&ONCE, Millis(5)).is_ok(), is_reversible);
+        let refusal = world.apply(join("b", postdated, 5)).result.err();
+        assert_eq!(refusal == Some(Refusal::TokenExpired), is_reversible);
+    }
+}

@@ -16,7 +16,7 @@ fn upgraded() -> World {
     at_version(2)
 }
 
-fn at_version(version: u32) -> World {
+pub(super) fn at_version(version: u32) -> World {
     let mut world = World::new();
     world.apply_ok(start_supporting(version, RUN_A, A, RUN_B));
     world.apply_ok(Command::SetClusterVersion(version));
@@ -321,4 +321,30 @@ fn session_ends_when_the_log_closes_its_sa() {
     let outcome = world.apply(terminate(Selection::Peer(Identity::parse("anna"))));
     let carrier = world.state.carrier(world.state.record(sa).unwrap());
     assert_eq!(world.state.closures(&outcome.touched), [Transition::Ended(carrier, CloseReason::Terminated)]);
+}
+
+#[test]
+fn removal_revokes_certificates_by_any_clock_from_version_5() {
+    for (version, serials) in [(4, vec![]), (5, vec![2, 3])] {
+        let mut world = with_devices(at_version(version));
+        let change = setting("anna", UserSettings::default());
+        world.apply_ok(Command::ChangeUser(ChangeUser {
+            action: UserAction::Remove,
+            at: Millis(9_000_000),
+            ..change
+        }));
+        assert_eq!(revoked(&world), serials);
+    }
+}
+
+#[test]
+fn issuer_is_listed_until_its_last_sa_is_removed() {
+    let mut world = with_devices(at_version(3));
+    for n in 2..=5 {
+        for state in [&world.state, &through_snapshot(&world.state)] {
+            assert!(state.sas().issuers().eq([IssuerId([7; 32])]));
+        }
+        world.apply_ok(world.sa(spi(SEG, n), vec![Step::Remove { why: CloseReason::PeerDeleted }]));
+    }
+    assert_eq!(world.state.sas().issuers().count(), 0);
 }

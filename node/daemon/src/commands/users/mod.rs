@@ -82,8 +82,7 @@ impl Daemon {
             (api::UserAction::Update, Some(false)) => "user-enabled",
             (api::UserAction::Remove, _) => "user-removed",
         };
-        let revoked =
-            (action == api::UserAction::Remove).then(|| before.certificates().revocations_of(&name, now));
+        let revoked = (action == api::UserAction::Remove).then(|| before.revocations_of(&name, now));
         // From version 3, the removal itself revokes them.
         if let Some(revoked) = revoked.as_ref().filter(|_| !before.has_user_settings()) {
             self.record_certificates(revoked).await?;
