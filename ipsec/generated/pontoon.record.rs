@@ -125,7 +125,7 @@ pub struct PathLink {
     #[prost(bytes = "vec", tag = "2")]
     pub serial: ::prost::alloc::vec::Vec<u8>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Session {
     #[prost(fixed64, tag = "1")]
     pub id: u64,
@@ -151,6 +151,15 @@ pub struct Session {
     pub interim_ms: ::core::option::Option<u64>,
     #[prost(uint32, optional, tag = "9")]
     pub port: ::core::option::Option<u32>,
+    #[prost(message, repeated, tag = "10")]
+    pub latest_coas: ::prost::alloc::vec::Vec<Coa>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Coa {
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Id {
@@ -384,7 +393,7 @@ pub struct Change {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Step {
-    #[prost(oneof = "step::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 65")]
+    #[prost(oneof = "step::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 65, 66")]
     pub kind: ::core::option::Option<step::Kind>,
 }
 /// Nested message and enum types in `Step`.
@@ -437,6 +446,8 @@ pub mod step {
         Synchronised(super::Synchronised),
         #[prost(message, tag = "65")]
         LimitAuth(super::AuthLifetime),
+        #[prost(message, tag = "66")]
+        RecordCoa(super::Coa),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -378,6 +378,8 @@ pub const DELETE_SPIS_MAX: usize = 1024;
 pub const IDENTITY_LEN_MAX: usize = 1024;
 /// Octets of an MS-CHAPv2 user name: the Windows maximum (RFC 2759, 4).
 pub const USER_NAME_LEN_MAX: usize = 256;
+/// CoA-Requests for one session with the same Event-Timestamp.
+pub const COAS_PER_SECOND_MAX: usize = 16;
 /// Groups of one managed user, and the bytes of a group's name.
 pub const USER_GROUPS_MAX: usize = 32;
 pub const USER_GROUP_LEN_MAX: usize = 64;

@@ -103,7 +103,7 @@ use std::sync::Arc;
 use crate::datagram::Datagram;
 use crate::policy::PeerName;
 use crate::rate::Bucket;
-use crate::record::{Change, Guard, IkeRecord, Path, Phase, Sealed, Step};
+use crate::record::{Change, Coa, Guard, IkeRecord, Path, Phase, Sealed, Step};
 use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
@@ -190,8 +190,8 @@ pub enum SaCommand {
     CreateMissingChildren(Spi),
     /// Sends a liveness check, whatever `dpd` says.
     CheckLiveness(Spi),
-    /// Sets the time (UTC) at which a session authorized by RADIUS ends.
-    SetSessionEnd(Spi, Millis),
+    /// Sets the time (UTC) at which a session authorized by RADIUS ends, unless the request is a replay.
+    SetSessionEnd(Spi, Millis, Option<Coa>),
 }
 
 impl SaCommand {
@@ -201,7 +201,7 @@ impl SaCommand {
             SaCommand::Terminate(_) => Some(SaCommand::Terminate(new_spi)),
             SaCommand::TerminateChild(_, child) => Some(SaCommand::TerminateChild(new_spi, child)),
             SaCommand::RekeyChild(_, child) => Some(SaCommand::RekeyChild(new_spi, child)),
-            SaCommand::SetSessionEnd(_, until) => Some(SaCommand::SetSessionEnd(new_spi, until)),
+            SaCommand::SetSessionEnd(_, until, coa) => Some(SaCommand::SetSessionEnd(new_spi, until, coa)),
             SaCommand::RekeyIke(_) | SaCommand::CreateMissingChildren(_) | SaCommand::CheckLiveness(_) => {
                 None
             }
@@ -441,7 +441,7 @@ impl Endpoint {
         | SaCommand::RekeyChild(spi, _)
         | SaCommand::CreateMissingChildren(spi)
         | SaCommand::CheckLiveness(spi)
-        | SaCommand::SetSessionEnd(spi, _)) = command;
+        | SaCommand::SetSessionEnd(spi, ..)) = command;
         let Some(record) = ctx.view.record(spi) else { return false };
         // The SA may be committed although the engine has not been notified yet.
         if !self.sas.contains_key(&spi) {

@@ -261,10 +261,12 @@ impl Endpoint {
                 self.request_with(record, Vec::new(), request, ctx)
             }
             //= RA-13
-            SaCommand::SetSessionEnd(_, until) => {
-                record.session.as_ref()?;
+            SaCommand::SetSessionEnd(_, until, coa) => {
+                record.session.as_ref().filter(|session| coa.is_none_or(|coa| session.accepts(coa)))?;
+                let mut steps = vec![Step::LimitSession(until)];
+                steps.extend(coa.map(Step::RecordCoa));
                 self.sas.get_mut(&record.spi)?.busy = true;
-                Some(self.commit(record, vec![Step::LimitSession(until)], Vec::new(), Vec::new(), ctx))
+                Some(self.commit(record, steps, Vec::new(), Vec::new(), ctx))
             }
             SaCommand::CheckLiveness(_) => self.request_with(record, Vec::new(), liveness_request(), ctx),
             SaCommand::CreateMissingChildren(_) => {

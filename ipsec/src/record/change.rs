@@ -17,8 +17,8 @@ use crate::policy::Identity;
 use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 
 use super::{
-    AuthLifetime, AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, IkeKeys, IkeRecord,
-    Mobility, Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Tombstone, UsedSecret,
+    AuthLifetime, AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, Coa, IkeKeys,
+    IkeRecord, Mobility, Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Tombstone, UsedSecret,
 };
 
 /// The ownership under which a command was proposed. Checked again when the command is applied (I6).
@@ -105,6 +105,8 @@ pub enum Step {
     SetMobility(Mobility),
     /// Sets the session's end time (UTC), as requested by the RADIUS server.
     LimitSession(Millis),
+    /// Records the request that has changed the session. From cluster version 5.
+    RecordCoa(Coa),
     /// Sets the authentication lifetime of a connection that we initiated.
     LimitAuth(AuthLifetime),
     /// Deletes the IKE SA and all its Child SAs.
@@ -251,6 +253,7 @@ impl Draft<'_> {
             }
             Step::SetMobility(mobility) => self.record()?.set_mobility(*mobility),
             Step::LimitSession(until) => self.record()?.limit_session(*until),
+            Step::RecordCoa(coa) => self.record()?.record_coa(*coa),
             Step::LimitAuth(lifetime) => {
                 self.record()?.auth_lifetime = Some(*lifetime);
                 Ok(())
@@ -426,6 +429,13 @@ impl IkeRecord {
     /// MOBIKE support is negotiated once, in IKE_AUTH, and cannot be enabled later.
     fn set_mobility(&mut self, mobility: Mobility) -> Result<(), Refusal> {
         *self.mobility.as_mut().ok_or(Refusal::NotInThisPhase)? = mobility;
+        Ok(())
+    }
+
+    fn record_coa(&mut self, coa: Coa) -> Result<(), Refusal> {
+        let session = self.session.as_mut().filter(|it| it.accepts(coa)).ok_or(Refusal::NotInThisPhase)?;
+        session.latest_coas.retain(|known| known.at == coa.at);
+        session.latest_coas.push(coa);
         Ok(())
     }
 

@@ -31,7 +31,7 @@ pub use codec::DecodeError;
 pub use follow_up::{AgreedSa, AwaitedFollowUp, FollowUp, PendingSa, SharedSecrets};
 pub use refusal::Refusal;
 pub use sealed::Sealed;
-pub use session::{RadiusGroups, Session};
+pub use session::{Coa, RadiusGroups, Session};
 pub use used_secret::UsedSecret;
 pub use window::Window;
 

@@ -76,6 +76,7 @@ pub fn session() -> Session {
         until: Some(Millis(1_700_000_600_000)),
         idle_ms: None,
         interim_ms: Some(60_000),
+        latest_coas: Vec::new(),
         port: None,
     }
 }

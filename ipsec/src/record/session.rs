@@ -1,5 +1,6 @@
 //! The RADIUS session of an IKE SA: the user's authorization and the data needed for accounting.
 
+use crate::limits::COAS_PER_SECOND_MAX;
 use crate::types::{Epoch, Millis, Spi};
 
 use super::codec::pb;
@@ -28,6 +29,29 @@ pub struct Session {
     pub interim_ms: Option<u64>,
     /// The NAS-Port, from cluster version 3. Servers include it in their key of a session, so it never changes.
     pub port: Option<u32>,
+    /// The applied CoA-Requests that share the latest timestamp. From cluster version 5.
+    pub latest_coas: Vec<Coa>,
+}
+
+/// Identifies a CoA-Request, so that every node recognizes a replay (RFC 5176, 6.3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Coa {
+    /// The Event-Timestamp, which has a resolution of one second.
+    pub at: Millis,
+    /// Half of the Request Authenticator.
+    pub id: u64,
+}
+
+impl Session {
+    /// Returns whether `coa` is neither applied yet nor older than a request that is, and there is room to record it.
+    pub fn accepts(&self, coa: Coa) -> bool {
+        let Some(latest) = self.latest_coas.first() else { return true };
+        if coa.at == latest.at {
+            !self.latest_coas.contains(&coa) && self.latest_coas.len() < COAS_PER_SECOND_MAX
+        } else {
+            coa.at > latest.at
+        }
+    }
 }
 
 /// What a RADIUS login contributes to the access rules. It has its default before cluster version 3.
@@ -54,6 +78,7 @@ impl From<&Session> for pb::Session {
             idle_ms: it.idle_ms,
             interim_ms: it.interim_ms,
             port: it.port,
+            latest_coas: it.latest_coas.iter().copied().map(Into::into).collect(),
         }
     }
 }
@@ -72,14 +97,27 @@ impl From<pb::Session> for Session {
             idle_ms: it.idle_ms,
             interim_ms: it.interim_ms,
             port: it.port,
+            latest_coas: it.latest_coas.into_iter().map(Into::into).collect(),
         }
+    }
+}
+
+impl From<Coa> for pb::Coa {
+    fn from(it: Coa) -> Self {
+        pb::Coa { at: it.at.0, id: it.id }
+    }
+}
+
+impl From<pb::Coa> for Coa {
+    fn from(it: pb::Coa) -> Self {
+        Coa { at: Millis(it.at), id: it.id }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::golden;
-    use crate::record::{IkeRecord, samples};
+    use crate::record::{IkeRecord, Step, samples};
 
     #[test]
     fn golden_groups() {
@@ -93,5 +131,14 @@ mod tests {
     fn golden_session() {
         let record = IkeRecord { session: Some(Box::new(samples::session())), ..samples::record(7) };
         assert_eq!(IkeRecord::decode(&golden::same("session.v1.bin", &record.encode())), Ok(record));
+    }
+
+    #[test]
+    fn golden_coa() {
+        let coa = super::Coa { at: super::Millis(5), id: 6 };
+        samples::assert_golden_change("session-coa.v5.bin", 1, vec![Step::RecordCoa(coa)]);
+        let session = Some(Box::new(super::Session { latest_coas: vec![coa], ..samples::session() }));
+        let record = IkeRecord { session, ..samples::record(7) };
+        assert_eq!(IkeRecord::decode(&record.encode()), Ok(record));
     }
 }

@@ -10,7 +10,7 @@ use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
 use ipsec::limits::{HALF_OPEN_MS, HALF_OPEN_MS_MAX, RADIUS_TIMEOUT_MS_MAX};
 use ipsec::policy::{Auth, Dialect, Gateway, Identity, Radius};
 use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
-use ipsec::record::{CloseReason, Phase};
+use ipsec::record::{CloseReason, Coa, Phase};
 use ipsec::types::Millis;
 use ipsec::wire::{Eap, EapCode, EapType};
 
@@ -278,14 +278,37 @@ fn server_can_change_session_timeout() {
     lab.gateway.connections[0].dpd_ms = 0;
     let (spi, until) = (lab.only().spi, Millis(1_700_000_301_000));
     assert!(
-        lab.command(ike::SaCommand::SetSessionEnd(spi, until)).is_empty(),
+        lab.command(ike::SaCommand::SetSessionEnd(spi, until, None)).is_empty(),
         "nothing is sent to the client"
     );
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(until));
     assert!(lab.sleep(200_000).is_empty() && lab.only().phase == Phase::Established);
     lab.take_over();
-    assert!(!lab.command(ike::SaCommand::SetSessionEnd(spi, Millis(1_700_000_000_000))).is_empty());
+    assert!(!lab.command(ike::SaCommand::SetSessionEnd(spi, Millis(1_700_000_000_000), None)).is_empty());
     assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
+}
+
+//= test RA-15
+#[test]
+fn replayed_coa_does_not_undo_a_later_one() {
+    let (mut lab, corp, mut server) = world();
+    try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD);
+    let mut until = Millis(1_700_000_900_000);
+    for (at, id, takes_effect) in [
+        (1_000, 1, true),
+        (1_000, 2, true),
+        (1_000, 1, false),
+        (2_000, 3, true),
+        (1_000, 2, false),
+        (2_000, 3, false),
+    ] {
+        until = until.after(1_000);
+        let coa = Coa { at: Millis(at), id };
+        lab.command(ike::SaCommand::SetSessionEnd(lab.only().spi, until, Some(coa)));
+        let end = lab.only().session.as_ref().and_then(|it| it.until);
+        assert_eq!(end == Some(until), takes_effect, "{coa:?}");
+        lab.take_over();
+    }
 }
 
 /// Builds a Disconnect-Request as a server would.

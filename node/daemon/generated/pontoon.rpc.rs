@@ -775,6 +775,10 @@ pub struct SessionTimeoutRequest {
     pub ike: u64,
     #[prost(uint64, tag = "2")]
     pub until: u64,
+    #[prost(uint64, optional, tag = "3")]
+    pub coa_at: ::core::option::Option<u64>,
+    #[prost(fixed64, tag = "4")]
+    pub coa_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionTimeoutResponse {

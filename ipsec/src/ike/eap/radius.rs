@@ -355,6 +355,7 @@ impl Authorization {
                 .map(|seconds| now.after(ms(seconds))),
             idle_ms: granted.idle_s.map(ms),
             interim_ms: granted.interim_s.map(ms),
+            latest_coas: Vec::new(),
             port: nas_port(id, ctx),
         }
     }

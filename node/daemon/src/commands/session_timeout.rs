@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipsec::ike::SaCommand;
 use ipsec::radius::SessionFilter;
-use ipsec::record::{IkeRecord, Phase};
+use ipsec::record::{Coa, IkeRecord, Phase};
 use ipsec::types::{Millis, Segment, Spi};
 use node_api::SaRef;
 use node_api::error::UserError;
@@ -27,6 +27,9 @@ use crate::radius::dynamic::Sessions;
 
 /// Maximum time that a server waits for its response. An accepted disconnect still completes afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The first cluster version in which a session records its CoA-Requests.
+const COAS_RECORDED_FROM: u32 = 5;
 
 impl Sessions for Daemon {
     fn find(&self, filter: &SessionFilter, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
@@ -60,9 +63,16 @@ impl Sessions for Daemon {
         ended.unwrap_or_else(|_| Err(timeout_error())).map(drop)
     }
 
-    async fn set_session_end(&self, spi: Spi, until: Millis) -> ControlResult<()> {
-        let Some(owner) = self.set_session_end_locally(spi, until).await? else { return Ok(()) };
-        let request = SessionTimeoutRequest { ike: spi.0, until: until.0 };
+    async fn set_session_end(&self, spi: Spi, until: Millis, coa: Option<Coa>) -> ControlResult<()> {
+        let state = self.member()?.state();
+        let coa = coa.filter(|_| state.cluster().is_some_and(|it| it.version >= COAS_RECORDED_FROM));
+        let Some(owner) = self.set_session_end_locally(spi, until, coa).await? else { return Ok(()) };
+        let request = SessionTimeoutRequest {
+            ike: spi.0,
+            until: until.0,
+            coa_at: coa.map(|it| it.at.0),
+            coa_id: coa.map_or(0, |it| it.id),
+        };
         let response = self.rpc.call(owner, method::SESSION_TIMEOUT, &request, COMMIT_TIMEOUT).await;
         match response {
             Ok(SessionTimeoutResponse { done: true }) => Ok(()),
@@ -76,13 +86,15 @@ impl Daemon {
     /// Registers the handler for session timeouts forwarded by other nodes.
     pub fn serve_session_timeouts(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(method::SESSION_TIMEOUT, move |_, SessionTimeoutRequest { ike, until }| {
+        self.rpc.register(method::SESSION_TIMEOUT, move |_, request| {
+            let SessionTimeoutRequest { ike, until, coa_at, coa_id } = request;
+            let coa = coa_at.map(|at| Coa { at: Millis(at), id: coa_id });
             let daemon = daemon.clone();
             async move {
                 let Some(daemon) = daemon.upgrade() else { return SessionTimeoutResponse { done: false } };
                 // Forwarded only once: if the owner has changed meanwhile, the server retries.
                 SessionTimeoutResponse {
-                    done: daemon.set_session_end_locally(Spi(ike), Millis(until)).await == Ok(None),
+                    done: daemon.set_session_end_locally(Spi(ike), Millis(until), coa).await == Ok(None),
                 }
             }
         });
@@ -93,15 +105,19 @@ impl Daemon {
         &self,
         spi: Spi,
         until: Millis,
+        coa: Option<Coa>,
     ) -> ControlResult<Option<raft::state::NodeId>> {
         let cluster = self.member()?;
-        let command = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until);
+        if is_applied(&cluster, spi, until, coa)? {
+            return Ok(None);
+        }
+        let command = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until, coa);
         let limited = async {
             match self.send_and_await_commit(SaRef::Ike(spi), command).await? {
                 Dispatched::Remote(owner) => Ok(Some(owner)),
                 Dispatched::Local(_) => {
                     // The commit just observed may have been another change to this IKE SA.
-                    while !ends_at(&cluster, spi, until) {
+                    while !is_applied(&cluster, spi, until, coa)? {
                         tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Ok(None)
@@ -128,10 +144,20 @@ fn candidates<'a>(state: &'a State, filter: &'a SessionFilter) -> Vec<&'a Arc<Ik
     }
 }
 
-fn ends_at(cluster: &Cluster, spi: Spi, until: Millis) -> bool {
+/// Returns whether the request has taken effect, through any node. Fails if it no longer can.
+fn is_applied(cluster: &Cluster, spi: Spi, until: Millis, coa: Option<Coa>) -> ControlResult<bool> {
     let state = cluster.state();
-    let session = state.record(spi).and_then(|record| record.session.as_ref());
-    session.is_some_and(|session| session.until == Some(until))
+    let Some(session) = state.record(spi).and_then(|record| record.session.as_ref()) else {
+        return Ok(false);
+    };
+    match coa {
+        None => Ok(session.until == Some(until)),
+        Some(coa) if session.latest_coas.contains(&coa) => Ok(true),
+        Some(coa) if session.accepts(coa) => Ok(false),
+        Some(_) => {
+            Err(UserError::usage("the session was changed by a later request, or too often in one second"))
+        }
+    }
 }
 
 fn timeout_error() -> UserError {

@@ -8,7 +8,8 @@
 //!
 //! A node listens on the local addresses from which it reaches authorized servers, and on the service address that it
 //! sends as NAS-IP-Address. A replayed request has no effect: one with a timestamp does not match newer sessions, and one
-//! without can only disconnect a session by its id, which is never reused.
+//! without can only disconnect a session by its id, which is never reused. The cache of responses is local, so a session
+//! also records its latest CoA-Requests in the log.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +22,7 @@ use ipsec::radius::{
     AUTHENTICATOR_LEN, Cause, DiscardReason, DynamicAction, DynamicCommand, DynamicRequest, PACKET_LEN_MAX,
     SessionFilter,
 };
-use ipsec::record::IkeRecord;
+use ipsec::record::{Coa, IkeRecord};
 use ipsec::types::{Millis, Spi};
 use node_api::error::Exit;
 use node_config::active::CurrentGateway;
@@ -63,8 +64,14 @@ pub trait Sessions: Send + Sync + 'static {
     fn is_member_address(&self, address: IpAddr) -> bool;
     /// Disconnects a session. Returns once the change is committed.
     fn disconnect(&self, spi: Spi) -> impl Future<Output = ControlResult<()>> + Send;
-    /// Sets the end time of a session, in UTC. Returns once the change is committed.
-    fn set_session_end(&self, spi: Spi, until: Millis) -> impl Future<Output = ControlResult<()>> + Send;
+    /// Sets the end time of a session, in UTC. Returns once the change is committed. Fails with `Usage` if `coa` is
+    /// outdated.
+    fn set_session_end(
+        &self,
+        spi: Spi,
+        until: Millis,
+        coa: Option<Coa>,
+    ) -> impl Future<Output = ControlResult<()>> + Send;
 }
 
 /// Maintains a listener on each local address that reaches an authorized server, and on the NAS address. Never returns.
@@ -240,7 +247,7 @@ impl<S: Sessions> RequestHandler<S> {
     /// Executes a request. Returns the response and caches it for retransmissions.
     async fn execute(&self, demand: &DynamicRequest, radius: &Radius, local: IpAddr) -> Vec<u8> {
         let done = match &demand.command {
-            Ok(command) => self.apply(command, demand.at, radius, local).await,
+            Ok(command) => self.apply(command, demand, radius, local).await,
             Err(cause) => Err(*cause),
         };
         if !demand.unsupported.is_empty() {
@@ -265,10 +272,11 @@ impl<S: Sessions> RequestHandler<S> {
     async fn apply(
         &self,
         command: &DynamicCommand,
-        made_at: Option<Millis>,
+        demand: &DynamicRequest,
         radius: &Radius,
         local: IpAddr,
     ) -> Result<(), Cause> {
+        let made_at = demand.at;
         let by_id = command.sessions.session.is_some();
         if made_at.is_none() && !(by_id && command.action == DynamicAction::Disconnect) {
             return Err(Cause::MissingAttribute);
@@ -290,16 +298,17 @@ impl<S: Sessions> RequestHandler<S> {
         if found.iter().any(|(_, served)| !served) {
             return Err(Cause::ResourcesUnavailable);
         }
-        let each = found.iter().map(|(record, _)| self.apply_to_session(command.action, record.spi));
+        let coa = made_at.map(|at| Coa { at, id: u128::from_be_bytes(demand.authenticator()) as u64 });
+        let each = found.iter().map(|(record, _)| self.apply_to_session(command.action, record.spi, coa));
         join_all(each).await.into_iter().collect()
     }
 
-    async fn apply_to_session(&self, action: DynamicAction, spi: Spi) -> Result<(), Cause> {
+    async fn apply_to_session(&self, action: DynamicAction, spi: Spi, coa: Option<Coa>) -> Result<(), Cause> {
         let (done, cause) = match action {
             DynamicAction::Disconnect => (self.sessions.disconnect(spi).await, Cause::SessionNotRemovable),
             DynamicAction::SetTimeout(seconds) => {
                 let until = self.cluster_clock.utc().after(u64::from(seconds) * 1_000);
-                (self.sessions.set_session_end(spi, until).await, Cause::ResourcesUnavailable)
+                (self.sessions.set_session_end(spi, until, coa).await, Cause::ResourcesUnavailable)
             }
         };
         match done {
@@ -308,7 +317,8 @@ impl<S: Sessions> RequestHandler<S> {
             Err(error) if error.exit == Exit::NotFound && action == DynamicAction::Disconnect => Ok(()),
             Err(error) => {
                 tracing::warn!(%spi, why = error.why, "RADIUS dynamic authorization request failed: {}", error.what);
-                Err(cause)
+                let is_outdated = error.exit == Exit::Usage && action != DynamicAction::Disconnect;
+                Err(if is_outdated { Cause::InvalidRequest } else { cause })
             }
         }
     }
@@ -371,7 +381,7 @@ mod tests {
             }
         }
 
-        async fn set_session_end(&self, _: Spi, until: Millis) -> ControlResult<()> {
+        async fn set_session_end(&self, _: Spi, until: Millis, _: Option<Coa>) -> ControlResult<()> {
             self.limited.lock().push(until);
             Ok(())
         }
@@ -389,6 +399,7 @@ mod tests {
             until: None,
             idle_ms: None,
             interim_ms: None,
+            latest_coas: Vec::new(),
             port: None,
         };
         let record = Arc::new(IkeRecord { session: Some(Box::new(session)), ..established() });

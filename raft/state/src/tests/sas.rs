@@ -265,6 +265,7 @@ fn session_indices_follow_a_rekey() {
         until: None,
         idle_ms: None,
         interim_ms: None,
+        latest_coas: Vec::new(),
         port: None,
     };
     let found = |world: &World| {

@@ -271,6 +271,11 @@ fn disconnect(env: &TestEnv) -> Result {
     let session = format!("Acct-Session-Id = {id}");
     let other = non_owner(&fixture)?;
     let change = |seconds: u32| [session.clone(), format!("Session-Timeout = {seconds}"), event_timestamp()];
+    let earlier =
+        [session.clone(), "Session-Timeout = 1".into(), format!("Event-Timestamp = {}", now_s() - 5)];
+    expect_text(&request(&fixture, other, "coa", &change(900))?, &["CoA-ACK"])?;
+    // No node has an earlier request in its cache, as after a replay to another node.
+    expect_text(&request(&fixture, fixture.owner()?, "coa", &earlier)?, &["CoA-NAK", "Invalid-Request"])?;
     for seconds in [600, 3] {
         let response = request(&fixture, other, "coa", &change(seconds))?;
         ensure!(response.contains("CoA-ACK"), "{response}");

@@ -93,6 +93,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         until: None,
         idle_ms: None,
         interim_ms: None,
+        latest_coas: Vec::new(),
         port: None,
     };
     // Otherwise the SAs would have expired and be closed.
