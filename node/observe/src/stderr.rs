@@ -1,10 +1,8 @@
-//! Writes the daemon's stderr without waiting for its reader.
+//! Writes the daemon's stderr without waiting for its reader or its disk.
 //!
 //! ```text
-//!   log lines, panics, the final error ─> bounded queue ─> thread "stderr" ─> pipe, socket or terminal
+//!   log lines, panics, the final error ─> bounded queue ─> thread "stderr" ─> pipe, socket, terminal or file
 //! ```
-//!
-//! A regular file has no reader to wait for. It is written directly, so that it is complete after a SIGKILL.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -26,6 +24,9 @@ const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// The longest wait of `flush`, counted from the start of the write in progress.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// With the value 1, a regular file is written without the queue, so that it is complete after a SIGKILL.
+const DIRECT_VARIABLE: &str = "PONTOON_LOG_DIRECT";
+
 static QUEUE: OnceLock<Arc<LineQueue>> = OnceLock::new();
 
 /// The lines of this process that did not reach stderr.
@@ -33,7 +34,9 @@ pub(crate) static DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Starts the thread that writes stderr, and passes panic messages to it. Fails if no thread can be created.
 pub fn start() -> io::Result<()> {
-    if QUEUE.get().is_some() || journal::stderr_metadata().is_ok_and(|metadata| metadata.is_file()) {
+    let is_direct = std::env::var_os(DIRECT_VARIABLE).is_some_and(|value| value == "1")
+        && journal::stderr_metadata().is_ok_and(|metadata| metadata.is_file());
+    if QUEUE.get().is_some() || is_direct {
         return Ok(());
     }
     let report = |lines: u64| tracing::warn!(lines, "log lines dropped: stderr did not accept them");

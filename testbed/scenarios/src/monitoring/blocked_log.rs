@@ -1,15 +1,18 @@
-//! A node whose stderr is a pipe that is not read.
+//! A node whose stderr is a pipe that is not read, or a file whose writes stall.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 
 use rustix::fs::{Mode, OFlags};
+use testbed_net::world::cluster::hang::Threads;
 
 use crate::prelude::*;
 
 scenarios! {
     /// a node starts, serves and stops while its stderr is full; it counts and reports the dropped lines
     "monitoring::blocked_log" => blocked_log,
+    /// a node serves while the writes to its log file stall, and loses no line
+    "monitoring::stalled_log_file" => stalled_file,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +46,24 @@ fn blocked_log(env: &TestEnv) -> Result {
     // With a reader, the last line arrives.
     let config = fixture.cluster.path(&format!("{edge}/node.toml")).display().to_string();
     expect_exit(fixture.cluster.node(edge), &["run", "--config", &config], USAGE, "Nothing was started")
+}
+
+fn stalled_file(env: &TestEnv) -> Result {
+    let mut fixture =
+        ClusterFixture::connected(env, ClusterSpec { members: Some(1), ..ClusterSpec::relaxed() })?;
+    let edge = fixture.owner()?;
+    fixture.cluster.stop(edge)?;
+    fixture.cluster.supervise(edge, vec![("PONTOON_LOG_DIRECT", "0".into())]);
+    fixture.cluster.restart_and_wait(edge)?;
+    eventually(TIMEOUT, || fixture.ping())?;
+
+    let hang = fixture.cluster.hang(edge, Threads::Stderr)?;
+    let mark = fixture.cluster.node(edge).log().len();
+    fixture.client.rekey_child(ALICE)?;
+    fixture.ping()?;
+    ensure!(fixture.cluster.node(edge).log().len() == mark, "another thread has written to the file");
+    fixture.cluster.end_hang(hang)?;
+    eventually(TIMEOUT, || expect_text(&fixture.cluster.node(edge).log()[mark..], &["block granted"]))
 }
 
 /// Starts a stopped node with a full pipe in place of its log file. Returns a non-blocking handle for both ends.

@@ -15,6 +15,8 @@ pub enum Threads {
     /// The packet worker of this segment.
     WorkerOf(u64),
     IkeRuntime,
+    /// The writer of the log lines.
+    Stderr,
 }
 
 /// Stopped threads. They continue when this is dropped.
@@ -31,6 +33,7 @@ impl Cluster {
         let pid = self.node(edge).pid().context(format!("{edge} is not running"))?;
         let wanted = match threads {
             Threads::IkeRuntime => "control".to_owned(),
+            Threads::Stderr => "stderr".to_owned(),
             Threads::WorkerOf(segment) => {
                 let workers = thread_ids(pid, |name| name.starts_with("worker-"))?.len();
                 format!("worker-{}", node_io::worker_of(Segment(segment as u8), workers))
