@@ -184,8 +184,8 @@ calls! {
             #[serde(default)]
             accept_risk: Vec<String>,
         } -> api::UserChanged, Operator,
-            audit(action, name, password = password_hash.is_some(), addresses, accept_risk,
-                groups = settings.groups, disabled = settings.disabled, expires = settings.expires);
+            audit(action, name, password = password_hash.is_some(), addresses = new_list(addresses), accept_risk,
+                groups = new_list(&settings.groups), disabled = settings.disabled, expires = settings.expires);
         /// Closes a user's tunnels, and refuses the password and the issued certificates until `EnableUser`.
         DisableUser as "disable" { name: String } -> api::UserChanged, Operator, audit(name);
         /// Lets a disabled user log in again.
@@ -216,6 +216,11 @@ calls! {
         RecordCertificates as "record" { certificates: Vec<api::CertificateRecord> } -> wire::RecordReply, Admin,
             audit(added = names(certificates, false), revoked = names(certificates, true));
     }
+}
+
+/// Returns a list that replaces another. An empty one becomes an empty text, because a record omits empty lists.
+fn new_list<T: serde::Serialize>(list: &Option<Vec<T>>) -> serde_json::Value {
+    if list.as_ref().is_some_and(Vec::is_empty) { "".into() } else { serde_json::json!(list) }
 }
 
 /// Returns the names of the certificates that are revoked, or of those that are not.

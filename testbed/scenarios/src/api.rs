@@ -1,6 +1,7 @@
 //! The HTTPS API from another machine, with curl and with `pontoon --api`, and the audit trail.
 
 use node_control::{Audit, Call, Privilege};
+use rustix::fs::{Mode, OFlags};
 use testbed_net::world::pontoon::program;
 
 use crate::prelude::*;
@@ -20,7 +21,9 @@ fn start(env: &TestEnv) -> Result<Cluster> {
     exec::require("curl")?;
     let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
     for edge in cluster.edges() {
-        add_control_keys(&mut cluster, edge, "api = \"0.0.0.0:9443\"\nstatus_page = false")?;
+        add_control_keys(&cluster, edge, "api = \"0.0.0.0:9443\"\nstatus_page = false")?;
+        cluster.kill(edge)?;
+        cluster.start_daemon(edge)?;
     }
     cluster.form(3, &Gateway::default().toml())?;
     save(&cluster, "ca.pem", &["api", "ca"])?;
@@ -30,14 +33,13 @@ fn start(env: &TestEnv) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn add_control_keys(cluster: &mut Cluster, edge: Edge, keys: &str) -> Result {
+fn add_control_keys(cluster: &Cluster, edge: Edge, keys: &str) -> Result {
     let path = cluster.path(&format!("{edge}/node.toml"));
     std::fs::write(
         &path,
         std::fs::read_to_string(&path)?.replace("[control]", &format!("[control]\n{keys}")),
     )?;
-    cluster.kill(edge)?;
-    cluster.start_daemon(edge)
+    Ok(())
 }
 
 fn save(cluster: &Cluster, file: &str, command: &[&str]) -> Result {
@@ -204,9 +206,31 @@ fn replace_certificates(cluster: &mut Cluster, edge: Edge) -> Result {
         }
         if restarts {
             add_control_keys(cluster, edge, "api_cert = \"../tls/api.pem\"\napi_key = \"../tls/api.key\"")?;
+            restart_slowly(cluster, edge)?;
         }
         eventually(TIMEOUT, || remote(cluster, edge, "viewer", "status", 0)).context(name)?;
     }
+    Ok(())
+}
+
+/// Delays a member's start beyond its first health checks, with a pipe in place of the API's key.
+fn restart_slowly(cluster: &mut Cluster, edge: Edge) -> Result {
+    const DELAY: Duration = Duration::from_secs(2);
+    let [key, saved] = ["tls/api.key", "tls/saved.key"].map(|name| cluster.path(name));
+    cluster.kill(edge)?;
+    let mark = cluster.node(edge).log().len();
+    std::fs::rename(&key, &saved)?;
+    exec::run(Command::new("mkfifo").arg(&key))?;
+    cluster.restart(edge)?;
+    // This fails until the daemon has opened the other end.
+    let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let pipe =
+        eventually(TIMEOUT, || rustix::fs::open(key.as_path(), flags, Mode::empty()).context("the pipe"))?;
+    std::fs::rename(&saved, &key)?;
+    std::thread::sleep(DELAY);
+    std::io::copy(&mut std::fs::File::open(&key)?, &mut std::fs::File::from(pipe))?;
+    eventually(TIMEOUT, || cluster.node(edge).wait_ready())?;
+    ensure!(!cluster.node(edge).log()[mark..].contains("not-a-member"), "a member raised not-a-member");
     Ok(())
 }
 
@@ -243,6 +267,7 @@ fn audit(env: &TestEnv) -> Result {
     ensure!(!everything.contains("pontoon_api_") && !everything.contains(PSK), "a secret was recorded");
 
     kill_during_changes(&mut cluster, other, owner)?;
+    record_user_changes(&cluster, owner)?;
 
     // Without a quorum, the record of an export survives a crash and the recovery.
     cluster.kill(cluster.other_than(&[owner, other])?)?;
@@ -262,6 +287,38 @@ fn audit(env: &TestEnv) -> Result {
     cluster.start_daemon(owner)?;
     cluster.node(owner).cli_ok(&["restore", &file, "--passphrase-file", &passphrase])?;
     expect_text(&trail(cluster.node(owner))?, &[&recovered, " backup ", "restore done"])
+}
+
+/// The trail has what an operator has changed, however long the request is.
+fn record_user_changes(cluster: &Cluster, edge: Edge) -> Result {
+    let send = |call: &str, body: Value| {
+        let reply = curl(cluster, edge, "operator", &format!("v1/user/{call}"), &["-d", &body.to_string()])?;
+        expect_text(&reply, &["status 200"])
+    };
+    let user = |number| json!({ "name": format!("u{number}"), "password_hash": "ab".repeat(16) });
+    send("import", json!({ "users": (0..300).map(user).collect::<Vec<_>>() }))?;
+    let enabled = json!({ "name": "U299", "settings": { "disabled": false, "groups": [] } });
+    send("import", json!({ "users": [enabled, { "name": "u299" }], "update": true }))?;
+    for (name, groups, risks) in [
+        ("u1", [vec!["staff"; 1_000], vec!["admins"]].concat(), vec![]),
+        ("u2", vec![], vec![]),
+        ("u3", vec!["admins"], vec!["x".repeat(9_000), "close-tunnel".into()]),
+    ] {
+        let settings = json!({ "groups": groups });
+        send(
+            "change",
+            json!({ "action": "update", "name": name, "settings": settings, "accept_risk": risks }),
+        )?;
+    }
+    let expected = [
+        "user/details done",
+        "user:u299:add password",
+        "user:u299:update groups= disabled=false; update",
+        "groups:staff,admins,name:u1,",
+        "groups:,name:u2,",
+        "user:u3:update groups=admins close-tunnel",
+    ];
+    expect_text(&trail(cluster.node(edge))?, &expected)
 }
 
 /// Kills `victim` while it adds users. Each user that `survivor` then has must have a record.

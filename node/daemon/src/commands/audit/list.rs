@@ -7,8 +7,9 @@ use node_api::admin::AuditRecords;
 use node_control::config::{blocking, is_confirmed};
 use node_control::{ControlResult, Handle, call};
 use raft::state::limits::AUDIT_RECORDS_MAX;
-use raft::state::{AuditRecord, State};
+use raft::state::{AuditArgument, AuditRecord, State};
 
+use super::details::call_of;
 use crate::commands::timestamp;
 use crate::daemon::Daemon;
 
@@ -21,11 +22,14 @@ impl Handle<call::Audit> for Daemon {
             let since = since_ms.unwrap_or(0);
             let mut all: BTreeMap<_, _> = state.audit().iter().map(|it| (it.key(), (it, true))).collect();
             all.extend(backlog.iter().map(|it| (it.key(), (it, false))));
-            let records =
-                all.range((since, 0)..).map(|(_, &(record, replicated))| match has_left(&state, record) {
-                    true => Document { outcome: "done".into(), ..describe(record, replicated) },
-                    false => describe(record, replicated),
-                });
+            let records = all.range((since, 0)..).map(|(_, &(record, replicated))| {
+                let outcome = match call_of(record).and_then(|key| all.get(&key)) {
+                    Some((call, _)) => call.outcome.clone(),
+                    None => has_left(&state, record).then(|| "done".into()),
+                };
+                let document = describe(record, replicated);
+                Document { outcome: outcome.unwrap_or(document.outcome), ..document }
+            });
             let complete_since = complete_since(&state).filter(|start| *start > since).map(timestamp);
             AuditRecords { records: records.collect(), confirmed, complete_since }
         })
@@ -51,6 +55,11 @@ fn complete_since(state: &State) -> Option<u64> {
 
 pub(super) fn describe(record: &AuditRecord, replicated: bool) -> Document {
     let AuditRecord { at, id, node, caller, address, call, arguments, outcome, error, .. } = record.clone();
+    let mut by_name = BTreeMap::<String, String>::new();
+    for AuditArgument { name, value } in arguments {
+        // An import can change one user several times.
+        by_name.entry(name).and_modify(|earlier| earlier.extend(["; ", value.as_str()])).or_insert(value);
+    }
     Document {
         at: timestamp(at),
         id: format!("{id:016x}"),
@@ -58,7 +67,7 @@ pub(super) fn describe(record: &AuditRecord, replicated: bool) -> Document {
         caller,
         address,
         call,
-        arguments: arguments.into_iter().map(|it| (it.name, it.value)).collect(),
+        arguments: by_name,
         outcome: outcome.unwrap_or_else(|| "unknown".into()),
         error,
         replicated,

@@ -8,6 +8,8 @@
 //! The record precedes the call's entries in the Raft log, so a node that has the change has the record, whichever node
 //! proposes the change and whatever fails. A forwarded call is recorded by the node that received it from the caller.
 
+mod arguments;
+mod details;
 mod list;
 
 use std::any::Any;
@@ -20,17 +22,18 @@ use node_api::{ConfigApplied, variant_name};
 use node_control::config::ConfigStore as _;
 use node_control::https::invalid_token;
 use node_control::{Audit, AuditArguments, BoxFuture, Caller, ControlResult, Privilege, Response, Row};
-use raft::state::{AuditArgument, AuditRecord, Command};
+use raft::state::{AuditRecord, Command};
 use tokio::time::timeout;
 
+use self::arguments::{argument, fit, printable};
 use crate::audit::has_trail;
 use crate::cluster::propose::propose_idempotent;
 use crate::daemon::Daemon;
 
 /// Time after which a record that may be committed later goes to the backlog.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bytes of an argument or an error that a record keeps.
-const TEXT_LEN_MAX: usize = 256;
+/// Bytes of an error that a record keeps.
+const ERROR_LEN_MAX: usize = 256;
 
 impl Daemon {
     /// Implements `Backend::audited`.
@@ -74,17 +77,9 @@ impl Daemon {
         must_commit: bool,
         work: BoxFuture<'_, ControlResult<Response>>,
     ) -> ControlResult<Response> {
-        log(&record);
-        let committed = match self.cluster().filter(|cluster| must_commit && has_trail(cluster)) {
-            Some(cluster) => propose_idempotent(&cluster, Command::Audit(record.clone())).await.map(|_| true),
-            None => Ok(self.commit_or_defer(&record).await),
-        };
+        let committed = self.begin_record(&record, must_commit).await;
         let result = match &committed {
-            Ok(_) => work.await,
-            Err(error) if error.exit == Exit::TimedOut => {
-                Err(UserError::no_quorum("no response from a majority; nothing was changed")
-                    .hint("pontoon status"))
-            }
+            Ok(_) => details::RUNNING.scope(record.clone(), work).await,
             Err(error) => Err(error.clone()),
         };
         complete(&mut record, &result);
@@ -95,6 +90,21 @@ impl Daemon {
             self.audit.backlog.add(record).await;
         }
         result
+    }
+
+    /// Logs and stores a record before its change. Returns whether it is committed.
+    async fn begin_record(&self, record: &AuditRecord, must_commit: bool) -> ControlResult<bool> {
+        log(record);
+        let Some(cluster) = self.cluster().filter(|cluster| must_commit && has_trail(cluster)) else {
+            return Ok(self.commit_or_defer(record).await);
+        };
+        match propose_idempotent(&cluster, Command::Audit(record.clone())).await {
+            Err(error) if error.exit == Exit::TimedOut => {
+                Err(UserError::no_quorum("no response from a majority; nothing was changed")
+                    .hint("pontoon status"))
+            }
+            result => result.map(|_| true),
+        }
     }
 
     /// Returns true if the record is committed, and false if it is in the backlog.
@@ -109,8 +119,6 @@ impl Daemon {
     }
 
     fn new_record(&self, caller: &Caller, row: &Row, arguments: AuditArguments) -> AuditRecord {
-        let given =
-            arguments.iter().filter(|(_, it)| !it.is_null() && !it.as_array().is_some_and(Vec::is_empty));
         AuditRecord {
             at: self.clock.utc().0,
             id: OsRng.u64(),
@@ -123,7 +131,7 @@ impl Daemon {
                 None
             },
             call: row.path(),
-            arguments: given.map(|(name, value)| argument(name, &cell(value))).collect(),
+            arguments: fit(&arguments),
             outcome: None,
             error: None,
         }
@@ -133,29 +141,12 @@ impl Daemon {
 fn complete(record: &mut AuditRecord, result: &ControlResult<Response>) {
     let error = result.as_ref().err();
     record.outcome = Some(variant_name(&error.map_or(Exit::Done, |error| error.exit)));
-    record.error = error.map(|error| printable(&error.what));
+    record.error = error.map(|error| printable(&error.what, ERROR_LEN_MAX));
     if let Ok(response) = result
         && let Some(applied) = (&**response as &dyn Any).downcast_ref::<ConfigApplied>()
     {
-        record.arguments.push(argument("new_revision", &applied.revision.revision.to_string()));
+        record.arguments.push(argument("new_revision", applied.revision.revision.to_string()));
     }
-}
-
-fn argument(name: &str, value: &str) -> AuditArgument {
-    AuditArgument { name: name.to_owned(), value: printable(value) }
-}
-
-/// Escapes what a terminal would interpret. A long text is cut, and ends with its full length.
-fn printable(text: &str) -> String {
-    let mut shown = String::new();
-    for character in text.chars() {
-        match character {
-            _ if shown.len() >= TEXT_LEN_MAX => return format!("{shown}… ({} bytes)", text.len()),
-            '"' | '\'' | '\\' => shown.push(character),
-            _ => shown.extend(character.escape_debug()),
-        }
-    }
-    shown
 }
 
 fn log(record: &AuditRecord) {

@@ -23,6 +23,7 @@ impl Handle<call::ImportUsers> for Daemon {
         let (before, gateway, now) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
         let checked = gateway.clone();
         let (command, mut done) = blocking(move || prepare(call, &before, &checked, now)).await??;
+        self.audit_user_changes(&command).await?;
         (done.closed, done.index) = commit(&cluster, command, None).await?;
         let (added, updated) = (done.added.len(), done.updated.len());
         self.observe.emit(Event::UsersImported { added, updated, closed: done.closed });

@@ -87,7 +87,9 @@ impl Daemon {
         if let Some(revoked) = revoked.as_ref().filter(|_| !before.has_user_settings()) {
             self.record_certificates(revoked).await?;
         }
-        let (closed, index) = commit(&cluster, Command::ChangeUser(change), Some(&name)).await?;
+        let command = Command::ChangeUser(change);
+        self.audit_user_changes(&command).await?;
+        let (closed, index) = commit(&cluster, command, Some(&name)).await?;
         self.observe.emit(Event::User { what, user: name.to_string(), closed });
         let (after, old) = (cluster.state(), before.users().get(&name));
         let user = after.users().get(&name).or(old);
