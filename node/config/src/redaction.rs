@@ -225,4 +225,16 @@ mod tests {
             assert!(shown.contains(expected), "{expected} in {shown}");
         }
     }
+
+    #[test]
+    fn values_below_a_mistyped_section_are_hidden() {
+        for text in [
+            "connections {\na {\nsecrts {\nkey = hunter2\n}\n}\n}\n",
+            "connections {\nsecrts {\nike {\nkey = hunter2\n}\n}\n}\n",
+            "secrets {\nkie {\nid = anna:hunter2\n}\n}\n",
+            "secrts {\nike { key = hunter2 } ike { key = hunter3 }\n}\n",
+        ] {
+            assert_hidden(&load("swanctl.conf", text), text);
+        }
+    }
 }

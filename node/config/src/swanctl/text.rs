@@ -3,6 +3,8 @@
 use std::ops::Range;
 
 use super::grammar::{SECRET_KEYS, Section, is_name};
+use super::keys::READ;
+use super::unused::Locations;
 use crate::diagnostic::{Code, Diagnostic};
 use crate::files::{Files, statements};
 
@@ -40,6 +42,16 @@ pub fn secret_assignment(text: &str) -> Option<usize> {
 pub fn hide_secrets(files: &mut Files, trees: [Section; 2], diagnostics: &[Diagnostic]) {
     let mut spans = Vec::new();
     trees.iter().for_each(|tree| collect(tree, false, &mut spans));
+    let unknown =
+        diagnostics.iter().filter(|it| it.code == Code::UnknownKey).map(|it| it.span.clone()).collect();
+    for (name, section) in trees.iter().flat_map(|tree| &tree.sections) {
+        if READ.contains(&name.as_str()) {
+            collect_unknown(section, &unknown, &mut spans);
+        } else {
+            // The other values may be inherited. `unused` hides those that are not.
+            collect_replaced(section, &mut spans);
+        }
+    }
     let mut broken: Vec<usize> =
         diagnostics.iter().filter(|it| it.code == Code::Syntax).map(|it| it.span.start).collect();
     broken.sort_unstable();
@@ -71,4 +83,19 @@ fn collect(section: &Section, in_secrets: bool, spans: &mut Vec<Range<usize>>) {
         }
     }
     section.sections.iter().for_each(|(name, inner)| collect(inner, in_secrets || name == "secrets", spans));
+}
+
+/// Collects all values below the sections whose names are at the `unknown` locations. Their keys were never checked.
+fn collect_unknown(section: &Section, unknown: &Locations, spans: &mut Vec<Range<usize>>) {
+    if unknown.contains(&section.span) {
+        section.walk(&mut |_, _, value| spans.push(value.span.clone()));
+        collect_replaced(section, spans);
+    } else {
+        section.sections.iter().for_each(|(_, inner)| collect_unknown(inner, unknown, spans));
+    }
+}
+
+fn collect_replaced(section: &Section, spans: &mut Vec<Range<usize>>) {
+    spans.extend(section.replaced.iter().map(|(_, value)| value.span.clone()));
+    section.sections.iter().for_each(|(_, inner)| collect_replaced(inner, spans));
 }
