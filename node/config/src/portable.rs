@@ -1,12 +1,14 @@
 //! The form of a source that can be written to one directory, for `config import` and `config export`.
 //!
 //! A source names its files as its author did, so a name may be absolute or lead through `..`. Such files move to
-//! `files/`, and the text is rewritten to match. All other text stays as it is.
+//! `files/`, and the text is rewritten to match. So do hidden files, which could be `.ssh/authorized_keys` in a home
+//! directory. All other text stays as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::{GatewaySource, referenced_files};
 use crate::model::Table;
+use crate::{ipsec_conf, swanctl};
 
 /// The name of the main file in the directory.
 pub const MAIN_FILE: &str = "gateway.toml";
@@ -44,13 +46,28 @@ impl GatewaySource {
         Some(relocated)
     }
 
+    /// Returns whether loading this source reads no file but its own, also once it is relocated.
+    pub fn is_self_contained(&self) -> bool {
+        let has_its_files = |source: &GatewaySource| {
+            let text = &source.toml;
+            let (model, notes) = Table::parse(text);
+            // strongSwan's formats name files in other ways.
+            let is_toml = !notes.has_errors()
+                && !swanctl::is_swanctl(text)
+                && !ipsec_conf::is_ipsec_conf(MAIN_FILE.as_ref(), text);
+            is_toml && referenced_files(&model).iter().all(|it| source.files.contains_key(it.file))
+        };
+        has_its_files(self) && self.relocated().as_ref().is_none_or(has_its_files)
+    }
+
     /// Returns the new name of each file that has to move.
     fn moved_names(&self) -> BTreeMap<&str, String> {
         let names: BTreeSet<&str> = self.named_files().map(|(name, _)| name.as_str()).collect();
         let is_file = |name: &str| name == MAIN_FILE || names.contains(name);
         let stays = |name: &str| {
             let is_plain = |part: &str| {
-                !matches!(part, "" | "." | "..")
+                !part.is_empty()
+                    && !part.starts_with('.')
                     && part.len() <= PART_LEN_MAX
                     && !part.contains(char::is_control)
             };
@@ -121,5 +138,23 @@ mod tests {
         let mut edited = new;
         edited.files.insert("files_/c".to_owned(), Secret::from_slice(b"other"));
         assert_eq!(old.diff(&edited, &key).len(), 1);
+    }
+
+    #[test]
+    fn hidden_files_move() {
+        let moved = source(&[".profile", ".ssh/authorized_keys"]).relocated().unwrap();
+        assert_eq!(Vec::from_iter(moved.files.keys()), ["files/authorized_keys", "files/profile"]);
+    }
+
+    #[test]
+    fn source_that_names_a_file_of_the_host_is_not_self_contained() {
+        let whole = source(&["a.psk", "/etc/b.psk"]);
+        assert!(whole.is_self_contained());
+        for text in [whole.toml.as_str(), "include /etc/b.conf\n", "conn a\n leftcert=/etc/b.pem\n"] {
+            assert!(
+                !GatewaySource { toml: text.to_owned(), files: BTreeMap::new() }.is_self_contained(),
+                "{text}"
+            );
+        }
     }
 }

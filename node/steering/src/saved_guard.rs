@@ -12,8 +12,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use ipsec::policy::Network;
@@ -24,6 +25,8 @@ use super::guard::{Guard, Policy};
 use super::{METRIC_BLACKHOLE, default_route};
 
 const FILE: &str = "guard";
+/// Bytes of the file. The networks of the largest configuration take less.
+const FILE_LEN_MAX: u64 = 128 << 20;
 
 /// What the last active configuration protects.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -74,7 +77,7 @@ impl SavedGuard {
     pub(super) fn read(data_dir: &Path) -> io::Result<Option<SavedGuard>> {
         let path = data_dir.join(FILE);
         let failed = |why: String| io::Error::other(format!("cannot read {}: {why}", path.display()));
-        let text = match fs::read_to_string(&path) {
+        let text = match read_regular(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed(error.to_string())),
@@ -125,6 +128,16 @@ impl SavedGuard {
     }
 }
 
+/// Root reads the file at boot, and the daemon could have replaced it by a pipe or by a link to a device.
+fn read_regular(path: &Path) -> io::Result<String> {
+    let file = fs::File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > FILE_LEN_MAX {
+        return Err(io::Error::other(format!("it is not a regular file of at most {FILE_LEN_MAX} bytes")));
+    }
+    io::read_to_string(file.take(metadata.len()))
+}
+
 /// Returns whether a blackhole for `network` could cut this node off from a member, as long as there is no bypass.
 pub(super) fn has_member(network: Network, members: &[IpAddr]) -> bool {
     members.iter().any(|member| (network.first()..=network.last()).contains(member))
@@ -145,5 +158,18 @@ mod tests {
         {
             assert_eq!(SavedGuard::parse(damaged), None, "{damaged:?}");
         }
+    }
+
+    #[test]
+    fn link_and_oversized_file_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, other] = [FILE, "other"].map(|name| dir.path().join(name));
+        fs::write(&other, "tun pontoon0\n").unwrap();
+        std::os::unix::fs::symlink(&other, &path).unwrap();
+        SavedGuard::read(dir.path()).unwrap_err();
+        fs::rename(&other, &path).unwrap();
+        assert!(SavedGuard::read(dir.path()).unwrap().is_some());
+        fs::File::create(&path).unwrap().set_len(FILE_LEN_MAX + 1).unwrap();
+        assert!(SavedGuard::read(dir.path()).unwrap_err().to_string().contains("at most"));
     }
 }

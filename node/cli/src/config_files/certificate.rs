@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use crypto::Secret;
 use node_api::error::{Exit, UserError};
+use node_config::read_bounded;
 use node_config::source::FILE_LEN_MAX;
-use node_config::{GatewaySource, read_bounded};
 use node_control::call;
 use node_control::config::is_revision_conflict;
-use node_control::wire::ExportContent;
 
+use super::export::{Revision, fetch};
 use crate::Context;
 use crate::config::{CHANGE_TIMEOUT, base_error, print_applied};
 
@@ -40,9 +40,8 @@ pub fn certificate(args: &CertificateArgs, context: &Context) -> Result<Exit, Us
     let (chain, key) = (read(&args.cert)?, read(&args.key)?);
     let mut attempts = 1;
     loop {
-        let ExportContent { revision, source, .. } = context.slow_call(call::ConfigExport, CHANGE_TIMEOUT)?;
-        let source =
-            GatewaySource::from(source).with_certificate(&chain, &key, args.connection.as_deref())?;
+        let Revision { revision, source, .. } = fetch(context, CHANGE_TIMEOUT)?;
+        let source = source.with_certificate(&chain, &key, args.connection.as_deref())?;
         let comment = args.comment.clone();
         let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(revision) };
         match context.slow_call(call, CHANGE_TIMEOUT) {

@@ -9,15 +9,15 @@ use std::process::Command;
 
 use node_api::error::{Exit, UserError, describe_io_error};
 use node_api::{ConfigApplied, rows};
-use node_config::{GatewaySource, read_bounded};
+use node_config::read_bounded;
 use node_control::call;
 use node_control::config::revision_conflict;
-use node_control::wire::ExportContent;
 use node_pki::files::write_error;
 use serde::Serialize;
 use tempfile::TempDir;
 
 use super::directory;
+use super::export::{Revision, fetch};
 use crate::Context;
 use crate::config::{CHANGE_TIMEOUT, base_error, diff_text, load, print_applied};
 use crate::setup::questions::Questions;
@@ -30,8 +30,7 @@ struct Unchanged {
 }
 
 pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserError> {
-    let ExportContent { revision, source, .. } = context.slow_call(call::ConfigExport, CHANGE_TIMEOUT)?;
-    let source = GatewaySource::from(source);
+    let Revision { revision, source, .. } = fetch(context, CHANGE_TIMEOUT)?;
     let source = source.relocated().unwrap_or(source);
     let mut dir = private_directory()?;
     let (file, _) = directory::write(&source, dir.path())?;

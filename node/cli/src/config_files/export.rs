@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use node_api::error::{Exit, UserError};
 use node_api::{ConfigExported, rows};
+use node_config::GatewaySource;
 use node_control::call;
 use node_control::wire::ExportContent;
 
@@ -15,10 +16,30 @@ use crate::Context;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn export(dir: &Path, context: &Context) -> Result<Exit, UserError> {
-    let ExportContent { revision, confirmed, source } = context.slow_call(call::ConfigExport, TIMEOUT)?;
-    let (main, files) = directory::write(&source.into(), dir)?;
+    let Revision { revision, confirmed, source } = fetch(context, TIMEOUT)?;
+    let (main, files) = directory::write(&source, dir)?;
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
     context.finish(&done, text, |it| rows!(it => revision, confirmed, file, files = it.files.len()))
+}
+
+/// An `ExportContent` whose source is self-contained.
+pub(super) struct Revision {
+    pub revision: u64,
+    pub confirmed: bool,
+    pub source: GatewaySource,
+}
+
+/// Requests the revision in force. If it lacked a file, applying it again would read that file with the caller's rights
+/// and send it to the daemon.
+pub(super) fn fetch(context: &Context, timeout: Duration) -> Result<Revision, UserError> {
+    let ExportContent { revision, confirmed, source } = context.slow_call(call::ConfigExport, timeout)?;
+    let source = GatewaySource::from(source);
+    if !source.is_self_contained() {
+        return Err(UserError::failed("the node has sent an invalid revision; nothing was changed")
+            .why("it is not TOML, or lacks a file that it names")
+            .hint("pontoon config show"));
+    }
+    Ok(Revision { revision, confirmed, source })
 }
 
 fn text(done: &ConfigExported) -> String {

@@ -129,6 +129,12 @@ impl Store {
             ))
             .hint("pontoon pki list"));
         }
+        // A renewal replaces the files of the record's name, which the daemon must not choose.
+        if self.records.iter().any(|it| !it.name.eq_ignore_ascii_case(name)) {
+            return Err(UserError::failed(
+                "the node has sent a certificate of another name; nothing was changed",
+            ));
+        }
         Ok(&self.records)
     }
 
@@ -189,5 +195,17 @@ impl fmt::Display for Source {
                 self.authority.as_deref().unwrap_or("of an earlier revision")
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_of_another_name_is_refused() {
+        let records = vec![IssuedCertificate { name: "anna".into(), ..IssuedCertificate::default() }];
+        let store = Store { backing: Backing::Cluster { authority: None, dir: None }, records };
+        assert!(store.named("Anna").is_ok() && store.named("ben").is_err());
     }
 }

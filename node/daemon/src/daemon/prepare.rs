@@ -33,7 +33,7 @@ pub fn prepare(file: &Path, config: &NodeConfig, report: &dyn Fn(String)) -> Res
     // systemd has given it to the unit's `User=` and `Group=`.
     let owner = fs::metadata(&runtime_dir).map_err(|error| not_in_unit().why(error))?;
     let user = User { uid: owner.uid(), gid: owner.gid(), runtime_dir, report };
-    if user.owns(file) || !user.admits(file) {
+    if !user.admits_config(file) {
         return Ok(());
     }
     node_control::ensure_not_running(&config.control_socket)?;
@@ -71,13 +71,19 @@ pub fn prepare(file: &Path, config: &NodeConfig, report: &dyn Fn(String)) -> Res
 /// Replaces the paths of the socket and of the storage key by what `prepare` has provided for them.
 pub(super) fn use_substitutes(config: &mut NodeConfig) {
     let Some(dir) = runtime_dir() else { return };
-    if let Some(target) = config.control_socket.read_link().ok().filter(|target| target.starts_with(&dir)) {
+    if let Some(target) = link_into(&config.control_socket, &dir) {
         config.control_socket = target;
     }
     if config.storage_key.as_ref().is_some_and(|key| File::open(key).is_err()) && dir.join(KEY_COPY).exists()
     {
         config.storage_key = Some(dir.join(KEY_COPY));
     }
+}
+
+/// Returns the target of `link` if it is directly in `dir`. The socket's directory becomes writable, and an earlier daemon may
+/// have left a link that leaves `dir` again.
+fn link_into(link: &Path, dir: &Path) -> Option<PathBuf> {
+    link.read_link().ok().filter(|target| target.parent() == Some(dir))
 }
 
 /// Creates a missing `storage.key_file`, unless the data directory was sealed with one.
@@ -106,6 +112,24 @@ struct User<'a> {
 impl User<'_> {
     fn owns(&self, path: &Path) -> bool {
         fs::metadata(path).is_ok_and(|it| it.uid() == self.uid)
+    }
+
+    /// Returns whether root can trust the paths in the configuration `file`.
+    fn admits_config(&self, file: &Path) -> bool {
+        if self.owns(file) || !self.admits(file) {
+            return false;
+        }
+        let is_writable = fs::metadata(file).is_ok_and(|it| self.may_write(&it));
+        if is_writable {
+            (self.report)(format!("nothing is prepared: user {} can write {}", self.uid, file.display()));
+        }
+        !is_writable
+    }
+
+    /// Returns whether the mode lets the user write a file of another owner.
+    fn may_write(&self, file: &fs::Metadata) -> bool {
+        let rights = if file.gid() == self.gid { file.mode() >> 3 } else { file.mode() };
+        rights & WRITE != 0
     }
 
     /// Returns whether root can safely use `path`. Reports a refusal, except below a directory of the user, which needs no help.
@@ -142,10 +166,9 @@ impl User<'_> {
     /// Returns whether the user can create or replace `entry` in `dir`.
     fn can_replace(&self, dir: &Path, entry: &Path) -> bool {
         let Ok(dir) = fs::metadata(dir) else { return false };
-        let rights = if dir.gid() == self.gid { dir.mode() >> 3 } else { dir.mode() };
         let is_protected =
             dir.mode() & STICKY != 0 && entry.symlink_metadata().is_ok_and(|it| it.uid() != self.uid);
-        dir.uid() == self.uid || (rights & WRITE != 0 && !is_protected)
+        dir.uid() == self.uid || (self.may_write(&dir) && !is_protected)
     }
 
     fn give_data_dir(&self, dir: &Path, config_file: &Path) -> io::Result<()> {
@@ -262,6 +285,28 @@ mod tests {
             ("loop", true),
         ] {
             assert_eq!(user.controls(&at(path)), is_controlled, "{path}");
+        }
+    }
+
+    #[test]
+    fn configuration_that_the_user_can_write_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let user = User { uid: 64_999, gid: 64_999, runtime_dir: PathBuf::new(), report: &drop };
+        for (mode, is_admitted) in [(0o664, true), (0o666, false)] {
+            fs::set_permissions(file.path(), Permissions::from_mode(mode)).unwrap();
+            assert_eq!(user.admits_config(file.path()), is_admitted, "{mode:o}");
+        }
+    }
+
+    #[test]
+    fn socket_link_cannot_leave_the_runtime_directory() {
+        for (target, is_used) in
+            [("control.sock", true), ("../control.sock", false), ("link/control.sock", false)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let link = dir.path().join("socket");
+            symlink(dir.path().join(target), &link).unwrap();
+            assert_eq!(link_into(&link, dir.path()).is_some(), is_used, "{target}");
         }
     }
 }
