@@ -184,6 +184,8 @@ pub struct Decision {
 pub enum SaCommand {
     Terminate(Spi),
     TerminateChild(Spi, ChildSpi),
+    /// Deletes a Child SA with the selectors of an older one. It receives until the peer has answered.
+    DeleteDuplicateChild(Spi, ChildSpi),
     RekeyIke(Spi),
     RekeyChild(Spi, ChildSpi),
     /// Requests the next missing Child SA of the current round (`initiator::child`).
@@ -200,6 +202,9 @@ impl SaCommand {
         match self {
             SaCommand::Terminate(_) => Some(SaCommand::Terminate(new_spi)),
             SaCommand::TerminateChild(_, child) => Some(SaCommand::TerminateChild(new_spi, child)),
+            SaCommand::DeleteDuplicateChild(_, child) => {
+                Some(SaCommand::DeleteDuplicateChild(new_spi, child))
+            }
             SaCommand::RekeyChild(_, child) => Some(SaCommand::RekeyChild(new_spi, child)),
             SaCommand::SetSessionEnd(_, until, coa) => Some(SaCommand::SetSessionEnd(new_spi, until, coa)),
             SaCommand::RekeyIke(_) | SaCommand::CreateMissingChildren(_) | SaCommand::CheckLiveness(_) => {
@@ -437,6 +442,7 @@ impl Endpoint {
     pub fn command(&mut self, command: SaCommand, ctx: &mut Context<'_>) -> bool {
         let (SaCommand::Terminate(spi)
         | SaCommand::TerminateChild(spi, _)
+        | SaCommand::DeleteDuplicateChild(spi, _)
         | SaCommand::RekeyIke(spi)
         | SaCommand::RekeyChild(spi, _)
         | SaCommand::CreateMissingChildren(spi)

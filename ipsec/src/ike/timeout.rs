@@ -254,6 +254,11 @@ impl Endpoint {
                 record.child(spi_in)?;
                 self.close_children(record, &[(spi_in, CloseReason::Terminated)], ctx)
             }
+            // The peer may already send on it, as on the redundant Child SA of a rekey collision.
+            SaCommand::DeleteDuplicateChild(_, spi_in) => {
+                record.child(spi_in)?;
+                self.close_children(record, &[(spi_in, CloseReason::Rekeyed)], ctx)
+            }
             SaCommand::RekeyIke(_) => {
                 let Some(request) = self.ike_rekey_request(record, ctx) else {
                     return Some(cannot_rekey(record, None, ctx));

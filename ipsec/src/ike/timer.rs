@@ -241,6 +241,7 @@ impl Timers {
             SaCommand::CreateMissingChildren(_) => {}
             SaCommand::Terminate(_)
             | SaCommand::TerminateChild(..)
+            | SaCommand::DeleteDuplicateChild(..)
             | SaCommand::SetSessionEnd(..)
             | SaCommand::CheckLiveness(_) => {}
         }
@@ -254,6 +255,7 @@ impl Timers {
             }
             SaCommand::Terminate(_)
             | SaCommand::TerminateChild(..)
+            | SaCommand::DeleteDuplicateChild(..)
             | SaCommand::SetSessionEnd(..)
             | SaCommand::CheckLiveness(_) => self.enqueue(command),
         }

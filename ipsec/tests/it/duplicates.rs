@@ -1,5 +1,7 @@
 //! Sites with more than one IKE SA: after a failover, for each child, or for each that the gateway deletes.
 
+use std::net::IpAddr;
+
 use crypto::rng::SeededRng;
 use ipsec::client::{Client, Config, Dialect, PayloadSlot};
 use ipsec::datagram::Datagram;
@@ -9,7 +11,7 @@ use ipsec::record::{Phase, Side};
 use ipsec::types::Segment;
 use ipsec::wire::PayloadType;
 
-use crate::children::child;
+use crate::children::{add_child, child};
 use crate::common::lab::{Lab, client_config, policy, selectors};
 use crate::start::{NAME, Sites};
 
@@ -79,6 +81,76 @@ fn peer_that_fails_over_right_after_our_call_keeps_its_new_sa() {
             (live, Side::Peer),
             "seed {seed}"
         );
+    }
+}
+
+/// Returns sites of which Lyon has just called. Lyon also accepts a child for 10.30.0.0/24.
+fn after_our_call() -> Sites {
+    let mut sites = Sites::initiating(|lyon, _| {
+        add_child(lyon, "10.10.0.0/24", "10.30.0.0/24").start = Some(Start::None)
+    })
+    .connect();
+    sites.pass(2_000);
+    sites
+}
+
+fn site_at(address: IpAddr) -> Config {
+    Config {
+        local: (address, 500).into(),
+        local_nat_t: (address, 4_500).into(),
+        ask_ip4: false,
+        ..client_config("site")
+    }
+}
+
+/// Returns the configuration of a client that logs in to Lyon as Paris.
+fn as_paris(sites: &Sites, network: &str, initial_contact: bool) -> Config {
+    Config {
+        local_id: Identity::parse("paris"),
+        gateway_id: Some(Identity::parse("lyon")),
+        local_ts: selectors(&[network]),
+        initial_contact,
+        ..site_at(sites.paris.gateway.addresses[0])
+    }
+}
+
+#[test]
+fn ike_sa_without_children_loses_whatever_its_spi() {
+    for seed in 0..16 {
+        let mut sites = after_our_call();
+        let ours = sites.lyon.only().spi;
+        sites.lyon.rng = SeededRng::new(100 + seed);
+        let refused = as_paris(&sites, "10.40.0.0/24", false);
+        let (_, auth) = sites.lyon.complete_init(refused);
+        sites.lyon.deliver_all(&auth);
+        assert_eq!(sites.lyon.records.len(), 2);
+        sites.pass_in_steps(3_000);
+        assert_eq!(sites.lyon.only().spi, ours, "seed {seed}");
+    }
+}
+
+#[test]
+fn initial_contact_for_another_child_checks_the_sa_that_we_just_opened() {
+    for initial_contact in [false, true] {
+        let mut sites = after_our_call();
+        let ours = sites.lyon.only().spi;
+        let config = as_paris(&sites, "10.30.0.0/24", initial_contact);
+        sites.lyon.connect(config);
+        assert_eq!(sites.lyon.records[&ours].outstanding.is_some(), initial_contact);
+    }
+}
+
+#[test]
+fn login_from_another_address_replaces_a_dynamic_child() {
+    let mut gateway = policy();
+    gateway.dialect = ipsec::policy::Dialect::V2;
+    gateway.connections[0].pools.clear();
+    let mut lab = Lab::with(gateway);
+    for address in ["198.51.100.7", "198.51.100.8"] {
+        lab.sleep(1_000);
+        let local_ts = selectors(&[&format!("{address}/32")]);
+        lab.connect(Config { local_ts: local_ts.clone(), ..site_at(address.parse().unwrap()) });
+        assert_eq!(lab.only().children[0].remote_ts, local_ts);
     }
 }
 

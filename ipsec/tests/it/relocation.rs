@@ -344,8 +344,11 @@ fn partner_that_knows_one_node_is_called_from_each_in_turn() {
     assert_eq!(sites.lyon.only().path.local.ip(), node(3));
 
     let failures = sites.failures().len();
-    sites.paris.submit(SaCommand::Terminate(sites.paris.only().spi));
-    sites.pass_in_steps(3_000);
-    sites.assert_one();
-    assert_eq!(sites.failures().len(), failures, "the address that has worked goes first");
+    // The second Delete comes so early that it causes a backoff.
+    for _ in 0..2 {
+        sites.paris.submit(SaCommand::Terminate(sites.paris.only().spi));
+        sites.pass_in_steps(3_000);
+        sites.assert_one();
+        assert_eq!(sites.failures().len(), failures, "the address that has worked goes first");
+    }
 }

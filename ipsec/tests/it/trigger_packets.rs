@@ -1,7 +1,8 @@
 //! A peer that narrows a network to a part of it: the rest is requested when a packet needs it.
 
-use ipsec::ike::{SaCommand, TriggerPacket};
+use ipsec::ike::{Event, SaCommand, TriggerPacket};
 use ipsec::policy::{Child, Matching, Selector, Start};
+use ipsec::record::ChildPhase;
 
 use crate::children::child;
 use crate::common::lab::selectors;
@@ -63,6 +64,12 @@ fn packet_names_its_ports_if_only_those_are_missing() {
         send(&mut sites, "10.20.2.5", 80);
         sites.pass(1_000);
     }
+    let receives_while_closing = |event: &Event| match event {
+        Event::ChildDown { why, .. } => Some(ChildPhase::Closing { why: *why }.receives()),
+        _ => None,
+    };
+    let duplicates = Vec::from_iter(sites.lyon.events.iter().filter_map(receives_while_closing));
+    assert_eq!(duplicates, [true], "one duplicate, which receives until it is deleted");
     assert_eq!(agreed(&sites), parts[..1]);
     send(&mut sites, "10.20.2.5", 22);
     assert_eq!(agreed(&sites), parts);

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 
 use crate::policy::{Child, EspProposal};
 use crate::record::{AgreedSa, ChildRecord, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
-use crate::types::Spi;
+use crate::types::{Millis, Spi};
 use crate::wire::{ExchangeType, NotifyType, Payloads};
 
 use super::failure_event;
 use super::gap::{Gap, Origin, Pair, gaps, serves, with_siblings};
-use super::packet::TriggerPacket;
+use super::packet::{DeclinedServices, TriggerPacket};
 use crate::ike::create_child::{
     RequestedChild, child_from_response, is_at_learned_address, remote_ts_to_request,
 };
@@ -36,6 +36,7 @@ pub(in crate::ike) struct Round {
     reported: BTreeSet<Pair>,
     /// The gaps for which the peer has created a Child SA with other networks. Only an administrator repeats them.
     abandoned: BTreeSet<Gap>,
+    declined: DeclinedServices,
 }
 
 /// The failure of a child whose only remote selector stands for an address that the peer may not have (I15).
@@ -59,6 +60,7 @@ impl Endpoint {
             round.answered.clear();
             round.reported.clear();
             round.abandoned.clear();
+            round.declined = DeclinedServices::default();
         }
         sa.timers.enqueue(SaCommand::CreateMissingChildren(spi));
         sa.wake();
@@ -90,8 +92,11 @@ impl Endpoint {
                 && !(policy.has_dynamic_remote() && is_at_learned_address(connection, record, ctx))
                 && !remote_ts_to_request(ctx.gateway, connection, policy, record.path).is_empty()
         };
+        let is_declined = round.packet.is_some_and(|it| round.declined.contains(&it, ctx.now));
         let next = connection.children.iter().filter(is_eligible).find_map(|policy| {
             let of_packet = round.packet.iter().flat_map(|it| it.gaps(connection, policy, record, &sas, ctx));
+            let of_packet =
+                of_packet.filter(|gap| !(is_declined && matches!(gap.origin, Origin::PacketPorts(_))));
             let mut all = of_packet.chain(gaps(ctx.gateway, connection, policy, record, &sas));
             Some((policy, all.find(|gap| !round.answered.contains(gap) && !round.abandoned.contains(gap))?))
         });
@@ -193,7 +198,7 @@ impl Endpoint {
         // As in a rekey, the peer may have created a Child SA that we cannot accept.
         let Some(half_made) = made else { return Conclusion::protocol_violation() };
         let declined = match (&half_made.sa, self.continue_round(record.spi)) {
-            (AgreedSa::Child(child), Some(gap)) => self.check_filled(record, child, gap),
+            (AgreedSa::Child(child), Some(gap)) => self.check_filled(record, child, gap, ctx.now),
             _ => None,
         };
         let mut conclusion = match half_made.next() {
@@ -206,7 +211,13 @@ impl Endpoint {
     }
 
     /// Keeps further rounds from adding Child SAs without end, if `new` does not fill the gap. Returns the warning.
-    fn check_filled(&mut self, record: &IkeRecord, new: &ChildRecord, gap: Gap) -> Option<Event> {
+    fn check_filled(
+        &mut self,
+        record: &IkeRecord,
+        new: &ChildRecord,
+        gap: Gap,
+        now: Millis,
+    ) -> Option<Event> {
         let (sa, pair) = (self.sas.get_mut(&record.spi)?, gap.pair?);
         let round = sa.round.as_mut()?;
         let is_filled = match gap.origin {
@@ -219,7 +230,10 @@ impl Endpoint {
         let is_duplicate =
             record.children.iter().any(|it| it.local_ts == new.local_ts && it.remote_ts == new.remote_ts);
         if is_duplicate && gap.origin != Origin::Configuration {
-            sa.timers.enqueue(SaCommand::TerminateChild(record.spi, new.spi_in));
+            sa.timers.enqueue(SaCommand::DeleteDuplicateChild(record.spi, new.spi_in));
+            if let (Origin::PacketPorts(_), Some(packet)) = (gap.origin, round.packet) {
+                round.declined.insert(packet, now);
+            }
         }
         // The gap of one packet stays open, because the peer may accept the next packet with the same gap.
         if matches!(gap.origin, Origin::Configuration | Origin::PacketAfterHostPair) {

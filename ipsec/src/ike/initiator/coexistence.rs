@@ -30,9 +30,26 @@ impl<'a> Networks<'a> {
             ours.iter().any(|it| overlaps(it, theirs))
                 || configured.into_iter().flatten().any(|it| overlaps(it, ours) && overlaps(it, theirs))
         };
-        meet(self.local, other.local, policy.map(|it| &it.local_ts))
-            && meet(self.remote, other.remote, policy.map(|it| &it.remote_ts))
+        let local_meets = meet(self.local, other.local, policy.map(|it| &it.local_ts))
+            || policy.is_some_and(|it| {
+                !it.dynamic.local.is_empty() && share_dynamic(self.local, other.local, &it.local_ts)
+            });
+        let remote_meets = meet(self.remote, other.remote, policy.map(|it| &it.remote_ts))
+            || policy.is_some_and(|it| {
+                it.has_dynamic_remote() && share_dynamic(self.remote, other.remote, &it.remote_ts)
+            });
+        local_meets && remote_meets
     }
+}
+
+/// Returns true if both have a selector outside the static list `configured`, with a protocol and port in common. Such
+/// selectors stand for the same `dynamic` entry, whatever their addresses.
+fn share_dynamic(ours: &[Selector], theirs: &[Selector], configured: &[Selector]) -> bool {
+    let is_dynamic = |selector: &&Selector| !configured.iter().any(|it| it.covers(selector));
+    ours.iter().filter(is_dynamic).any(|own| {
+        let at_own_address = |other: &Selector| Selector { start: own.start, end: own.end, ..*other };
+        theirs.iter().filter(is_dynamic).any(|other| own.intersect(&at_own_address(other)).is_some())
+    })
 }
 
 /// Returns true if `record` may stay beside an IKE SA of the same peer that carries `others`.

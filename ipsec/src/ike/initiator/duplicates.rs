@@ -1,7 +1,8 @@
 //! Decides which of a site's IKE SAs are duplicates to delete, with `unique = "replace"`.
 //!
 //! If both sides initiate at the same time, both IKE SAs come up, and we delete the one with the lower initiator SPI. Both
-//! sides see both SAs, so two pontoon clusters choose the same one, and other peers need not know the rule.
+//! sides see both SAs, so two pontoon clusters choose the same one, and other peers need not know the rule. If only one
+//! of the two has live Child SAs, that one stays.
 //!
 //! A peer that has failed over calls in the same way, and has lost our IKE SA. The other is therefore deleted only after
 //! the chosen one has answered a liveness check. If it does not, `unresponsive` replaces it.
@@ -28,7 +29,8 @@ struct Found {
     /// The IKE SA that we initiated, and the peer's.
     ours: Spi,
     theirs: Spi,
-    /// The next message IDs of the winner when the pair was found: of our requests, and of the peer's.
+    winner: Spi,
+    /// The next message IDs of the winner when it was chosen: of our requests, and of the peer's.
     next_request: MessageId,
     expected: MessageId,
 }
@@ -60,10 +62,17 @@ impl Duplicates {
         if is_reopened || connection.unique != Unique::Replace {
             return None;
         }
-        let (winner, loser) = if ours.spis() > theirs.spis() { (ours, theirs) } else { (theirs, ours) };
-        if self.0.is_none_or(|known| known.ours != ours.spi) {
+        let rank = |sa: &IkeRecord| (Networks::of(sa).next().is_some(), sa.spis());
+        let (winner, loser) = if rank(ours) > rank(theirs) { (ours, theirs) } else { (theirs, ours) };
+        if self.0.is_none_or(|known| known.ours != ours.spi || known.winner != winner.spi) {
             let IkeRecord { next_request, expected, .. } = **winner;
-            self.0 = Some(Found { ours: ours.spi, theirs: theirs.spi, next_request, expected });
+            self.0 = Some(Found {
+                ours: ours.spi,
+                theirs: theirs.spi,
+                winner: winner.spi,
+                next_request,
+                expected,
+            });
         }
         Some((winner, loser))
     }

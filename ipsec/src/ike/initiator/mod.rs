@@ -94,6 +94,8 @@ struct Start {
     target: Option<IpAddr>,
     /// Selects the node from whose own address the attempts are made. It stays after a success.
     source_turn: usize,
+    /// The last attempt has failed in a way that another source address may avoid, unlike an early Delete or a rejected commit.
+    is_source_suspect: bool,
     redirect: Option<Box<Redirect>>,
     /// The times of the redirects that count towards the loop limit.
     redirected_at: Vec<Millis>,
@@ -232,6 +234,7 @@ impl Endpoint {
         }
         let up = sas.iter().find(|sa| sa.phase == Phase::Established && !start.needs_replacement(sa, ctx))?;
         start.lost_state = false;
+        start.is_source_suspect = false;
         if start.up.is_none() {
             start.retries.clear();
         }
@@ -318,6 +321,7 @@ impl Endpoint {
             start.wanted.clear();
             start.packet = None;
             start.redirect = None;
+            start.is_source_suspect = true;
             start.back_off(max_ms, ctx)
         });
         failure_event(connection, (failure, notify), target, wait_ms.filter(|_| again), ctx)
@@ -498,6 +502,7 @@ impl Default for Start {
             attempt: None,
             target: None,
             source_turn: 0,
+            is_source_suspect: false,
             redirect: None,
             redirected_at: Vec::new(),
             resolving: None,

@@ -12,6 +12,7 @@
 //! The first selectors name a protocol and ports only if those are what the existing Child SAs lack, because some peers
 //! accept exactly these selectors.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -23,9 +24,14 @@ use crate::ike::{Context, Endpoint};
 use crate::limits::SELECTORS_PER_SIDE;
 use crate::policy::{Child, Connection, Network, Selector, Start};
 use crate::record::{ChildRecord, IkeRecord, Path, Side};
+use crate::types::Millis;
 
 /// The number of separate backoffs for the protocols and ports of one pair of networks.
 const SERVICE_BACKOFFS: u16 = 11;
+
+/// How many declined services an IKE SA remembers, and for how long. The peer's policy may change.
+const DECLINED_MAX: usize = 64;
+const DECLINED_MS: u64 = 600_000;
 
 /// An outbound packet that no Child SA carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +50,24 @@ impl From<&Flow> for TriggerPacket {
             Ports::None | Ports::Hidden => None,
         };
         TriggerPacket { source: flow.source, destination: flow.destination, protocol: flow.protocol, ports }
+    }
+}
+
+/// The latest packets whose protocol and ports the peer has answered with a duplicate Child SA, with the time of that answer.
+#[derive(Default)]
+pub(super) struct DeclinedServices(VecDeque<(TriggerPacket, Millis)>);
+
+impl DeclinedServices {
+    pub fn insert(&mut self, packet: TriggerPacket, now: Millis) {
+        self.0.push_front((packet, now));
+        self.0.truncate(DECLINED_MAX);
+    }
+
+    /// Ignores only the source port, because the peer may allow the same service between other hosts.
+    pub fn contains(&self, packet: &TriggerPacket, now: Millis) -> bool {
+        let service =
+            |it: &TriggerPacket| (it.source, it.destination, it.protocol, it.ports.map(|(_, port)| port));
+        self.0.iter().any(|(known, at)| service(known) == service(packet) && now.since(*at) < DECLINED_MS)
     }
 }
 

@@ -49,7 +49,8 @@ impl Endpoint {
         };
         targets.retain(|peer| !sources(connection, *peer, ctx.gateway).is_empty());
         start.target = (start.failures as usize).checked_rem(targets.len()).map(|turn| targets[turn]);
-        if start.failures > 0 && start.target.as_ref() == targets.first() {
+        let is_source_suspect = std::mem::take(&mut start.is_source_suspect);
+        if is_source_suspect && start.failures > 0 && start.target.as_ref() == targets.first() {
             start.source_turn = start.source_turn.wrapping_add(1);
         }
         let turn = start.source_turn;

@@ -25,6 +25,7 @@ use crate::ike::create_child::{AcceptedChild, ChildRequest};
 use crate::ike::diagnosis::child::Requested;
 use crate::ike::diagnosis::{self, Cause, Failure, Reason};
 use crate::ike::follow_up::keyed_child;
+use crate::ike::initiator::notice::NoticeKind;
 use crate::ike::keys::Nonces;
 use crate::ike::{
     Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, managed_users, message_id_sync,
@@ -82,6 +83,7 @@ impl Endpoint {
 
         let mut events = vec![exchange_event(header, ExchangeResult::Done), up_event(&record)];
         events.extend(child_event);
+        replaced.to_check.iter().for_each(|ours| self.starts.notify(ours, NoticeKind::Check));
         let mut steps = replaced.steps(&record, payloads, &fixed, ctx);
         steps.push(Step::Establish(Box::new(record)));
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };

@@ -25,6 +25,8 @@ pub(super) struct Replaced {
     /// INITIAL_CONTACT or the `unique` policy replaces `older`. Otherwise they are of the same device.
     by_policy: bool,
     ended: Ended,
+    /// Those that stay despite INITIAL_CONTACT, because we have just initiated them. The peer may have lost them.
+    pub to_check: Vec<Arc<IkeRecord>>,
 }
 
 impl Replaced {
@@ -39,6 +41,9 @@ impl Replaced {
         let peer = &record.peer_id;
         let mut older = superseded(connection, peer, payloads, ctx);
         let is_initial_contact = payloads.has_notify(NotifyType::INITIAL_CONTACT);
+        // `initiator` resolves the collision with an IKE SA that we initiated simultaneously.
+        let simultaneous = older.extract_if(.., |old| may_be_simultaneous(old, ctx)).collect();
+        let to_check = if is_initial_contact { simultaneous } else { Vec::new() };
         if !is_initial_contact && !older.is_empty() {
             spare_other_children(&mut older, record, connection, payloads, ctx);
         }
@@ -53,7 +58,7 @@ impl Replaced {
         if !is_initial_contact {
             spare_reopened(&mut older, record, ctx);
         }
-        Ok(Replaced { older, by_policy, ended: Ended::of(connection, peer, ctx) })
+        Ok(Replaced { older, by_policy, ended: Ended::of(connection, peer, ctx), to_check })
     }
 
     /// Returns the IKE SAs whose inner addresses the new one may take.
@@ -91,7 +96,6 @@ impl Replaced {
 }
 
 /// Returns the older IKE SAs of this peer that the new one replaces, on INITIAL_CONTACT or by the `unique` policy.
-/// Excludes one that we initiated simultaneously: `initiator` resolves that collision.
 //= IK-54
 fn superseded(
     connection: &Connection,
@@ -108,7 +112,7 @@ fn superseded(
         return Vec::new();
     }
     let mut older = ctx.sas_of_peer(&connection.name, peer);
-    older.retain(|record| record.phase == Phase::Established && !may_be_simultaneous(record, ctx));
+    older.retain(|record| record.phase == Phase::Established);
     older
 }
 
