@@ -45,7 +45,7 @@ use crate::hash::{sha1, sha256};
 use crate::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 
 /// How far the clock of a CA or an OCSP responder may be ahead.
-const CLOCK_SKEW_S: i64 = 300;
+pub const CLOCK_SKEW_S: i64 = 300;
 
 /// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub struct Certificate {
     /// The URIs of its delta CRLs.
     pub delta_urls: Option<Vec<String>>,
     /// The HTTP and HTTPS URLs of its OCSP responders.
-    ocsp_urls: Vec<String>,
+    pub ocsp_urls: Vec<String>,
     /// Whether the extended key usage permits signing OCSP responses.
     can_sign_ocsp: bool,
     /// The OIDs of its certificate policies, in dotted form.

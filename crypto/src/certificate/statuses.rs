@@ -112,12 +112,18 @@ impl Statuses {
         self.table().is_due(link, now, AUTHENTICATION_RETRY_S)
     }
 
-    /// Records the outcome of a question. An older status never replaces a newer one.
+    /// Records the outcome of a question. An older status never replaces a newer one, except for a "good" from a time
+    /// when the clocks were ahead, which would hide every revocation until then.
     pub fn record(&self, link: &PathLink, answer: Option<OcspStatus>, now: i64) {
         let mut table = self.table();
         table.prune(now);
         let known = table.entries.get(link).and_then(|entry| entry.status);
-        let status = known.into_iter().chain(answer).max_by_key(|it| (it.this_update, it.is_revoked));
+        let is_usable = |it: &OcspStatus| it.is_revoked || it.this_update <= now.saturating_add(CLOCK_SKEW_S);
+        let status = known
+            .into_iter()
+            .chain(answer)
+            .filter(is_usable)
+            .max_by_key(|it| (it.this_update, it.is_revoked));
         let is_revoked = |status: Option<OcspStatus>| status.is_some_and(|it| it.is_revoked);
         table.changes += u64::from(is_revoked(status) && !is_revoked(known));
         table.entries.insert(link.clone(), Entry { status, asked_at: now, is_answered: answer.is_some() });
@@ -246,6 +252,14 @@ mod tests {
             statuses.record(&link, answer, 1_020);
             assert_eq!(statuses.get(&link).unwrap().is_revoked, is_revoked, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn postdated_status_does_not_hide_a_revocation() {
+        let (statuses, link) = (Statuses::default(), PathLink { issuer: CA, serial: vec![7] });
+        statuses.record(&link, status(false, 9_000_000), 9_000_000);
+        statuses.record(&link, status(true, 1_000), 1_000);
+        assert_eq!(statuses.get(&link), status(true, 1_000));
     }
 
     #[test]

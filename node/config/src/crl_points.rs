@@ -113,9 +113,13 @@ impl LearnedPoints {
     /// not in `gateway`.
     pub fn import(&self, point: &DistributionPoint, gateway: &Gateway) {
         let anchor = point.anchor.as_slice().try_into().ok().map(IssuerId);
-        let Some(anchor) = anchor.filter(|anchor| self.follows(gateway, *anchor)) else { return };
-        for issuer in point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()) {
-            self.insert(&point.url, &issuer, anchor);
+        let issuers: Vec<_> =
+            point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()).collect();
+        let Some(anchor) = anchor.and_then(|anchor| self.anchor_in(gateway, anchor, &issuers)) else {
+            return;
+        };
+        for issuer in &issuers {
+            self.insert(&point.url, issuer, anchor);
         }
     }
 
@@ -146,8 +150,9 @@ impl LearnedPoints {
     pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
         let is_configured = |url: &String| gateway.crl_sources.iter().any(|source| source.urls.contains(url));
         let points = self.points.lock();
-        let applying =
-            points.iter().filter(|(url, point)| self.follows(gateway, point.anchor) && !is_configured(url));
+        let applying = points.iter().filter(|(url, point)| {
+            self.anchor_in(gateway, point.anchor, &point.source.certificates).is_some() && !is_configured(url)
+        });
         applying.map(|(_, point)| point.source.clone()).collect()
     }
 
@@ -160,16 +165,23 @@ impl LearnedPoints {
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
         self.points.lock().retain(|_, point| {
             let is_recent = point.named_at.is_some_and(|at| at.elapsed() < LOGIN_GRACE);
-            self.follows(gateway, point.anchor) && (is_recent || keep(&point.source))
+            let anchor = self.anchor_in(gateway, point.anchor, &point.source.certificates);
+            point.anchor = anchor.unwrap_or(point.anchor);
+            anchor.is_some() && (is_recent || keep(&point.source))
         });
     }
 
-    /// Returns whether `gateway` follows such URLs below this CA.
-    fn follows(&self, gateway: &Gateway, anchor: IssuerId) -> bool {
+    /// Returns the CA under which `gateway` follows the URLs of `issuers`. That is `anchor`, unless the configuration now
+    /// has only a lower CA of the path, with which the tunnels continue.
+    fn anchor_in(&self, gateway: &Gateway, anchor: IssuerId, issuers: &[Certificate]) -> Option<IssuerId> {
         let sources = gateway.revocations.sources();
         let is_enabled = if self.is_ocsp { sources.follows_ocsp_urls } else { sources.follows_crl_urls };
-        let mut authorities = gateway.crl_discovery.iter().flat_map(|it| it.authorities.certificates());
-        is_enabled && authorities.any(|ca| IssuerId::of(ca) == anchor)
+        let authorities = &gateway.crl_discovery.as_ref().filter(|_| is_enabled)?.authorities;
+        let vouches = |ca: &&Certificate| {
+            issuers.iter().any(|it| IssuerId::of(it) == IssuerId::of(ca) || it.is_issued_by(ca))
+        };
+        let same = authorities.certificates().iter().find(|ca| IssuerId::of(ca) == anchor);
+        same.or_else(|| authorities.certificates().iter().find(vouches)).map(IssuerId::of)
     }
 }
 

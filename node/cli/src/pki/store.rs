@@ -204,7 +204,16 @@ mod tests {
 
     #[test]
     fn record_of_another_name_is_refused() {
-        let records = vec![IssuedCertificate { name: "anna".into(), ..IssuedCertificate::default() }];
+        let records = vec![IssuedCertificate {
+            name: "anna".into(),
+            issuer: [1; 32],
+            serial: vec![1],
+            alternative_names: Vec::new(),
+            is_gateway: false,
+            issued_at: 0,
+            expires_at: 1,
+            revoked_at: None,
+        }];
         let store = Store { backing: Backing::Cluster { authority: None, dir: None }, records };
         assert!(store.named("Anna").is_ok() && store.named("ben").is_err());
     }

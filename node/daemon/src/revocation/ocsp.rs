@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, IssuerId, MissingCrl, OcspStatus, PathLink, name_text};
+use crypto::certificate::{CLOCK_SKEW_S, Certificate, IssuerId, MissingCrl, OcspStatus, PathLink, name_text};
 use futures_util::StreamExt as _;
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
@@ -143,6 +143,8 @@ impl OcspClient {
         } else {
             learn_all();
             self.record(&link, self.ask_other_nodes(&link).await);
+            // The responder has failed all the same. Asking it again soon keeps its warning raised.
+            self.record(&link, None);
         }
     }
 
@@ -243,8 +245,9 @@ impl OcspClient {
         let others = Vec::from_iter((self.fetch_order)().others.into_iter().map(|(node, _)| node));
         let responses = self.rpc.call_all(others, method::OCSP, request, RPC_TIMEOUT).await;
         let now_s = self.cluster_clock.certificate_time_s();
-        let usable =
-            responses.into_values().filter(|it| it.is_known && (it.is_revoked || now_s < it.next_update));
+        let is_current =
+            |it: &StatusResponse| it.this_update <= now_s + CLOCK_SKEW_S && now_s < it.next_update;
+        let usable = responses.into_values().filter(|it| it.is_known && (it.is_revoked || is_current(it)));
         let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =
             usable.max_by_key(|it| (it.this_update, it.is_revoked))?;
         Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer })

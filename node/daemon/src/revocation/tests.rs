@@ -277,3 +277,20 @@ async fn unanswered_point_is_stored_shared_and_kept_while_a_tunnel_depends_on_it
     share::sync_from(&rpc, NodeId(1), standby.cache(), &gateway).await.unwrap();
     assert!(standby.cache().sources(&gateway).is_empty(), "a forgotten URL does not return");
 }
+
+#[test]
+fn learned_point_stays_while_a_lower_ca_of_its_path_is_configured() {
+    let root = Ca::root("corp");
+    let policy = root.intermediate("policy", |_| {});
+    let issuing = policy.intermediate("issuing", |_| {});
+    let cache = CrlCache::default();
+    cache.learned().learn(
+        "http://pki.example.org/a.crl",
+        &missing(&issuing, &[]).issuer,
+        missing(&root, &[]).anchor,
+    );
+    for (ca, sources) in [(&root, 1), (&policy, 1), (&issuing, 1), (&Ca::root("issuing"), 0)] {
+        cache.learned().retain(&following(ca), |_| true);
+        assert_eq!(cache.sources(&following(ca)).len(), sources);
+    }
+}

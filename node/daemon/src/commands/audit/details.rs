@@ -34,6 +34,10 @@ impl Daemon {
             }
             _ => return Ok(()),
         };
+        // The proposal will be refused.
+        if self.member()?.state().check_supported(command).is_err() {
+            return Ok(());
+        }
         for batch in records(&call, changes).chunks(BATCH_MAX) {
             try_join_all(batch.iter().map(|record| self.begin_record(record, true))).await?;
         }
