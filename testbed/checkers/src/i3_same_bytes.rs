@@ -2,6 +2,7 @@
 //!
 //! IKE_SA_INIT and IKE_INTERMEDIATE replies, and IKE_AUTH rejections, are exempt by design: they may be regenerated.
 //! So is the unprotected notification for a late copy of an old request, whose reply is no longer stored (RFC 7296, 2.21.4).
+//! A request is old once the peer has sent a later one, which acknowledges its reply (RFC 7296, 2.1).
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -34,18 +35,21 @@ pub fn check(
         .map(|commit| ((commit.spi_i, commit.spi_r, commit.message_id), commit.at_us))
         .collect();
     let mut seen = HashMap::new();
-    let mut last_replies: HashMap<(u64, u64), u32> = HashMap::new();
+    let mut last_requests: HashMap<(u64, u64), u32> = HashMap::new();
     let mut report = Report::default();
-    for packet in packets.iter().filter(|packet| packet.source == us) {
+    for packet in packets {
         let Payload::Ike(message) = &packet.payload else { continue };
         let Some(header) = IkeHeader::read(message) else { continue };
-        let last_reply = last_replies.entry((header.spi_i, header.spi_r)).or_default();
+        let last_request = last_requests.entry((header.spi_i, header.spi_r)).or_default();
         let is_protected = header.iv.is_some();
-        if header.is_response && is_protected {
-            *last_reply = header.message_id.max(*last_reply);
+        let is_ours = packet.source == us;
+        // The peer's request, or our reply to it.
+        if header.is_response == is_ours && is_protected {
+            *last_request = header.message_id.max(*last_request);
         }
-        let refuses_old_request = header.is_response && !is_protected && header.message_id < *last_reply;
-        let exempt = refuses_old_request
+        let refuses_old_request = header.is_response && !is_protected && header.message_id < *last_request;
+        let exempt = !is_ours
+            || refuses_old_request
             || [IKE_SA_INIT, IKE_INTERMEDIATE].contains(&header.exchange)
             || header.exchange == IKE_AUTH && !established.contains(&header.spi_i);
         if exempt {
@@ -105,8 +109,20 @@ mod tests {
                 // The first payload becomes a Notify.
                 message[16] = 41;
             }
-            let packets = [made::ike(1, 37, REPLY, 2, 1, b"a"), made::ike(2, 37, REPLY, 3, 2, b"b"), late];
+            let first = made::ike(1, 37, REPLY, 2, 1, b"a");
+            let packets = [first.clone(), made::ike(2, 37, REPLY, 3, 2, b"b"), late.clone()];
             assert_eq!(check(&packets, made::US, &[7], &[], 0).violations.len(), violations, "{id}");
+            if id == 2 {
+                for (source, violations) in [(made::PEER, violations), (made::US, 1)] {
+                    let packets =
+                        [first.clone(), Packet { source, ..made::ike(2, 37, 0, 3, 2, b"b") }, late.clone()];
+                    assert_eq!(
+                        check(&packets, made::US, &[7], &[], 0).violations.len(),
+                        violations,
+                        "{source}"
+                    );
+                }
+            }
         }
     }
 
