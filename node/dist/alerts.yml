@@ -31,7 +31,7 @@ groups:
           or pontoon_health{code=~"firewall-drops|firewall-blocks|asymmetric-routing|address-conflict|settings-differ"} == 1
           or pontoon_health{code=~"not-a-member|no-spare-node|even-voters|tunnel-down|node-down|catching-up"} == 1
           or pontoon_health{code=~"log-unverified|stale-sas|rotating|voter-lagging|starting|disk-slow|block-waits"} == 1
-          or pontoon_health{code=~"history-damaged|history-stopped"} == 1
+          or pontoon_health{code=~"history-damaged|history-stopped|snapshot-damaged|node-reverted|segment-failing"} == 1
           or pontoon_health{code=~"path-down|unreachable|check-failed|node-cut-off"} == 1
           or pontoon_health{code=~"queue-drops|half-open-flood|actor-restarted|capability-missing|clocks-differ"} == 1
           or pontoon_health{code=~"certificate-expiring|ca-expired|ca-expiring|pool-full|pool-nearly-full"} == 1

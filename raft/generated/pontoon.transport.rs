@@ -79,6 +79,8 @@ pub struct Hello {
     pub max_cluster_version: u32,
     #[prost(string, tag = "35")]
     pub addresses: ::prost::alloc::string::String,
+    #[prost(bool, tag = "36")]
+    pub leads: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Welcome {

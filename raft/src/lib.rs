@@ -49,7 +49,9 @@ mod types;
 pub use adapter::{Applied, Journal, JournalEntry, Probes, Receipt};
 pub use cluster::bootstrap::Admission;
 pub use cluster::successor::Successor;
-pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};
+pub use cluster::{
+    Cluster, Committed, Fatal, KeyStep, OpenError, Opened, Options, Uninitialized, WeakCluster,
+};
 pub use progress::SnapshotProgress;
 pub use raft_base::{blocking, file, task, timing};
 pub use raft_state as state;

@@ -255,10 +255,13 @@ impl StartError {
                 .why("another process holds its lock")
                 .hint("pontoon status   (is the daemon already running?)")
                 .hint("choose another data_dir in node.toml"),
-            StartError::DataDirDamaged { path, detail } => user_error.why(detail).hint(format!(
-                "keep a copy of {} for analysis, empty it, and rejoin the cluster as a new node",
-                path.display()
-            )),
+            StartError::DataDirDamaged { path, detail } => user_error
+                .why(detail)
+                .hint(format!(
+                    "keep a copy of {} for analysis, empty it, and rejoin the cluster as a new node",
+                    path.display()
+                ))
+                .hint("if no node starts: see \"All disks\" in docs/operate/disasters.md"),
             StartError::AlreadyRunning { .. } => {
                 user_error.hint("pontoon status").hint("choose another [control] socket in node.toml")
             }

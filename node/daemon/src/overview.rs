@@ -1,6 +1,6 @@
 //! Combines the replicated state with each node's statistics, for `status`, `members`, `segments` and the health checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipsec::types::Segment;
@@ -72,11 +72,13 @@ impl Overview {
 
     /// A voter counts as up if it responds, and as spare only if it also replicates and is near enough to back a lease.
     pub fn quorum(&self) -> api::Quorum {
-        let up = || self.raft.voters.iter().filter(|voter| self.is_up(**voter));
-        let lagging = up().filter(|voter| !self.replicates(**voter)).count();
-        let quorum = api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32)
-            .with_lagging(lagging as u32)
-            .with_gateways(self.gateways(up()));
+        let quorum = weakest(&self.raft.voter_sets, |set| {
+            let up = || set.iter().filter(|voter| self.is_up(**voter));
+            let lagging = up().filter(|voter| !self.replicates(**voter)).count();
+            api::Quorum::of(set.len() as u32, up().count() as u32)
+                .with_lagging(lagging as u32)
+                .with_gateways(self.gateways(up()))
+        });
         api::Quorum { spare: quorum.spare.min(self.spare_within_reach().unwrap_or(u32::MAX)), ..quorum }
     }
 
@@ -126,9 +128,17 @@ impl Overview {
 
     /// Returns the quorum of the replicating voters if `node` stops but remains a member.
     pub fn quorum_while_stopped(&self, node: NodeId) -> api::Quorum {
-        let up = || self.raft.voters.iter().filter(|voter| **voter != node && self.replicates(**voter));
-        let usable = self.voters_within_reach(Some(node)).unwrap_or(up().count() as u32);
-        api::Quorum::of(self.raft.voters.len() as u32, usable).with_gateways(self.gateways(up()))
+        let near = self.voters_within_reach(Some(node)).unwrap_or(u32::MAX);
+        weakest(&self.raft.voter_sets, |set| {
+            let up = || set.iter().filter(|voter| **voter != node && self.replicates(**voter));
+            api::Quorum::of(set.len() as u32, near.min(up().count() as u32))
+                .with_gateways(self.gateways(up()))
+        })
+    }
+
+    /// Returns whether the voters that `counts` accepts are a majority of each set.
+    pub fn has_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        self.raft.voter_sets.iter().all(|set| set.iter().filter(|it| counts(**it)).count() > set.len() / 2)
     }
 
     /// Returns the number of replicating gateways among `voters` that can carry traffic.
@@ -313,5 +323,29 @@ impl Overview {
             }
         }
         support
+    }
+}
+
+/// Returns the quorum of the set that tolerates the fewest failures. A joint configuration needs a majority of both.
+fn weakest(sets: &[BTreeSet<NodeId>], quorum_of: impl Fn(&BTreeSet<NodeId>) -> api::Quorum) -> api::Quorum {
+    // On a tie, the new voters are reported.
+    sets.iter()
+        .rev()
+        .map(quorum_of)
+        .min_by_key(|quorum| (quorum.has_quorum, quorum.spare))
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_configuration_needs_a_majority_of_each_set() {
+        let sets = [[1, 2, 3, 4].map(NodeId).into(), [1, 4].map(NodeId).into()];
+        let without_fourth =
+            |set: &BTreeSet<NodeId>| api::Quorum::of(set.len() as u32, set.range(..NodeId(4)).count() as u32);
+        assert!(weakest(&sets[..1], without_fourth).has_quorum);
+        assert_eq!(weakest(&sets, without_fourth), api::Quorum::of(2, 1));
     }
 }

@@ -83,12 +83,15 @@ health_codes! {
     VoterLagging, "voter-lagging", Warning, "stop no other node until it has caught up; if it does not, check its disk and its link to the leader";
     Starting, "starting", Warning, "wait; if the other nodes are down, start them";
     DiskSlow, "disk-slow", Warning, "run `pontoon doctor`; use a disk with power-loss protection";
+    SnapshotDamaged, "snapshot-damaged", Warning, "check the disk; the node replaces the snapshot by itself";
+    NodeReverted, "node-reverted", Warning, "stop that node, move its data_dir away, and join it again; repeat any change that was made on it";
     HistoryDamaged, "history-damaged", Warning, "check the disk, delete the reported directory, and run `pontoon sessions`; tunnels are not affected";
     HistoryStopped, "history-stopped", Warning, "free space in data_dir or correct the reported problem; tunnels are not affected";
     BlockWaits, "block-waits", Warning, "commits are too slow for this traffic: check pontoon_raft_commit_seconds";
     QueueDrops, "queue-drops", Warning, "the node is overloaded: check its CPU and commit times, add nodes, or move segments away";
     HalfOpenFlood, "half-open-flood", Warning, "cookies limit the flood of IKE_SA_INIT requests; filter the source if it continues";
     ActorRestarted, "actor-restarted", Warning, "this is a bug: report it with the error from the log";
+    SegmentFailing, "segment-failing", Warning, "this is a bug: report it with the error from the log; `pontoon sas` shows the affected tunnels";
     CapabilityMissing, "capability-missing", Warning, "run the daemon with the shipped systemd unit, which grants the capabilities";
     SettingsDiffer, "settings-differ", Warning, "correct node.toml on that node and restart it, or finish the change on the other nodes (docs/operate/operations.md)";
     Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";

@@ -223,6 +223,7 @@ impl StateMachine {
         if self.is_superseded() {
             self.published.superseded.send_replace(true);
         }
+        self.published.members_index.store(self.members_at.map_or(0, |id| id.index), Ordering::Relaxed);
         self.published.set_state(self.state.clone());
         self.published.journal.allow_for(self.state.sas().len());
         std::mem::take(&mut self.unpublished)

@@ -203,6 +203,17 @@ impl RaftNode {
         replication.map(|(id, log)| (NodeId(*id), log.as_ref().map(|log| log.index))).collect()
     }
 
+    /// On the leader, returns this node and the members that have accepted a recent request.
+    pub fn live_members(&self) -> BTreeSet<NodeId> {
+        let Some(leader) = self.guard.vote() else { return BTreeSet::new() };
+        let is_live = |node: &NodeId| {
+            let peer = self.guard.acknowledgements.of(*node, leader);
+            let age_max = 2 * peer.round_trip + self.tolerance.timing.election_max;
+            node.0 == leader.node || peer.accepted.is_some_and(|sent| sent.elapsed() <= age_max)
+        };
+        self.membership().nodes.into_keys().filter(is_live).collect()
+    }
+
     /// Applies a membership change. A change of voters takes two entries; if it is interrupted between them, the next
     /// call completes it.
     pub fn change_membership(

@@ -1,7 +1,7 @@
 //! What the state machine publishes to the rest of the node: the state, notifications of its changes, and outcomes.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use ipsec::types::{Incarnation, Spi};
@@ -66,6 +66,8 @@ pub struct Published {
     /// The weighted size of the batches that were applied since they last caused a snapshot.
     pub(crate) batch_bytes: AtomicUsize,
     pub(crate) is_snapshot_postponed: AtomicBool,
+    /// The index of the last applied change of Raft's membership. It is never older than the published state.
+    pub(crate) members_index: AtomicU64,
 }
 
 /// Callers that wait for the state directly after a given entry, to compare it with another node's.
@@ -106,6 +108,7 @@ impl Published {
             unresolved: Mutex::default(),
             batch_bytes: AtomicUsize::new(0),
             is_snapshot_postponed: AtomicBool::new(false),
+            members_index: AtomicU64::new(0),
         })
     }
 

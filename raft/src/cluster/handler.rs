@@ -1,5 +1,6 @@
 //! Connects the transport to this node's Raft instance.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::{Cluster, Inner};
@@ -8,6 +9,7 @@ use crate::state::{NodeId, State};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::store::{StoreError, Vote};
 use crate::transport::{BoxFuture, Handler, Reply, Request};
+use crate::types::Role;
 
 impl Cluster {
     /// Returns the handler for incoming requests. It does not keep the node open.
@@ -19,6 +21,23 @@ impl Cluster {
 impl Handler for Inner {
     fn state(&self) -> Arc<State> {
         self.published.state()
+    }
+
+    fn leads_majority(&self) -> bool {
+        let status = self.raft.status();
+        status.role == Role::Leader
+            && status.quorum_acked.is_some_and(|ago| ago < self.timing.quorum_loss_probe())
+    }
+
+    /// A node ID is the log index of the join. Had the node joined and left, Raft's membership would have changed since.
+    fn lacks_join_of(&self, node: NodeId) -> bool {
+        let state = self.published.state();
+        let members_index = self.published.members_index.load(Ordering::Relaxed);
+        (members_index + 1..=state.applied()).contains(&node.0) && state.members().get(node).is_none()
+    }
+
+    fn report_reverted(&self, leader: NodeId) {
+        self.reverted.send_replace(Some(leader));
     }
 
     fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Reply, String>> {

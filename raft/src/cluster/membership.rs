@@ -11,6 +11,9 @@
 //! leftover joint configuration. A joining node is caught up when its log is, and when its state digest matches the
 //! leader's at an index that the leader chose (I10). It reports a digest only while its actors run, because a voter
 //! without actors could win an election and then never assign segments.
+//!
+//! New voters must have a live majority, because a joint configuration with them would stop the log and all leases. The
+//! commands check that too, but two of them can pass their checks at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,11 +34,12 @@ const DIGEST_LAG_MAX: u64 = 256;
 const DIGEST_AHEAD_MIN: u64 = 2;
 const DIGEST_AHEAD_MAX: u64 = 1024;
 
-/// Returns the next membership change, given the learners that are `caught_up` and may be promoted.
+/// Returns the next membership change, given the learners that are `caught_up` and may be promoted, and the `live` nodes.
 pub fn next_change(
     members: &Members,
     membership: &RaftMembership,
     caught_up: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
 ) -> Option<MembershipChange> {
     // In a joint configuration, the last set holds the new voters.
     let current = membership.voters.last()?;
@@ -64,6 +68,9 @@ pub fn next_change(
         .chain(caught_up.iter().filter(|node| joins(node)))
         .copied()
         .collect();
+    // A removed member still replicates, but acknowledges no probes.
+    let live = live.iter().copied().filter(|node| desired.contains_key(node)).collect();
+    let voters = with_live_majority(voters, current, &live);
     let unfinished = membership.voters.len() > 1;
     if !voters.is_empty() && (unfinished || voters != *current) {
         // Include the old voters of a joint configuration: Raft would drop them, and the leader may be one of them.
@@ -84,6 +91,20 @@ pub fn next_change(
     let moved: BTreeMap<NodeId, Peer> =
         desired.into_iter().filter(|(node, peer)| membership.nodes.get(node) != Some(peer)).collect();
     (!moved.is_empty()).then_some(MembershipChange::SetNodes(moved))
+}
+
+/// Returns `wanted`, with as many of the live `current` voters as a live majority needs. If they do not suffice, returns `current`.
+fn with_live_majority(
+    mut wanted: BTreeSet<NodeId>,
+    current: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let mut candidates = current.intersection(live);
+    while wanted.intersection(live).count() <= wanted.len() / 2 {
+        let Some(&kept) = candidates.next() else { return current.clone() };
+        wanted.insert(kept);
+    }
+    wanted
 }
 
 async fn reconcile(
@@ -121,14 +142,13 @@ async fn reconcile(
                 DigestComparison::Unknown(why) => tracing::debug!(%node, %why, "no digest yet"),
             }
         }
+        let raft = &cluster.inner.raft;
         while let Some(step) =
-            next_change(cluster.state().members(), &cluster.inner.raft.membership(), &caught_up)
+            next_change(cluster.state().members(), &raft.membership(), &caught_up, &raft.live_members())
         {
             set_alone(false);
             tracing::info!(?step, "changing the Raft membership");
-            if let Err(error) =
-                cluster.inner.raft.change_membership(step, cluster.inner.timing.proposal).await
-            {
+            if let Err(error) = raft.change_membership(step, cluster.inner.timing.proposal).await {
                 tracing::warn!(%error, "cannot change the Raft membership; will retry");
                 break;
             }
@@ -248,6 +268,7 @@ mod tests {
         state: State,
         membership: RaftMembership,
         caught_up: BTreeSet<NodeId>,
+        dead: BTreeSet<NodeId>,
     }
 
     impl World {
@@ -273,6 +294,16 @@ mod tests {
             (world, b)
         }
 
+        fn with_dead_fourth_voter() -> (World, [NodeId; 3]) {
+            let mut world = World::new();
+            let added = ["b", "c", "d"].map(|name| world.add(name, None));
+            world.caught_up.extend(added);
+            while world.step().is_some() {}
+            world.caught_up.clear();
+            world.dead.insert(added[2]);
+            (world, added)
+        }
+
         fn apply(&mut self, command: Command) -> Effect {
             let index = self.state.applied() + 1;
             self.state.apply(index, &command).result.unwrap()
@@ -286,9 +317,14 @@ mod tests {
             node
         }
 
+        fn next(&self) -> Option<MembershipChange> {
+            let live = self.membership.nodes.keys().copied().filter(|it| !self.dead.contains(it)).collect();
+            next_change(self.state.members(), &self.membership, &self.caught_up, &live)
+        }
+
         /// Applies the next change in full, as Raft would.
         fn step(&mut self) -> Option<MembershipChange> {
-            let step = next_change(self.state.members(), &self.membership, &self.caught_up)?;
+            let step = self.next()?;
             match step.clone() {
                 MembershipChange::AddLearner(node, peer) => drop(self.membership.nodes.insert(node, peer)),
                 MembershipChange::SetVoters { voters, retain } => {
@@ -337,10 +373,7 @@ mod tests {
         world.apply(Command::SetSuffrage { node: NodeId(1), suffrage: Suffrage::Learner });
         let before = world.membership.voters[0].clone();
         let end = MembershipChange::SetVoters { voters: voters(&[b]), retain: true };
-        assert_eq!(
-            next_change(world.state.members(), &world.membership, &world.caught_up),
-            Some(end.clone())
-        );
+        assert_eq!(world.next(), Some(end.clone()));
         world.membership.voters = vec![before, voters(&[b])];
         assert_eq!(world.step(), Some(end));
         assert_eq!(world.step(), None);
@@ -370,6 +403,28 @@ mod tests {
         world.apply(Command::RemoveMember { node: b });
         assert_eq!(world.step(), Some(MembershipChange::Remove(voters(&[b]))));
         assert_eq!(world.step(), None);
+    }
+
+    #[test]
+    fn voter_keeps_its_vote_while_the_majority_needs_it() {
+        let (mut world, [b, c, d]) = World::with_dead_fourth_voter();
+        for node in [b, c] {
+            world.apply(Command::SetSuffrage { node, suffrage: Suffrage::Learner });
+        }
+        while world.step().is_some() {}
+        assert_eq!(world.membership.voters, [voters(&[NodeId(1), b, d])]);
+        world.dead.clear();
+        while world.step().is_some() {}
+        assert_eq!(world.membership.voters, [voters(&[NodeId(1), d])]);
+    }
+
+    #[test]
+    fn removed_member_is_not_kept_for_the_majority() {
+        let (mut world, [b, c, d]) = World::with_dead_fourth_voter();
+        world.apply(Command::RemoveMember { node: b });
+        world.apply(Command::SetSuffrage { node: c, suffrage: Suffrage::Learner });
+        while world.step().is_some() {}
+        assert_eq!(world.membership.voters, [voters(&[NodeId(1), c, d])]);
     }
 
     #[test]

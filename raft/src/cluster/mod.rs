@@ -13,6 +13,7 @@
 
 mod batch;
 pub(crate) mod bootstrap;
+mod files;
 pub(crate) mod forward;
 mod handler;
 mod history;
@@ -22,9 +23,11 @@ mod recovery;
 mod rotation;
 mod start;
 mod status;
+mod storage_key;
 pub(crate) mod successor;
 
 pub(crate) use start::start;
+pub use storage_key::KeyStep;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -42,7 +45,7 @@ use crate::blocking::run_blocking;
 use crate::continuity::{Integrity, Origin};
 use crate::types::{ProposeError, RaftStatus, Role};
 
-use crate::adapter::{Answer, Applied, MembershipWatch, Proposal, Published, RaftNode, StateMachine};
+use crate::adapter::{Answer, Applied, MembershipWatch, Proposal, Published, RaftNode};
 use crate::metrics::Timings;
 use crate::pki;
 use crate::pki::PkiError;
@@ -125,8 +128,10 @@ pub(crate) struct Inner {
     /// The background tasks. Each keeps the node open while it is at work, so `shutdown` must end them.
     tasks: Mutex<JoinSet<()>>,
     ca_fingerprint: parking_lot::Mutex<[u8; 32]>,
-    /// The newest generation of the storage key, if this process began it. Held while the key or the credentials change.
-    generation: Mutex<Option<maintenance::Generation>>,
+    /// The newest generation of the storage key; `None` after a failure to begin one. Held while the key or the credentials change.
+    generation: Mutex<Option<storage_key::Generation>>,
+    /// A leader of this cluster whose join this node's history lacks.
+    reverted: watch::Sender<Option<NodeId>>,
     pub(crate) keyring: Arc<Keyring>,
     /// Held for the node's lifetime, so that no other process opens the directory.
     pub(crate) dir: DataDir,

@@ -1,10 +1,9 @@
-//! Starts a `Cluster` from the data on disk: reads and cross-checks the log and the snapshot, starts Raft, and passes
+//! Starts a `Cluster` from the data on disk: opens the log and the snapshot, starts Raft, and passes
 //! the membership to the links.
 
+use super::files::{Files, Opener};
 use super::{recovery, *};
-use crate::blocking::run_in_background;
-use crate::continuity::{Continuity, save_vote};
-use crate::store::Vote;
+use crate::continuity::Continuity;
 use crate::task::SpawnBoxed;
 
 pub(crate) async fn start(
@@ -21,33 +20,19 @@ pub(crate) async fn start(
     let timings = Arc::new(Timings::default());
     let published = Published::new();
     let keyring = Arc::new(keyring);
-    // This reads the whole log and the snapshot, so it must not block the runtime. The log is not opened in the
-    // background, because its threads would keep the low priority.
-    let open_log = {
-        let (keyring, timings) = (keyring.clone(), timings.clone());
-        let (identity, engine) = (identity.clone(), engine.clone());
-        move || (engine.open(&dir, &identity, keyring, timings), dir)
+    let opener = Opener {
+        engine: engine.clone(),
+        dir,
+        identity: identity.clone(),
+        keyring: keyring.clone(),
+        timings: timings.clone(),
     };
-    let (log, dir) = run_blocking(open_log).await.map_err(|error| OpenError::Raft(error.to_string()))?;
-    let open = {
-        let (identity, keyring, published) = (identity.clone(), keyring.clone(), published.clone());
-        move || match log.and_then(|log| open_files(log, &dir, &identity, keyring, published)) {
-            Ok((log, machine, snapshots)) => Ok((dir, log, machine, snapshots)),
-            Err(error) => Err(dir.quarantine(error)),
-        }
-    };
-    let opened = run_in_background(open).await;
-    let (dir, log, machine, snapshots) = opened.map_err(|error| OpenError::Raft(error.to_string()))??;
+    let Files { dir, log, machine, snapshots } = opener.open(published.clone()).await?;
+    let inherited = storage_key::Generation::after(log.bounds().last.max(machine.last()));
     if identity.phase == Phase::Joining {
         // Must precede any acknowledgement: from now on, an empty log means data loss.
         identity.phase = Phase::Member;
         dir.bind(&identity)?;
-    }
-    if let Some(last) =
-        machine.last().filter(|_| identity.phase == Phase::Founding && log.bounds().vote.is_none())
-    {
-        // The snapshot of a seed has a term, and no entry may be of a later term than the vote.
-        save_vote(&*log, Vote { term: last.term, node: last.node, committed: true }).await?;
     }
     let stored = credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;
     rotation::install(&*options.links, &stored)?;
@@ -81,7 +66,8 @@ pub(crate) async fn start(
         batcher,
         tasks: Mutex::default(),
         ca_fingerprint: pki::fingerprint(&stored.credentials.ca_certificate).into(),
-        generation: Mutex::default(),
+        generation: Mutex::new(Some(inherited)),
+        reverted: watch::Sender::default(),
         keyring,
         dir,
     });
@@ -95,38 +81,10 @@ pub(crate) async fn start(
     let Identity { cluster: id, node, .. } = *cluster.identity();
     let membership = cluster.membership();
     crate::task::spawn(changes.run(cluster.downgrade()));
-    tasks.spawn_boxed(maintenance::rotate_keys(cluster.downgrade()));
+    tasks.spawn_boxed(storage_key::rotate_periodically(cluster.downgrade()));
     *cluster.inner.tasks.lock().await = tasks;
     options.links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
     Ok(cluster)
-}
-
-/// A node's opened log, state machine and snapshots.
-type Files = (Arc<dyn LogStore>, StateMachine, Arc<Snapshots>);
-
-fn open_files(
-    log: Arc<dyn LogStore>,
-    dir: &DataDir,
-    identity: &Identity,
-    keyring: Arc<Keyring>,
-    published: Arc<Published>,
-) -> Result<Files, StoreError> {
-    let snapshots = Arc::new(Snapshots::open(&dir.file("snapshots"), identity, keyring)?);
-    let machine = StateMachine::open(snapshots.clone(), published)?;
-    check_snapshot(dir, &*log, &machine)?;
-    Ok((log, machine, snapshots))
-}
-
-/// Checks that a snapshot covers the purged part of the log. Otherwise, acknowledged entries are lost.
-fn check_snapshot(dir: &DataDir, log: &dyn LogStore, machine: &StateMachine) -> Result<(), StoreError> {
-    let covered = machine.last().map(|last| last.index);
-    match log.bounds().purged {
-        Some(purged) if covered < Some(purged.index) => {
-            let what = format!("the log starts after entry {purged}, but no snapshot covers that entry");
-            Err(StoreError::damaged(dir.path(), what))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Keeps the member map up to date. The replicated members provide the current addresses. openraft's membership adds

@@ -8,7 +8,7 @@
 //! Nothing here checks that the majority is gone, and I1 does not depend on it: the new cluster shares no CA with the
 //! old one, and rekeys every SA before it uses it. `testbed`'s `recover` model checks these rules.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use crypto::rng::{OsRng, Rng};
 use ipsec::types::Millis;
@@ -25,6 +25,9 @@ use crate::store::seed::Seed;
 use crate::store::{LogId, StoreError};
 use crate::transport::Peers;
 use crate::types::ProposeError;
+
+/// The time for which a reverted node keeps refusing connections before it exits, so that every member learns the reason.
+const REVERTED_NOTICE_TIME: Duration = Duration::from_secs(1);
 
 /// A new cluster that is committed to disk, and starts with the next process.
 #[derive(Clone, Debug)]
@@ -49,6 +52,19 @@ impl Cluster {
     /// Makes `fatal` request a new process.
     pub fn request_restart(&self) {
         self.inner.published.superseded.send_replace(true);
+    }
+
+    /// Resolves when this node turns out to have run as a second cluster, on a copy from before the leader had joined. The
+    /// data directory is then quarantined, which preserves the changes that only it has, and the process must exit.
+    pub async fn reverted(&self) -> StoreError {
+        let leader = self.inner.reverted.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| *it);
+        let Some(leader) = leader else { return std::future::pending().await };
+        let what = format!(
+            "it was reverted to before the leader, node {leader}, joined, and has run as a second cluster since"
+        );
+        let error = self.inner.dir.quarantine(StoreError::damaged(self.inner.dir.path(), what));
+        tokio::time::sleep(REVERTED_NOTICE_TIME).await;
+        error
     }
 
     /// Resolves when a member reports that it has replaced this cluster. The data directory is then marked, so that no

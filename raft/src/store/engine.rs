@@ -38,6 +38,8 @@ pub(super) struct Opened {
     pub bounds: Bounds,
     /// The index of the first entry, or the index that it would have.
     pub first: u64,
+    /// Whether the log is known to end where its files do, and not at a damaged record.
+    pub has_intact_end: bool,
     pub engine_writer: Box<dyn EngineWriter>,
     pub reader: Arc<dyn EngineReader>,
 }

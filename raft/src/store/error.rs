@@ -27,6 +27,10 @@ pub enum StoreError {
     #[error("{} is damaged: {what}", dir.display())]
     Damaged { dir: PathBuf, what: String },
 
+    /// The log does not continue the snapshot, as in a copy that was made during a purge.
+    #[error("{} is damaged: {what}", dir.display())]
+    Gap { dir: PathBuf, what: String },
+
     /// An earlier start found damage.
     #[error("{} is quarantined: {what}", dir.display())]
     Quarantined { dir: PathBuf, what: String },
@@ -71,7 +75,7 @@ impl StoreError {
 
     /// Returns whether the directory must never be used again under its node id.
     pub fn is_damage(&self) -> bool {
-        matches!(self, StoreError::Damaged { .. } | StoreError::Quarantined { .. })
+        matches!(self, StoreError::Damaged { .. } | StoreError::Gap { .. } | StoreError::Quarantined { .. })
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
@@ -93,7 +97,9 @@ impl StoreError {
             },
             StoreError::Engine { .. } => "restart; if the error recurs, check the disk".into(),
             StoreError::InUse { .. } => "stop the other process, or give this one its own data_dir".into(),
-            StoreError::Damaged { dir, .. } | StoreError::Quarantined { dir, .. } => format!(
+            StoreError::Damaged { dir, .. }
+            | StoreError::Gap { dir, .. }
+            | StoreError::Quarantined { dir, .. } => format!(
                 "move {} away, start with an empty directory and rejoin the cluster: the node gets a \
                  new id, and the old id is never reused",
                 dir.display()

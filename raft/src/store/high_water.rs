@@ -1,8 +1,7 @@
 //! The high-water mark: an independent record of how far the log was acknowledged.
 //!
-//! A log treats a truncated file as a crash and opens with fewer entries, and a restored backup also looks intact. A
-//! node that continues with a shorter log violates Raft's guarantees. So after each flush, and before anything is
-//! acknowledged, the last log id and the vote are also written to a separate file:
+//! A log treats a damaged last record as a crash, and opens with fewer entries. To tell the two apart, the last log id and
+//! the vote are also written to a separate file, after each flush and before anything is acknowledged:
 //!
 //! ```text
 //!   flush of the log ──> high-water mark (pwrite) ──> acknowledge

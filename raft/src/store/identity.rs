@@ -3,7 +3,7 @@
 //! ```text
 //!   uninitialized ──bind──> founding or joining ──bind──> member ──leave──> uninitialized
 //!                                    │                      │
-//!                                    └──── quarantine <─────┘     permanent
+//!                                    └──── quarantine <─────┘
 //! ```
 //!
 //! Raft requires that everything acknowledged under a node id is on that node's disk. A damaged directory cannot
@@ -151,6 +151,12 @@ impl DataDir {
     /// Binds an uninitialized directory to a cluster and a node id, or updates the phase.
     pub fn bind(&self, identity: &Identity) -> Result<Keyring, StoreError> {
         let keyring = Keyring::open(&self.key_file, identity.phase != Phase::Member, &self.path)?;
+        self.bind_with(identity, &keyring)?;
+        Ok(keyring)
+    }
+
+    /// Like `bind`, with the keys of a running node. After a failed write, the key file may start with another key.
+    pub(crate) fn bind_with(&self, identity: &Identity, keyring: &Keyring) -> Result<(), StoreError> {
         let proof = keyring.seal(&key_check_context(&identity.cluster.0, identity.node.0), KEY_CHECK);
         let message = pb::Identity {
             cluster: identity.cluster.0.to_vec(),
@@ -167,8 +173,7 @@ impl DataDir {
         bytes.extend_from_slice(&VERSION.to_be_bytes());
         bytes.extend_from_slice(&crc32c::crc32c(&body).to_be_bytes());
         bytes.extend_from_slice(&body);
-        write_atomically(&self.file("identity"), &bytes)?;
-        Ok(keyring)
+        write_atomically(&self.file("identity"), &bytes)
     }
 
     /// Returns the keyring of an uninitialized directory, creating the key file if necessary.
@@ -220,7 +225,7 @@ impl DataDir {
     }
 
     /// Durably removes those of the files and directories `names` that exist.
-    pub(super) fn remove(&self, names: &[&str]) -> Result<(), StoreError> {
+    pub(crate) fn remove(&self, names: &[&str]) -> Result<(), StoreError> {
         for name in names {
             let path = self.file(name);
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -236,7 +241,7 @@ impl DataDir {
 
     /// Quarantines the directory if `error` is damage, and returns `error`. The contents are kept for diagnosis.
     pub fn quarantine(&self, error: StoreError) -> StoreError {
-        let StoreError::Damaged { what, .. } = &error else { return error };
+        let (StoreError::Damaged { what, .. } | StoreError::Gap { what, .. }) = &error else { return error };
         tracing::error!(dir = %self.path.display(), %what, "damage detected; quarantining the data directory");
         if let Err(marking) = write_atomically(&self.file("quarantine"), format!("{what}\n").as_bytes()) {
             tracing::error!(%marking, "cannot write the quarantine marker");

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Before a log is used, it is read in full and checked against the high-water mark. A log that ends before the last
-//! acknowledged entry is damaged, even if it is internally consistent.
+//! acknowledged entry is damaged, unless its end is intact: then it was copied before the mark was. That is the same as an
+//! older copy of the whole directory, which `continuity` makes safe.
 
 use std::fs;
 use std::ops::Range;
@@ -95,17 +96,25 @@ impl DiskLog {
             return Err(StoreError::damaged(dir.path(), "the log is missing"));
         }
         fs::create_dir_all(&folder).map_err(StoreError::io("create the directory", &folder))?;
-        let high_water = HighWaterFile::open(&*disk, &dir.file("witness"), may_create, dir.path())?;
+        let mut high_water = HighWaterFile::open(&*disk, &dir.file("witness"), may_create, dir.path())?;
         let sealer = Arc::new(Sealer { keyring, cluster: identity.cluster, node: identity.node });
         let mut opened = match existing.unwrap_or(engine) {
             Engine::Wal => wal::open(disk.clone(), dir.path(), may_create, reserve_len, sealer, timings)?,
             Engine::Sled => sled::open(dir.path(), may_create, sealer, timings)?,
         };
-        check_high_water(dir.path(), &opened, high_water.mark())?;
+        check_entry(dir.path(), &opened, opened.bounds.committed)?;
+        match check_high_water(dir.path(), &opened, high_water.mark()) {
+            Err(StoreError::Damaged { what, .. }) if opened.has_intact_end => {
+                check_entry(dir.path(), &opened, opened.bounds.last)?;
+                tracing::warn!(why = what, "the log is intact but short, as in a copy of a running node");
+                high_water.reset(HighWaterMark { last: opened.bounds.last, vote: opened.bounds.vote })?;
+            }
+            checked => checked?,
+        }
         opened.engine_writer.finish_recovery()?;
         disk.sync_dir(dir.path()).map_err(StoreError::io("sync the directory", dir.path()))?;
 
-        let Opened { bounds, first, engine_writer, reader } = opened;
+        let Opened { bounds, first, engine_writer, reader, .. } = opened;
         let tail = Arc::new(Mutex::new(Tail::new(bounds, first)));
         let (queue, ops) = mpsc::channel();
         let writer = Writer::new(engine_writer, bounds, high_water, tail.clone(), ops);
@@ -143,34 +152,31 @@ impl DiskLog {
     }
 }
 
-/// Checks that the log contains everything that was acknowledged or known to be committed.
+/// Checks that the log contains everything that was acknowledged.
 fn check_high_water(dir: &Path, log: &Opened, mark: HighWaterMark) -> Result<(), StoreError> {
-    let damaged = |what: String| Err(StoreError::damaged(dir, what));
-    let Bounds { purged, last, vote, committed } = log.bounds;
-    let ends_before = |id: LogId| last.is_none_or(|last| last.index < id.index);
-    if let Some(acknowledged) = mark.last.filter(|id| ends_before(*id)) {
-        let end = last.map_or("it is empty".into(), |last| format!("it ends with entry {last}"));
-        return damaged(format!("the log was acknowledged up to entry {acknowledged}, but {end}"));
-    }
-    if vote < mark.vote {
-        return damaged("the log holds an older vote than the last one granted".into());
-    }
-    if committed.is_some_and(ends_before) {
-        return damaged("the committed index is beyond the end of the log".into());
-    }
-    for required in [mark.last, committed].into_iter().flatten() {
-        if purged.is_some_and(|purged| required.index <= purged.index) {
-            continue;
-        }
-        match log.reader.read(required.index..required.index + 1)?.first() {
-            Some(entry) if entry.id == required => {}
-            Some(entry) => {
-                return damaged(format!("found entry {} where {required} was acknowledged", entry.id));
-            }
-            None => return damaged(format!("entry {required} is missing")),
-        }
+    check_entry(dir, log, mark.last)?;
+    if log.bounds.vote < mark.vote {
+        return Err(StoreError::damaged(dir, "the log holds an older vote than the last one granted"));
     }
     Ok(())
+}
+
+/// Checks that the entry `required` is readable, or was purged.
+fn check_entry(dir: &Path, log: &Opened, required: Option<LogId>) -> Result<(), StoreError> {
+    let Bounds { purged, last, .. } = log.bounds;
+    let Some(required) = required.filter(|id| purged.is_none_or(|purged| id.index > purged.index)) else {
+        return Ok(());
+    };
+    let damaged = |what: String| Err(StoreError::damaged(dir, what));
+    if last.is_none_or(|last| last.index < required.index) {
+        let end = last.map_or("it is empty".into(), |last| format!("it ends with entry {last}"));
+        return damaged(format!("the log was acknowledged up to entry {required}, but {end}"));
+    }
+    match log.reader.read(required.index..required.index + 1)?.first() {
+        Some(entry) if entry.id == required => Ok(()),
+        Some(entry) => damaged(format!("found entry {} where {required} was acknowledged", entry.id)),
+        None => damaged(format!("entry {required} is missing")),
+    }
 }
 
 impl LogStore for DiskLog {

@@ -15,6 +15,7 @@
 //!     diverged      exists until the log of a lost history has been deleted        identity
 //!     replaced      exists after another node has recovered the cluster            identity
 //!     quarantine    exists after damage: why the directory must not be used again  identity
+//!     salvage       exists until the readable part of the data has been opened     cluster::files
 //! ```
 //!
 //! `LogStore` is the interface that Raft needs (append, vote, truncate, purge, read). `DiskLog` implements it on one of

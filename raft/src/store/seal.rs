@@ -6,7 +6,7 @@
 //! ```
 //!
 //! This is the only file in `data_dir` with a cleartext key (I12). If it does not exist, the first start creates it,
-//! readable only by its owner. `cluster::maintenance` periodically adds a new generation. Each value is sealed to a
+//! readable only by its owner. `cluster::storage_key` periodically adds a new generation. Each value is sealed to a
 //! context (cluster, node, kind, number), so a record that is moved or copied from another node's disk cannot be
 //! opened.
 
@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use crypto::Secret;
 use crypto::rng::OsRng;
 use crypto::sealing::{self, StorageKey};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::error::StoreError;
 
@@ -27,8 +27,12 @@ use super::error::StoreError;
 pub const KEY_FILE: &str = "storage.key";
 
 const MAGIC: &str = "pontoon-storage-key-1";
-/// The longest key file, in bytes.
-pub const LEN_MAX: u64 = 64 * 1024;
+/// The longest key file that is read, in bytes. Releases up to 0.3.0 could write one key more than `WRITTEN_LEN_MAX`.
+pub const LEN_MAX: u64 = 128 * 1024;
+/// The longest key file that every release reads.
+const WRITTEN_LEN_MAX: usize = 64 * 1024;
+/// The most keys in a file with a prepared one. Usually it has three.
+const PREPARED_KEYS_MAX: usize = 5;
 /// The directory of systemd's credentials. A service may read its own by an ACL, whose mask appears as the group's rights.
 pub const CREDENTIALS: &str = "/run/credentials";
 
@@ -39,6 +43,10 @@ pub const OVERHEAD: usize = sealing::OVERHEAD;
 #[derive(Debug)]
 pub struct Keyring {
     keys: RwLock<Keys>,
+    /// The key for the next `rotate`. It is the last in the file, where a new process takes it for an old one.
+    next: Mutex<Option<StorageKey>>,
+    /// Earlier values of `keys`, which snapshots may still hold.
+    superseded: Mutex<Vec<Weak<[StorageKey]>>>,
     file: PathBuf,
 }
 
@@ -46,10 +54,6 @@ pub struct Keyring {
 /// with these keys after the keyring has rotated.
 #[derive(Clone, Debug)]
 pub struct Keys(Arc<[StorageKey]>);
-
-/// A weak reference to keys from before a rotation, used to check whether they are still in use.
-#[derive(Debug)]
-pub struct Superseded(Weak<[StorageKey]>);
 
 /// A sealed value cannot be opened: wrong key, wrong context, or damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +83,12 @@ impl Keyring {
         }
         let text = Secret::from(fs::read(file).map_err(StoreError::io("read", file))?);
         let keys = parse(text.as_bytes()).map_err(|why| unusable(file, why))?;
-        Ok(Keyring { keys: RwLock::new(Keys(keys.into())), file: file.to_owned() })
+        Ok(Keyring {
+            keys: RwLock::new(Keys(keys.into())),
+            next: Mutex::default(),
+            superseded: Mutex::default(),
+            file: file.to_owned(),
+        })
     }
 
     pub fn file(&self) -> &Path {
@@ -98,13 +107,36 @@ impl Keyring {
         self.keys().open_sealed(context, sealed)
     }
 
-    /// Generates a new key, writes it to the file, and then uses it for sealing.
+    pub fn has_old_generations(&self) -> bool {
+        self.keys().0.len() > 1
+    }
+
+    /// Returns whether `Keys` from before the last change are still held.
+    pub fn has_readers_of_old_keys(&self) -> bool {
+        self.superseded.lock().iter().any(|keys| keys.strong_count() > 0)
+    }
+
+    /// Adds the key for the next `rotate` to the file. Does nothing if the file has `PREPARED_KEYS_MAX` keys, because processes
+    /// that are stopped before they destroy any would each add one.
+    pub fn prepare_next(&self) -> Result<(), StoreError> {
+        let keys = self.keys().0;
+        if keys.len() >= PREPARED_KEYS_MAX {
+            return Ok(());
+        }
+        self.next.lock().get_or_insert_with(|| StorageKey::generate(&mut OsRng));
+        self.write_with_next(&keys)
+    }
+
+    /// Makes the next `rotate` generate its key, because a prepared one may have been read.
+    pub fn forget_next(&self) {
+        *self.next.lock() = None;
+    }
+
+    /// Makes the prepared key, or else a new one, the first in the file, and then uses it for sealing.
     //= I12
-    pub fn rotate(&self) -> Result<Superseded, StoreError> {
-        let old = self.keys();
-        let fresh = StorageKey::generate(&mut OsRng);
-        self.replace([fresh].into_iter().chain(old.0.iter().cloned()).collect())?;
-        Ok(Superseded(Arc::downgrade(&old.0)))
+    pub fn rotate(&self) -> Result<(), StoreError> {
+        let next = self.next.lock().take().unwrap_or_else(|| StorageKey::generate(&mut OsRng));
+        self.replace([next].into_iter().chain(self.keys().0.iter().cloned()).collect())
     }
 
     /// Destroys all generations but the newest. Data sealed with them becomes permanently unreadable.
@@ -113,9 +145,17 @@ impl Keyring {
     }
 
     fn replace(&self, keys: Arc<[StorageKey]>) -> Result<(), StoreError> {
-        write(&self.file, &keys)?;
-        *self.keys.write() = Keys(keys);
+        self.write_with_next(&keys)?;
+        let before = std::mem::replace(&mut *self.keys.write(), Keys(keys));
+        let mut superseded = self.superseded.lock();
+        superseded.retain(|keys| keys.strong_count() > 0);
+        superseded.push(Arc::downgrade(&before.0));
         Ok(())
+    }
+
+    fn write_with_next(&self, keys: &[StorageKey]) -> Result<(), StoreError> {
+        let all: Vec<StorageKey> = keys.iter().cloned().chain(self.next.lock().clone()).collect();
+        write(&self.file, &all)
     }
 }
 
@@ -138,12 +178,6 @@ impl Keys {
     /// Returns only the generation that is used for sealing.
     pub fn newest(&self) -> Keys {
         Keys([self.0[0].clone()].into())
-    }
-}
-
-impl Superseded {
-    pub fn is_in_use(&self) -> bool {
-        self.0.strong_count() > 0
     }
 }
 
@@ -170,6 +204,9 @@ fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
         text.push('\n');
     }
     let text = Secret::from(text.into_bytes());
+    if text.len() > WRITTEN_LEN_MAX {
+        return Err(unusable(file, "has no room for another key until the old ones are destroyed"));
+    }
     let before = OpenOptions::new().write(true).open(file).ok();
     raft_base::file::replace(file, text.as_bytes(), raft_base::file::SECRET)
         .map_err(StoreError::io("write the storage key", file))?;
@@ -249,22 +286,37 @@ mod tests {
         let file = dir.path().join(KEY_FILE);
         let keyring = Keyring::open(&file, true, dir.path()).unwrap();
         let (held, old) = (keyring.keys(), keyring.seal(b"", b"old"));
-        let before = keyring.rotate().unwrap();
+        keyring.rotate().unwrap();
         let new = keyring.seal(b"", b"new");
         held.open_sealed(b"", &new).expect_err("the old generation cannot open new data");
         for keyring in [&keyring, &Keyring::open(&file, false, dir.path()).unwrap()] {
             assert_eq!(keyring.open_sealed(b"", &old).unwrap().as_bytes(), b"old");
             assert_eq!(keyring.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
         }
-        assert!(before.is_in_use());
+        assert!(keyring.has_readers_of_old_keys());
         drop(held);
-        assert!(!before.is_in_use());
+        assert!(!keyring.has_readers_of_old_keys());
 
         keyring.destroy_old_generations().unwrap();
         for keyring in [&keyring, &Keyring::open(&file, false, dir.path()).unwrap()] {
             keyring.open_sealed(b"", &old).expect_err("the old generation is destroyed");
             assert_eq!(keyring.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
         }
+    }
+
+    #[test]
+    fn overfull_file_of_an_earlier_release_opens_but_does_not_grow() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(KEY_FILE);
+        Keyring::open(&file, true, dir.path()).unwrap();
+        let overfull = fs::read(&file).unwrap().repeat(754);
+        fs::write(&file, &overfull).unwrap();
+        let keyring = Keyring::open(&file, false, dir.path()).unwrap();
+        keyring.prepare_next().unwrap();
+        keyring.rotate().unwrap_err();
+        assert_eq!(fs::read(&file).unwrap(), overfull);
+        keyring.destroy_old_generations().unwrap();
+        keyring.rotate().unwrap();
     }
 
     #[test]

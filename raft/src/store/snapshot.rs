@@ -16,11 +16,13 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crypto::Secret;
 use crypto::hash::sha256;
 use crypto::rng::{OsRng, Rng};
 use ipsec::mutants::Mutant;
+use parking_lot::Mutex;
 use prost::Message;
 
 use super::error::StoreError;
@@ -54,10 +56,19 @@ pub struct Meta {
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     pub meta: Meta,
-    file: Arc<File>,
+    file: Arc<OpenFile>,
     path: PathBuf,
     seal: Arc<Seal>,
     received: Option<Arc<Received>>,
+}
+
+/// What all handles of one file share. It holds no keys, which would keep them from being destroyed.
+#[derive(Debug)]
+struct OpenFile {
+    file: File,
+    context: Vec<u8>,
+    is_unreadable: AtomicBool,
+    unreadable_count: Arc<AtomicU64>,
 }
 
 /// A verified snapshot received from another node.
@@ -84,6 +95,8 @@ pub struct Snapshots {
     dir: PathBuf,
     keyring: Arc<Keyring>,
     owner: Vec<u8>,
+    newest: Mutex<Option<(Meta, Arc<OpenFile>)>>,
+    unreadable_count: Arc<AtomicU64>,
 }
 
 impl Snapshots {
@@ -91,7 +104,13 @@ impl Snapshots {
     pub fn open(dir: &Path, identity: &Identity, keyring: Arc<Keyring>) -> Result<Snapshots, StoreError> {
         fs::create_dir_all(dir).map_err(StoreError::io("create the directory", dir))?;
         let owner = [identity.cluster.0.as_slice(), &identity.node.0.to_be_bytes()].concat();
-        let snapshots = Snapshots { dir: dir.to_owned(), keyring, owner };
+        let snapshots = Snapshots {
+            dir: dir.to_owned(),
+            keyring,
+            owner,
+            newest: Mutex::default(),
+            unreadable_count: Arc::default(),
+        };
         for path in snapshots.files(|name| name.ends_with(UNFINISHED))? {
             fs::remove_file(&path).map_err(StoreError::io("remove", path))?;
         }
@@ -107,8 +126,8 @@ impl Snapshots {
         let name = file_name(&meta);
         let unfinished = TempFile(self.dir.join(name + UNFINISHED));
         let (file, seal) = self.write(&unfinished.0, &meta, write)?;
-        let path = self.finish(&file, &unfinished.0, &meta)?;
-        Ok(SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None })
+        let snapshot = self.handle(meta, file, unfinished.0.clone(), seal);
+        Ok(SnapshotFile { path: self.finish(&snapshot)?, ..snapshot })
     }
 
     /// Stores and verifies a snapshot sent by another node. The file takes effect only through `adopt`; otherwise it is
@@ -117,12 +136,20 @@ impl Snapshots {
         let name = format!("{}.{:016x}{UNFINISHED}", file_name(&meta), OsRng.u64());
         let unfinished = TempFile(self.dir.join(name));
         let (file, seal) = self.write(&unfinished.0, &meta, |out| io::copy(bytes, out).map(drop))?;
-        let path = unfinished.0.clone();
-        let mut snapshot =
-            SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None };
+        let mut snapshot = self.handle(meta, file, unfinished.0.clone(), seal);
         let state = snapshot.state()?;
         snapshot.received = Some(Arc::new(Received { state, _unfinished: unfinished }));
         Ok(snapshot)
+    }
+
+    fn handle(&self, meta: Meta, file: File, path: PathBuf, seal: Seal) -> SnapshotFile {
+        let file = Arc::new(OpenFile {
+            file,
+            context: seal.context.clone(),
+            is_unreadable: AtomicBool::new(false),
+            unreadable_count: self.unreadable_count.clone(),
+        });
+        SnapshotFile { meta, file, path, seal: Arc::new(seal), received: None }
     }
 
     fn write(
@@ -144,22 +171,51 @@ impl Snapshots {
     }
 
     /// Durably makes a written file the newest snapshot.
-    fn finish(&self, file: &File, unfinished: &Path, meta: &Meta) -> Result<PathBuf, StoreError> {
+    fn finish(&self, snapshot: &SnapshotFile) -> Result<PathBuf, StoreError> {
+        let SnapshotFile { meta, file, path: unfinished, .. } = snapshot;
         if Mutant::EarlyPurge.is_injected() {
             return Ok(unfinished.to_owned());
         }
         let path = self.dir.join(file_name(meta));
-        raft_base::file::finish(file, unfinished, &path)
+        raft_base::file::finish(&file.file, unfinished, &path)
             .map_err(StoreError::io("write the snapshot", &path))?;
+        let mut newest = self.newest.lock();
+        let is_newest = newest.as_ref().is_none_or(|(known, _)| file_name(known) <= file_name(meta));
+        // Closing the last descriptor of a deleted file waits for the disk, so the lock is released first.
+        let _replaced = is_newest.then(|| newest.replace((meta.clone(), file.clone())));
+        drop(newest);
         self.remove_older(meta)?;
         Ok(path)
     }
 
-    /// Returns the newest snapshot. Its header is verified now, and its pieces when they are read.
+    /// Returns the newest snapshot. Only the first call reads its header, so later damage fails a reader and not Raft.
     pub fn latest(&self) -> Result<Option<SnapshotFile>, StoreError> {
-        let files = self.files(|name| !name.ends_with(UNFINISHED))?;
-        let newest = files.into_iter().max();
-        newest.map(|path| self.open_file(path)).transpose()
+        if let Some((meta, file)) = self.newest.lock().clone() {
+            let seal = Arc::new(Seal { keys: self.keyring.keys(), context: file.context.clone() });
+            return Ok(Some(SnapshotFile {
+                path: self.dir.join(file_name(&meta)),
+                meta,
+                file,
+                seal,
+                received: None,
+            }));
+        }
+        let Some(path) = self.files(|name| !name.ends_with(UNFINISHED))?.into_iter().max() else {
+            return Ok(None);
+        };
+        let snapshot = self.open_file(path)?;
+        self.newest.lock().get_or_insert((snapshot.meta.clone(), snapshot.file.clone()));
+        Ok(Some(snapshot))
+    }
+
+    /// Returns whether the newest snapshot was reported as unreadable.
+    pub fn needs_replacement(&self) -> bool {
+        self.newest.lock().as_ref().is_some_and(|(_, file)| file.is_unreadable.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of files that were reported as unreadable.
+    pub fn unreadable_count(&self) -> u64 {
+        self.unreadable_count.load(Ordering::Relaxed)
     }
 
     /// Returns whether the newest snapshot opens with the newest storage key alone. Reads the whole file.
@@ -177,7 +233,7 @@ impl Snapshots {
             return Ok(());
         }
         if file.received.is_some() && file.path.parent() == Some(&self.dir) {
-            return self.finish(&file.file, &file.path, &file.meta).map(drop);
+            return self.finish(file).map(drop);
         }
         let mut bytes = file.reader()?;
         self.create(file.meta.clone(), |out| io::copy(&mut bytes, out).map(drop)).map(drop)
@@ -197,7 +253,7 @@ impl Snapshots {
             return Err(damaged(&path, "does not match its file name"));
         }
         let seal = Seal { keys: self.keyring.keys(), context: self.context(&header) };
-        Ok(SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None })
+        Ok(self.handle(meta, file, path, seal))
     }
 
     fn header(&self, meta: &Meta) -> (Vec<u8>, Seal) {
@@ -243,7 +299,15 @@ impl Snapshots {
 impl SnapshotFile {
     /// Returns the size of the file in bytes.
     pub fn file_len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(self.file.file.metadata()?.len())
+    }
+
+    /// Reports that reading has failed with `error`, so that the node writes a new snapshot from memory.
+    pub fn report_unreadable(&self, error: &dyn std::error::Error) {
+        if !self.file.is_unreadable.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%error, "cannot read the snapshot");
+            self.file.unreadable_count.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Returns a reader of the encoded state. Reading fails if the file is damaged.
@@ -266,6 +330,14 @@ impl SnapshotFile {
         if let Some(received) = &self.received {
             return Ok(received.state.clone());
         }
+        self.decode().inspect_err(|error| {
+            if !matches!(error, StoreError::SoftwareTooOld { .. }) {
+                self.report_unreadable(error);
+            }
+        })
+    }
+
+    fn decode(&self) -> Result<State, StoreError> {
         match State::decode_snapshot(&mut self.reader()?) {
             Ok(state) => Ok(state),
             Err(SnapshotError::Io(error)) => Err(error
@@ -365,13 +437,13 @@ impl Write for FlushingFile {
 
 /// A reader with its own offset into a shared file.
 struct FileCursor {
-    file: Arc<File>,
+    file: Arc<OpenFile>,
     at: u64,
 }
 
 impl Read for FileCursor {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let len = self.file.read_at(out, self.at)?;
+        let len = self.file.file.read_at(out, self.at)?;
         self.at += len as u64;
         Ok(len)
     }

@@ -225,7 +225,16 @@ impl Inbound {
             let why = format!("node {} dialled node {}, but this is node {}", peer.node, hello.to, me.node);
             return Err(Refusal::new(LinkRefusal::OtherNode, why));
         }
-        self.shared.authorize(member).map_err(|(reason, why)| Refusal::new(reason, why))?;
+        if let Err((reason, why)) = self.shared.authorize(member) {
+            // A peer without a majority may be left over from before a deliberate restore, and must not stop this node.
+            if reason == LinkRefusal::NotMember
+                && hello.leads
+                && let Some(cluster) = self.shared.cluster().filter(|it| it.lacks_join_of(peer.node))
+            {
+                cluster.report_reverted(peer.node);
+            }
+            return Err(Refusal::new(reason, why));
+        }
         // Two processes with one identity, as after a disk was cloned, could each cast its vote.
         if let Some(address) = self.shared.connected_elsewhere(peer.node, &addresses::parse(&hello.addresses))
         {

@@ -299,6 +299,7 @@ async fn handshake(
         lane: lane.number(),
         max_cluster_version: supported_version(),
         addresses: shared.announced.get().cloned().unwrap_or_default(),
+        leads: shared.cluster().is_some_and(|cluster| cluster.leads_majority()),
     };
     let hello = frame::encode(Frame::new(NO_REQUEST, Body::Hello(hello)), GREETING_LEN_MAX)
         .ok_or_else(|| DialError::Network("the Hello message is too long".into()))?;

@@ -59,7 +59,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crypto::Secret;
-use peers::REMOVED;
+use peers::{NEVER_JOINED, REMOVED};
 use tokio::sync::watch;
 
 use crate::pki::{Credentials, PkiError, Subject, Trust};
@@ -96,6 +96,15 @@ pub trait Links: Send + Sync + 'static {
 /// The local Raft node, which handles the requests that arrive over the links.
 pub trait Handler: Send + Sync + 'static {
     fn state(&self) -> Arc<State>;
+
+    /// Returns whether this node is a leader that a majority follows now.
+    fn leads_majority(&self) -> bool;
+
+    /// Returns whether this node's history has another entry in place of the join of `node`.
+    fn lacks_join_of(&self, node: NodeId) -> bool;
+
+    /// Reports that a majority follows `leader`, whose join this node's history lacks.
+    fn report_reverted(&self, leader: NodeId);
 
     fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Reply, String>>;
 
@@ -139,7 +148,11 @@ impl Attachment {
             None => {}
         }
         if self.is_removed(subject.node) {
-            return Err((LinkRefusal::NotMember, format!("node {} {REMOVED}", subject.node)));
+            let mut why = format!("node {} {REMOVED}", subject.node);
+            if self.cluster.upgrade().is_some_and(|cluster| cluster.lacks_join_of(subject.node)) {
+                why = format!("{NEVER_JOINED}, so {why}");
+            }
+            return Err((LinkRefusal::NotMember, why));
         }
         Ok(())
     }

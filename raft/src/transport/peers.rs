@@ -34,10 +34,15 @@ pub struct PeerLink {
     pub address: String,
     /// The reason why the link is not up, for display.
     pub why: Option<Arc<str>>,
+    /// Since the link was last up, the peer has reported that its history lacks this node's join.
+    pub is_reverted: bool,
 }
 
 /// The suffix of the refusal sent to a removed member. Peers match this text, so it must not change.
 pub(super) const REMOVED: &str = "is no member any more";
+
+/// The part of that refusal which says that the member was not removed. Peers match this text too.
+pub(super) const NEVER_JOINED: &str = "the data directory was reverted to before that node joined";
 
 impl PeerLink {
     /// Returns whether the authenticated peer reports that this node was removed.
@@ -66,6 +71,7 @@ impl PeerTable {
                 since: Instant::now(),
                 address: String::new(),
                 why: Some("not connected yet".into()),
+                is_reverted: false,
             });
             address.clone_into(&mut link.address);
             true
@@ -86,6 +92,8 @@ impl PeerTable {
             if link.state != state {
                 link.since = Instant::now();
             }
+            link.is_reverted |= why.is_some_and(|why| why.contains(NEVER_JOINED));
+            link.is_reverted &= state != LinkState::Up;
             link.state = state;
             link.why = why.map(Arc::from);
             true

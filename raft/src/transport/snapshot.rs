@@ -81,7 +81,8 @@ async fn send_pieces(
     file: SnapshotFile,
     burst_time: Duration,
 ) -> Result<(), LinkError> {
-    let unreadable = |error| LinkError::Failed(format!("cannot read the snapshot: {error}"));
+    // Raft pauses after this kind of error, while the snapshot is replaced.
+    let unreadable = |error| LinkError::Unreachable(format!("cannot read the snapshot: {error}"));
     let file_len = Some(file.file_len().map_err(unreadable)?);
     let mut begin = Some(SnapshotBegin { file_len, ..SnapshotBegin::new(vote, &file.meta) });
     let (pieces, mut ahead) = mpsc::channel(PIECES_AHEAD);
@@ -107,7 +108,7 @@ async fn send_pieces(
 /// Reads the file into `pieces`. Sends at least one piece, even for an empty file, because the first carries the
 /// metadata.
 fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) {
-    let sent = (|| {
+    let sent: io::Result<()> = (|| {
         let mut reader = file.reader()?;
         loop {
             let mut octets = Vec::with_capacity(PIECE_LEN);
@@ -120,6 +121,7 @@ fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) 
         }
     })();
     if let Err(error) = sent {
+        file.report_unreadable(&error);
         let _ = pieces.blocking_send(Err(error));
     }
 }

@@ -7,7 +7,7 @@ use ipsec::record::{self, Change, Guard, Sealed, Step};
 use ipsec::types::{Epoch, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 use raft::state::{Effect, Refusal};
 use raft::store::Engine;
-use raft::{Applied, ProposeError, Role};
+use raft::{Applied, KeyStep, ProposeError, Role};
 
 use crate::common::{files, init_cluster, reopen, restart, rotate, runtime, secret, serial, with_node};
 
@@ -161,6 +161,28 @@ fn node_runs_after_old_storage_keys_are_destroyed() {
     with_node(restart(dir.path()), async |cluster| {
         assert!(cluster.state().cookies().secret(3).is_some());
     });
+}
+
+//= test I12
+#[test]
+fn short_lived_processes_do_not_accumulate_storage_keys() {
+    let _alone = serial();
+    let dir = tempfile::tempdir().unwrap();
+    let keys = || fs::read_to_string(dir.path().join("storage.key")).unwrap();
+    let first = with_node(init_cluster(dir.path(), Engine::Wal), async |_| keys());
+    for (completes, count) in
+        [(true, 2), (true, 2), (false, 3), (false, 4), (false, 5), (false, 5), (true, 2), (true, 2)]
+    {
+        with_node(restart(dir.path()), async |cluster| {
+            cluster.take_key_step(KeyStep::Prepare).await.unwrap();
+            if completes {
+                cluster.take_key_step(KeyStep::Purge).await.unwrap();
+                cluster.take_key_step(KeyStep::Switch).await.unwrap();
+            }
+        });
+        assert_eq!(keys().lines().count(), count);
+    }
+    assert!(!keys().contains(&first));
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests that damage to any file in `data_dir` is detected at startup and leads to quarantine with a clear reason,
-//! never to a shortened log.
+//! Tests that damage to any file in `data_dir` is detected at startup and leads to quarantine with a clear reason.
+//! Only a write-ahead log whose file ends early opens with fewer entries, because a copy looks the same (`copies`).
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,7 +10,7 @@ use crypto::rng::{Rng, SeededRng};
 use raft::store::Engine;
 use raft::{OpenError, Opened};
 
-use crate::common::{files, init_cluster, reopen, restart, rotate, runtime, secret, serial, with_node};
+use crate::common::{copy, files, init_cluster, reopen, restart, rotate, runtime, secret, serial, with_node};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -18,14 +18,18 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 struct Golden {
     dir: tempfile::TempDir,
     digest: [u8; 32],
+    /// The digests after each commit.
+    earlier: Vec<[u8; 32]>,
 }
 
 fn golden(engine: Engine) -> Golden {
     let dir = tempfile::tempdir().unwrap();
+    let mut earlier = Vec::new();
     let digest = runtime().block_on(async {
         let cluster = init_cluster(dir.path(), engine).await;
         for version in 0..400 {
             cluster.propose(rotate(version, secret(version))).await.unwrap();
+            earlier.push(cluster.state().digest());
             if version == 200 {
                 cluster.compact(50).await.unwrap();
             }
@@ -33,13 +37,15 @@ fn golden(engine: Engine) -> Golden {
         cluster.shutdown().await;
         cluster.state().digest()
     });
-    Golden { dir, digest }
+    Golden { dir, digest, earlier }
 }
 
 #[derive(Debug, PartialEq)]
 enum OpenResult {
     /// The state is intact.
     Intact,
+    /// The state is an earlier one.
+    Short,
     /// Quarantined, with this reason.
     Quarantined(String),
     /// Refused for a reason other than damage.
@@ -55,9 +61,10 @@ fn open_damaged(golden: &Golden, damage: &dyn Fn(&Path)) -> OpenResult {
         match reopen(dir.path()).await {
             Ok(cluster) => {
                 cluster.recovered(TIMEOUT).await.unwrap();
-                assert_eq!(cluster.state().digest(), golden.digest, "the node opened with a different state");
+                let digest = cluster.state().digest();
+                assert!(golden.earlier.contains(&digest), "the node opened with a state that it never had");
                 cluster.shutdown().await;
-                OpenResult::Intact
+                if digest == golden.digest { OpenResult::Intact } else { OpenResult::Short }
             }
             Err(OpenError::Store(error)) if error.is_damage() => {
                 let again = reopen(dir.path()).await.unwrap_err().to_string();
@@ -68,19 +75,6 @@ fn open_damaged(golden: &Golden, damage: &dyn Fn(&Path)) -> OpenResult {
             Err(error) => OpenResult::Refused(error.to_string()),
         }
     })
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
 }
 
 fn names(golden: &Golden) -> Vec<PathBuf> {
@@ -127,6 +121,7 @@ fn flip_bits(engine: Engine) {
             let counts = results.entry(name.display().to_string()).or_default();
             counts[match result {
                 OpenResult::Intact => 0,
+                OpenResult::Short => panic!("bit {bit} of {} has shortened the log", name.display()),
                 OpenResult::Quarantined(_) => 1,
                 OpenResult::Refused(_) => 2,
             }] += 1;
@@ -166,7 +161,9 @@ fn truncate_files(engine: Engine) {
             println!("{} cut from {len} to {to}: {result:?}", name.display());
             let found = matches!(result, OpenResult::Quarantined(_));
             let vital = name.starts_with("snapshots") || name == Path::new("identity");
-            if vital || (is_log(&name) && len - to > 4096) {
+            if result == OpenResult::Short {
+                assert!(is_log(&name) && matches!(engine, Engine::Wal), "{} cut to {to}", name.display());
+            } else if vital || (is_log(&name) && len - to > 4096) {
                 assert!(found, "{} cut from {len} to {to}: {result:?}", name.display());
             }
         }
@@ -205,19 +202,36 @@ fn remove_files(golden: &Golden) {
     assert!(message.contains("storage key"), "{message}");
 }
 
-/// An older copy of only the log is internally consistent, but the high-water mark detects it.
 #[test]
-fn log_restored_from_backup_is_detected() {
+fn salvage_starts_from_what_is_readable() {
     let _alone = serial();
     for engine in [Engine::Wal, Engine::Sled] {
-        restore_log(engine);
+        let golden = golden(engine);
+        let log = names(&golden).into_iter().find(|name| is_log(name)).unwrap();
+        let salvage = |damage: &dyn Fn(&Path)| {
+            open_damaged(&golden, &|dir| {
+                damage(dir);
+                runtime().block_on(reopen(dir)).unwrap_err();
+                fs::rename(dir.join("quarantine"), dir.join("salvage")).unwrap();
+            })
+        };
+        let remove = |dir: &Path, name: &str| fs::remove_dir_all(dir.join(name)).unwrap();
+        assert_eq!(salvage(&|dir| fs::remove_file(dir.join("witness")).unwrap()), OpenResult::Intact);
+        assert_eq!(salvage(&|dir| edit(&dir.join(&log), |bytes| bytes[4096..].fill(7))), OpenResult::Short);
+        assert_eq!(salvage(&|dir| edit(&dir.join(&log), |bytes| bytes[..4096].fill(7))), OpenResult::Short);
+        assert_eq!(salvage(&|dir| remove(dir, "log")), OpenResult::Short);
+        let nothing = salvage(&|dir| ["log", "snapshots"].into_iter().for_each(|name| remove(dir, name)));
+        assert!(matches!(nothing, OpenResult::Quarantined(_)), "{nothing:?}");
     }
 }
 
-fn restore_log(engine: Engine) {
+/// sled does not show whether a short log is an older copy or damaged.
+#[test]
+fn short_sled_log_is_detected() {
+    let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     let backup = tempfile::tempdir().unwrap();
-    with_node(init_cluster(dir.path(), engine), async |cluster| {
+    with_node(init_cluster(dir.path(), Engine::Sled), async |cluster| {
         cluster.propose(rotate(0, secret(0))).await.unwrap();
     });
     copy(&dir.path().join("log"), backup.path());

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod common;
+mod copies;
 mod crash_points;
 mod damage;
 mod full_disk;

@@ -10,6 +10,8 @@ scenarios! {
     "disasters::one_node" => one_node,
     /// runbook: a node with a damaged disk joins again
     "disasters::one_disk" => one_disk,
+    /// runbook: all nodes are quarantined, and start with what is readable
+    "disasters::all_disks" => all_disks,
     /// runbook: a survivor that is behind recovers; the old nodes stop and join again
     "disasters::majority" => majority,
     /// a partitioned node recovers while the others keep serving, and is killed meanwhile
@@ -48,6 +50,28 @@ fn one_disk(env: &TestEnv) -> Result {
     expect_three_voters(cluster)?;
     fixture.ping()?;
     check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn all_disks(env: &TestEnv) -> Result {
+    let (mut fixture, capture) = connect(env, &Connection::client(ALICE))?;
+    let cluster = &mut fixture.cluster;
+    let [first, second, third] = edges(cluster)?;
+    // This takes a snapshot on each node.
+    cluster.node(first).cli_ok(&["rotate"])?;
+    cluster.kill_all()?;
+    for (edge, lost) in [(first, "log"), (second, "log"), (third, "witness")] {
+        let path = cluster.node(edge).data_dir().join(lost);
+        std::fs::rename(path, cluster.path(&format!("{edge}-lost")))?;
+        cluster.restart(edge)?;
+        cluster.wait_failure_exit(edge)?;
+        expect_text(&cluster.node(edge).log(), &["is damaged", "All disks"])?;
+    }
+    let started = Instant::now();
+    Runbook::section("All disks")?.finish(cluster)?;
+    cluster.edges().for_each(|edge| cluster.mark_present(edge));
+    wait_for_traffic(env, cluster, started)?;
+    expect_three_voters(cluster)?;
+    finish_without(third, fixture, capture)
 }
 
 fn majority(env: &TestEnv) -> Result {

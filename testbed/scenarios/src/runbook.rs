@@ -80,6 +80,10 @@ impl Runbook {
                 let data = cluster.node(edge).data_dir();
                 std::fs::rename(&data, data.with_extension("old")).context(data.display())?;
             }
+            ["mv", "/var/lib/pontoon/quarantine", "/var/lib/pontoon/salvage"] => {
+                let data = cluster.node(edge).data_dir();
+                std::fs::rename(data.join("quarantine"), data.join("salvage")).context(data.display())?;
+            }
             _ => return Err("the testbed does not know this command".into()),
         }
         Ok(String::new())

@@ -51,6 +51,11 @@ impl Joins {
         self.lock().token = Some(token);
     }
 
+    /// Replaces the token. Without one, no machine joins.
+    pub fn replace_token(&self, token: Option<JoinToken>) -> Option<JoinToken> {
+        std::mem::replace(&mut self.lock().token, token)
+    }
+
     /// Returns the next pending join request.
     pub fn next_pending(&self) -> Option<PendingJoin> {
         self.lock().pending.pop_front()

@@ -178,7 +178,7 @@ impl SimLinks {
                 if let Entry::Vacant(slot) = peers.entry(*node) {
                     let (state, since) = (LinkState::Down, Instant::now());
                     let address = addresses::first(&peer.address).to_owned();
-                    slot.insert(PeerLink { state, since, address, why: None });
+                    slot.insert(PeerLink { state, since, address, why: None, is_reverted: false });
                 }
             }
         });

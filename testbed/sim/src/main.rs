@@ -12,6 +12,7 @@
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //!   recover    the loss of the majority         own        nodes with their own addresses
 //!   witness_timing   takeover times with a distant witness
+//!   operators        commands that run at once and are interrupted
 //!   rented           loss and takeover times on distant, pausing and lossy machines
 //!   costs            instructions, allocations and log bytes of one operation
 //! ```
@@ -29,6 +30,7 @@ mod joins;
 mod libc;
 mod links;
 mod network;
+mod operators;
 mod own;
 mod paths;
 mod ports;
@@ -81,6 +83,9 @@ struct Arguments {
     /// Also disable each protocol rule in turn, until the checker reports a violation
     #[arg(long)]
     mutants: bool,
+    /// Instead of random faults, run operators' commands two at a time, and interrupt them
+    #[arg(long, conflicts_with_all = ["planted", "mutants", "fault"])]
+    operators: bool,
     /// Instead of a series, compare takeover times with and without a witness 25 ms away
     #[arg(long, conflicts_with_all = ["seed", "profile"])]
     witness: bool,
@@ -122,6 +127,7 @@ fn main() -> ExitCode {
     if let Some(filter) = arguments.log {
         log_nodes(filter);
     }
+    let fault = if arguments.operators { vec![series::OPERATORS.to_owned()] } else { fault };
     let passed = match seed {
         Some(seed) if alone => {
             println!("{}", Run::in_process(seed, storm, plant, fault, false).to_json());
@@ -137,7 +143,7 @@ fn main() -> ExitCode {
         None if let Some(filter) = arguments.rented => rented::check(from, &filter),
         None if witness => witness_timing::check(from),
         None => {
-            Plan { from, seeds, twice, storm }.execute()
+            Plan { from, seeds, twice, storm, operators: arguments.operators }.execute()
                 && (!planted || self_test::check_injected(from))
                 && (!mutants || self_test::check_mutants())
         }

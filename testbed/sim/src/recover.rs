@@ -27,6 +27,9 @@ const APART_MS_MAX: u64 = 2_000;
 /// A power cut within this many steps after the command finds the new cluster at any stage of its start.
 const START_STEPS: u64 = 30;
 
+/// Filled when a command returns.
+pub type Outcome = Arc<OnceLock<Result<(), UserError>>>;
+
 impl World {
     /// Ends a run with a recovery, unless it has already failed.
     pub fn end_with_recovery(&mut self) {
@@ -95,6 +98,16 @@ impl World {
         self.wait_for("the start of the survivor", |world| {
             world.hosts[host].node().is_some_and(|node| node.cluster().is_some())
         })?;
+        let result = self.spawn_recover(host)?;
+        let deadline = self.now + scaled(STEP_TIMEOUT_MS);
+        while result.get().is_none() && self.now < deadline {
+            self.tick();
+        }
+        result.get().cloned().ok_or_else(|| "`recover` does not return".into())
+    }
+
+    /// Starts the command on `host`.
+    pub fn spawn_recover(&self, host: Host) -> Result<Outcome, String> {
         let node = self.hosts[host].node().ok_or("the survivor has stopped")?;
         let context = node.leave_context(&node.cluster().ok_or("the survivor is not a member")?);
         let (me, disk) = (node.member_info(), self.hosts[host].disk.clone());
@@ -109,11 +122,7 @@ impl World {
             }
             slot.get_or_init(|| recovered.map(drop));
         });
-        let deadline = self.now + scaled(STEP_TIMEOUT_MS);
-        while result.get().is_none() && self.now < deadline {
-            self.tick();
-        }
-        result.get().cloned().ok_or_else(|| "`recover` does not return".into())
+        Ok(result)
     }
 
     fn run_apart(&mut self) {
@@ -121,7 +130,7 @@ impl World {
         self.run_until(duration, |_| false);
     }
 
-    fn wait_for(&mut self, what: &str, done: impl Fn(&World) -> bool) -> Result<(), String> {
+    pub fn wait_for(&mut self, what: &str, done: impl Fn(&World) -> bool) -> Result<(), String> {
         self.run_until(STEP_TIMEOUT_MS, done).then_some(()).ok_or_else(|| format!("{what} does not complete"))
     }
 }

@@ -28,6 +28,9 @@ const RECOVERY_EVERY: u64 = 3;
 /// One of this many seeds has `steering = "own"`.
 const OWN_EVERY: u64 = 5;
 
+/// In place of the kinds of faults, this selects the walk of `operators`.
+pub const OPERATORS: &str = "operators";
+
 /// The results of one run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Run {
@@ -62,6 +65,7 @@ pub struct Plan {
     pub seeds: u64,
     pub twice: u64,
     pub storm: u64,
+    pub operators: bool,
 }
 
 impl Run {
@@ -79,7 +83,9 @@ impl Run {
         }
         listen_for_panics();
         libc::enter_simulation(seed);
-        let mut world = World::new(seed, dir.path(), verbose);
+        let is_walk = only_faults == [OPERATORS];
+        let machines = is_walk.then_some((if seed.is_multiple_of(3) { 5 } else { 4 }, false));
+        let mut world = World::with_machines(seed, machines, dir.path(), verbose);
         if (seed + 1).is_multiple_of(OWN_EVERY) && inject.is_none() && only_faults.is_empty() {
             world.use_own_addresses();
         }
@@ -87,7 +93,11 @@ impl Run {
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);
         }
-        world.run(1_000 * storm, seed.is_multiple_of(RECOVERY_EVERY));
+        if is_walk {
+            world.walk_operations();
+        } else {
+            world.run(1_000 * storm, seed.is_multiple_of(RECOVERY_EVERY));
+        }
         let checker = world.checker.lock();
         let sum = |of: fn(&super::client::SimClient) -> u64| world.clients.iter().map(of).sum();
         Run {
@@ -198,14 +208,14 @@ impl Run {
 impl Plan {
     /// Runs all seeds, and prints the totals and the violations of failing seeds. Returns whether all passed.
     pub fn execute(self) -> bool {
-        let Plan { from, seeds, twice, storm } = self;
+        let Plan { from, seeds, twice, storm, operators } = self;
         let runs = parallel_map(processors(), from..from + seeds, |seed| self.run(seed));
         let failed = runs.iter().filter(|run| !run.violations.is_empty()).count();
         let mut total = Run::default();
         runs.into_iter().for_each(|run| total.add(run));
         println!("{seeds} seeds, {twice} of them twice, {failed} failed");
         println!("{total}");
-        let missed = if seeds * storm >= scaled(LONG_S) { total.missed() } else { Vec::new() };
+        let missed = if !operators && seeds * storm >= scaled(LONG_S) { total.missed() } else { Vec::new() };
         if !missed.is_empty() {
             println!("never seen: {}", missed.join(", "));
         }
@@ -214,13 +224,15 @@ impl Plan {
 
     /// Runs one seed. Reports a failure immediately, because a series may take hours.
     fn run(self, seed: u64) -> Run {
-        let Plan { from, twice, storm, .. } = self;
-        let mut run = Run::in_subprocess(seed, storm, None, &[]);
-        if seed - from < twice && Run::in_subprocess(seed, storm, None, &[]).digest != run.digest {
+        let Plan { from, twice, storm, operators, .. } = self;
+        let only: &[&str] = if operators { &[OPERATORS] } else { &[] };
+        let mut run = Run::in_subprocess(seed, storm, None, only);
+        if seed - from < twice && Run::in_subprocess(seed, storm, None, only).digest != run.digest {
             run.violations.push(("Replay".into(), "the second run of this seed differed".into()));
         }
         if !run.violations.is_empty() {
-            let replay = format!("cargo sim {seed} --storm {storm} --profile {}", timing().raft.profile);
+            let faults = if operators { "--operators".to_owned() } else { format!("--storm {storm}") };
+            let replay = format!("cargo sim {seed} {faults} --profile {}", timing().raft.profile);
             let violations: Vec<&str> = run.violations.iter().map(|(_, what)| what.as_str()).collect();
             println!("seed {seed} fails; `{replay}` shows the events\n  {}", violations.join("\n  "));
         }

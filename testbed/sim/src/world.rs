@@ -95,11 +95,7 @@ struct ClientDatagram {
 
 impl World {
     /// Creates a run in `dir`, which must be empty and not shared. `verbose` prints a line for each event.
-    pub fn new(seed: u64, dir: &Path, verbose: bool) -> World {
-        World::with_machines(seed, None, dir, verbose)
-    }
-
-    /// Like `new`. `fixed` is the number of machines and whether the last is a witness; by default the seed decides.
+    /// `fixed` is the number of machines and whether the last is a witness; by default the seed decides.
     pub fn with_machines(seed: u64, fixed: Option<(usize, bool)>, dir: &Path, verbose: bool) -> World {
         let mut rng = SimRng::derive(seed, "world");
         let drawn = ([3, 3, 3, 4, 5][rng.index(5)], seed.is_multiple_of(WITNESS_EVERY));

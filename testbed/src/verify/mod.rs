@@ -188,6 +188,7 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 12"));
     } else {
         run.step("simulated witness", || simulate("--witness"));
+        run.step("simulated operators", || simulate("--operators --twice 0 --seeds 6"));
         run.step("simulated hosts", || simulate("--rented"));
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
     }

@@ -5,6 +5,7 @@ pub mod member_watch;
 pub mod mesh;
 pub mod method;
 pub mod propose;
+pub mod recovery_claim;
 pub mod removal;
 pub mod replication;
 pub mod rpc;

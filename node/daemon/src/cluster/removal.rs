@@ -1,7 +1,7 @@
 //! Determines whether this node has been removed from its cluster.
 
 use raft::Cluster;
-use raft::transport::{LinkState, Peers};
+use raft::transport::{LinkState, PeerLink, Peers};
 
 /// Returns whether this node's log or another member shows that it has been removed.
 pub fn is_removed(cluster: &Cluster, peers: &Peers) -> bool {
@@ -14,8 +14,10 @@ pub fn is_removed(cluster: &Cluster, peers: &Peers) -> bool {
         return true;
     }
     let up = peers.values().any(|peer| peer.state == LinkState::Up);
+    // While another member accepts this node, a reverted one is the outsider.
+    let is_notice = |peer: &PeerLink| peer.reports_removal() && !(up && peer.is_reverted);
     // A lagging member may still accept the link, which is irrelevant once this node has no vote.
-    (!up || !vote_may_count(cluster)) && peers.values().any(|peer| peer.reports_removal())
+    (!up || !vote_may_count(cluster)) && peers.values().any(is_notice)
 }
 
 /// Returns whether this node's vote may still count according to the committed membership.

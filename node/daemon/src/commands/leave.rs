@@ -6,7 +6,7 @@
 //!
 //! Each step is committed before the next starts and is skipped when `leave` is repeated, so the command can be
 //! interrupted anywhere. The node gives up its vote before its membership, because a learner still receives the commit
-//! of that change. The remaining quorum is checked before the drain, and again before the vote is given up.
+//! of that change. The remaining quorum is checked before the drain, and again until the vote is given up.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ impl LeaveContext {
             tokio::time::timeout(timeout / 4, drain::until_quiet(&self.worker, self.observe.metrics())).await;
         timeout_at(deadline, self.resign(accept_risk)).await.map_err(|_| {
             UserError::timed_out(format!("{node} is drained, but has not left the cluster yet"))
-                .why("a membership change is not committed yet")
+                .why("the membership changes only while a majority of the remaining voters is up")
                 .hint("pontoon status")
                 .hint("pontoon leave   (again: it resumes where it stopped)")
         })??;
@@ -141,18 +141,50 @@ impl LeaveContext {
         }
     }
 
+    /// Waits until this node's vote no longer counts. The leader postpones that while the other voters have no live
+    /// majority, as when two nodes leave at once. This node then withdraws its request, unless that risk is accepted.
+    async fn await_demotion(&self, accept_risk: &[String]) -> Result<(), UserError> {
+        let (cluster, node) = (&self.cluster, self.cluster.node());
+        let demoted = async {
+            while vote_may_count(cluster) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let refused = async {
+            loop {
+                tokio::time::sleep(cluster.timing().election_max).await;
+                let (overview, quorum) = self.quorum_without(node).await;
+                if let Err(refusal) = check_safe_to_leave(&self.name, &overview, &quorum, accept_risk) {
+                    return refusal;
+                }
+            }
+        };
+        let refusal = tokio::select! {
+            biased;
+            () = demoted => return Ok(()),
+            refusal = refused => refusal,
+        };
+        if cluster.status().voters.contains(&node) {
+            propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Voter }).await?;
+        }
+        Err(self.with_undrain_hint(refusal))
+    }
+
+    fn with_undrain_hint(&self, refusal: UserError) -> UserError {
+        refusal.hint(format!("pontoon undrain {}   (it is drained, and still a member)", self.name))
+    }
+
     /// Gives up the leadership, the vote and the membership of a drained node.
     async fn resign(&self, accept_risk: &[String]) -> Result<(), UserError> {
         let (cluster, node) = (&self.cluster, self.cluster.node());
         let (overview, quorum) = self.quorum_without(node).await;
-        check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)?;
+        check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)
+            .map_err(|it| self.with_undrain_hint(it))?;
         drain::transfer_leadership(cluster, &self.rpc).await;
         if cluster.state().members().get(node).is_some_and(|it| it.suffrage == Suffrage::Voter) {
             propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Learner }).await?;
         }
-        while vote_may_count(cluster) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.await_demotion(accept_risk).await?;
         // The leader may close the link before it delivers the result.
         while !is_removed(&self.cluster, &self.peers.borrow()) {
             let result = tokio::select! {

@@ -221,6 +221,7 @@ impl Handle<call::RemoveMember> for Daemon {
             .hint("pontoon segments   (wait until other nodes have taken them)")
             .hint(format!("pontoon drain {}", member.name)));
         }
+        self.demote_if_up(&cluster, &member).await?;
         propose(&cluster, Command::RemoveMember { node: member.id }).await?;
         wait_until_removed(&cluster, member.id, member.name).await
     }
@@ -255,6 +256,28 @@ impl Daemon {
                 .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
         }
         Ok(())
+    }
+
+    /// Takes the vote of a running member before its removal. The leader may keep a voter that the majority needs, but a
+    /// removed one would back no lease.
+    pub(super) async fn demote_if_up(&self, cluster: &Cluster, member: &Member) -> ControlResult<()> {
+        let Member { id, name, .. } = member;
+        let votes = || cluster.status().voters.contains(id);
+        if !votes() || !self.overview(StatsRequest::default()).await?.is_up(*id) {
+            return Ok(());
+        }
+        propose_idempotent(cluster, Command::SetSuffrage { node: *id, suffrage: Suffrage::Learner }).await?;
+        let demoted = async {
+            while votes() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(REMOVE_TIMEOUT, demoted).await.map_err(|_| {
+            UserError::timed_out(format!("{name} is still a member"))
+                .why("it loses its vote once a majority of the remaining voters is up")
+                .hint("start or remove the voters that are down, and repeat the command")
+                .hint(format!("pontoon members promote {name}   (to keep it)"))
+        })
     }
 
     fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {
@@ -308,7 +331,7 @@ async fn wait_until_removed(cluster: &Cluster, id: NodeId, node: String) -> Cont
     };
     tokio::time::timeout(REMOVE_TIMEOUT, gone).await.map_err(|_| {
         UserError::timed_out(format!("{node} is removed, but is still in the Raft membership"))
-            .why("the leader is still completing the removal")
+            .why("the leader completes the removal once a majority of the remaining voters is up")
             .hint(format!("pontoon members remove {node}   (again, to wait for completion)"))
     })?;
     Ok(api::Removed { node, id: id.0 })

@@ -73,8 +73,9 @@ impl Daemon {
             return Ready::No("the node has not finished starting".into());
         }
         let owned = state.segments().owned_by(cluster.node()).count();
-        if self.mailboxes.served() < owned {
-            return Ready::No(format!("segments served: {} of {owned}", self.mailboxes.served()));
+        let served = Segment::all().filter(|segment| self.mailboxes.holds(*segment)).count();
+        if served < owned {
+            return Ready::No(format!("segments served: {served} of {owned}"));
         }
         // A node that owns no segments, because it has just joined or is drained, is ready too.
         if Segment::all().any(|segment| state.segment(segment).owner.is_none()) {

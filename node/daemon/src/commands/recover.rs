@@ -1,13 +1,12 @@
 //! `pontoon recover`: turns a survivor of a cluster without a majority into a cluster of one.
 //!
 //! ```text
-//!   no majority for `OBSERVATION` ─> risk accepted ─> new cluster on disk ─> reply sent ─> restart
+//!   no majority for `OBSERVATION` ─> risk accepted ─> claim granted ─> new cluster on disk ─> reply sent ─> restart
 //! ```
 //!
 //! The checks here protect a working cluster from a mistaken command. They cannot tell a partition from a loss, and
 //! `raft::cluster::successor` is safe in both cases.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ipsec::types::Millis;
@@ -16,10 +15,11 @@ use node_api::error::{Exit, UserError};
 use node_api::output::agreeing;
 use node_control::{ControlResult, Handle, call};
 use raft::Successor;
-use raft::state::{NewMember, NodeId};
+use raft::state::{Member, NewMember};
 
 use super::leave::LeaveContext;
 use super::membership::LOSE_QUORUM;
+use crate::cluster::recovery_claim;
 use crate::cluster::removal::is_removed;
 use crate::cluster::stats::StatsRequest;
 use crate::daemon::Daemon;
@@ -67,10 +67,19 @@ pub async fn recover(
     if !accept_risk.iter().any(|risk| risk == LOSE_QUORUM) {
         return Err(describe_risk(&overview, &former_members));
     }
-    let successor = cluster
-        .found_successor(me, at)
-        .await
-        .map_err(|error| UserError::failed("cannot recover the cluster; nothing was changed").why(error))?;
+    let survivors: Vec<&Member> =
+        overview.state.members().iter().filter(|it| overview.is_up(it.id)).collect();
+    let found = async {
+        let name = |node| overview.name(node).unwrap_or_else(|| format!("node {node}"));
+        recovery_claim::claim(&context.rpc, &survivors, name).await?;
+        let failed = |error| UserError::failed("cannot recover the cluster; nothing was changed").why(error);
+        cluster.found_successor(me, at).await.map_err(failed)
+    };
+    let successor = found.await;
+    if successor.is_err() {
+        recovery_claim::release(&context.rpc, &survivors).await;
+    }
+    let successor = successor?;
     let state = &successor.state;
     let report = api::Recovered {
         cluster: cluster.identity().cluster_name.clone(),
@@ -118,9 +127,7 @@ async fn require_lost_majority(context: &LeaveContext) -> ControlResult<Overview
                     .hint("run the command on another survivor")
                     .hint("pontoon restore   (on an empty node, from a backup)"));
             }
-            let responds =
-                |set: &BTreeSet<NodeId>| 2 * set.iter().filter(|it| overview.is_up(**it)).count() > set.len();
-            if overview.raft.voter_sets.iter().all(responds) {
+            if overview.has_majority(|voter| overview.is_up(voter)) {
                 let api::Quorum { up, voters, .. } = overview.quorum();
                 return Err(reachable(format!(
                     "{up} of {}",

@@ -36,12 +36,13 @@ impl Handle<call::Rotate> for Daemon {
         cluster.state().check_supported(&command).map_err(|refusal| {
             UserError::failed(format!("a key rotation {refusal}")).hint("pontoon upgrade")
         })?;
-        if let Some(Member { id, name, .. }) = &removed {
+        if let Some(member @ Member { id, name, .. }) = &removed {
             drain::drain(&cluster, &self.rpc, *id, Draining::UntilUndrain, limit / 3).await.map_err(|error| {
                 UserError::failed(format!("{name} is still a member, and no key was replaced"))
                     .why(error.what)
                     .hint(format!("disconnect {name}, make sure that another gateway can serve, and repeat the command"))
             })?;
+            self.demote_if_up(&cluster, member).await?;
         }
         propose_idempotent(&cluster, command).await?;
         loop {

@@ -24,6 +24,7 @@ use crate::cluster::mesh::MeshPort;
 use crate::cluster::time::ClusterClock;
 use crate::daemon::node::Node;
 use crate::daemon::{failover, witness};
+use crate::failover::liveness::Liveness;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
 use crate::failover::placement::{LeaderView, Plan};
@@ -251,7 +252,8 @@ async fn run_placement(
         if state.cluster().is_none() {
             continue;
         }
-        let (voters, liveness) = (cluster.status().voters, peer_monitor.liveness(&cluster));
+        let voters = cluster.status().voters;
+        let liveness = Liveness { failed_moves: scheduler.failed_moves(), ..peer_monitor.liveness(&cluster) };
         let seen = LeaderView { voters: &voters, liveness: &liveness };
         let now = clock.utc();
         let inputs = Some((state.applied(), voters.clone(), liveness.clone()));

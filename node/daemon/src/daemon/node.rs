@@ -86,7 +86,7 @@ pub enum ExitReason {
     /// The cluster had a discontinuity that invalidates all in-memory state.
     Restarting,
     LogStopped(Fatal),
-    /// A survivor has replaced the cluster, so the data directory is no longer usable.
+    /// The cluster continues with another history, so the data directory is no longer usable.
     Replaced(StoreError),
     StartFailed(UserError),
 }
@@ -234,6 +234,7 @@ impl Node {
         port: Result<MeshPort, UserError>,
     ) -> Result<(), UserError> {
         tasks::stats::register_handler(&ctx, self.mailboxes.clone());
+        crate::cluster::recovery_claim::register_handler(&ctx.rpc);
         failover::start_checks(self, &ctx);
         self.peer_monitor.follow_settings(self.settings.clone());
         self.settings.register_handler(&ctx.rpc);
@@ -248,6 +249,7 @@ impl Node {
     pub async fn until_exit(&self, signal: impl Future<Output = ()>) -> ExitReason {
         let fatal = async { self.member.wait().await.fatal().await };
         let replaced = async { self.member.wait().await.replaced(self.peer_links.peers()).await };
+        let reverted = async { self.member.wait().await.reverted().await };
         let mut left_cluster = self.left_cluster.subscribe();
         let mut failure = self.start_failure.subscribe();
         let start_failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
@@ -265,6 +267,7 @@ impl Node {
                 }
             },
             why = replaced => ExitReason::Replaced(why),
+            why = reverted => ExitReason::Replaced(why),
             Some(error) = start_failed => ExitReason::StartFailed(error),
             () = signal => ExitReason::Stopped,
             Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => ExitReason::LeftCluster,

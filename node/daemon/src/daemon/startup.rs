@@ -179,9 +179,11 @@ pub(crate) fn open_error(config: &NodeConfig, error: raft::OpenError) -> UserErr
             StartError::DiskFull { path }.user_error()
         }
         raft::OpenError::Store(StoreError::InUse { .. }) => StartError::DataDirInUse { path }.user_error(),
-        raft::OpenError::Store(StoreError::Damaged { what, .. } | StoreError::Quarantined { what, .. }) => {
-            StartError::DataDirDamaged { path, detail: what }.user_error()
-        }
+        raft::OpenError::Store(
+            StoreError::Damaged { what, .. }
+            | StoreError::Gap { what, .. }
+            | StoreError::Quarantined { what, .. },
+        ) => StartError::DataDirDamaged { path, detail: what }.user_error(),
         raft::OpenError::Store(error) => {
             let fix = error.remedy();
             UserError::failed(format!("the data directory {} cannot be used", path.display()))

@@ -18,6 +18,8 @@ pub struct Liveness {
     pub flapping: BTreeSet<NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.
     pub pinned: BTreeSet<Segment>,
+    /// The owners and targets of recent planned moves that failed. The leader may reach two nodes that do not reach each other.
+    pub failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
 /// The observed status of one member.

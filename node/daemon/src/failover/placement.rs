@@ -125,6 +125,7 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
+    failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Nodes {
@@ -143,7 +144,14 @@ impl Nodes {
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
         let ready = eligible.iter().copied().filter(able).collect();
         let alive = alive.iter().map(|member| member.id).collect();
-        Nodes { alive, eligible, ready }
+        Nodes { alive, eligible, ready, failed_moves: view.liveness.failed_moves.clone() }
+    }
+
+    /// Returns the ready nodes to which no move from `owner` has failed recently, or else all of them.
+    fn targets_of(&self, owner: NodeId) -> BTreeSet<NodeId> {
+        let mut targets = self.ready.clone();
+        targets.retain(|to| !self.failed_moves.contains(&(owner, *to)));
+        if targets.is_empty() { self.ready.clone() } else { targets }
     }
 }
 
@@ -241,7 +249,7 @@ impl Planner {
             if nodes.eligible.contains(&owner) || !nodes.alive.contains(&owner) {
                 continue;
             }
-            if let Some(to) = self.least_loaded(&nodes.ready) {
+            if let Some(to) = self.least_loaded(&nodes.targets_of(owner)) {
                 self.put(at, to, MoveReason::Planned, Cause::Drained);
             }
         }
@@ -293,6 +301,10 @@ impl Planner {
 
     fn put(&mut self, at: usize, to: NodeId, reason: MoveReason, cause: Cause) {
         let entry = &mut self.entries[at];
+        // An assignment is atomic, so a segment without a further epoch would fail it for all others.
+        if entry.grant.epoch.next().is_none() {
+            return;
+        }
         assert!(entry.to.is_none(), "a plan moves each segment at most once");
         assert_ne!(entry.owner, Some(to), "a segment does not move to its owner");
         if let Some(count) = entry.planned_owner().and_then(|holder| self.load.get_mut(&holder)) {

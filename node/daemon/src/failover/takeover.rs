@@ -411,7 +411,7 @@ impl VotersSince {
 }
 
 pub(super) fn serves(state: &State, node: NodeId) -> bool {
-    state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served())
+    state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served() && grant.epoch.next().is_some())
 }
 
 fn is_current(state: &State, target: FenceTarget) -> bool {

@@ -59,6 +59,7 @@ pub(crate) mod notices;
 pub(crate) mod own_addresses;
 pub(crate) mod peer_routes;
 mod pending_report;
+mod restarts;
 mod stalled;
 pub(crate) mod supervisor;
 pub(crate) mod throttle_sync;

@@ -3,7 +3,7 @@
 //! ```text
 //!   Applied ─> grant names (this node, this incarnation), new epoch ─> stop the old actor, start a new one
 //!           └> grant names another owner                            ─> stop, Unserve
-//!   a segment actor panics ─> Unserve ─> Assign to this node, epoch + 1 ─> as above
+//!   a segment actor panics ─> Unserve ─> `restarts` ─> Assign to this node, epoch + 1 ─> as above
 //!   a planned move         ─> Close: the actor stops, its epoch ends here ─> another node's grant, or Reclaim
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use ipsec::record::Guard;
 use ipsec::types::{Epoch, Incarnation, Millis, Segment};
-use node_datapath::WorkerCommand;
+use node_datapath::{DatapathHandle, WorkerCommand};
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{self as observe, Event};
 use raft::Applied;
@@ -32,6 +32,7 @@ use crate::runtime::actor::Mailbox;
 use crate::runtime::notifications::next_applied;
 use crate::segment::inherited::Inherited;
 use crate::segment::migration::wire::Part;
+use crate::segment::restarts::Restarts;
 use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
 
 /// Delay before retrying a reassignment that was rejected or whose outcome is unknown.
@@ -47,8 +48,10 @@ pub struct Mailboxes(Arc<Table>);
 struct Table {
     mailboxes: [ArcSwapOption<Mailbox<Message>>; Segment::COUNT],
     leaving: [AtomicBool; Segment::COUNT],
+    restarting: [AtomicBool; Segment::COUNT],
     address_moved: Notify,
     holds_addresses: AtomicBool,
+    restarts: Restarts,
 }
 
 impl Default for Mailboxes {
@@ -56,7 +59,14 @@ impl Default for Mailboxes {
         let mailboxes = [const { ArcSwapOption::const_empty() }; Segment::COUNT];
         let leaving = [const { AtomicBool::new(false) }; Segment::COUNT];
         let (address_moved, holds_addresses) = (Notify::new(), AtomicBool::new(false));
-        Mailboxes(Arc::new(Table { mailboxes, leaving, address_moved, holds_addresses }))
+        Mailboxes(Arc::new(Table {
+            mailboxes,
+            leaving,
+            address_moved,
+            holds_addresses,
+            restarting: [const { AtomicBool::new(false) }; Segment::COUNT],
+            restarts: Restarts::default(),
+        }))
     }
 }
 
@@ -70,8 +80,40 @@ impl Mailboxes {
         self.0.leaving[usize::from(segment.0)].load(Ordering::Relaxed)
     }
 
+    /// Returns whether the segment's actor runs here, or waits for its restart. The service addresses and the node's
+    /// readiness depend on this, so that one failing segment does not stop the others.
+    pub fn holds(&self, segment: Segment) -> bool {
+        self.get(segment).is_some() || self.restarting(segment).load(Ordering::Relaxed)
+    }
+
+    fn restarting(&self, segment: Segment) -> &AtomicBool {
+        &self.0.restarting[usize::from(segment.0)]
+    }
+
+    fn end_restart(&self, segment: Segment) {
+        if self.restarting(segment).swap(false, Ordering::Relaxed) && segment == Segment(0) {
+            self.0.address_moved.notify_one();
+        }
+    }
+
     fn set_leaving(&self, segment: Segment, leaving: bool) {
+        if leaving {
+            self.end_restart(segment);
+        }
         self.0.leaving[usize::from(segment.0)].store(leaving, Ordering::Relaxed);
+    }
+
+    /// Returns the segments whose actors keep failing here.
+    pub fn failing(&self) -> Vec<Segment> {
+        self.0.restarts.failing(Instant::now())
+    }
+
+    /// Makes the next restart of the segment's actor wait for as long as possible.
+    #[cfg(test)]
+    pub(super) fn record_many_failures(&self, segment: Segment) {
+        for _ in 0..20 {
+            self.0.restarts.record_failure(segment, Instant::now());
+        }
     }
 
     /// Returns the number of segments served here.
@@ -112,8 +154,8 @@ impl std::fmt::Debug for Mailboxes {
 #[derive(Debug)]
 pub enum SupervisorRequest {
     /// Stops the actors of these segments, in the given epochs, and returns the state for the next owner. Omits
-    /// segments that are not served in that epoch or whose actor fails.
-    Close { segments: Vec<(Segment, Epoch)>, to: NodeId, answer: oneshot::Sender<Vec<Part>> },
+    /// segments that are not served in that epoch. A segment whose actor has failed has no state.
+    Close { segments: Vec<(Segment, Epoch)>, to: NodeId, answer: oneshot::Sender<Vec<Option<Part>>> },
     /// Reassigns closed segments to this node in new epochs, unless another node owns them. Responds once all are
     /// settled.
     Reclaim { segments: Vec<(Segment, Epoch)>, answer: oneshot::Sender<()> },
@@ -128,7 +170,7 @@ pub struct Supervisor {
     incarnation: Incarnation,
     mailboxes: Mailboxes,
     running: BTreeMap<Segment, Epoch>,
-    /// Segments closed for a planned move, with the epoch that has ended here.
+    /// Segments closed for a planned move or after a failure, with the epoch that has ended here.
     closed: BTreeMap<Segment, Epoch>,
     /// The epoch in which each segment's actor last started.
     started: BTreeMap<Segment, Epoch>,
@@ -282,6 +324,7 @@ impl Supervisor {
                 self.start(segment, grant.epoch).await;
                 started.entry((grant.cause, before)).or_insert((0, grant)).0 += 1;
             }
+            self.mailboxes.end_restart(segment);
         }
         self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
         let name = |node: NodeId| state.members().get(node).map(|member| member.name.clone());
@@ -354,13 +397,24 @@ impl Supervisor {
     /// assignment with a new epoch is applied.
     async fn on_actor_exit(&mut self, id: Id, how: Option<String>) {
         let Some((segment, epoch)) = self.segments.remove(&id) else { return };
-        if self.running.get(&segment) != Some(&epoch) {
+        let failed_to_close = how.is_some() && self.closed.get(&segment) == Some(&epoch);
+        if self.running.get(&segment) != Some(&epoch) && !failed_to_close {
             return;
         }
-        tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), "segment actor exited unexpectedly");
+        let delay = self.mailboxes.0.restarts.record_failure(segment, Instant::now());
+        tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), ?delay, "segment actor exited unexpectedly");
         self.context.observe.metrics().actor_restarts.inc();
+        self.mailboxes.restarting(segment).store(!failed_to_close, Ordering::Relaxed);
         self.stop(segment).await;
-        raft::task::spawn(self.reclaim(segment, epoch, Cause::ActorFailed));
+        // A move in progress assigns the segment itself.
+        if self.closed.insert(segment, epoch).is_some() {
+            return;
+        }
+        let reclaim = self.reclaim(segment, epoch, Cause::ActorFailed);
+        raft::task::spawn(async move {
+            tokio::time::sleep(delay).await;
+            reclaim.await;
+        });
     }
 
     /// Proposes assigning the segment to this node until this node or the leader has given it a new epoch.
@@ -381,7 +435,7 @@ impl Supervisor {
             takeover: None,
         });
         async move {
-            while cluster.state().segment(segment).epoch == epoch {
+            while cluster.state().segment(segment).epoch == epoch && epoch.next().is_some() {
                 if cluster.propose(assign.clone()).await.is_err() {
                     tokio::time::sleep(REASSIGN_RETRY).await;
                 }
@@ -394,23 +448,21 @@ impl Supervisor {
             SupervisorRequest::Close { segments, to, answer } => {
                 let mut parts = JoinSet::new();
                 for (segment, epoch) in segments {
-                    if self.running.get(&segment) != Some(&epoch) {
+                    let has_failed =
+                        self.closed.get(&segment) == Some(&epoch) && !self.mailboxes.is_leaving(segment);
+                    if self.running.get(&segment) != Some(&epoch) && !has_failed {
                         continue;
                     }
-                    let Some(mailbox) = self.mailboxes.get(segment) else { continue };
+                    let mailbox = self.mailboxes.get(segment);
                     self.running.remove(&segment);
                     self.mailboxes.set(segment, None);
                     self.closed.insert(segment, epoch);
                     self.mailboxes.set_leaving(segment, true);
-                    parts.spawn_boxed(async move {
-                        let (answer, part) = oneshot::channel();
-                        mailbox.send(Message::Close { to, answer }).await;
-                        part.await.ok()
-                    });
+                    parts.spawn_boxed(close(self.context.worker.clone(), segment, mailbox, to));
                 }
                 self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
                 raft::task::spawn(async move {
-                    let parts: Vec<Part> = parts.join_all().await.into_iter().flatten().collect();
+                    let parts = parts.join_all().await;
                     // The requester may be gone; closed segments are reclaimed when they are found closed.
                     let _ = answer.send(parts);
                 });
@@ -446,6 +498,31 @@ impl Supervisor {
             mailbox.send(message()).await;
         }
     }
+}
+
+/// Closes a segment for a move to `to`. If its actor has failed, it moves without state, as after a crash.
+async fn close(
+    worker: DatapathHandle,
+    segment: Segment,
+    actor: Option<Mailbox<Message>>,
+    to: NodeId,
+) -> Option<Part> {
+    let mut commands = Vec::new();
+    if let Some(actor) = actor {
+        let (answer, part) = oneshot::channel();
+        actor.send(Message::Close { to, answer }).await;
+        if let Ok(part) = part.await {
+            return Some(part);
+        }
+        commands.push(WorkerCommand::Unserve { segment });
+    }
+    // The worker must have stopped before another node starts (I6). An error means that it has exited.
+    let (executed, is_executed) = oneshot::channel();
+    // `Abandon` ends the recording of forwarded packets, as `Close` would have.
+    commands.extend([WorkerCommand::Abandon { segment }, WorkerCommand::Ping(executed)]);
+    let _ = worker.send(segment, commands).await;
+    let _ = is_executed.await;
+    None
 }
 
 fn cause_of(cause: Cause) -> observe::Cause {

@@ -223,7 +223,7 @@ impl AddressTask<'_> {
     }
 
     fn serves_segment_0(&self) -> bool {
-        self.context.mailboxes.get(Segment(0)).is_some()
+        self.context.mailboxes.holds(Segment(0))
     }
 
     /// Returns whether this gateway and another one that has finished joining have the cluster's service addresses and

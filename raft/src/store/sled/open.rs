@@ -57,7 +57,14 @@ pub fn open(
     let sled_log = SledLog { db, dir: dir.to_owned(), sealer };
     let reader = Arc::new(SledReader(sled_log.clone()));
     let writer = SledWriter::new(sled_log, sync, timings, &found);
-    Ok(Opened { bounds: found.bounds, first: found.first, engine_writer: Box::new(writer), reader })
+    // sled drops a damaged record and all later ones without a report.
+    Ok(Opened {
+        bounds: found.bounds,
+        first: found.first,
+        has_intact_end: false,
+        engine_writer: Box::new(writer),
+        reader,
+    })
 }
 
 /// Classifies a sled error as an I/O error, damage, or another engine error.

@@ -156,6 +156,14 @@ impl<'a> Frame<'a> {
     }
 }
 
+/// Returns whether `bytes` end before the frame at their start does, as in a copy of a file that was being written.
+pub fn is_cut_short(bytes: &[u8]) -> bool {
+    bytes.first_chunk::<HEAD_LEN>().is_none_or(|head| {
+        let length = u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize;
+        head.starts_with(MAGIC) && bytes.len() < HEAD_LEN + length
+    })
+}
+
 /// Computes the checksum of a frame, excluding the checksum field and the padding.
 fn checksum(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), &frame[12..])

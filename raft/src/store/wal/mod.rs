@@ -9,7 +9,7 @@
 //!   atomically. The next group is written only afterwards, so only the last frame can be incomplete.
 //! - **At startup**, all frames are read, their checksums and digest chain are verified, and their records are replayed
 //!   (`index`). An incomplete frame at the end of the last segment was never acknowledged and is discarded. Damage
-//!   elsewhere, a missing entry, or a log that ends below the high-water mark leads to quarantine and a new node id.
+//!   elsewhere, or in a frame that the high-water mark covers, leads to quarantine and a new node id.
 //! - **A purge** removes whole segments from the front once none of their entries is needed. Each segment starts with
 //!   the log's metadata, so older segments are needed only for their entries.
 //! - **A full disk** does not stop the log while its `reserve` lasts.

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::frame::{Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, SegmentHeader, VERSION, changes};
+use super::frame::{
+    Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, SegmentHeader, VERSION, changes, is_cut_short,
+};
 use super::index::Index;
 use super::writer::{End, WalWriter, create_segment};
 use super::{Content, WalState, number_of, path_of};
@@ -34,8 +36,9 @@ pub fn open(
     };
     let (bounds, first) = (content.index.bounds, content.index.first);
     let wal = Arc::new(WalState { dir: dir.to_owned(), sealer, content: RwLock::new(content) });
+    let has_intact_end = !end.has_invalid_tail;
     let engine_writer = Box::new(WalWriter::new(disk, wal.clone(), timings, end, reserve_len));
-    Ok(Opened { bounds, first, engine_writer, reader: wal })
+    Ok(Opened { bounds, first, has_intact_end, engine_writer, reader: wal })
 }
 
 struct Recovery<'a> {
@@ -64,6 +67,9 @@ impl Recovery<'_> {
             let segment = self.load(number)?;
             if position + 1 == numbers.len() && segment.is_unfinished() {
                 // The creation of this segment was interrupted before its header was complete.
+                if let Some((_, end)) = &mut found {
+                    end.has_invalid_tail |= !is_cut_short(&segment.bytes);
+                }
                 break;
             }
             let (mut index, before) = match found {
@@ -142,6 +148,7 @@ impl Recovery<'_> {
             at: at as u64,
             digest,
             is_clean: at == segment.bytes.len(),
+            has_invalid_tail: !is_cut_short(segment.bytes.get(at..).unwrap_or_default()),
             last_at: last as u64,
             last_frame: segment.bytes[last..at.min(segment.bytes.len())].to_vec(),
         })

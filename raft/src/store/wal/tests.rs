@@ -119,7 +119,7 @@ fn missing_segment_is_an_error_only_if_entries_are_lost() {
     drop(log);
     let segments = fixture.segments();
     let aside = fixture.dir.path().join("aside");
-    for missing in &segments {
+    for missing in &segments[..segments.len() - 1] {
         fs::rename(missing, &aside).unwrap();
         let error = fixture.open(Phase::Member).expect_err("entries are missing");
         assert!(error.is_damage(), "{}: {error}", missing.display());
@@ -155,7 +155,12 @@ fn only_log_tail_may_be_incomplete() {
     let error = fixture.open(Phase::Member).expect_err("an entry in the middle is damaged").to_string();
     assert!(error.contains("with valid frames after it"), "{error}");
     // No frame follows the last one, but the high-water mark covers it.
-    fs::write(segment, &whole[..whole.len() - SECTOR]).unwrap();
-    let error = fixture.open(Phase::Member).expect_err("the last entry is truncated").to_string();
+    damaged.clone_from(&whole);
+    damaged[whole.len() - 2 * SECTOR] ^= 1;
+    fs::write(segment, &damaged).unwrap();
+    let error = fixture.open(Phase::Member).expect_err("the last entry is damaged").to_string();
     assert!(error.contains("was acknowledged up to"), "{error}");
+    // A copy can end within a frame.
+    fs::write(segment, &whole[..whole.len() - 2 * SECTOR]).unwrap();
+    assert_eq!(indices(&fixture.open(Phase::Member).unwrap()), [0, 1]);
 }

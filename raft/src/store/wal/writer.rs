@@ -29,6 +29,8 @@ pub struct End {
     pub digest: Digest,
     /// Whether the file ends exactly at `at`.
     pub is_clean: bool,
+    /// Whether data follows that is neither a frame nor the start of one.
+    pub has_invalid_tail: bool,
     /// The last frame and its offset.
     pub last_frame: Vec<u8>,
     pub last_at: u64,
@@ -224,6 +226,14 @@ pub fn create_segment(
     };
     let file = write().map_err(StoreError::io("create", &path))?;
     let at = bytes.len() as u64;
-    let end = End { segment: header.segment, at, digest, is_clean: true, last_frame: bytes, last_at: 0 };
+    let end = End {
+        segment: header.segment,
+        at,
+        digest,
+        is_clean: true,
+        has_invalid_tail: false,
+        last_frame: bytes,
+        last_at: 0,
+    };
     Ok((file.into(), end))
 }

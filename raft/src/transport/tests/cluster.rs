@@ -64,6 +64,17 @@ async fn leader_crash_is_detected_and_survived() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_by_snapshot() {
+    assert_eq!(catch_up_by_snapshot(|_| {}).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_snapshot_is_reported_and_replaced() {
+    assert!(catch_up_by_snapshot(|bytes| bytes[21] ^= 1).await > 0, "in the header");
+    assert!(catch_up_by_snapshot(|bytes| bytes[bytes.len() - 9] ^= 1).await > 0, "in the state");
+}
+
+/// Returns the number of snapshots that were reported as unreadable after `damage`.
+async fn catch_up_by_snapshot(damage: fn(&mut [u8])) -> u64 {
     let three = TestCluster::start(3).await;
     three.first().propose(rotate(0)).await.unwrap();
     let away = three.leader_among(&three.ids()).await % 3 + 1;
@@ -76,6 +87,12 @@ async fn lagging_node_catches_up_by_snapshot() {
     for &id in &others {
         eventually("all applied", || three.node(id).status().applied >= Some(index)).await;
         three.node(id).compact(0).await.unwrap();
+        for file in std::fs::read_dir(three.nodes[id as usize - 1]._dir.path().join("snapshots")).unwrap() {
+            let path = file.unwrap().path();
+            let mut bytes = std::fs::read(&path).unwrap();
+            damage(&mut bytes);
+            std::fs::write(path, bytes).unwrap();
+        }
     }
     let started = Instant::now();
     three.reconnect(away);
@@ -87,7 +104,9 @@ async fn lagging_node_catches_up_by_snapshot() {
     // The transfer leaves no temporary file behind.
     let left = std::fs::read_dir(three.nodes[away as usize - 1]._dir.path().join("snapshots")).unwrap();
     assert_eq!(left.count(), 1);
+    let unreadable = three.nodes.iter().map(|node| node.cluster.unreadable_snapshots()).sum();
     three.stop().await;
+    unreadable
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -82,6 +82,7 @@ fn others() -> Vec<(&'static str, Body)> {
         lane: 3,
         max_cluster_version: 1,
         addresses: String::new(),
+        leads: false,
     };
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LAST) };
     let piece = SnapshotPiece { begin: Some(SnapshotBegin::new(VOTE, &meta)), octets: vec![3; 20] };

@@ -39,6 +39,7 @@ pub(super) fn hello(from: u64, to: u64) -> Hello {
         lane: 1,
         max_cluster_version: supported_version(),
         addresses: String::new(),
+        leads: false,
     }
 }
 

@@ -135,6 +135,7 @@ struct Run<'a> {
     env: &'a TestEnv,
     capture: Capture,
     fixture: ClusterFixture,
+    restores: u32,
 }
 
 impl<'a> Run<'a> {
@@ -152,7 +153,7 @@ impl<'a> Run<'a> {
         let capture = fixture.cluster.capture(SnapLen::Whole)?;
         fixture.client.connect(connection)?;
         fixture.ping()?;
-        Ok(Run { env, capture, fixture })
+        Ok(Run { env, capture, fixture, restores: 0 })
     }
 
     fn cluster(&self) -> &Cluster {
@@ -177,7 +178,16 @@ impl<'a> Run<'a> {
         self.fixture.cluster.wait_ready()?;
         let recorded = self.record(history)?;
         self.stop()?;
-        backups.iter().try_for_each(|backup| self.cluster().restore(backup))?;
+        for backup in &backups {
+            // tar may read this file long after the log.
+            let path = self.cluster().node(backup.edge).data_dir().join("witness");
+            let late = std::fs::read(&path)?;
+            self.cluster().restore(backup)?;
+            if self.restores % 2 == 1 {
+                std::fs::write(path, late)?;
+            }
+        }
+        self.restores += 1;
         Ok(recorded)
     }
 

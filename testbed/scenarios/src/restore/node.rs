@@ -12,6 +12,8 @@ scenarios! {
     "restore::no_vote" => no_vote,
     /// two nodes are restored behind a partition; the third discards its log when it returns
     "restore::diverged" => diverged,
+    /// the first node runs alone on a copy from before the joins; it stops when the others reach it
+    "restore::before_joins" => before_joins,
     /// a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity
     "restore::beside_first_release" => beside_release,
 }
@@ -87,6 +89,45 @@ fn diverged(env: &TestEnv) -> Result {
     require_revision(&fixture.cluster, lost_revision - 1)?;
     fixture.cluster.kill_and_settle(restored[0])?;
     eventually(TIMEOUT, || fixture.ping())
+}
+
+fn before_joins(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { members: Some(1), steering: "shared-mac", ..ClusterSpec::relaxed() };
+    let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
+    let cluster = &mut fixture.cluster;
+    let [first, second, third] = edges(cluster)?;
+    let backup = cluster.back_up_running(first, "alone")?;
+    [second, third].into_iter().try_for_each(|edge| cluster.join(edge))?;
+    let (_, joined, _) = cluster.digest(third)?;
+
+    cluster.kill_and_settle(first)?;
+    cluster.partition(&[first])?;
+    restore_and_restart(cluster, &backup, true)?;
+    cluster.node(first).wait_ready()?;
+    // Its log passes the entries at which the others joined.
+    eventually(TIMEOUT, || {
+        cluster.node(first).cli_ok(&["token", "create", "--ttl", "1s"])?;
+        ensure!(cluster.digest(first)?.1 > joined, "the log is still short");
+        Ok(())
+    })?;
+
+    cluster.fabric.heal()?;
+    cluster.wait_failure_exit(first)?;
+    expect_text(&cluster.node(first).log(), &["has run as a second cluster", "rejoin the cluster"])?;
+    cluster.node(cluster.leader()?).wait_health("node-reverted", Some("edge-1"), TIMEOUT)?;
+    for edge in [second, third] {
+        ensure!(cluster.node(edge).get("/readyz")?.0 == 200, "{edge} is not ready");
+        ensure!(!cluster.node(edge).log().contains("has removed this node"), "{edge} believed {first}");
+    }
+    cluster.restart(first)?;
+    cluster.wait_failure_exit(first)?;
+
+    cluster.node(first).delete_data()?;
+    cluster.start_daemon(first)?;
+    cluster.join(first)?;
+    cluster.node(second).wait_health("node-reverted", None, TIMEOUT)?;
+    fixture.client.initiate(ALICE)?;
+    fixture.ping()
 }
 
 fn beside_release(env: &TestEnv) -> Result {

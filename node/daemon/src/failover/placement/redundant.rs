@@ -37,7 +37,8 @@ impl Planner {
                 continue;
             }
             let shared = |node: NodeId| partners().filter(|partner| partner.owner == Some(node)).count();
-            let best = nodes.ready.iter().copied().min_by_key(|node| (shared(*node), self.load[node]));
+            let best =
+                nodes.targets_of(owner).into_iter().min_by_key(|node| (shared(*node), self.load[node]));
             // A draining owner loses the segment in any case.
             let (is_staying, now) = (nodes.eligible.contains(&owner), shared(owner));
             if let Some(to) = best.filter(|to| !is_staying || shared(*to) < now) {

@@ -447,3 +447,30 @@ fn unfit_node_serves_only_if_the_other_is_cut_off() {
         assert_eq!(cluster.load(), BTreeMap::from([(owner, Segment::COUNT)]), "{draining:?}, {cut_off}");
     }
 }
+
+#[test]
+fn drain_avoids_a_target_to_which_a_move_has_failed() {
+    let mut cluster = TestCluster::settled(3);
+    let [leader, drained, other] = cluster.voters[..] else { panic!("three voters") };
+    cluster.drain(drained, Draining::UntilUndrain);
+    for (failed, expected) in [(other, &[leader][..]), (leader, &[leader, other])] {
+        cluster.liveness.failed_moves.insert((drained, failed));
+        let moves = cluster.plan().moves;
+        assert_eq!(Vec::from_iter(moves.iter().filter(|it| it.from == drained).map(|it| it.to)), expected);
+    }
+}
+
+#[test]
+fn takeover_leaves_out_a_segment_without_further_epochs() {
+    let mut cluster = TestCluster::settled(3);
+    let silent = cluster.voters[2];
+    cluster.silence(silent);
+    let nodes = cluster.nodes();
+    let mut planner = Planner::new(&cluster.state, &nodes);
+    planner.entries[usize::from(cluster.lowest_of(silent).0)].grant.epoch = Epoch::MAX;
+    planner.take_over(&nodes);
+    let moves = planner.segment_moves(&cluster.state, MoveReason::Silent);
+    let epochs: Vec<Epoch> = moves.iter().flat_map(|it| &it.segments).map(|(_, epoch)| *epoch).collect();
+    assert_eq!(epochs.len(), cluster.state.segments().owned_by(silent).count() - 1);
+    assert!(!epochs.contains(&Epoch::MAX));
+}

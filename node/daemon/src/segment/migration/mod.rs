@@ -19,6 +19,7 @@
 //! |---|---|
 //! | the log stalls, or the target rejects Open or times out | no change: the owner continues in its epoch |
 //! | the target crashes later, or the Assign is rejected | the owner assigns to itself and continues in the next epoch |
+//! | a segment's actor has failed | the segment moves without migrated state |
 //! | the owner crashes | normal takeover, with the migrated state if it was sent |
 //! | the leader changes | the owner drives the move, and sends its Assign to the new leader |
 //!

@@ -117,9 +117,9 @@ impl Migrator {
         }
         let parts = closed.await.map_err(|_| "this node is shutting down".to_owned())?;
         if parts.len() < segments.len() {
-            return Err("a segment actor has failed".into());
+            return Err("a segment is no longer served in that epoch".into());
         }
-        Ok(parts)
+        Ok(parts.into_iter().flatten().collect())
     }
 
     /// Aborts a move after the epochs were closed. Reclaims the segments in new epochs, unless another node owns them

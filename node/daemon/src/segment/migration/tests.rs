@@ -121,6 +121,24 @@ async fn target_receives_segment_and_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn segment_that_waits_for_its_restart_moves_without_state() {
+    let fixture = Fixture::new().await;
+    let mailboxes = &fixture.member.mailboxes;
+    mailboxes.record_many_failures(SEGMENT);
+    mailboxes.get(SEGMENT).unwrap().send(crate::segment::Message::Panic).await;
+    until(|| mailboxes.get(SEGMENT).is_none()).await;
+    assert_eq!(mailboxes.failing(), [SEGMENT]);
+    assert!(mailboxes.holds(SEGMENT));
+    // A change of the grant must not start a second actor in that epoch.
+    let standby = raft::state::SetStandby { segments: vec![(SEGMENT, fixture.epoch)], standby: None };
+    fixture.member.cluster.propose(Command::SetStandby(standby)).await.unwrap();
+    fixture.move_segment(always(|_| Ok(()))).await.unwrap();
+    assert_eq!(fixture.grant(), (fixture.epoch.next().unwrap(), fixture.next));
+    assert_eq!(fixture.requests(), ["open"]);
+    assert!(!mailboxes.holds(SEGMENT));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rejected_open_keeps_epoch() {
     let fixture = Fixture::new().await;
     let refused = fixture.move_segment(always(|_| Err("busy".into()))).await;

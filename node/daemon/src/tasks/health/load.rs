@@ -78,13 +78,13 @@ impl Load {
 
 /// A counter's value and the time of its last increase.
 #[derive(Default)]
-struct Growth {
+pub(super) struct Growth {
     count: u64,
     at: Option<Instant>,
 }
 
 impl Growth {
-    fn grew_within(&mut self, window: Duration, count: u64, now: Instant) -> bool {
+    pub fn grew_within(&mut self, window: Duration, count: u64, now: Instant) -> bool {
         if count != self.count {
             *self = Growth { count, at: Some(now) };
         }

@@ -48,6 +48,9 @@ const DIGEST_EVERY: usize = 20;
 /// second is bounded.
 const DIGEST_ENTRIES_PER_CHECK: usize = 200;
 
+/// How long `snapshot-damaged` stays raised: longer than the delay of its alert.
+const SNAPSHOT_DAMAGE_HOLD: Duration = Duration::from_secs(600);
+
 /// The handles that the health task reads.
 #[derive(Debug)]
 pub struct HealthContext {
@@ -131,6 +134,7 @@ struct HealthChecker {
     nodes: BTreeMap<NodeId, (String, bool)>,
     is_change_planned: bool,
     lease: lease::LeaseHealth,
+    unreadable_snapshots: load::Growth,
 }
 
 impl HealthChecker {
@@ -155,6 +159,14 @@ impl HealthChecker {
             HealthCode::NoLeader,
             raft.leader.is_none() && !joining,
             || "no leader is known",
+        );
+        let unreadable = cluster.unreadable_snapshots();
+        let is_recent =
+            self.unreadable_snapshots.grew_within(SNAPSHOT_DAMAGE_HOLD, unreadable, Instant::now());
+        context.observe.check(
+            HealthCode::SnapshotDamaged,
+            is_recent,
+            || "the snapshot in data_dir was unreadable",
         );
         self.check_suites(context);
         connections::check(&context.observe, &context.gateway.load(), cluster);
@@ -326,8 +338,10 @@ fn differing(overview: &Overview) -> Vec<String> {
 fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let (observe, state) = (&context.observe, cluster.state());
     observe.clear(HealthCode::NotMember);
-    restore::check_health(observe, cluster);
-    let removed = is_removed(cluster, &context.links.peers().borrow());
+    let peers = context.links.peers().borrow().clone();
+    restore::check_health(observe, cluster, &peers);
+    check_segments(observe, &state, &context.mailboxes);
+    let removed = is_removed(cluster, &peers);
     observe.check(HealthCode::Removed, removed, || "the cluster has removed this node");
     observe.check(HealthCode::Rotating, state.rotation().is_active(), || rotation_progress(&state));
     let unconfigured = state.configuration().is_none();
@@ -356,6 +370,14 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     observe.check(HealthCode::DiskSlow, slow.is_some(), || {
         format!("a flush takes {} ms at the 99th percentile", slow.unwrap_or_default().as_millis())
     });
+}
+
+fn check_segments(observe: &Observe, state: &State, mailboxes: &Mailboxes) {
+    let failing = mailboxes.failing().into_iter().map(|it| format!("the task of segment {it} keeps failing"));
+    let exhausted = state.segments().iter().filter(|(_, grant)| grant.epoch.next().is_none());
+    let exhausted = exhausted.map(|(it, _)| format!("segment {it} has used up its epochs"));
+    let problems: Vec<String> = failing.chain(exhausted).collect();
+    observe.check(HealthCode::SegmentFailing, !problems.is_empty(), || problems.join("; "));
 }
 
 /// Describes an unfinished rotation.

@@ -28,8 +28,8 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
         }
     };
     // A voter that is only starting or unverified has not failed to store an entry yet.
-    let stalled = lags().filter(|(_, lag)| matches!(lag, Lag::Snapshot(_) | Lag::Behind(_))).count() as u32;
-    let can_commit = has_quorum && Quorum::of(voters, up - stalled).has_quorum;
+    let is_stalled = |node| matches!(overview.lagging.get(&node), Some(Lag::Snapshot(_) | Lag::Behind(_)));
+    let can_commit = has_quorum && overview.has_majority(|node| overview.is_up(node) && !is_stalled(node));
     observe.check(HealthCode::NoQuorum, !joining && voters > 0 && !can_commit, count);
     // A cluster of one node is a deliberate choice.
     let lone = overview.state.members().len() == 1;
