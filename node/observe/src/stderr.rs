@@ -162,6 +162,8 @@ impl LineQueue {
         }
         pending.bytes += line.len();
         pending.lines.push_back(line.to_vec());
+        // With the lock held, parking_lot may hand it to the sleeping writer, and the next line would wait until that runs.
+        drop(pending);
         self.added.notify_one();
     }
 
