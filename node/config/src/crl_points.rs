@@ -172,7 +172,7 @@ impl LearnedPoints {
     }
 
     /// Returns the CA under which `gateway` follows the URLs of `issuers`. That is `anchor`, unless the configuration now
-    /// has only a lower CA of the path, with which the tunnels continue.
+    /// has only an issuer or the CA above it, with which the tunnels continue.
     fn anchor_in(&self, gateway: &Gateway, anchor: IssuerId, issuers: &[Certificate]) -> Option<IssuerId> {
         let sources = gateway.revocations.sources();
         let is_enabled = if self.is_ocsp { sources.follows_ocsp_urls } else { sources.follows_crl_urls };

@@ -73,6 +73,7 @@ pub async fn rotate_periodically(weak: WeakCluster) {
         if let Err(why) = rotate_once(&weak, copy_time).await {
             tracing::warn!(%why, retry_in = ?retry_delay, "storage key rotation failed; keeping the old keys");
             sleep(retry_delay).await;
+            copy_time = retry_delay.clamp(copy_time, COPY_TIME);
             retry_delay = ROTATION_INTERVAL.min(2 * retry_delay);
             continue;
         }

@@ -79,7 +79,7 @@ fn golden_snapshot_file() {
     snapshots.create(meta.clone(), |out| state().encode_snapshot(out)).unwrap();
     let name = "snapshots/snap-00000000000000000030-00000000000000000002-00000000000000000001";
     replace_with_golden(&held, name, "disk/snapshot.v1.bin");
-    let old = snapshots.latest().unwrap().unwrap();
+    let old = open_snapshots(&held, &identity(1, Phase::Member)).latest().unwrap().unwrap();
     assert_eq!((&old.meta, old.state().unwrap().digest()), (&meta, state().digest()));
 }
 

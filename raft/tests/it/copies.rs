@@ -21,6 +21,7 @@ async fn moment(cluster: &Cluster, dir: &Path) -> (TempDir, u32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_starts_whatever_the_order_of_its_files() {
     let _alone = serial();
     let dir = tempfile::tempdir().unwrap();

@@ -143,8 +143,6 @@ impl OcspClient {
         } else {
             learn_all();
             self.record(&link, self.ask_other_nodes(&link).await);
-            // The responder has failed all the same. Asking it again soon keeps its warning raised.
-            self.record(&link, None);
         }
     }
 

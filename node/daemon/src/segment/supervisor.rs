@@ -411,9 +411,12 @@ impl Supervisor {
             return;
         }
         let reclaim = self.reclaim(segment, epoch, Cause::ActorFailed);
+        let mailboxes = self.mailboxes.clone();
         raft::task::spawn(async move {
             tokio::time::sleep(delay).await;
-            reclaim.await;
+            if !mailboxes.is_leaving(segment) {
+                reclaim.await;
+            }
         });
     }
 

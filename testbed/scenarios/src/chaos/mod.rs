@@ -260,6 +260,7 @@ fn round(
         served.as_millis()
     );
     cluster.wait_ready()?;
+    let ready = healed.elapsed();
     cluster.wait_served()?;
     let converged = healed.elapsed();
     let during_exchange = history.exchanges().iter().find_map(|exchange| {
@@ -269,8 +270,9 @@ fn round(
     let limit = if nemesis.joins() { JOINED_WITHIN } else { CONVERGED_WITHIN };
     ensure!(
         !timed || converged <= limit,
-        "convergence took {} ms after the fault was healed",
-        converged.as_millis()
+        "convergence took {} ms after the fault was healed; all nodes were ready after {} ms",
+        converged.as_millis(),
+        ready.as_millis()
     );
     let interrupted = pending.map_or(Ok(Vec::new()), PendingExchanges::end)?;
     Ok(Round {
