@@ -168,17 +168,23 @@ fn stalled_move(env: &TestEnv) -> Result {
     let fixture = start(env, ClusterSpec::relaxed())?;
     let (cluster, edge) = (&fixture.cluster, fixture.cluster.follower()?);
     // The owner needs a connection to each next owner, and heartbeats do not.
-    let third = cluster.other_than(&[edge, cluster.leader()?])?;
+    let leader = cluster.leader()?;
+    let third = cluster.other_than(&[edge, leader])?;
     cluster.fabric.add_rule(&format!(
         "iifname {} oifname {} ip protocol tcp drop",
         edge.port(Net::Link),
         third.port(Net::Link)
     ))?;
+    // A drain avoids the third node. A move stalls only when that is the last target.
+    cluster.drain(edge)?;
+    cluster.undrain(edge)?;
+    cluster.drain(leader)?;
     DeadPort(Net::Outside).inject(cluster, edge)?;
     cluster.wait_evacuated(edge)?;
     ensure!(cluster.logs().iter().any(|(_, log)| log.contains("has stalled")), "the move did not stall");
     fixture.ping()?;
     cluster.fabric.heal()?;
+    cluster.undrain(leader)?;
     cluster.wait_balanced()?;
     fixture.ping()
 }
