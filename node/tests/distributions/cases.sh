@@ -107,10 +107,10 @@ reset() {
 join_all() {
     local name
     run "$1" "pontoon setup $2 ${3-} --start; pontoon init; pontoon config apply /etc/pontoon/gateway.toml
-pontoon user add alice; pontoon profile alice --for swanctl; TOKEN=\$(pontoon token create --uses 2)
+pontoon user add alice; pontoon profile alice --for swanctl; pontoon token create --uses 2 > token
 awk -F '\"' '/^advertise/ { print \$2 }' /etc/pontoon/node.toml > first"
     for name in gw1 gw2 gw3; do
-        [ $name = "$1" ] || run $name "pontoon setup --join $2 --start; pontoon join \$(< first) --token \$TOKEN; pontoon wait --for ready"
+        [ $name = "$1" ] || run $name "pontoon setup --join $2 --start; pontoon join \$(< first) --token TOKEN; pontoon wait --for ready"
     done
     run gw2 'eventually is_balanced'
     run client 'connect alice'

@@ -8,8 +8,8 @@ flush() {
 
 # Collects one line of a block, with the effects of its comment.
 collect() {
-    local line=${1/--token TOKEN/--token \"\$TOKEN\"}
-    [[ $line != 'pontoon token create'* ]] || line="TOKEN=\$(${line%% #*})"
+    local line=$1
+    [[ $line != 'pontoon token create'* ]] || line="${line%% #*} > \$WORLD/home/token"
     if [[ $1 =~ \ \#.*exits\ with\ ([0-9]+)($|[:,]) ]]; then
         line="code=0; ${line%% #*} || code=\$?; [ \$code = ${BASH_REMATCH[1]} ]"
     elif [[ $1 == *' #'*'until Ctrl-C'* ]]; then

@@ -17,7 +17,7 @@ mkdir "$WORLD"/{bin,etc,home,home/node,log,tmp}
 install "$here/systemctl.sh" "$WORLD/bin/systemctl"
 printf '#!/bin/sh\nexec "$@"\n' | install /dev/stdin "$WORLD/bin/sudo"
 cp -r "$here/../../dist" "$WORLD/home/node"
-touch "$WORLD"/{bin/pontoon,token}
+touch "$WORLD/bin/pontoon"
 mount --bind "$pontoon" "$WORLD/bin/pontoon"
 export PATH=$WORLD/bin:$PATH HOME=/root TMPDIR=$WORLD/tmp
 
@@ -105,7 +105,8 @@ cd "$WORLD/home"' > /dev/null
 }
 
 # run HOST COMMANDS: runs the commands in the shell of the host, which is created at its first use. If one fails, prints
-# the daemons' logs and exits. The hosts share the variable TOKEN, which a reader copies from one terminal to the next.
+# the daemons' logs and exits. The hosts share no variables. As a reader would, it replaces the placeholder in
+# `--token TOKEN` with the last token, which is in the file `token`.
 run() {
     local result
     [ -v "input[$1]" ] || case $1 in
@@ -117,8 +118,8 @@ run() {
     *) echo "there is no host $1" && exit 1 ;;
     esac
     printf '\n[%s]\n%s\n' "$1" "$2"
-    printf '%s\n' "$2" > "$WORLD/step"
-    echo 'TOKEN=$(< "$WORLD/token"); . "$WORLD/step" < /dev/null; echo "$TOKEN" > "$WORLD/token"; echo ok >&3' >&"${input[$1]}"
+    printf '%s\n' "${2//--token TOKEN/--token \$(< \$WORLD/home/token)}" > "$WORLD/step"
+    echo '. "$WORLD/step" < /dev/null; echo ok >&3' >&"${input[$1]}"
     read -r -t $STEP_LIMIT -u "${status[$1]}" result || result="timed out"
     [ "$result" != ok ] || return 0
     tail -v -n 40 "$WORLD"/log/* || true
@@ -133,8 +134,8 @@ form_cluster() {
     run "$first" "set_up --public-name vpn.example.org
 pontoon -q init
 pontoon -q config apply /etc/pontoon/gateway.toml
-TOKEN=\$(pontoon token create --uses 9)"
-    for name; do run "$name" "set_up --join; pontoon -q join 198.18.0.1${first#edge-}:7400 --token \$TOKEN"; done
+pontoon token create --uses 9 > token"
+    for name; do run "$name" "set_up --join; pontoon -q join 198.18.0.1${first#edge-}:7400 --token TOKEN"; done
     for name in "$first" "$@"; do run "$name" settle; done
 }
 
