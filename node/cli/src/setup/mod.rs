@@ -84,7 +84,7 @@ pub struct SetupArgs {
     /// The DNS name or public address that clients use, for the gateway's certificate [default: --address]
     #[arg(long, value_name = "NAME", value_parser = plan::public_name)]
     pub public_name: Option<String>,
-    /// The network of the clients' addresses [default: a private /16 that overlaps no route]
+    /// The network of the clients' addresses [default: a private /16 that overlaps no route; a /24 for --full-tunnel with a shared address]
     #[arg(long, value_name = "NETWORK", value_parser = plan::network)]
     pub pool: Option<Network>,
     /// A network that clients may reach; repeat for more [default: the subnets of the inside device]

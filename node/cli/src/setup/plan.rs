@@ -235,6 +235,7 @@ fn access(
         .map(|(ip, _)| ip)
         .filter(|ip| is_full && is_ipv4 && ip.is_ipv4() && !host.has_address(*ip));
     let snat = is_full.then(|| shared.map_or("node".to_owned(), |ip| ip.to_string()));
+    // The clients divide the ports of that address among them, and a /24 leaves 218 to each.
     let sized = |pool: Network| if shared.is_some() { Network { prefix: 24, ..pool } } else { pool };
     if networks.is_empty() {
         networks

@@ -8,6 +8,7 @@ use node_api::{rows, variant_name};
 use node_config::NodeConfig;
 use node_daemon::daemon::steering_config;
 use node_steering::requirements::{self, Requirement};
+use raft_state::Leases;
 use serde::Serialize;
 
 use super::firewall::Firewall;
@@ -27,6 +28,8 @@ pub struct Report {
     inside: Option<Link>,
     public_name: Option<String>,
     pool: Option<String>,
+    /// The number of addresses that the pool can lease. An IPv6 pool can have more than this type holds.
+    clients_max: Option<u64>,
     networks: Vec<String>,
     dns: Vec<String>,
     files: Vec<File>,
@@ -90,6 +93,7 @@ impl Report {
             Some(access) => {
                 report.public_name = Some(access.public_name.clone());
                 report.pool = Some(access.pool.to_string());
+                report.clients_max = Some(u64::try_from(Leases::capacity(access.pool)).unwrap_or(u64::MAX));
                 report.networks = access.networks.iter().map(ToString::to_string).collect();
                 report.dns = access.dns.iter().map(ToString::to_string).collect();
                 report.next.extend([
@@ -225,6 +229,13 @@ impl Report {
                     self.networks.join(", ")
                 ),
             );
+        }
+        match self.clients_max {
+            Some(count) if count <= u32::MAX.into() => {
+                line("pool", &format!("has room for {count} clients at a time; --pool sets another size"));
+            }
+            Some(_) => line("pool", "has room for billions of clients"),
+            None => {}
         }
         if !self.dns.is_empty() {
             line("dns", &self.dns.join(", "));

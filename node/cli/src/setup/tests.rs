@@ -125,15 +125,20 @@ fn answers_give_the_same_plan_as_flags() {
 
 #[test]
 fn full_tunnel_has_nat_and_passes_check() {
-    for (flags, answers, snat, ports) in [
-        (CLUSTER, Some("\nall\n"), "192.0.2.1", Some(218)),
-        ("--address 192.0.2.11 --full-tunnel", None, "node", None),
-        ("--address 192.0.2.11 --steering own --full-tunnel", None, "node", None),
+    for (flags, answers, snat, ports, clients) in [
+        (CLUSTER, Some("\nall\n"), "192.0.2.1", Some(218), 254),
+        ("--address 192.0.2.11 --full-tunnel", None, "node", None, 65_534),
+        ("--address 192.0.2.11 --steering own --full-tunnel", None, "node", None, 65_534),
     ] {
         let (plan, dir) = (planned(&host(TWO), flags, answers).unwrap(), tempfile::tempdir().unwrap());
         write(&plan, dir.path(), false).unwrap();
         let (_, report, sizes) = check::examine(&dir.path().join("gateway.toml"), None).unwrap();
         assert!(report.diagnostics.is_empty(), "{}", report.render(false));
+        let config = node_config(&plan, dir.path()).unwrap();
+        let text =
+            Report::new(&plan, &host(TWO), (&config, dir.path()), Vec::new(), None, Default::default())
+                .text();
+        assert!(text.contains(&format!("room for {clients} clients")), "{text}");
         let access = plan.access.unwrap();
         assert_eq!((access.snat.as_deref(), sizes.get("clients").copied()), (Some(snat), ports));
         assert_eq!(access.networks, [network("0.0.0.0/0").unwrap()]);
