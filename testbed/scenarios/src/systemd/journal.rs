@@ -10,10 +10,11 @@ scenarios! {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts journald without the host's kernel and audit messages, and sends the units' output to it.
+/// Starts journald without the host's kernel and audit messages, and sends the units' output to it. Its rate limit
+/// would drop nearly every line of a unit that sets none.
 const START_JOURNALD: &str = r"
 systemd-machine-id-setup
-printf '[Journal]\nStorage=volatile\nReadKMsg=no\nAudit=\nForwardToWall=no\n' > /etc/systemd/journald.conf
+printf '[Journal]\nStorage=volatile\nReadKMsg=no\nAudit=\nForwardToWall=no\nRateLimitBurst=1\nRateLimitIntervalSec=1h\n' > /etc/systemd/journald.conf
 cd /lib/systemd/system
 printf '[Service]\nType=notify\nEnvironment=SYSTEMD_LOG_TARGET=console\nExecStart=/lib/systemd/systemd-journald\n' > journal.service
 systemctl daemon-reload
@@ -40,7 +41,7 @@ fn journal(env: &TestEnv) -> Result {
     crate::host::guard::remove_protection(&world.gateway)?;
     systemd.shell(start)?;
     eventually(TIMEOUT, || world.ping(SERVER.into(), 1))?;
-    expect_text(&read("info..info")?, &["raft initialized", "ike recovered"])?;
+    expect_text(&read("info..info")?, &["raft initialized", "config/apply", "ike recovered"])?;
     let warnings = read("warning")?;
     ensure!(warnings.lines().all(|line| line.contains(TEST_BUILD)), "a healthy node logged:\n{warnings}");
 
