@@ -2,7 +2,8 @@
 //!
 //! A probe goes through the tunnel to an echo server every millisecond; the gap is the longest time between two replies
 //! around the fault. The phases come from the new owner's handover event: failure detected, assignment committed, ready
-//! for the first packet. The paper measured 1.63 to 1.66 s from the old owner's last packet to the new owner's first.
+//! for the first packet. For strongSwan's HA plugin, Palomares et al. measured 1.63 to 1.66 s from the old owner's last
+//! packet to the new owner's first, after a link went down.
 
 use std::time::{Duration, Instant};
 
@@ -54,7 +55,7 @@ const KINDS: [(&str, (&str, Owner, Fault)); 8] = [
 const GAP: &str = "longest time without a reply, ms";
 const PHASES: [&str; 3] = ["detect, ms", "commit, ms", "resume, ms"];
 const LOST: &str = "lost datagrams";
-const PAPER_RESULT: &str = "the paper: 1,630 to 1,660 ms (interface down)";
+const PAPER_RESULT: &str = "strongSwan's HA plugin: 1,630 ms (Palomares et al., ARES 2013)";
 
 pub fn cases() -> Vec<&'static str> {
     names_of(&KINDS)
@@ -145,8 +146,9 @@ fn measure_handover(cluster: &mut Cluster, wanted: Owner, fault: Fault) -> Resul
     if let Fault::Stopped(time) = fault {
         std::thread::sleep(time);
     }
+    // Replies from before the fault took effect must not count as the recovery.
     probe
-        .wait_for(injected_at + Duration::from_millis(5), ALIVE_REPLIES, TIMEOUT)
+        .wait_for(Instant::now() + Duration::from_millis(5), ALIVE_REPLIES, TIMEOUT)
         .context("after the fault")?;
     let gap = probe.longest_silence(injected_at);
     let phases = handover_phases(cluster, owner)?;

@@ -136,6 +136,18 @@ impl Fabric {
         self.switch.ip(&format!("link set {port} {state}")).map(drop)
     }
 
+    /// Takes the links of several ports down. That takes milliseconds for each, so their traffic is stopped atomically
+    /// first. Otherwise a node could report the loss of one link through another.
+    pub fn unplug(&self, ports: &[Port]) -> Result {
+        let rules: String =
+            ports.iter().map(|port| format!("iifname {port} drop; oifname {port} drop; ")).collect();
+        let chain = format!("chain forward {{ type filter hook forward priority 0; {rules}}}");
+        self.switch.run("nft", &[&format!("table bridge unplugged {{ {chain}; }}")])?;
+        let result = ports.iter().try_for_each(|port| self.set_link(port, false));
+        self.switch.run("nft", &["delete table bridge unplugged"])?;
+        result
+    }
+
     /// Drops all traffic on the given `(from, to)` paths, starting atomically.
     pub fn cut_paths(&self, paths: &[(Port, Port)]) -> Result {
         if self.impaired.is_some() {

@@ -140,10 +140,11 @@ impl Cluster {
         self.node(edge).set_clock_offset(hours)
     }
 
-    /// Takes all links of a machine down, simulating a lost or isolated host.
+    /// Takes all links of a machine down at once, simulating a lost or isolated host.
     pub fn unplug(&mut self, edge: Edge) -> Result {
         self.absent.insert(edge);
-        self.set_links(edge, &Net::ALL, false)
+        let ports: Vec<Port> = Net::ALL.into_iter().flat_map(|net| self.ports_on(net, edge)).collect();
+        self.fabric.unplug(&ports)
     }
 
     pub fn plug(&mut self, edge: Edge) -> Result {
