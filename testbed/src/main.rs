@@ -3,6 +3,7 @@
 //! This program depends on no crate of the product. It starts quickly, and then builds what a command needs with one set
 //! of features. The exit code is 0 on success, 1 on failure, and 2 for a usage error.
 
+mod arm64;
 mod compose;
 mod distributions;
 mod fuzz;
@@ -64,7 +65,7 @@ enum Command {
     PackageAll(release::Options),
     /// Test the package on stock distributions in virtual machines
     Distributions {
-        #[arg(value_parser = distributions::ALL.map(|it| it.name))]
+        #[arg(value_parser = distributions::names())]
         name: Option<String>,
         /// Cases of node/tests/distributions/cases.sh, in its order
         cases: Vec<String>,

@@ -10,7 +10,7 @@ use testbed_support::outcome::{Context, Result};
 use testbed_support::released::Release;
 use testbed_support::{cargo, exec, root};
 
-use crate::{licences, tools};
+use crate::{arm64, licences, tools};
 
 /// Builds the package in `target/debian`, and returns its path.
 pub fn deb() -> Result<PathBuf> {
@@ -32,11 +32,27 @@ pub fn deb_of(program: &Path, source: &Path, target: &Path) -> Result<PathBuf> {
     pack(source, target)
 }
 
-/// Packs the workspace `source`, whose program is in `target`, and returns the path that cargo-deb prints.
+/// Packs `program`, which is built for arm64. `native` is the same for this machine, and generates the manual pages.
+pub fn arm64_deb_of(program: &Path, native: &Path, target: &Path) -> Result<PathBuf> {
+    let dir = target.join(arm64::TARGET).join("release");
+    generate_assets(native, &dir.join("dist"))?;
+    fs::copy(program, dir.join("pontoon")).context(program.display())?;
+    run_cargo_deb(&root(), target, &["--target", arm64::TARGET])
+}
+
+/// Packs the workspace `source`, whose program is in `target`.
 fn pack(source: &Path, target: &Path) -> Result<PathBuf> {
     generate_assets(&target.join("release/pontoon"), &target.join("release/dist"))?;
+    run_cargo_deb(source, target, &[])
+}
+
+/// Returns the path of the package.
+fn run_cargo_deb(source: &Path, target: &Path, options: &[&str]) -> Result<PathBuf> {
     let mut command = Command::new(tools::cargo_deb()?);
-    command.args(["--package", "node", "--no-build", "--locked", "--strip"]).stderr(Stdio::inherit());
+    command
+        .args(["--package", "node", "--no-build", "--locked", "--strip"])
+        .args(options)
+        .stderr(Stdio::inherit());
     Ok(exec::tail(&exec::run(command.current_dir(source).env("CARGO_TARGET_DIR", target))?, 1).into())
 }
 

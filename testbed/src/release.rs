@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
-use testbed_support::outcome::{Context, Result};
+use testbed_support::outcome::{Context, Result, Stop};
 use testbed_support::{cargo, ensure, exec, root};
 
-use crate::{licences, package};
+use crate::{arm64, licences, package};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Pack this `pontoon` instead of making a release build
+    /// Pack this `pontoon` instead of making release builds
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// The base of the container image; its C library must be as new as that of the build
@@ -25,6 +25,10 @@ pub struct Options {
 
 /// Replaces `target/dist`, and prints the checksums of its files.
 pub fn build(options: Options) -> Result {
+    let arm64_program = match options.program {
+        Some(_) => Err(Stop::Skipped("--program names one build".into())),
+        None => arm64::release_program(),
+    };
     let program = options.program.map_or_else(package::release_program, Ok)?;
     let program = program.canonicalize().context(program.display())?;
     let version = exec::run(Command::new(&program).arg("--version"))?;
@@ -35,15 +39,24 @@ pub fn build(options: Options) -> Result {
     fs::create_dir(&output)?;
     let deb = package::deb_of(&program, &root(), &scratch.path().join("target"))?;
     exec::run(Command::new("cp").arg(deb).arg(&output))?;
-    assemble(&program, &tree)?;
+    assemble(&tree)?;
     fs::copy(tree.join(licences::FILE), output.join(licences::FILE))?;
-    let name = format!("pontoon-{VERSION}-{ARCH}");
-    let mut tar = Command::new("tar");
-    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--mode=go=rX", "--file"]);
-    tar.arg(output.join(format!("{name}-linux.tar.gz"))).arg(format!("pontoon-{VERSION}"));
-    exec::run(tar.current_dir(scratch.path()))?;
+    let tarball = |architecture| output.join(format!("pontoon-{VERSION}-{architecture}-linux.tar.gz"));
+    match arm64_program {
+        Ok(arm64_program) => {
+            let deb = package::arm64_deb_of(&arm64_program, &program, &scratch.path().join("target"))?;
+            exec::run(Command::new("cp").arg(deb).arg(&output))?;
+            archive(&tree, &arm64_program, arm64::STRIP, &tarball("aarch64"))?;
+        }
+        Err(Stop::Skipped(why)) => println!("skipped: the cross build for arm64: {why}"),
+        Err(failed) => return Err(failed),
+    }
+    // This leaves the native program in the tree, for the image.
+    archive(&tree, &program, "strip", &tarball(ARCH))?;
     match exec::run(Command::new("docker").arg("version")) {
-        Ok(_) => save_image(&tree, &options.base, &output.join(format!("{name}-image.tar")))?,
+        Ok(_) => {
+            save_image(&tree, &options.base, &output.join(format!("pontoon-{VERSION}-{ARCH}-image.tar")))?
+        }
         Err(_) => println!("skipped: the container image, because Docker does not run here"),
     }
     let checksums = exec::run(Command::new("sh").args(["-c", "sha256sum -- *"]).current_dir(&output))?;
@@ -58,14 +71,21 @@ pub fn build(options: Options) -> Result {
     Ok(())
 }
 
-/// Creates the directory that the tarball contains: the program, the licences, and `node/dist` with the units.
-fn assemble(program: &Path, tree: &Path) -> Result {
+/// Creates the directory that the tarball contains, with the licences and `node/dist`.
+fn assemble(tree: &Path) -> Result {
     fs::create_dir(tree)?;
-    exec::run(Command::new("strip").arg(program).arg("-o").arg(tree.join("pontoon")))?;
     let files = ["LICENSE-APACHE", "LICENSE-MIT", "node/dist"];
     exec::run(Command::new("cp").arg("--recursive").args(files).arg(tree).current_dir(root()))?;
     fs::remove_dir_all(tree.join("dist/debian"))?;
     Ok(fs::write(tree.join(licences::FILE), licences::collect()?)?)
+}
+
+/// Puts `program` into `tree` with the command `strip`, and packs the tree as `tarball`.
+fn archive(tree: &Path, program: &Path, strip: &str, tarball: &Path) -> Result {
+    exec::run(Command::new(strip).arg(program).arg("-o").arg(tree.join("pontoon")))?;
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--mode=go=rX", "--file"]);
+    exec::run(tar.arg(tarball).arg(format!("pontoon-{VERSION}")).current_dir(tree.join(".."))).map(drop)
 }
 
 /// Builds the image `pontoon:VERSION` from `tree`, checks that its program starts, and writes it to `file` plus `.gz`.

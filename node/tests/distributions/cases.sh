@@ -2,6 +2,7 @@
 
 SHARED='--address 192.0.2.1 --inside-address 10.10.0.1'
 SERVER=10.10.0.100
+head -c 300000 /dev/urandom > "$WORLD/home/download"
 
 getting_started() {
     local page=$(< "$tests/../../../docs/start/getting-started.md")

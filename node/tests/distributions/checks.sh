@@ -41,6 +41,13 @@ sa() {
 print(eval(sys.argv[2], sa))' "$@"
 }
 
+# All three members have applied the same entries, with the same result.
+have_equal_digests() {
+    pontoon -o json members | python3 -c 'import json, sys
+one, two, three = [(it["applied"], it["digest"]) for it in json.load(sys.stdin)["members"]]
+assert one == two == three and None not in one, (one, two, three)'
+}
+
 owners() { pontoon -o tsv segments | awk '$1 ~ /^[0-9]+$/ { print $1, $2 }'; }
 
 is_balanced() { owners | awk '{ count[$2]++ } END { exit count["gw1"] < 85 || count["gw2"] < 85 || count["gw3"] < 85 }'; }
@@ -74,4 +81,4 @@ traffic() {
 # has_replies COUNT: the ping that writes to the file `replies` has had this many.
 has_replies() { (($(grep -c 'bytes from' replies) >= $1)); }
 
-export -f fail eventually is_empty_but_for_disk is_healthy sa owners is_balanced place traffic has_replies
+export -f fail eventually is_empty_but_for_disk is_healthy sa have_equal_digests owners is_balanced place traffic has_replies

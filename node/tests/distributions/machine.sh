@@ -6,33 +6,40 @@
 #
 # The guest mounts WORLD. Its shell has one virtio port for commands and their status, and one for output.
 
-# power_on IMAGE
+# An emulated node is too slow for the default timing profile and the unit's watchdog. Nothing else differs from the manual.
+export TIMING=wan
+STEP_LIMIT=400
+
+# These options save time: at random addresses, for example, QEMU translates each process's code again. Without preemption in
+# the kernel, other work delays the daemon for longer than its lease.
+KERNEL_OPTIONS='quiet net.ifnames=0 mitigations=off cryptomgr.notests norandmaps init_on_alloc=0 preempt=full'
+
+# power_on IMAGE: boots a distribution from image.sh.
 power_on() {
-    local fd side
-    for side in outside inside; do
-        ip tuntap add vm-$side mode tap
-        ip link set vm-$side up master $side
-    done
     ip link set lo up
     python3 "$tests/trunk.py" vm-inside 10 5000 5001 5002 &
+    # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts.
+    # With two CPUs, QEMU 7.2 can run a stale breakpoint while the kernel patches its code. The console then shows "Oops: int3".
+    boot x86_64 "$1" -append "root=/dev/vda console=ttyS0 no_timer_check $KERNEL_OPTIONS" \
+        -drive "file=$1/disk,format=raw,if=virtio,snapshot=on" \
+        -netdev socket,id=eth1,udp=127.0.0.1:5000,localaddr=127.0.0.1:5001 -device virtio-net,netdev=eth1,romfile= \
+        -netdev socket,id=eth2,udp=127.0.0.1:5000,localaddr=127.0.0.1:5002 -device virtio-net,netdev=eth2,romfile=
+}
+
+# boot ARCHITECTURE IMAGE QEMU_OPTION...: starts a machine with eth0 and the shell.
+boot() {
+    local fd
     mkfifo "$WORLD"/{shell,monitor}.{in,out}
     exec {fd}<> "$WORLD/shell.in"; input[gw1]=$fd
     exec {fd}<> "$WORLD/shell.out"; status[gw1]=$fd
     { declare -f && echo 'guest_shell'; } > "$WORLD/guest.sh"
-    # Without `no_timer_check`, the kernel panics if the host is too busy to deliver its first timer interrupts. The options
-    # after it save time: at random addresses, for example, QEMU translates each process's code again.
-    # With one emulated CPU, or without preemption in the kernel, other work delays the daemon for longer than its lease.
-    # With two, QEMU 7.2 can run a stale breakpoint while the kernel patches its code. The console then shows "Oops: int3".
-    qemu-system-x86_64 -accel tcg -smp 2 -m 1024 -nodefaults -display none -kernel "$1/kernel" -initrd "$1/initrd" \
-        -append 'root=/dev/vda console=ttyS0 quiet net.ifnames=0 no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0 preempt=full' \
-        -drive "file=$1/disk,format=raw,if=virtio,snapshot=on" -device virtio-rng \
-        -virtfs "local,path=$WORLD,mount_tag=world,security_model=none,multidevs=remap" \
+    # With one emulated CPU, the daemon would lose its lease.
+    "qemu-system-$1" -accel tcg -smp 2 -m 1024 -nodefaults -display none -kernel "$2/kernel" -initrd "$2/initrd" \
+        -virtfs "local,path=$WORLD,mount_tag=world,security_model=none,multidevs=remap" -device virtio-rng \
         -netdev tap,id=eth0,ifname=vm-outside,script=no,downscript=no -device virtio-net,netdev=eth0,romfile= \
-        -netdev socket,id=eth1,udp=127.0.0.1:5000,localaddr=127.0.0.1:5001 -device virtio-net,netdev=eth1,romfile= \
-        -netdev socket,id=eth2,udp=127.0.0.1:5000,localaddr=127.0.0.1:5002 -device virtio-net,netdev=eth2,romfile= \
         -serial "file:$WORLD/log/console" -monitor "pipe:$WORLD/monitor" -device virtio-serial \
         -chardev "pipe,id=shell,path=$WORLD/shell" -device virtserialport,chardev=shell,name=shell \
-        -chardev file,id=output,path=/dev/stdout,append=on -device virtserialport,chardev=output,name=output &
+        -chardev file,id=output,path=/dev/stdout,append=on -device virtserialport,chardev=output,name=output "${@:3}" &
     wait_for_boot
 }
 
@@ -67,6 +74,12 @@ guest_shell() {
     while read -r -u 3 line; do eval "$line"; done
 }
 
+# In the guest.
+relax_watchdog() {
+    mkdir /etc/systemd/system/pontoon.service.d
+    printf '[Service]\nWatchdogSec=60s\n' > /etc/systemd/system/pontoon.service.d/emulation.conf
+}
+
 # In the guest: the network manager of Debian's installer, with which the kernel does SLAAC.
 configure_ifupdown() {
     cat > /etc/network/interfaces << 'END'
@@ -96,3 +109,8 @@ configure_networkd() {
     printf '%s\n' '[Match]' Name=bond0.10 '[Network]' Address=10.10.0.11/24 > $dir/inside.network
     systemctl enable --now systemd-networkd systemd-networkd-wait-online
 }
+
+for side in outside inside; do
+    ip tuntap add vm-$side mode tap
+    ip link set vm-$side up master $side
+done

@@ -18,12 +18,8 @@ pontoon=/mnt/usr/bin/pontoon needs='qemu-system-x86_64 python3 bird curl'
 . "$tests/checks.sh"
 . "$tests/machine.sh"
 . "$tests/cases.sh"
-# An emulated node is too slow for the default timing profile and the unit's watchdog. Nothing else differs from the manual.
-export TIMING=wan
-STEP_LIMIT=400
 cp "$package" "$WORLD/home/pontoon.deb"
 cp "$released" "$WORLD/home/released.deb"
-head -c 300000 /dev/urandom > "$WORLD/home/download"
 (umask 077 && openssl rand -hex 24 > "$WORLD/home/site.psk")
 
 host router outside 192.0.2.254
@@ -38,9 +34,7 @@ run branch 'ip address add 10.20.0.1 dev lo'
 for name in gw2 gw3; do run $name 'ip route add default via 192.0.2.254'; done
 
 power_on "$image"
-run gw1 "hostnamectl hostname gw1; uname -sr; configure_$manager; eventually has_slaac
-mkdir /etc/systemd/system/pontoon.service.d
-printf '[Service]\nWatchdogSec=60s\n' > /etc/systemd/system/pontoon.service.d/emulation.conf
+run gw1 "hostnamectl hostname gw1; uname -sr; configure_$manager; eventually has_slaac; relax_watchdog
 dpkg-query -W -f '\${Version}' libc6 > libc"
 libc=$(dpkg-deb --field "$package" Depends | sed 's/.*libc6 (>= \([^)]*\)).*/\1/')
 dpkg --compare-versions "$(< "$WORLD/home/libc")" ge "$libc" || unavailable "a package that is built here needs libc6 $libc"

@@ -153,6 +153,7 @@ fn run_on_idle_machine(run: &Run, suite: &Suite, options: Options, release: &Pat
         for distribution in distributions::ALL {
             run.step(distribution.name, || distribution.test(&[]));
         }
+        run.step(distributions::ARM64, distributions::test_arm64);
     }
 }
 
