@@ -112,11 +112,12 @@ fn run(command: Command) -> Result<bool> {
         Command::Fix => verify::fix().map(|()| true),
         Command::Netns(options) => netns::run(&options),
         Command::Bench(forwarded) => {
-            let mut build = cargo::command(&["build", "--release", "--workspace", "--bin", "figures"]);
             if !forwarded.arguments.iter().any(|word| word.starts_with("--pontoon") || word == "--list") {
-                build.args(["--bin", "pontoon"]);
+                package::release_program()?;
             }
-            cargo::run(&mut build)?;
+            // With `node` among the packages, the crates have the features of that build and are not compiled again.
+            let build = ["build", "--release", "-p", "node", "-p", "testbed-bench", "--bin", "figures"];
+            cargo::run(cargo::command(&build).env_remove("CARGO_INCREMENTAL"))?;
             forwarded.exec("release/figures")
         }
         Command::Model(forwarded) => forwarded.build_and_exec(&["model"]),

@@ -18,7 +18,7 @@ use testbed_support::{ensure, exec};
 
 use super::options::Options;
 use super::scale::PATIENCE;
-use super::site::{DEFAULT_DPD, gateway};
+use super::site::gateway;
 use super::table::{Cell, Table, short};
 
 /// The clients that are connected together.
@@ -48,7 +48,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let spec = ClusterSpec::default();
     let mut cluster = build_with_workers(env, spec, options.workers)?;
     set_in_node_toml(&mut cluster, "history.max_sessions", RETAINED_SESSIONS)?;
-    let toml = Gateway { pools: vec!["10.96.0.0/23".to_owned()], dpd: DEFAULT_DPD, ..gateway() }.toml();
+    let toml = Gateway { pools: vec!["10.96.0.0/23".to_owned()], ..gateway() }.toml();
     cluster.form(spec.nodes, &toml.replacen("\naddresses", &format!("\nsnat = '{INSIDE}'\naddresses"), 1))?;
     cluster.wait_no_moves()?;
 

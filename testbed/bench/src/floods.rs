@@ -120,7 +120,7 @@ fn ike_proposal() -> String {
 
 fn on_pontoon(env: &TestEnv, traffic: Option<Traffic>, time: Duration) -> Result<Figures> {
     let world = World::new(env)?;
-    let _node = Pontoon::start(&world, &Gateway::with_suites(&ike_proposal(), ESP).toml())?;
+    let _node = Pontoon::start(&world, &Gateway { ike: vec![ike_proposal()], ..gateway() }.toml())?;
     on_gateway(&world, traffic, time)
 }
 

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use testbed_net::client::Tunnel;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::fault::Fault;
@@ -21,7 +20,7 @@ use super::nodes::PLACEMENT_ATTEMPTS;
 use super::options::{Options, names_of};
 use super::plot::{self, Panel, Series};
 use super::samples::Samples;
-use super::site::{DEFAULT_DPD, gateway};
+use super::site::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(1);
@@ -111,8 +110,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 fn measure(env: &TestEnv, options: &Options, runs: u32) -> Result<Samples> {
     let mut samples = Samples::new(&["program", "fault", "figure"]);
     baseline::alternate(options, runs.div_ceil(RUNS_PER_CLUSTER), |program| {
-        let mut cluster =
-            Cluster::start(env, ClusterSpec::default(), &Gateway { dpd: DEFAULT_DPD, ..gateway() }.toml())?;
+        let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
         for (_, (name, owner, fault)) in options.select(&KINDS) {
             let done = samples.values(&[program, name, GAP]).len() as u32;
             for number in done + 1..=runs.min(done + RUNS_PER_CLUSTER) {

@@ -6,13 +6,13 @@
 use std::time::{Duration, Instant};
 
 use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::ClusterSpec;
 use testbed_net::world::probe::EchoProbe;
 use testbed_support::outcome::{Context, Result};
 
 use super::options::{Options, names_of};
+use super::site::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -59,7 +59,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 /// Returns the longest silence in milliseconds, the lost datagrams, and 1 if the client has authenticated again.
 fn measure(env: &TestEnv, kind: Kind, nat: bool) -> Result<[f64; 3]> {
     let spec = ClusterSpec { nat, ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::own(env, spec, &Gateway::default().toml())?;
+    let mut fixture = ClusterFixture::own(env, spec, &gateway().toml())?;
     let edge =
         if kind == Kind::KillLeader { fixture.cluster.leader()? } else { fixture.cluster.follower()? };
     let old = fixture.connect_by_profile(edge)?;

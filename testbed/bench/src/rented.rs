@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use testbed_net::charon::Settings;
 use testbed_net::fixtures::cluster::ClusterFixture;
-use testbed_net::fixtures::single_node::Gateway;
 use testbed_net::fixtures::tunnels::Tunnels;
 use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::disk::DiskFault;
@@ -24,6 +23,7 @@ use super::alarms::Alarms;
 use super::iperf::Iperf;
 use super::options::{Options, names_of};
 use super::plot::{self, Panel, Series};
+use super::site::gateway;
 use super::table::{Cell, Table};
 
 const TUNNELS: usize = 6;
@@ -120,7 +120,7 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
     let members = matches!(condition, Condition::ThinLink(_)).then(|| nodes - 1);
     let spec =
         ClusterSpec { nodes, members, impairment_seed: has_delay.then_some(1), ..ClusterSpec::default() };
-    let mut fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let mut fixture = ClusterFixture::loaded(env, spec, &gateway(), &Settings::default())?;
     let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
     let cluster = &mut fixture.cluster;
     cluster.wait_rebalanced()?;

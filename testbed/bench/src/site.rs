@@ -16,9 +16,9 @@ use crate::table::{Cell, quantile, sorted};
 /// The default of `dpd` in `gateway.toml`.
 pub const DEFAULT_DPD: &str = "30s";
 
-/// Returns the gateway configuration of all benchmarks.
+/// Returns the gateway configuration of all benchmarks, which has the product's defaults.
 pub fn gateway() -> Gateway {
-    Gateway { ike: vec![IKE.to_owned()], esp: vec![ESP.to_owned()], ..Gateway::default() }
+    Gateway { dpd: DEFAULT_DPD, ..Gateway::with_suites("modern", "modern") }
 }
 
 /// A lone pontoon or strongSwan. Fields drop in order: the daemon before its namespaces.

@@ -48,7 +48,7 @@ impl Ca {
     pub fn root_with(name: &str, customize: impl FnOnce(&mut CertificateParams)) -> Ca {
         let (mut params, key) = (ca_params(name), generate(Key::P256));
         customize(&mut params);
-        let certificate = params.self_signed(&key).expect("a root").pem();
+        let certificate = pem("CERTIFICATE", params.self_signed(&key).expect("a root").der());
         Ca { issuer: Issuer::new(params, key), certificate }
     }
 
@@ -56,7 +56,8 @@ impl Ca {
     pub fn intermediate(&self, name: &str, customize: impl FnOnce(&mut CertificateParams)) -> Ca {
         let (mut params, key) = (ca_params(name), generate(Key::P384));
         customize(&mut params);
-        let certificate = params.signed_by(&key, &self.issuer).expect("an intermediate CA").pem();
+        let certificate =
+            pem("CERTIFICATE", params.signed_by(&key, &self.issuer).expect("an intermediate CA").der());
         Ca { issuer: Issuer::new(params, key), certificate }
     }
 
@@ -77,8 +78,9 @@ impl Ca {
         let mut params = params_for(common_name);
         params.subject_alt_names = names.iter().map(|name| subject_alt_name(name)).collect();
         customize(&mut params);
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        Issued { certificate, key: key.serialize_pem() }
+        let certificate =
+            pem("CERTIFICATE", params.signed_by(&key, &self.issuer).expect("a certificate").der());
+        Issued { certificate, key: pem("PRIVATE KEY", key.serialized_der()) }
     }
 
     /// Like `issue`, with a serial number that a CRL can list.
@@ -209,4 +211,8 @@ fn generate(key: Key) -> KeyPair {
         Key::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
     };
     made.expect("a key")
+}
+
+fn pem(label: &str, der: &[u8]) -> String {
+    String::from_utf8_lossy(crypto::container::pem(label, der).as_bytes()).into_owned()
 }

@@ -144,10 +144,13 @@ impl Pontoon {
             false => self.machine.namespace.command(&program),
         };
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
-        let filter = if measured().is_some() { "info" } else { LOG_FILTER };
-        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter).env("PONTOON_LOG_RESERVE_MIB", "0");
-        // The check of I2 needs the last lines of a killed node.
-        command.env("PONTOON_LOG_DIRECT", "1");
+        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", "info");
+        // Benchmarks keep the defaults.
+        if measured().is_none() {
+            command.env("RUST_LOG", LOG_FILTER).env("PONTOON_LOG_RESERVE_MIB", "0");
+            // The check of I2 needs the last lines of a killed node.
+            command.env("PONTOON_LOG_DIRECT", "1");
+        }
         if let Some(variable) = self.build.variable() {
             if !ipsec::tiny::COMPILED_IN {
                 return Err(Stop::Skipped(format!(
