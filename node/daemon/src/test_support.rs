@@ -28,7 +28,7 @@ use crate::cluster::mesh;
 use crate::cluster::rpc::tests::TestNetwork;
 use crate::daemon::node::Node;
 use crate::segment::NodeContext;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 const NODE_TOML: &str = include_str!("../../dist/node.toml");
 

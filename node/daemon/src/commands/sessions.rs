@@ -21,7 +21,7 @@ use crate::history::session::merge_all;
 use crate::history::{History, PAGE_MAX, gaps, port_blocks};
 use crate::proto::{SessionBytes, SessionPosition, SessionRecord, SessionsRequest, SessionsResponse};
 use crate::runtime::actor;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::{Message, NodeContext};
 use crate::tasks::metering;
 

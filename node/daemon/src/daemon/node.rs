@@ -38,7 +38,7 @@ use crate::failover::replay_checkpoint::ReplayCheckpoints;
 use crate::history::{self, History};
 use crate::radius::RadiusClient;
 use crate::runtime::actor;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::{NodeContext, dispatch};
 use crate::tasks;
 

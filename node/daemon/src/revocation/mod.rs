@@ -49,7 +49,7 @@ use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::segment::Message;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 /// Interval for checking whether work is due.
 const TICK: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use raft::state::State;
 use tokio::sync::oneshot;
 
 use super::Message;
-use super::supervisor::Mailboxes;
+use super::mailboxes::Mailboxes;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::proto::{ActivityRequest, ActivityResponse};

@@ -16,7 +16,7 @@ use raft::state::BlockRequest;
 
 use crate::failover::placement::own::INTAKE_SEGMENTS;
 use crate::segment::Message;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 /// Runs until the workers stop, which ends the process.
 pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe, has_own_addresses: bool) {

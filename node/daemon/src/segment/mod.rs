@@ -52,6 +52,7 @@ pub(crate) mod half_open_sync;
 mod inherited;
 mod installed;
 pub(crate) mod lookup;
+pub(crate) mod mailboxes;
 mod message;
 mod message_log;
 pub(crate) mod migration;

@@ -13,7 +13,7 @@ use node_observe::Event;
 use raft::state::State;
 use raft::transport::LinkError;
 
-use super::supervisor::Mailboxes;
+use super::mailboxes::Mailboxes;
 use super::view::sas_of;
 use super::{Message, NodeContext};
 use crate::cluster::method;

@@ -6,7 +6,7 @@ use raft::Applied;
 use raft::state::{Draining, Member, NodeId, State, Touched};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::supervisor::Mailboxes;
+use super::mailboxes::Mailboxes;
 use super::{Message, NodeContext};
 use crate::cluster::method;
 use crate::cluster::stranded::is_stranded;

@@ -11,11 +11,9 @@
 //! the node finds a segment's actor through `Mailboxes`, whose entries change only here.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwapOption;
 use ipsec::record::Guard;
 use ipsec::types::{Epoch, Incarnation, Millis, Segment};
 use node_datapath::{DatapathHandle, WorkerCommand};
@@ -25,14 +23,14 @@ use raft::Applied;
 use raft::state::{Assign, Cause, Command, Grant, NodeId, Touched};
 use raft::task::SpawnBoxed;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{Notify, broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::task::{Id, JoinSet};
 
 use crate::runtime::actor::Mailbox;
 use crate::runtime::notifications::next_applied;
 use crate::segment::inherited::Inherited;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::migration::wire::Part;
-use crate::segment::restarts::Restarts;
 use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
 
 /// Delay before retrying a reassignment that was rejected or whose outcome is unknown.
@@ -40,115 +38,6 @@ const REASSIGN_RETRY: Duration = Duration::from_millis(200);
 
 /// Spacing of the starts of actors, for each IKE SA that they load: several times the CPU time that it takes.
 const START_DELAY_PER_SA: Duration = Duration::from_micros(40);
-
-/// The mailboxes of the segment actors running on this node.
-#[derive(Clone)]
-pub struct Mailboxes(Arc<Table>);
-
-struct Table {
-    mailboxes: [ArcSwapOption<Mailbox<Message>>; Segment::COUNT],
-    leaving: [AtomicBool; Segment::COUNT],
-    restarting: [AtomicBool; Segment::COUNT],
-    address_moved: Notify,
-    holds_addresses: AtomicBool,
-    restarts: Restarts,
-}
-
-impl Default for Mailboxes {
-    fn default() -> Self {
-        let mailboxes = [const { ArcSwapOption::const_empty() }; Segment::COUNT];
-        let leaving = [const { AtomicBool::new(false) }; Segment::COUNT];
-        let (address_moved, holds_addresses) = (Notify::new(), AtomicBool::new(false));
-        Mailboxes(Arc::new(Table {
-            mailboxes,
-            leaving,
-            address_moved,
-            holds_addresses,
-            restarting: [const { AtomicBool::new(false) }; Segment::COUNT],
-            restarts: Restarts::default(),
-        }))
-    }
-}
-
-impl Mailboxes {
-    pub fn get(&self, segment: Segment) -> Option<Mailbox<Message>> {
-        self.0.mailboxes[usize::from(segment.0)].load().as_deref().cloned()
-    }
-
-    /// Returns whether the segment is closed here for a move that has not completed.
-    pub fn is_leaving(&self, segment: Segment) -> bool {
-        self.0.leaving[usize::from(segment.0)].load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the segment's actor runs here, or waits for its restart. The service addresses and the node's
-    /// readiness depend on this, so that one failing segment does not stop the others.
-    pub fn holds(&self, segment: Segment) -> bool {
-        self.get(segment).is_some() || self.restarting(segment).load(Ordering::Relaxed)
-    }
-
-    fn restarting(&self, segment: Segment) -> &AtomicBool {
-        &self.0.restarting[usize::from(segment.0)]
-    }
-
-    fn end_restart(&self, segment: Segment) {
-        if self.restarting(segment).swap(false, Ordering::Relaxed) && segment == Segment(0) {
-            self.0.address_moved.notify_one();
-        }
-    }
-
-    fn set_leaving(&self, segment: Segment, leaving: bool) {
-        if leaving {
-            self.end_restart(segment);
-        }
-        self.0.leaving[usize::from(segment.0)].store(leaving, Ordering::Relaxed);
-    }
-
-    /// Returns the segments whose actors keep failing here.
-    pub fn failing(&self) -> Vec<Segment> {
-        self.0.restarts.failing(Instant::now())
-    }
-
-    /// Makes the next restart of the segment's actor wait for as long as possible.
-    #[cfg(test)]
-    pub(super) fn record_many_failures(&self, segment: Segment) {
-        for _ in 0..20 {
-            self.0.restarts.record_failure(segment, Instant::now());
-        }
-    }
-
-    /// Returns the number of segments served here.
-    pub fn served(&self) -> usize {
-        self.0.mailboxes.iter().filter(|route| route.load().is_some()).count()
-    }
-
-    /// Waits until this node starts or stops serving segment 0, which carries the service addresses. Supports one
-    /// waiter.
-    pub async fn address_moved(&self) {
-        self.0.address_moved.notified().await;
-    }
-
-    /// Returns whether this node has announced the service addresses to its neighbours. Lags slightly behind segment 0.
-    pub fn holds_addresses(&self) -> bool {
-        self.0.holds_addresses.load(Ordering::Relaxed)
-    }
-
-    pub fn set_holds_addresses(&self, holds: bool) {
-        self.0.holds_addresses.store(holds, Ordering::Relaxed);
-    }
-
-    fn set(&self, segment: Segment, mailbox: Option<Mailbox<Message>>) {
-        self.0.mailboxes[usize::from(segment.0)].store(mailbox.map(Arc::new));
-        if segment == Segment(0) {
-            self.0.address_moved.notify_one();
-        }
-    }
-}
-
-impl std::fmt::Debug for Mailboxes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mailboxes({} served)", self.served())
-    }
-}
 
 /// A request from a planned move (`migration`).
 #[derive(Debug)]
@@ -401,7 +290,7 @@ impl Supervisor {
         if self.running.get(&segment) != Some(&epoch) && !failed_to_close {
             return;
         }
-        let delay = self.mailboxes.0.restarts.record_failure(segment, Instant::now());
+        let delay = self.mailboxes.record_failure(segment);
         tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), ?delay, "segment actor exited unexpectedly");
         self.context.observe.metrics().actor_restarts.inc();
         self.mailboxes.restarting(segment).store(!failed_to_close, Ordering::Relaxed);

@@ -21,8 +21,8 @@ use crate::failover::placement::{self, LeaderView};
 use crate::proto::LoadRequest;
 use crate::runtime::{actor, ticker};
 use crate::segment::NodeContext;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::migration::{self, CountLock};
-use crate::segment::supervisor::Mailboxes;
 
 /// Interval between samples of the counters, and between the leader's checks. Ticks that a stall misses are not made
 /// up for, since windows and observation times are counted in ticks.

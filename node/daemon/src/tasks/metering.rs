@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipsec::types::{Segment, Spi};
 
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::{Message, NodeContext};
 
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -15,7 +15,7 @@ use crate::cluster::replication::ReplicaStats;
 use crate::cluster::stats::{ChildCounters, LeaseStats, NodeStats, StatsRequest, bitmap, role_number};
 use crate::failover::monitor::OwnStatus;
 use crate::segment::NodeContext;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 /// Interval between checks of the applied index.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);

@@ -30,7 +30,7 @@ use crate::cluster::drain;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 use crate::snat::SourceNat;
 use crate::tasks::dynamic_routes;
 use crate::tasks::health::{firewall, sources};

@@ -39,7 +39,7 @@ use self::session::{Poll, Session};
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::method;
 use crate::daemon::Daemon;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 /// Maximum number of concurrent captures.
 const CAPTURES_MAX: usize = 4;

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::attribution::Undecided;
 use super::{ip, keys};
 use crate::segment::Message;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 /// A session ends after this long without a poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);

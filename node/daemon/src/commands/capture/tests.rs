@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::ip;
 use super::session::Session;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 use crate::segment::tests::established;
 
 const NAT: &str = "198.51.100.9";

@@ -37,7 +37,7 @@ use crate::cluster::time::ClusterClock;
 use crate::failover::monitor::PeerMonitor;
 use crate::overview::Overview;
 use crate::radius::RadiusClient;
-use crate::segment::supervisor::Mailboxes;
+use crate::segment::mailboxes::Mailboxes;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
