@@ -14,6 +14,7 @@ mod advertise;
 mod api_listener;
 mod containers;
 pub mod crl_cache;
+pub mod crl_files;
 pub mod crl_points;
 pub mod diagnostic;
 mod diff;

@@ -55,6 +55,6 @@ pub(crate) fn inherit_tolerated(next: &Gateway, previous: &Gateway) {
     }
 }
 
-fn trusted_cas(gateway: &Gateway) -> impl Iterator<Item = &Certificate> {
+pub(crate) fn trusted_cas(gateway: &Gateway) -> impl Iterator<Item = &Certificate> {
     gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store()).flat_map(|it| it.certificates())
 }

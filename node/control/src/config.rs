@@ -7,6 +7,7 @@ use crypto::certificate::PathRules;
 use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::{Exit, UserError};
+use node_config::crl_files::{self, CrlRemoval};
 use node_config::{GatewaySource, rejection_error};
 use node_observe::Event;
 use raft_base::blocking::run_blocking;
@@ -128,9 +129,11 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let Change { previous, changes, gateway, .. } =
-            Change::new(self, with_path_rules(self, source.into())).await?;
-        let api::ConfigPreview { impact, conflicts, notices } = self.config_preview(gateway.clone()).await?;
+        let Change { previous, changes, gateway, crl_conflicts, .. } =
+            Change::new(self, with_path_rules(self, source.into()), CrlRemoval::Allowed).await?;
+        let api::ConfigPreview { impact, mut conflicts, notices } =
+            self.config_preview(gateway.clone()).await?;
+        conflicts.extend(crl_conflicts);
         let access = self.access_changes(gateway).await?;
         Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts, notices })
     }
@@ -142,7 +145,7 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         let caught_up = self.catch_up().await;
         let mut source = with_path_rules(self, source.into());
         radius_restrictions::mark(&mut source);
-        let change = Change::new(self, source.clone()).await?;
+        let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
         source.unmark_unused_path_rules(&change.gateway);
@@ -164,7 +167,7 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let call::ConfigRollback { revision } = call;
         self.catch_up().await?;
         let target = self.config_source(Some(revision))?;
-        let change = Change::new(self, target.source.clone()).await?;
+        let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
         change.commit(self, |_| self.config_apply(target.source, None, None, None)).await
     }
 }
@@ -186,11 +189,17 @@ struct Change {
     current: Arc<GatewaySource>,
     changes: Vec<api::ConfigChange>,
     gateway: Arc<Gateway>,
+    /// Describes the revocations that the change would undo.
+    crl_conflicts: Vec<String>,
 }
 
 impl Change {
     /// The CLI has already validated `source`, but the daemon does not trust clients with what it replicates.
-    async fn new<B: ConfigStore>(backend: &B, source: GatewaySource) -> ControlResult<Change> {
+    async fn new<B: ConfigStore>(
+        backend: &B,
+        source: GatewaySource,
+        removal: CrlRemoval,
+    ) -> ControlResult<Change> {
         let (previous, current) = match backend.config_source(None) {
             Ok(current) => (current.about.revision, Arc::new(current.source)),
             Err(user_error) if user_error.exit == Exit::NotFound => (0, Arc::default()),
@@ -216,7 +225,10 @@ impl Change {
             };
             changes = blocking(trace).await?;
         }
-        Ok(Change { previous, current, changes, gateway: Arc::new(gateway) })
+        let gateway = Arc::new(gateway);
+        let (old, new) = (current.clone(), gateway.clone());
+        let crl_conflicts = blocking(move || crl_files::conflicts(&old, &new, removal)).await?;
+        Ok(Change { previous, current, changes, gateway, crl_conflicts })
     }
 
     /// Returns true if `source` is the current revision or its export. The comparison includes the marks that decide
@@ -235,7 +247,7 @@ impl Change {
         backend: &B,
         commit: impl FnOnce(Option<Gateway>) -> F,
     ) -> ControlResult<api::ConfigApplied> {
-        let Change { previous, current, changes, gateway } = self;
+        let Change { previous, current, changes, gateway, crl_conflicts } = self;
         let is_new_dialect = previous > 0 && current.dialect() < gateway.dialect;
         let mut notices = radius_restrictions::review(backend, current, &gateway).await?;
         if is_new_dialect {
@@ -251,9 +263,10 @@ impl Change {
                  docs/operate/upgrades.md"
             ));
         }
-        let api::ConfigPreview { impact, conflicts, notices: of_paths } =
+        let api::ConfigPreview { impact, mut conflicts, notices: of_paths } =
             backend.config_preview(gateway.clone()).await?;
         notices.extend(of_paths);
+        conflicts.extend(crl_conflicts);
         if !conflicts.is_empty() {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));

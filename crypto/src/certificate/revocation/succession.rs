@@ -7,8 +7,8 @@
 //! A wrong date that has passed on arrival looks like a CA that has restarted its numbering. So where dates and numbers
 //! disagree, both CRLs are kept too.
 
-use super::RevocationList;
 use super::delta::value;
+use super::{IssuerId, RevocationList, Revocations};
 use crate::certificate::CLOCK_SKEW_S;
 
 impl RevocationList {
@@ -79,5 +79,17 @@ impl RevocationList {
 
     fn includes(&self, other: &RevocationList) -> bool {
         other.serials.iter().all(|serial| self.contains(serial))
+    }
+}
+
+impl Revocations {
+    /// Returns whether `next` lacks a revocation of `ca` and has no later CRL that explains it. A later CRL may omit
+    /// certificates that have expired or were on hold.
+    pub fn is_undone_by(&self, next: &Revocations, ca: IssuerId) -> bool {
+        let offered = next.lists_of(ca);
+        self.lists_of(ca).iter().any(|old| {
+            let has_successor = offered.iter().any(|new| old.is_same_series(new) && !old.blocks(new));
+            !has_successor && old.serials.iter().any(|it| self.is_revoked(ca, it) && !next.is_revoked(ca, it))
+        })
     }
 }

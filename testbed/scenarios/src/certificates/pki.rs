@@ -75,6 +75,9 @@ fn life_cycle(env: &TestEnv) -> Result {
         cluster.node(third).apply(&gateway_toml(&dir, key, "relaxed"))?;
         expect_login_refused(&client, cluster.node(third), REFUSED).context("after config apply")?;
     }
+    let with_crl = gateway_toml(&dir, &format!("{key}\ncrl = \"{dir}/ca.crl\""), "relaxed");
+    cluster.node(third).apply(&with_crl)?;
+    expect_exit(cluster.node(third), &["config", "rollback", "1"], USAGE, "would undo a revocation")?;
     let listed = cluster.node(third).json(&["pki", "list"])?;
     let all = listed["certificates"].as_array().context("a list")?;
     let revoked = all.iter().filter(|it| it["state"] == "revoked").count();
