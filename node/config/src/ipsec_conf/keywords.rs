@@ -24,13 +24,15 @@ pub enum Kind {
 enum Handling {
     /// Translated. If any values are listed, no other is valid.
     Read(&'static [&'static str]),
+    /// Translated if the value is one of those listed. Any other is ignored with a warning, as in earlier releases.
+    Lenient(&'static [&'static str], &'static str),
     /// Ignored, with a warning that gives the reason, unless the value is one of those listed.
     Ignored(&'static [&'static str], &'static str),
     /// Refused, unless the value is one of those listed.
     Refused(&'static [&'static str], &'static str),
 }
 
-use Handling::{Ignored, Read, Refused};
+use Handling::{Ignored, Lenient, Read, Refused};
 
 const ANY: Handling = Read(&[]);
 const FLAG: Handling = Read(&["yes", "no"]);
@@ -91,7 +93,7 @@ const CONN: Table = &[
     ("leftdns", Ignored(&[], "the gateway does not request name servers")),
     ("*firewall *hostaccess *updown", Ignored(&["no"], SCRIPT)),
     ("compress", Ignored(&["no"], "packets are not compressed")),
-    ("forceencaps", FLAG),
+    ("forceencaps", Lenient(&["yes", "no"], "write forceencaps=yes to encapsulate ESP in UDP without a NAT")),
     ("mobike", Ignored(&["yes"], "MOBIKE is always enabled")),
     ("fragmentation", Ignored(&["yes", "force"], "long IKE messages are always fragmented if the peer supports it")),
     ("ikedscp", Ignored(&["000000"], "IKE packets carry no DSCP")),
@@ -212,11 +214,13 @@ pub fn check<'a>(kind: Kind, section: &Resolved<'a>, notes: &Notes) -> Vec<&'a S
                 let text = format!("{text:?} is not a valid value for {keyword}");
                 notes.error(Code::Value, span, text).help(valid.join(", "));
             }
-            Some(Ignored(quiet, why)) if !is_in(quiet) => notes.ignored(span, keyword).help(*why),
+            Some(Ignored(quiet, why) | Lenient(quiet, why)) if !is_in(quiet) => {
+                notes.ignored(span, keyword).help(*why)
+            }
             Some(Refused(quiet, why)) if !is_in(quiet) => {
                 notes.unsupported(span, &format!("{keyword}={}", text.escape_debug())).help(*why);
             }
-            Some(Read(_)) if !is_default && !MODIFIERS.split(' ').any(|it| it == *name) => {
+            Some(Read(_) | Lenient(..)) if !is_default && !MODIFIERS.split(' ').any(|it| it == *name) => {
                 expected.push(setting)
             }
             _ => {}

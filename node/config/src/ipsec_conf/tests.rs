@@ -111,10 +111,15 @@ fn settings_are_translated() {
 fn forceencaps_becomes_encap() {
     let dir = tempfile::tempdir().unwrap();
     crate::testing::write(dir.path(), &[("ipsec.secrets", SECRETS)]);
-    for (word, is_set) in [("yes", true), ("no", false)] {
+    for (word, is_set, warns) in
+        [("yes", true, false), ("no", false, false), ("true", false, true), ("0", false, true)]
+    {
         let text = format!("{SITE} forceencaps={word}\n");
         let loaded = load_on(&dir.path().join("ipsec.conf"), &text, Dialect::V5, &[], &[]);
         assert_eq!(loaded.source.toml.contains("encap = true"), is_set, "{}", loaded.source.toml);
+        let found = crate::testing::found(&loaded.report);
+        assert!(loaded.gateway.is_some(), "{word}: {found:?}");
+        assert_eq!(found.iter().any(|it| it.ends_with("forceencaps is ignored")), warns, "{word}: {found:?}");
     }
 }
 
