@@ -1,6 +1,7 @@
 //! The text of a strongSwan configuration with all its includes, in the form that a report may show, and the lexical
 //! rules that its formats share.
 
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ pub const INVALID: char = char::REPLACEMENT_CHARACTER;
 pub struct IncludeRules {
     pub files_max: usize,
     pub depth_max: usize,
-    /// Reports missing files and unreadable directories, and skips hidden directories as well as hidden files.
+    /// Reports missing files, makes an unreadable directory an error, and skips hidden directories as well as hidden files.
     pub is_strict: bool,
 }
 
@@ -68,7 +69,8 @@ impl Files {
         depth: usize,
         &IncludeRules { files_max, depth_max, is_strict }: &IncludeRules,
     ) -> Vec<PathBuf> {
-        let directory = glob::Pattern::escape(&from.parent().unwrap_or(Path::new("")).to_string_lossy());
+        let base = from.parent().unwrap_or(Path::new(""));
+        let directory = glob::Pattern::escape(&base.to_string_lossy());
         let whole = Path::new(&directory).join(pattern);
         let options =
             glob::MatchOptions { require_literal_leading_dot: is_strict, ..glob::MatchOptions::new() };
@@ -79,13 +81,23 @@ impl Files {
         // A wildcard that matched a leading dot would load an editor's backup files.
         let is_hidden = |it: &Path| it.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
         let mut paths = Vec::new();
+        let mut failure = None;
         for entry in found.into_iter().flatten() {
             match entry {
                 _ if paths.len() > files_max => break,
                 Ok(path) if !path.is_dir() && (is_hidden(&whole) || !is_hidden(&path)) => paths.push(path),
                 Err(why) if is_strict => _ = self.notes.error(Code::File, at, why.to_string()),
-                _ => {}
+                Err(why) => failure = Some(why.to_string()),
+                Ok(_) => {}
             }
+        }
+        if !is_strict && paths.is_empty() && failure.is_none() {
+            // `glob` takes a path that it cannot reach for a missing one.
+            failure =
+                base.join(pattern).metadata().err().filter(|why| !is_absent(why)).map(|why| why.to_string());
+        }
+        if let Some(why) = failure {
+            self.notes.warning(Code::File, at, format!("included files are skipped: {why}"));
         }
         if is_strict && paths.is_empty() && !pattern.contains(['*', '?', '[']) {
             self.notes.warning(Code::File, at, "the included file does not exist");
@@ -124,6 +136,11 @@ impl Files {
         // Characters are hidden completely or not at all, so the text is still valid UTF-8.
         Report::joined(self.names, String::from_utf8_lossy(&self.shown).into_owned(), diagnostics)
     }
+}
+
+/// Returns whether `error` means that there is no such file or directory.
+pub fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Decodes UTF-16 with a byte order mark, or else UTF-8. Invalid bytes become `INVALID`.

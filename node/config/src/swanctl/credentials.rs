@@ -14,7 +14,9 @@ use crypto::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 use ipsec::policy::Identity;
 
 use super::grammar::Section;
-use crate::diagnostic::{InvalidValue, invalid};
+use crate::diagnostic::{Code, InvalidValue, invalid};
+use crate::files::is_absent;
+use crate::notes::Notes;
 use crate::source::{CRL_LEN_MAX, FILE_LEN_MAX, read_bounded};
 
 /// Maximum number of certificates in a chain built from the CA directory.
@@ -106,6 +108,20 @@ impl CredentialDirs {
             self.named_keys.insert(CredentialDirs::resolve(folder, &file.text), passphrase);
         }
         self
+    }
+
+    /// Warns about each directory that exists but cannot be listed, and so counts as empty.
+    pub fn report_unreadable(&self, notes: &Notes) {
+        let Layout { certificates, authorities, crls, ocsp_signers, public_keys, keys } = self.layout;
+        let folders = [certificates, authorities, crls, ocsp_signers].into_iter().chain(public_keys);
+        for folder in folders.chain(keys.iter().copied()) {
+            // The dot also tests the permission to reach the files.
+            if let Err(why) = fs::read_dir(self.base.join(folder).join("."))
+                && !is_absent(&why)
+            {
+                notes.warning(Code::File, &(0..0), format!("the files in {folder} are skipped: {why}"));
+            }
+        }
     }
 
     /// Resolves a file name as swanctl does: a relative path is relative to `folder`.

@@ -65,6 +65,7 @@ pub(super) fn translate(
     if matches!(format, Format::Swanctl) || !diagnostics.iter().any(Diagnostic::is_error) {
         check_not_empty(&whole, &files, dialect, &notes);
     }
+    folders.report_unreadable(&notes);
     let daemon = DaemonSettings::find(base, &mut files);
     let ((of_keys, accepted), written) = in_parallel(
         || keys::check(&whole, format),

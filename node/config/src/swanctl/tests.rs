@@ -412,6 +412,22 @@ authorities {
 }
 
 #[test]
+fn unreadable_directories_get_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    // Unlike a missing permission, a link to itself also stops root.
+    for name in ["x509crl", "conf.d"] {
+        std::os::unix::fs::symlink(name, dir.path().join(name)).unwrap();
+    }
+    let text = format!("{SITE}include conf.d/*.conf\ninclude absent/*.conf\n");
+    let loaded = loaded_in(dir.path(), &[("swanctl.conf", text.as_str())]);
+    let messages = found(&loaded.report);
+    assert!(loaded.gateway.is_some(), "{messages:?}");
+    for expected in ["the files in x509crl are skipped", "included files are skipped"] {
+        assert_eq!(messages.iter().filter(|it| it.contains(expected)).count(), 1, "{messages:?}");
+    }
+}
+
+#[test]
 fn security_relevant_settings_are_never_ignored() {
     for (from, to, expected) in [
         ("version = 2", "version = 1", "22:17 not-built: version is not supported"),

@@ -93,8 +93,8 @@ impl Writer<'_> {
     pub(super) fn daemon(&mut self, daemon: &DaemonSettings, connections: &Section) {
         let mut methods = remote_sides(connections).filter_map(|side| side.value("auth"));
         let radius = methods.find(|auth| method(Some(auth)) == "eap-radius");
-        for Diagnostic { code, span, text, .. } in &daemon.problems {
-            let report = if radius.is_some() { Notes::error } else { Notes::warning };
+        for problem @ Diagnostic { code, span, text, .. } in &daemon.problems {
+            let report = if radius.is_some() && problem.is_error() { Notes::error } else { Notes::warning };
             report(self.notes, *code, span, text).help("settings in strongswan.conf may be missed");
         }
         for (path, is_flag) in RESTRICTIONS {
