@@ -24,6 +24,13 @@ pub fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
+/// Returns the port of a URL if it is not a number up to 65535. The parsers then use the default port.
+pub fn invalid_port(url: &str) -> Option<&str> {
+    let server = url.split_once("://")?.1.split(['/', '?', '#']).next()?;
+    let (_, port) = server.rsplit(']').next()?.rsplit_once(':')?;
+    (!port.is_empty() && port.parse::<u16>().is_err()).then_some(port)
+}
+
 impl HttpUrl {
     /// Parses a URL. The error holds the problem and a hint.
     pub fn parse(text: &str) -> Result<HttpUrl, InvalidValue> {
@@ -105,6 +112,16 @@ pub fn percent_decoded(text: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invalid_port_is_found() {
+        for url in ["http://a/b:c", "http://a:8080?b", "http://a:/", "ldap://[2001:db8::a]/cn=x"] {
+            assert_eq!(invalid_port(url), None, "{url}");
+        }
+        for url in ["http://a:80800", "ldap://[2001:db8::a]:80800/cn=x"] {
+            assert_eq!(invalid_port(url), Some("80800"), "{url}");
+        }
+    }
 
     #[test]
     fn ldap_url_names_one_entry() {

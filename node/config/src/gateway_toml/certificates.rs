@@ -170,7 +170,9 @@ impl<'a> Compiler<'a> {
                 true => LdapUrl::parse(&at.value).map(drop),
                 false => self.check_http_url(&at.value),
             };
-            return self.notes.valid(&at.span, fetched).map(|()| at.value.clone());
+            self.notes.valid(&at.span, fetched)?;
+            self.check_url_port(at);
+            return Some(at.value.clone());
         }
         let needs_v3 = |list: &RevocationList| !list.is_version_1() && !list.is_readable_by_webpki();
         match RevocationList::parse_all(self.file(at)?.as_bytes(), authorities) {

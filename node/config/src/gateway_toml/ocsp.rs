@@ -4,9 +4,9 @@ use crypto::certificate::{Certificate, IssuerId, Responders, RevocationSources};
 
 use super::Compiler;
 use crate::diagnostic::{Code, InvalidValue, invalid};
-use crate::model::values;
+use crate::model::{Located, values};
 use crate::reader::Reader;
-use crate::url::HttpUrl;
+use crate::url::{HttpUrl, invalid_port};
 
 /// The most responders of one CA that are tried.
 const URLS_MAX: usize = 4;
@@ -59,10 +59,19 @@ impl<'a> Compiler<'a> {
         Ok(())
     }
 
+    /// Warns about an invalid port. It is no error, because a stored revision may work with the default port.
+    pub(super) fn check_url_port(&self, url: &Located<String>) {
+        if let Some(port) = invalid_port(&url.value) {
+            let text = format!("{port:?} is not a valid port, so the default port is used");
+            self.notes.advice(&url.span, text).help("write a port up to 65535, or none");
+        }
+    }
+
     pub(super) fn ocsp(&self, authority: &mut Reader<'a>) -> Option<Ocsp> {
         let mut table = self.is_v2().then(|| authority.table("ocsp")).flatten()?;
         let url = |text: &str| self.check_http_url(text).map(|()| text.to_owned());
         let urls = table.list("url", url).unwrap_or_default();
+        urls.iter().for_each(|url| self.check_url_port(url));
         if let Some(excess) = urls.get(URLS_MAX) {
             let help = format!("at most {URLS_MAX} for each CA");
             self.notes.error(Code::Value, &excess.span, "too many OCSP responders").help(help);

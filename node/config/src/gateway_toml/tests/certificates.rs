@@ -192,6 +192,11 @@ fn crls_come_from_files_and_urls() {
         ("crl = \"other.crl\"", "", "6:7 file: the CRL is from another CA"),
         ("crl = \"gw.key\"", "", "6:7 file: it contains no valid CRL (PEM or DER)"),
         ("crl = \"old.crl\"", "", "6:7 expired: the CRL expired on 2026-05-31"),
+        (
+            "crl = \"http://a:80800/b\"",
+            "",
+            "6:7 advice: \"80800\" is not a valid port, so the default port is used",
+        ),
         ("crl = \"gone.crl\"", "", "6:7 file: the file \"gone.crl\" was not supplied"),
         ("crl = [\"corp.crl\", \"https://a/b\"]", "", "6:20 value: \"https://a/b\" cannot be fetched"),
         ("", ", revocation = \"strict\"", no_crl),
