@@ -249,7 +249,10 @@ fn revoke(
     }
     chosen.retain(|it| it.revoked_at.is_none());
     let at = now_s();
-    if superseded && let Some(newest) = chosen.pop() {
+    if superseded
+        && let Some(newest) = chosen.pop()
+        && chosen.iter().any(|it| it.expires_at >= at)
+    {
         check_supersedes(&newest, at)?;
     }
     chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
@@ -269,12 +272,18 @@ fn revoke(
     context.finish(&listed(store.source(), &chosen), text, rows)
 }
 
-/// Refuses to revoke the other certificates in favour of one that a wrong clock has made the newest.
+/// Refuses to revoke the other certificates in favour of one that has expired, or that a wrong clock has made the newest.
 fn check_supersedes(newest: &IssuedCertificate, now_s: u64) -> Result<(), UserError> {
+    let name = &newest.name;
+    if newest.expires_at < now_s {
+        let what = format!("the newest certificate of {name} has expired; nothing was revoked");
+        return Err(
+            UserError::failed(what).hint(format!("pontoon pki renew {name}, or revoke with --serial"))
+        );
+    }
     if !record::is_postdated(newest, now_s) {
         return Ok(());
     }
-    let name = &newest.name;
     Err(UserError::failed(format!(
         "the newest certificate of {name} is dated in the future; nothing was revoked"
     ))
@@ -310,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn postdated_certificate_supersedes_no_other() {
+    fn postdated_or_expired_certificate_supersedes_no_other() {
         let newest = IssuedCertificate {
             issuer: [7; 32],
             serial: vec![1],
@@ -323,5 +332,6 @@ mod tests {
         };
         assert!(check_supersedes(&newest, 8_999).is_ok());
         assert!(check_supersedes(&newest, 1_000).is_err());
+        assert!(check_supersedes(&newest, 10_001).is_err());
     }
 }
