@@ -19,7 +19,7 @@ use node_pki::files::{self, PUBLIC, SECRET};
 use node_profile::is_profile;
 
 use super::Context;
-use super::user::password;
+use super::user::{explain_unknown, password};
 
 /// The default time limit of the reply, which may wait for a new RSA key.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -75,7 +75,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
             without_certificate: args.without_certificate,
             always_on: args.always_on,
         };
-        context.slow_call(call, TIMEOUT)
+        context.slow_call(call, TIMEOUT).map_err(explain_unknown)
     };
     let given = args.password_file.as_deref().map(|file| password::text_from_file(file, &context.out));
     let mut reply = call(given.transpose()?)?;
@@ -84,10 +84,6 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
         if !typed.is_empty() {
             reply = call(Some(typed))?;
         }
-    }
-    if args.always_on && !reply.settings.always_on {
-        return Err(UserError::failed("the node runs an older release, which lacks --always-on")
-            .hint("restart or upgrade it"));
     }
     let done = write(reply, &args.user, path.as_deref(), context)?;
     for warning in &done.settings.warnings {

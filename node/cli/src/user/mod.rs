@@ -200,7 +200,7 @@ fn name_warning(name: &UserName) -> Option<String> {
 }
 
 /// Explains the error with which a daemon refuses a call or a field that it does not know.
-fn explain_unknown(error: UserError) -> UserError {
+pub(crate) fn explain_unknown(error: UserError) -> UserError {
     if error.what != "invalid request" {
         return error;
     }
