@@ -94,7 +94,9 @@ impl Writer<'_> {
         let mut methods = remote_sides(connections).filter_map(|side| side.value("auth"));
         let radius = methods.find(|auth| method(Some(auth)) == "eap-radius");
         for problem @ Diagnostic { code, span, text, .. } in &daemon.problems {
-            let report = if radius.is_some() && problem.is_error() { Notes::error } else { Notes::warning };
+            // Earlier releases accepted an include that cannot be listed.
+            let is_skipped_include = *code == Code::File && !problem.is_error();
+            let report = if radius.is_some() && !is_skipped_include { Notes::error } else { Notes::warning };
             report(self.notes, *code, span, text).help("settings in strongswan.conf may be missed");
         }
         for (path, is_flag) in RESTRICTIONS {
