@@ -69,7 +69,7 @@ pub(crate) fn established() -> IkeRecord {
 }
 
 /// Commits `record` as the segment's owner, and returns the owner's guard.
-async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
+pub(crate) async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
     let grant = cluster.state().segment(SEGMENT);
     let guard = Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
     let (spi, steps) = (record.spi, vec![Step::Establish(Box::new(record))]);

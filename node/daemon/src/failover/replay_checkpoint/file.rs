@@ -3,15 +3,20 @@
 //!
 //! Each line has an SPI and a sequence number, both in hex. Changes are appended, so the last line of an SPI counts,
 //! and zero removes its checkpoint. Once most lines are outdated, the file is rewritten and renamed into place.
+//!
+//! Each write starts with a line `until TIME`: no Child SA in the file has a later `established_at`. Earlier releases
+//! skip that line, and remove it with their first write.
 
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use ipsec::types::{ChildSpi, EspSeq};
+use ipsec::types::{ChildSpi, EspSeq, Millis};
 
 /// The file is rewritten when it has this many lines more than twice the number of checkpoints.
 const SPARE_LINES: usize = 4_096;
+
+const UNTIL: &str = "until ";
 
 /// Checkpoints in the format of the file.
 pub(super) struct Lines {
@@ -32,6 +37,12 @@ impl Lines {
             put(edge.0, edge.0.checked_ilog2().unwrap_or(0) / 4 + 1, b'\n');
         }
         Lines { text, count: checkpoints.len() }
+    }
+
+    /// Puts the `until` line first, where it also covers an incomplete write.
+    pub fn until(self, until: Millis) -> Lines {
+        let line = format!("{UNTIL}{:x}\n", until.0);
+        Lines { text: [line.into_bytes(), self.text].concat(), count: self.count + 1 }
     }
 }
 
@@ -80,9 +91,13 @@ impl Writer {
 }
 
 /// Reads a file, ignoring a missing one, invalid lines, and a last line that was not completed.
-pub(super) fn read(path: &Path) -> HashMap<ChildSpi, EspSeq> {
+/// Also returns its latest `until` time, which is unlimited for the checkpoints of an earlier release.
+pub(super) fn read(path: &Path) -> (HashMap<ChildSpi, EspSeq>, Millis) {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    text.split_inclusive('\n').filter_map(|line| parse(line.strip_suffix('\n')?)).collect()
+    let lines = || text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+    let until = lines().filter_map(|line| u64::from_str_radix(line.strip_prefix(UNTIL)?, 16).ok()).max();
+    let undated = if text.is_empty() { 0 } else { u64::MAX };
+    (lines().filter_map(parse).collect(), Millis(until.unwrap_or(undated)))
 }
 
 pub(crate) fn parse(line: &str) -> Option<(ChildSpi, EspSeq)> {

@@ -21,12 +21,14 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ipsec::types::{ChildSpi, EspSeq, Segment};
+use ipsec::types::{ChildSpi, EspSeq, Millis, Segment};
 use node_datapath::DatapathHandle;
+use raft::Cluster;
 use raft::state::{ClusterId, NodeId, State};
 
 use self::file::Lines;
 use self::table::{RECEIVED, Reader, Table};
+use crate::cluster::time::ClusterClock;
 
 /// Interval between writes while there is traffic.
 pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,6 +39,9 @@ const FILE: &str = "replay.marks";
 /// Datagrams of checkpoints that may be deferred. This holds every checkpoint of more than 300,000 Child SAs.
 const DEFERRED_MAX: usize = 4_096;
 
+/// Allowance for the clock of an owner whose checkpoint arrives before this node has applied the Child SA.
+const CLOCK_MARGIN_MS: u64 = 60_000;
+
 #[derive(Clone, Debug)]
 pub struct ReplayCheckpoints {
     path: Arc<PathBuf>,
@@ -44,6 +49,8 @@ pub struct ReplayCheckpoints {
     copy: Option<Arc<PathBuf>>,
     known: Arc<Mutex<Table>>,
     deferred: SyncSender<Vec<(ChildSpi, EspSeq)>>,
+    /// No loaded checkpoint belongs to a Child SA with a later `established_at`.
+    loaded_until: Millis,
 }
 
 impl ReplayCheckpoints {
@@ -62,17 +69,36 @@ impl ReplayCheckpoints {
     pub fn open(data_dir: &Path) -> ReplayCheckpoints {
         let (deferred, queue) = sync_channel(DEFERRED_MAX);
         let known = Arc::new(Mutex::new(Table::new(queue)));
-        let checkpoints =
-            ReplayCheckpoints { path: Arc::new(data_dir.join(FILE)), copy: None, known, deferred };
-        checkpoints.load(&checkpoints.path);
+        let path = Arc::new(data_dir.join(FILE));
+        let mut checkpoints =
+            ReplayCheckpoints { path: path.clone(), copy: None, known, deferred, loaded_until: Millis(0) };
+        checkpoints.load(&path);
         checkpoints
     }
 
     /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
-    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
+    pub fn with_copy_in(mut self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
         let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
         self.load(&copy);
         ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
+    }
+
+    /// Removes the loaded checkpoints of Child SAs that ended while this node was down. Such a checkpoint would block a
+    /// newer Child SA with the same SPI. Call it with a caught-up state, before checkpoints are used, sent or received.
+    pub fn remove_outdated(&self, state: &State) {
+        let sas = state.sas();
+        // A quick restart need not read any record.
+        if sas.newest_child() <= self.loaded_until {
+            return;
+        }
+        let mut table = self.lock();
+        for segment in Segment::all() {
+            for (spi, _) in table.of_segment(segment) {
+                if sas.find_child(spi).is_none_or(|(_, child)| child.established_at > self.loaded_until) {
+                    table.remove(spi);
+                }
+            }
+        }
     }
 
     /// Returns the highest sequence number that any process or owner is known to have received on a Child SA.
@@ -117,7 +143,7 @@ impl ReplayCheckpoints {
     }
 
     /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
-    pub async fn run_writer(self, worker: DatapathHandle) {
+    pub async fn run_writer(self, worker: DatapathHandle, cluster: Cluster, clock: ClusterClock) {
         let mut ticker = crate::runtime::aligned_ticker(WRITE_INTERVAL);
         let (mut files, mut failing) = (self.writers(), false);
         loop {
@@ -126,9 +152,10 @@ impl ReplayCheckpoints {
             if !self.lock().has_unwritten() && files.iter().all(file::Writer::is_current) {
                 continue;
             }
-            let checkpoints = self.clone();
+            let (checkpoints, cluster, utc) = (self.clone(), cluster.clone(), clock.utc());
+            let until = move || established_until(&cluster.state(), utc);
             // Even a small write can block for as long as the disk stalls.
-            let write = move || (checkpoints.write(&mut files).err(), files);
+            let write = move || (checkpoints.write(&mut files, until).err(), files);
             let Ok((error, writers)) = raft::blocking::run_blocking(write).await else { return };
             files = writers;
             if !std::mem::replace(&mut failing, error.is_some())
@@ -147,8 +174,10 @@ impl ReplayCheckpoints {
         );
     }
 
-    fn load(&self, path: &Path) {
-        self.merge(file::read(path).into_iter(), &[]);
+    fn load(&mut self, path: &Path) {
+        let (edges, until) = file::read(path);
+        self.loaded_until = self.loaded_until.max(until);
+        self.merge(edges.into_iter(), &[]);
     }
 
     fn merge(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
@@ -160,14 +189,22 @@ impl ReplayCheckpoints {
     }
 
     /// Brings the files up to date. A failure of one does not keep the other from being written.
-    fn write(&self, files: &mut [file::Writer]) -> Result<(), (std::io::Error, PathBuf)> {
+    /// Calls `until` after reading the checkpoints, so that it covers all their Child SAs.
+    fn write(
+        &self,
+        files: &mut [file::Writer],
+        until: impl Fn() -> Millis,
+    ) -> Result<(), (std::io::Error, PathBuf)> {
         let changed = self.lock().take_changed(Reader::File);
-        let (count, changed) = (self.lock().len(), Lines::of(&changed));
+        let has_changes = !changed.is_empty();
+        let changed = Lines::of(&changed).until(until());
+        let count = self.lock().len();
         let all = LazyCell::new(|| {
             Lines::of(&Vec::from_iter(Segment::all().flat_map(|segment| self.lock().of_segment(segment))))
+                .until(until())
         });
         let mut result = Ok(());
-        for file in files.iter_mut().filter(|file| changed.count > 0 || !file.is_current()) {
+        for file in files.iter_mut().filter(|file| has_changes || !file.is_current()) {
             result =
                 result.and(file.write(&changed, count, || &all).map_err(|error| (error, file.path.clone())));
         }
@@ -181,10 +218,18 @@ impl ReplayCheckpoints {
     }
 }
 
+/// Returns the latest `established_at` of a Child SA for which this node can have a checkpoint. It covers all of `state`
+/// whatever the clocks read, because a checkpoint that is removed by mistake would allow replays (I7).
+fn established_until(state: &State, utc: Millis) -> Millis {
+    state.sas().newest_child().max(utc).after(CLOCK_MARGIN_MS)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::golden;
+    use crate::segment::tests::{establish, established};
+    use crate::test_support::TestMember;
 
     const A: ChildSpi = ChildSpi(0x0a00_0001);
     const B: ChildSpi = ChildSpi(0x0a00_0002);
@@ -199,8 +244,8 @@ mod tests {
         let checkpoints = ReplayCheckpoints::open(dir.path());
         let mut files = checkpoints.writers();
         let mut write = || {
-            checkpoints.write(&mut files).unwrap();
-            std::fs::read_to_string(dir.path().join(FILE)).unwrap()
+            checkpoints.write(&mut files, Millis::default).unwrap();
+            std::fs::read_to_string(dir.path().join(FILE)).unwrap().replace("until 0\n", "")
         };
         raise(&checkpoints, A, 0x1_0000_0002);
         assert_eq!(write(), "0a000001 100000002\n");
@@ -212,9 +257,44 @@ mod tests {
 
         let next = ReplayCheckpoints::open(dir.path());
         assert_eq!((next.last(A), next.last(B)), (Some(EspSeq(0x1_0000_0002)), None));
-        next.write(&mut next.writers()).unwrap();
+        next.write(&mut next.writers(), Millis::default).unwrap();
         let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
-        assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
+        assert_eq!(text, "until 0\n0a000001 100000002\n", "kept although the Child SA is not installed");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn loaded_checkpoint_is_removed_only_for_a_newer_child_sa() {
+        let member = TestMember::serving().await;
+        let now = ClusterClock::default().utc();
+        let hour_ago = Millis(now.0 - 3_600_000);
+        let mut record = established();
+        record.established_at = now;
+        record.children[0].established_at = now;
+        let child = record.children[0].spi_in;
+        let before = member.cluster.state();
+        establish(&member.cluster, record).await;
+        let after = member.cluster.state();
+        let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let open =
+            || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
+        let is_kept = || {
+            let checkpoints = open();
+            checkpoints.remove_outdated(&after);
+            checkpoints.last(child).is_some()
+        };
+        for (case, state, utc, expected) in [
+            ("the writer's clock was behind", &after, hour_ago, true),
+            ("the writer had not applied the Child SA", &before, now, true),
+            ("the SPI was drawn again", &before, hour_ago, false),
+        ] {
+            let checkpoints = open();
+            raise(&checkpoints, child, 9);
+            checkpoints.write(&mut checkpoints.writers(), || established_until(state, utc)).unwrap();
+            assert_eq!(is_kept(), expected, "{case}");
+        }
+        std::fs::write(data.path().join(FILE), Lines::of(&[(child, EspSeq(9))]).text).unwrap();
+        assert!(is_kept(), "the file of an earlier release");
+        member.end().await;
     }
 
     #[test]
@@ -250,16 +330,16 @@ mod tests {
         let mut files = checkpoints.writers();
         for edge in 1..=100 {
             (0..100).for_each(|child| raise(&checkpoints, ChildSpi(B.0 + child), edge));
-            checkpoints.write(&mut files).unwrap();
+            checkpoints.write(&mut files, Millis::default).unwrap();
         }
         assert!(std::fs::read_to_string(&path).unwrap().lines().count() < 5_000);
         assert_eq!(ReplayCheckpoints::open(dir.path()).last(B), Some(EspSeq(100)));
 
         std::fs::remove_file(&path).unwrap();
         raise(&checkpoints, A, 1);
-        assert!(checkpoints.write(&mut files).is_err());
-        checkpoints.write(&mut files).unwrap();
-        assert_eq!(file::read(&path).len(), 101);
+        assert!(checkpoints.write(&mut files, Millis::default).is_err());
+        checkpoints.write(&mut files, Millis::default).unwrap();
+        assert_eq!(file::read(&path).0.len(), 101);
     }
 
     #[test]
@@ -269,7 +349,7 @@ mod tests {
             || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
         let checkpoints = open();
         raise(&checkpoints, A, 0x90);
-        checkpoints.write(&mut checkpoints.writers()).unwrap();
+        checkpoints.write(&mut checkpoints.writers(), Millis::default).unwrap();
         std::fs::write(data.path().join(FILE), "0a000001 5\n").unwrap();
         assert_eq!(open().last(A), Some(EspSeq(0x90)));
     }
