@@ -24,7 +24,7 @@ impl Daemon {
                             .get(cluster.node())
                             .is_some_and(|me| me.draining == Draining::No)
                     });
-                    is_undrained && self.readiness().await == Ready::Yes
+                    is_undrained && self.traffic_readiness().await == Ready::Yes
                 }
                 api::Condition::Quorum => match self.overview(StatsRequest::default()).await {
                     Ok(overview) => overview.leader().is_some(),
