@@ -13,6 +13,7 @@ use node_api::error::UserError;
 use node_control::{ControlResult, Handle, call};
 use raft::state::State;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::remote_owner;
 use crate::cluster::method;
@@ -26,6 +27,8 @@ use crate::segment::{Message, notices};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of requests for the missing children. Each waits a few seconds for the result.
 const ROUNDS_MAX: usize = 40;
+/// Time to wait for the IKE SA after the connection's segment has moved. A failure then causes no event here.
+const MOVED_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Handle<call::Initiate> for Daemon {
     async fn handle(&self, call::Initiate { connection }: call::Initiate) -> ControlResult<api::Initiated> {
@@ -36,6 +39,8 @@ impl Handle<call::Initiate> for Daemon {
             let owner = remote_owner(&state, segment, cluster.node())?;
             return self.forward(owner, call::Initiate { connection }).await;
         };
+        let epoch = state.segment(segment).epoch;
+        let mut moved_at: Option<Instant> = None;
         drop(state);
         let failed = |why: String| {
             UserError::failed(format!("cannot establish {connection}")).why(why).hint("pontoon events")
@@ -48,6 +53,10 @@ impl Handle<call::Initiate> for Daemon {
                 let state = cluster.state();
                 if let Some(record) = established_sa(&state, &connection, peer.as_ref()).cloned() {
                     break (state, record);
+                }
+                let has_moved = state.segment(segment).epoch != epoch;
+                if has_moved && moved_at.get_or_insert_with(Instant::now).elapsed() > MOVED_TIMEOUT {
+                    return Err(failed("its owner changed during the attempt".to_owned()));
                 }
                 if !std::mem::replace(&mut started, true) {
                     start(&mailbox, &connection).await?;
