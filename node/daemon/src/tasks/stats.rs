@@ -9,6 +9,7 @@ use raft::Cluster;
 use raft::blocking::{run_blocking, run_in_background};
 use raft::state::{RunningDigest, State};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::cluster::method;
 use crate::cluster::replication::ReplicaStats;
@@ -19,6 +20,9 @@ use crate::segment::mailboxes::Mailboxes;
 
 /// Interval between checks of the applied index.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
+
+/// The longest wait for the applied index. The caller's timeout does not cancel the handler.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The number of IKE SAs from which a digest may take long enough to delay packets.
 const BACKGROUND_DIGEST_FROM: usize = 2_000;
@@ -34,7 +38,8 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
         async move {
             // A configuration counts as applied only once it is active.
             let has = |state: &State| state.applied() >= wanted.applied && gateway.is_up_to_date(state);
-            while wanted.applied > 0 && !has(&cluster.state()) {
+            let deadline = Instant::now() + APPLY_TIMEOUT;
+            while wanted.applied > 0 && !has(&cluster.state()) && Instant::now() < deadline {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
             let mut figures = local_stats(&cluster, &worker, &mailboxes, peer_monitor.is_isolated(), &wanted);
