@@ -14,7 +14,7 @@ const DRAIN_DEADLINE_MS = 60000;
 const ACTIONS = {
   drain: {
     verb: "Drain",
-    effect: "Its tunnels move to the other nodes, and it serves none until it is undrained.",
+    effect: "Its tunnels move to the other nodes, and it serves none until it is undrained. Tunnels that cannot move are deleted.",
     async run(node) {
       const { segments, safe_to_stop: isSafe } = await call("drain", { node, deadline_ms: DRAIN_DEADLINE_MS });
       const advice = isSafe ? "The node can be stopped." : "Do not stop the node: the cluster would lose its quorum.";

@@ -15,7 +15,7 @@ listView("revisions", async ({ revision: wanted }) => {
       "tr",
       it === opened ? "open" : "",
       html("td", "", mayRead ? link("revisions", it === opened ? {} : { revision }, revision) : revision),
-      html("td", "", index === 0 && badge("ok", "in force")),
+      html("td", "", index === 0 && badge("ok", "newest")),
       html("td", "", time(it.applied_at)),
       html("td", "", it.node),
       html("td", "text", [it.rollback_of && `Copy of revision ${it.rollback_of}`, it.comment].filter(Boolean).join(": ") || NONE),
