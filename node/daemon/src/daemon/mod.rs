@@ -396,12 +396,13 @@ impl Daemon {
         }
         let control =
             control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;
-        self.spawn("control", control.serve(self.clone()));
         let (plain, api) = (self.config.http, self.config.api.as_ref().map(|api| api.address));
         if plain.or(api).is_some() {
             let http = Http::bind(plain, api).await.map_err(|error| error.user_error())?;
             self.spawn("http", http.serve(self.clone(), self.config.status_page));
         }
+        // Last, because it reports readiness to systemd.
+        self.spawn("control", control.serve(self.clone()));
         Ok(())
     }
 
