@@ -22,6 +22,7 @@ pub mod ruleset;
 
 use std::fmt;
 use std::io::{self, Read};
+use std::mem::MaybeUninit;
 use std::time::Duration;
 
 pub use credit::Credit;
@@ -385,14 +386,20 @@ impl Table {
         self.socket.send(&batch)?;
         let mut answer = vec![0; 64 * 1_024];
         loop {
-            let len = self.socket.read(&mut answer)?;
+            let len = match self.socket.read(&mut answer) {
+                // Many errors have overflowed the receive buffer, which still has the first ones.
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => continue,
+                read => read?,
+            };
             for (sequence, error) in errors(&answer[..len]) {
                 // Ignore late replies to an earlier commit that timed out.
                 if sequence.wrapping_sub(first) > last.wrapping_sub(first) {
                     continue;
                 }
                 if error != 0 {
-                    // After an error nothing more is acknowledged.
+                    // Each failed message has a reply. Unread ones could displace the next acknowledgement.
+                    let mut discarded = [MaybeUninit::uninit()];
+                    while self.socket.recv_with_flags(&mut discarded, libc::MSG_DONTWAIT).is_ok() {}
                     return Err(io::Error::from_raw_os_error(-error));
                 }
                 if sequence == last {

@@ -237,6 +237,17 @@ mod tests {
     use crate::nftables::Expression;
 
     #[test]
+    fn commit_succeeds_after_many_errors() {
+        crate::tests::in_namespace("commit_succeeds_after_many_errors", || {
+            let mut table = Table::persistent("test").unwrap();
+            table.replace(&[Change::Target { name: "present" }]).unwrap();
+            let error = table.commit(&vec![Change::Flush { chain: "absent" }; 2_000]).unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(libc::ENOENT));
+            table.commit(&[Change::Flush { chain: "present" }]).unwrap();
+        });
+    }
+
+    #[test]
     fn dump_is_repeated_after_a_transaction() {
         crate::tests::in_namespace("dump_is_repeated_after_a_transaction", || {
             const RULES: usize = 3_000;
