@@ -378,7 +378,8 @@ impl<C: Clock> EventLoop<C> {
 
     /// Executes queued commands. Returns whether more may be waiting, or `None` if the queue is closed.
     fn process_commands(&mut self, now: Millis) -> std::io::Result<Option<bool>> {
-        self.queues.woken.store(false, Ordering::SeqCst);
+        // A plain store would not be ordered before the reads of the queue, which could lose a wake-up.
+        self.queues.woken.swap(false, Ordering::AcqRel);
         for _ in 0..COMMANDS_PER_ITERATION {
             match self.queues.commands.try_recv() {
                 Ok(commands) => {
