@@ -89,7 +89,8 @@ pub fn candidates(
         let grant = state.segment(segment);
         let owner = grant.owner.map(|owner| owner.node).filter(|node| targets.contains(node))?;
         let report = load.report(owner).filter(|report| report.balances)?;
-        let is_pinned = grant.cause == Cause::Moved && utc.since(grant.since) < PINNED_MS;
+        // A grant is dated in the future if the clocks were set back after it.
+        let is_pinned = grant.cause == Cause::Moved && utc.0.abs_diff(grant.since.0) < PINNED_MS;
         Some(Candidate {
             segment,
             epoch: grant.epoch,

@@ -79,10 +79,15 @@ fn balancing_pauses_unless_all_owners_take_part() {
 fn manually_placed_and_unserved_segments_are_not_movable() {
     let (mut cluster, nodes, mut reports) = TestCluster::reporting();
     let (placed, unserved) = (cluster.lowest_of(nodes[1]), cluster.lowest_of(nodes[0]));
-    cluster.assign(placed, nodes[2], Cause::Moved, Millis(1_000));
+    cluster.assign(placed, nodes[2], Cause::Moved, Millis(HOUR_MS));
     cluster.settle();
     reports.values_mut().for_each(|report| report.served = bitmap(|segment| segment != unserved));
-    for (utc, expected) in [(HOUR_MS + 999, vec![placed, unserved]), (HOUR_MS + 1_000, vec![unserved])] {
+    for (utc, expected) in [
+        (0, vec![unserved]),
+        (HOUR_MS - 1, vec![placed, unserved]),
+        (2 * HOUR_MS - 1, vec![placed, unserved]),
+        (2 * HOUR_MS, vec![unserved]),
+    ] {
         let candidates = cluster.candidates(&reports, Millis(utc)).unwrap();
         let fixed: BTreeSet<Segment> =
             candidates.iter().filter(|it| !it.movable).map(|it| it.segment).collect();
