@@ -11,14 +11,15 @@
 //! final name is complete. Each piece is sealed to the file, its header, the piece number and a last-piece flag, so
 //! pieces cannot be moved, omitted or truncated. Snapshots are streamed; the encoded state is never held in memory.
 
+mod pieces;
+
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crypto::Secret;
 use crypto::hash::sha256;
 use crypto::rng::{OsRng, Rng};
 use ipsec::mutants::Mutant;
@@ -27,16 +28,12 @@ use prost::Message;
 
 use super::error::StoreError;
 use super::identity::Identity;
-use super::seal::{Keyring, Keys, OVERHEAD, encode_context};
+use super::seal::{Keyring, encode_context};
 use super::{LogId, Members};
 use crate::proto::store as pb;
 use crate::state::{SnapshotError, State};
+use pieces::{PieceReader, PieceWriter, Seal, damaged, read_header};
 
-const MAGIC: &[u8; 8] = b"pontoonS";
-const VERSION: u32 = 1;
-const HEADER_LEN_MAX: usize = 1 << 20;
-/// The number of state bytes in one piece.
-const PIECE_LEN: usize = 64 * 1024;
 /// The most bytes that are written without a flush. A flush of the log queues behind them on the same disk.
 const UNFLUSHED_LEN_MAX: usize = 1 << 20;
 const PREFIX: &str = "snap-";
@@ -314,15 +311,7 @@ impl SnapshotFile {
     pub fn reader(&self) -> Result<impl Read + use<>, StoreError> {
         let mut file = FileCursor { file: self.file.clone(), at: 0 };
         read_header(&mut file, &self.path)?;
-        Ok(PieceReader {
-            input: BufReader::new(file),
-            path: self.path.clone(),
-            seal: self.seal.clone(),
-            number: 0,
-            piece: Secret::default(),
-            at: 0,
-            ended: false,
-        })
+        Ok(PieceReader::new(file, self.path.clone(), self.seal.clone()))
     }
 
     /// Decodes the state. A failure to unseal is damage; data that unseals but does not decode is from another version.
@@ -352,67 +341,6 @@ impl SnapshotFile {
 fn file_name(meta: &Meta) -> String {
     let id = meta.last.unwrap_or_default();
     format!("{PREFIX}{:020}-{:020}-{:020}", id.index, id.term, id.node)
-}
-
-#[derive(Debug)]
-struct Seal {
-    keys: Keys,
-    context: Vec<u8>,
-}
-
-impl Seal {
-    fn piece_context(&self, number: u64, last: bool) -> Vec<u8> {
-        encode_context(&[&self.context, &number.to_be_bytes(), &[u8::from(last)]])
-    }
-}
-
-struct PieceWriter<'a, W> {
-    out: W,
-    seal: &'a Seal,
-    number: u64,
-    piece: Vec<u8>,
-}
-
-impl<'a, W: Write> PieceWriter<'a, W> {
-    fn begin(mut out: W, header: &[u8], seal: &'a Seal) -> io::Result<Self> {
-        out.write_all(MAGIC)?;
-        out.write_all(&VERSION.to_be_bytes())?;
-        out.write_all(&crc32c::crc32c(header).to_be_bytes())?;
-        out.write_all(&(header.len() as u32).to_be_bytes())?;
-        out.write_all(header)?;
-        Ok(PieceWriter { out, seal, number: 0, piece: Vec::with_capacity(PIECE_LEN) })
-    }
-
-    fn put(&mut self, last: bool) -> io::Result<()> {
-        let plain = Secret::from(std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE_LEN)));
-        let sealed = self.seal.keys.seal(&self.seal.piece_context(self.number, last), plain.as_bytes());
-        self.number += 1;
-        self.out.write_all(&(sealed.len() as u32).to_be_bytes())?;
-        self.out.write_all(&crc32c::crc32c(&sealed).to_be_bytes())?;
-        self.out.write_all(&sealed)
-    }
-
-    fn finish(mut self) -> io::Result<W> {
-        self.put(true)?;
-        self.out.flush()?;
-        Ok(self.out)
-    }
-}
-
-impl<W: Write> Write for PieceWriter<'_, W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.piece.len() == PIECE_LEN {
-            self.put(false)?;
-        }
-        let len = bytes.len().min(PIECE_LEN - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..len]);
-        Ok(len)
-    }
-
-    /// Nothing to do: pieces are of fixed length, and `finish` writes the last one.
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// A file that is flushed to the disk after every `UNFLUSHED_LEN_MAX` bytes.
@@ -449,90 +377,11 @@ impl Read for FileCursor {
     }
 }
 
-struct PieceReader {
-    input: BufReader<FileCursor>,
-    path: PathBuf,
-    seal: Arc<Seal>,
-    number: u64,
-    piece: Secret,
-    at: usize,
-    ended: bool,
-}
-
-impl PieceReader {
-    fn next(&mut self) -> io::Result<()> {
-        let damaged = |what: &str| io::Error::from(damaged(&self.path, what));
-        let mut head = [0; 8];
-        self.input.read_exact(&mut head).map_err(|_| damaged("is truncated"))?;
-        let length = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
-        let checksum = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
-        if length > PIECE_LEN + OVERHEAD {
-            return Err(damaged("has an invalid length"));
-        }
-        let mut sealed = vec![0; length];
-        self.input.read_exact(&mut sealed).map_err(|_| damaged("is truncated"))?;
-        if crc32c::crc32c(&sealed) != checksum {
-            return Err(damaged("has a wrong checksum"));
-        }
-        let last = self.input.fill_buf()?.is_empty();
-        self.piece = self
-            .seal
-            .keys
-            .open_sealed(&self.seal.piece_context(self.number, last), &sealed)
-            .map_err(|error| damaged(&error.to_string()))?;
-        self.number += 1;
-        self.at = 0;
-        self.ended = last;
-        Ok(())
-    }
-}
-
-impl Read for PieceReader {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.piece.len() {
-            if self.ended {
-                return Ok(0);
-            }
-            self.next()?;
-        }
-        let len = out.len().min(self.piece.len() - self.at);
-        out[..len].copy_from_slice(&self.piece.as_bytes()[self.at..self.at + len]);
-        self.at += len;
-        Ok(len)
-    }
-}
-
-fn read_header(file: &mut impl Read, path: &Path) -> Result<Vec<u8>, StoreError> {
-    let mut head = [0; 20];
-    file.read_exact(&mut head).map_err(|_| damaged(path, "is truncated"))?;
-    let number = |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    if &head[..8] != MAGIC {
-        return Err(damaged(path, "has a wrong magic number"));
-    }
-    if number(8) != VERSION {
-        return Err(StoreError::Version { path: path.to_owned(), found: number(8), known: VERSION });
-    }
-    let length = number(16) as usize;
-    if length > HEADER_LEN_MAX {
-        return Err(damaged(path, "has an invalid length"));
-    }
-    let mut header = vec![0; length];
-    file.read_exact(&mut header).map_err(|_| damaged(path, "is truncated"))?;
-    if crc32c::crc32c(&header) != number(12) {
-        return Err(damaged(path, "has a wrong checksum"));
-    }
-    Ok(header)
-}
-
-fn damaged(path: &Path, what: &str) -> StoreError {
-    let dir = path.parent().and_then(Path::parent).unwrap_or(path);
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    StoreError::damaged(dir, format!("the snapshot {name} {what}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::identity::Phase;
+    use super::super::seal::OVERHEAD;
+    use super::pieces::PIECE_LEN;
     use super::*;
     use crate::test_support::{identity, open_snapshots, temp_data_dir};
 
