@@ -160,8 +160,26 @@ impl<'a> Frame<'a> {
 pub fn is_cut_short(bytes: &[u8]) -> bool {
     bytes.first_chunk::<HEAD_LEN>().is_none_or(|head| {
         let length = u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize;
-        head.starts_with(MAGIC) && bytes.len() < HEAD_LEN + length
+        let is_plausible = head.starts_with(MAGIC) && length <= FRAME_LEN_MAX;
+        is_plausible && bytes.len() < HEAD_LEN + length && !is_valid_except_for_length(bytes)
     })
+}
+
+/// Returns whether the frame at the start of `bytes`, whose head is complete, is valid with the length that its records
+/// add up to. Nothing is missing then, and a length beyond the end of the file is damage.
+fn is_valid_except_for_length(bytes: &[u8]) -> bool {
+    let mut rest = &bytes[HEAD_LEN..];
+    while let Ok((kind, _, remainder)) = split(rest) {
+        // The padding has begun.
+        if kind == 0 {
+            break;
+        }
+        rest = remainder;
+    }
+    let length = (bytes.len() - HEAD_LEN - rest.len()) as u32;
+    let mut repaired = bytes.to_vec();
+    repaired[4..8].copy_from_slice(&length.to_be_bytes());
+    Frame::read(&repaired).is_some()
 }
 
 /// Computes the checksum of a frame, excluding the checksum field and the padding.

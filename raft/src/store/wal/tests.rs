@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 
 use crypto::Secret;
 
-use super::frame::{Builder, Change, Frame, GENESIS, SECTOR, changes};
+use super::frame::{Builder, Change, Frame, GENESIS, SECTOR, changes, is_cut_short};
 use crate::store::identity::{DataDir, Phase};
 use crate::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, StoreError, Vote};
 use crate::test_support::{identity, open_log, temp_data_dir};
@@ -76,6 +76,10 @@ fn frame_is_sector_aligned_and_detects_bit_flips() {
         let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         assert!(Frame::read(&flipped).is_none(), "bit {bit}");
+        assert!(!is_cut_short(&flipped), "bit {bit}");
+    }
+    for end in 0..len {
+        assert!(is_cut_short(&bytes[..end]), "{end} bytes");
     }
 }
 
@@ -160,6 +164,15 @@ fn only_log_tail_may_be_incomplete() {
     fs::write(segment, &damaged).unwrap();
     let error = fixture.open(Phase::Member).expect_err("the last entry is damaged").to_string();
     assert!(error.contains("was acknowledged up to"), "{error}");
+    // A damaged length can point beyond the end of the file.
+    let last = (0..whole.len()).step_by(SECTOR).rfind(|&at| Frame::read(&whole[at..]).is_some()).unwrap();
+    for bit in 0..32 {
+        damaged.clone_from(&whole);
+        damaged[last + 4 + bit / 8] ^= 1 << (bit % 8);
+        fs::write(segment, &damaged).unwrap();
+        let error = fixture.open(Phase::Member).expect_err("the last length is damaged").to_string();
+        assert!(error.contains("was acknowledged up to"), "bit {bit}: {error}");
+    }
     // A copy can end within a frame.
     fs::write(segment, &whole[..whole.len() - 2 * SECTOR]).unwrap();
     assert_eq!(indices(&fixture.open(Phase::Member).unwrap()), [0, 1]);
