@@ -13,11 +13,14 @@ pub fn is_removed(cluster: &Cluster, peers: &Peers) -> bool {
     if gone && was_here && !vote_may_count(cluster) {
         return true;
     }
-    let up = peers.values().any(|peer| peer.state == LinkState::Up);
-    // While another member accepts this node, a reverted one is the outsider.
-    let is_notice = |peer: &PeerLink| peer.reports_removal() && !(up && peer.is_reverted);
     // A lagging member may still accept the link, which is irrelevant once this node has no vote.
-    (!up || !vote_may_count(cluster)) && peers.values().any(is_notice)
+    (!is_any_up(peers) || !vote_may_count(cluster)) && peers.values().any(is_removal_notice)
+}
+
+/// Returns whether no member accepts this node, and one refuses it because its own data is from before this node's join.
+/// Only the administrator knows which of the two states is wanted.
+pub fn is_refused_by_reverted(peers: &Peers) -> bool {
+    !is_any_up(peers) && peers.values().any(|peer| peer.reports_removal() && peer.is_reverted)
 }
 
 /// Returns whether this node's vote may still count according to the committed membership.
@@ -25,4 +28,13 @@ pub fn vote_may_count(cluster: &Cluster) -> bool {
     let (node, status) = (cluster.node(), cluster.status());
     let committed = status.committed.is_some_and(|committed| committed >= status.voters_at.index);
     !committed || status.voter_sets.iter().any(|set| set.contains(&node))
+}
+
+fn is_any_up(peers: &Peers) -> bool {
+    peers.values().any(|peer| peer.state == LinkState::Up)
+}
+
+/// A reverted member has not removed this node, which may hold the only current state.
+fn is_removal_notice(peer: &PeerLink) -> bool {
+    peer.reports_removal() && !peer.is_reverted
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::drain;
 use crate::cluster::propose::{proposal_error, propose_idempotent};
-use crate::cluster::removal::{is_removed, vote_may_count};
+use crate::cluster::removal::{is_refused_by_reverted, is_removed, vote_may_count};
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::StatsRequest;
@@ -38,6 +38,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time allowed for links to come up or be refused.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The value of `--accept-risk` that deletes a state which is newer than that of a reverted member.
+const LOSE_DATA: &str = "lose-data";
 
 /// The handles that a node needs to leave its cluster, independent of `Daemon`.
 #[derive(Clone, Debug)]
@@ -85,6 +88,10 @@ impl LeaveContext {
         self.wait_for_links().await;
         // An earlier `leave` was interrupted after its last step, or `members remove` ran first.
         if is_removed(&self.cluster, &self.peers.borrow()) {
+            return Ok(api::Left { node, cluster: cluster_name, voters: 0, spare: 0 });
+        }
+        if is_refused_by_reverted(&self.peers.borrow()) {
+            check_data_loss_accepted(&node, accept_risk)?;
             return Ok(api::Left { node, cluster: cluster_name, voters: 0, spare: 0 });
         }
         let (overview, quorum) = self.quorum_without(cluster.node()).await;
@@ -218,6 +225,17 @@ fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
     let up = others().filter(|voter| overview.replicates(**voter)).count() as u32;
     let usable = up.min(overview.voters_within_reach(Some(node)).unwrap_or(up));
     api::Quorum::of(others().count() as u32, usable).with_gateways(overview.gateways(others()))
+}
+
+fn check_data_loss_accepted(node: &str, accept_risk: &[String]) -> Result<(), UserError> {
+    if accept_risk.iter().any(|risk| risk == LOSE_DATA) {
+        return Ok(());
+    }
+    let refusal = UserError::new(Exit::Dangerous, format!("refused: {node} may hold the only current state"))
+        .why("another member runs on a copy of data_dir from before this node joined")
+        .hint("to keep this node's state, first stop the member that `pontoon status` reports as a second cluster");
+    Err(with_majority_hints(refusal)
+        .hint(format!("pontoon leave --accept-risk {LOSE_DATA}   (to keep the older copy instead)")))
 }
 
 fn check_safe_to_leave(

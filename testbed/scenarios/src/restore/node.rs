@@ -14,6 +14,8 @@ scenarios! {
     "restore::diverged" => diverged,
     /// the first node runs alone on a copy from before the joins; it stops when the others reach it
     "restore::before_joins" => before_joins,
+    /// as before, but only one other node runs: it keeps its state unless the loss is accepted
+    "restore::before_joins_no_majority" => before_joins_no_majority,
     /// a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity
     "restore::beside_first_release" => beside_release,
 }
@@ -91,7 +93,8 @@ fn diverged(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || fixture.ping())
 }
 
-fn before_joins(env: &TestEnv) -> Result {
+/// Returns three nodes, of which the first is cut off and runs on a copy from before the others joined.
+fn with_reverted_founder(env: &TestEnv) -> Result<ClusterFixture> {
     let spec = ClusterSpec { members: Some(1), steering: "shared-mac", ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::without_tunnel(env, spec)?;
     let cluster = &mut fixture.cluster;
@@ -110,7 +113,13 @@ fn before_joins(env: &TestEnv) -> Result {
         ensure!(cluster.digest(first)?.1 > joined, "the log is still short");
         Ok(())
     })?;
+    Ok(fixture)
+}
 
+fn before_joins(env: &TestEnv) -> Result {
+    let mut fixture = with_reverted_founder(env)?;
+    let cluster = &mut fixture.cluster;
+    let [first, second, third] = edges(cluster)?;
     cluster.fabric.heal()?;
     cluster.wait_failure_exit(first)?;
     expect_text(&cluster.node(first).log(), &["has run as a second cluster", "rejoin the cluster"])?;
@@ -128,6 +137,23 @@ fn before_joins(env: &TestEnv) -> Result {
     cluster.node(second).wait_health("node-reverted", None, TIMEOUT)?;
     fixture.client.initiate(ALICE)?;
     fixture.ping()
+}
+
+fn before_joins_no_majority(env: &TestEnv) -> Result {
+    let mut fixture = with_reverted_founder(env)?;
+    let cluster = &mut fixture.cluster;
+    let [first, second, third] = edges(cluster)?;
+    // After its restart, the second node cannot greet the first as the leader of a majority.
+    [second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
+    cluster.fabric.heal()?;
+    cluster.restart(second)?;
+
+    let node = cluster.node(second);
+    node.wait_health("node-reverted", Some("edge-1"), TIMEOUT)?;
+    expect_exit(node, &["leave"], DANGEROUS, "only current state")?;
+    expect_exit(node, &["recover"], DANGEROUS, "a recovery may lose data")?;
+    ensure!(!node.log().contains("has removed this node"), "{second} believed {first}");
+    node.cli_ok(&["leave", "--accept-risk", "lose-data"]).map(drop)
 }
 
 fn beside_release(env: &TestEnv) -> Result {
