@@ -215,16 +215,32 @@ impl LeaveContext {
     }
 }
 
-/// Computes the quorum without `node` and other departing voters. Only replicating voters within reach count as up.
-fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
+/// Returns the voters without `node` and other departing ones.
+fn remaining_voters(overview: &Overview, node: NodeId) -> Vec<NodeId> {
     let stays = |voter: &NodeId| {
         let member = overview.state.members().get(*voter);
         *voter != node && member.is_some_and(|member| member.suffrage == Suffrage::Voter)
     };
-    let others = || overview.raft.voters.iter().filter(|voter| stays(voter));
-    let up = others().filter(|voter| overview.replicates(**voter)).count() as u32;
+    overview.raft.voters.iter().copied().filter(stays).collect()
+}
+
+/// Returns the hint to repeat `command` with `LOSE_QUORUM`, or the reason why `node` could not depart even then.
+pub(super) fn lose_quorum_hint(overview: &Overview, node: NodeId, command: &str) -> String {
+    let others = remaining_voters(overview, node);
+    let up = others.iter().filter(|voter| overview.is_up(**voter)).count();
+    let is_running_voter = overview.is_up(node) && overview.raft.voters.contains(&node);
+    if is_running_voter && up <= others.len() / 2 {
+        return "repeat the command once a majority of the other voters is up: until then, a running node stays a voter".into();
+    }
+    format!("{command} --accept-risk {LOSE_QUORUM}")
+}
+
+/// Computes the quorum of the remaining voters. Only replicating voters within reach count as up.
+fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
+    let others = remaining_voters(overview, node);
+    let up = others.iter().filter(|voter| overview.replicates(**voter)).count() as u32;
     let usable = up.min(overview.voters_within_reach(Some(node)).unwrap_or(up));
-    api::Quorum::of(others().count() as u32, usable).with_gateways(overview.gateways(others()))
+    api::Quorum::of(others.len() as u32, usable).with_gateways(overview.gateways(others.iter()))
 }
 
 fn check_data_loss_accepted(node: &str, accept_risk: &[String]) -> Result<(), UserError> {
@@ -273,5 +289,5 @@ fn check_safe_to_leave(
         }
         None => fault.hint("add another node first:  pontoon token create, then pontoon join on it"),
     };
-    Err(fault.hint(format!("pontoon leave --accept-risk {LOSE_QUORUM}")))
+    Err(fault.hint(lose_quorum_hint(overview, overview.raft.node, "pontoon leave")))
 }

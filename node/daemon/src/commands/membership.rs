@@ -23,6 +23,7 @@ use super::timestamp;
 use crate::cluster::drain::owned;
 use crate::cluster::propose::{propose, propose_idempotent};
 use crate::cluster::stats::StatsRequest;
+use crate::commands::leave::lose_quorum_hint;
 use crate::commands::recover::with_majority_hints;
 use crate::daemon::{Daemon, open_error};
 
@@ -246,6 +247,7 @@ impl Daemon {
         }
         if left.voters > 0 && !left.has_quorum && !is_accepted {
             let what = format!("refused: without {} no quorum remains", member.name);
+            let command = format!("pontoon members remove {}", member.name);
             return Err(UserError::new(Exit::Dangerous, what)
                 .why(format!(
                     "other voters that are up, replicating and near enough for a lease: {} of {}",
@@ -253,7 +255,7 @@ impl Daemon {
                 ))
                 .hint("restart the other voters first:  pontoon members")
                 .hint("or add one that is near:  pontoon token create, then pontoon join on it")
-                .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
+                .hint(lose_quorum_hint(&overview, member.id, &command)));
         }
         Ok(())
     }

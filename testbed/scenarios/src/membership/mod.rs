@@ -241,6 +241,8 @@ fn repeated_commands(env: &TestEnv) -> Result {
     cluster.kill_and_settle(third)?;
     let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
     expect_exit(cluster.node(second), &remove, DANGEROUS, "restart the other voters")?;
+    expect_exit(cluster.node(second), &remove, DANGEROUS, "stays a voter")?;
+    expect_exit(cluster.node(second), &["leave"], DANGEROUS, "stays a voter")?;
     cluster.node(second).wait_voters(3, TIMEOUT)
 }
 
