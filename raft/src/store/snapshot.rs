@@ -274,8 +274,12 @@ impl Snapshots {
     fn remove_older(&self, than: &Meta) -> Result<(), StoreError> {
         let kept = self.dir.join(file_name(than));
         for path in self.files(|name| !name.ends_with(UNFINISHED))? {
-            if path < kept {
-                fs::remove_file(&path).map_err(StoreError::io("remove", path))?;
+            // A local snapshot and a received one can finish at once, and both remove the same file.
+            if path < kept
+                && let Err(error) = fs::remove_file(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(StoreError::io("remove", path)(error));
             }
         }
         Ok(())
