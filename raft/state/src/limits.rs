@@ -10,7 +10,7 @@ pub const NAME_LEN_MAX: usize = 64;
 /// Length of a node's address or software version, in bytes.
 pub const ADDRESS_LEN_MAX: usize = 256;
 
-/// Join tokens that have not expired.
+/// Join tokens. From cluster version 5, an expired one stays until its place is needed.
 pub const TOKENS_MAX: usize = 1024;
 /// Length of the cluster CA's certificate or key, in bytes.
 pub const CA_LEN_MAX: usize = 4096;
@@ -56,7 +56,7 @@ pub const LEARNED_ROUTES_MAX: usize = 10_000;
 pub const GUARDED_PER_CHILD_MAX: usize = 2 * LEARNED_ROUTES_MAX;
 pub const GUARDED_TOTAL_MAX: usize = 100_000;
 
-/// API tokens that have not expired.
+/// API tokens. From cluster version 5, an expired one stays until its place is needed.
 pub const API_TOKENS_MAX: usize = 256;
 /// Audit records of administrators, and again of operators; and the length of one in bytes.
 pub const AUDIT_RECORDS_MAX: usize = 10_000;
