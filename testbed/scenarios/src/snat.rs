@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
+use socket2::{Domain, Protocol, Socket, Type};
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_net::world::spray;
 
@@ -227,6 +228,7 @@ fn node(env: &TestEnv) -> Result {
     };
     fixture.client.initiate(ALICE)?;
     check(&fixture)?;
+    check_own_ports(&fixture, &remote)?;
     fixture.cluster.fail_over(fixture.owner()?)?;
     let (mut stream, owner) = (check(&fixture)?, fixture.owner()?);
     let killed = fixture
@@ -244,6 +246,25 @@ fn node(env: &TestEnv) -> Result {
     stream.check().context("after rebalancing")?;
     let machine = fixture.cluster.machine(owner);
     machine.load_ruleset(&machine.run("nft", &["list ruleset"])?)
+}
+
+/// Checks that a masqueraded client gets neither a low port of the node nor its ESP.
+fn check_own_ports(fixture: &ClusterFixture, remote: &Netns) -> Result {
+    let (cluster, inner) = (&fixture.cluster, fixture.inner()?);
+    let server = udp(remote, REMOTE.into())?;
+    // The client's IKE daemon has the ports 500 and 4500.
+    for port in [501, 4_501] {
+        let client = cluster.client.within(move || UdpSocket::bind((inner, port)))??;
+        client.send_to(b"x", server.local_addr()?)?;
+        let public = server.recv_from(&mut [0])?.1;
+        ensure!(public.port() >= 10_000, "port {port} is translated to {public}");
+    }
+    let esp = cluster.client.within(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(50))))??;
+    esp.bind(&SocketAddr::from((inner, 0)).into())?;
+    esp.send_to(&[7; 32], &SocketAddr::from((REMOTE, 0)).into())?;
+    wait_eq(TIMEOUT, "dropped ESP", true, || {
+        Ok(cluster.counter("pontoon_esp_dropped_packets_total", "snat_untranslated")? > 0)
+    })
 }
 
 /// Both ends of a TCP connection through the tunnel.

@@ -87,6 +87,8 @@ pub enum Expression {
     /// Translates the connection's source to the `Key::PortRange` in the register.
     SourceNat,
     Masquerade,
+    /// Masquerades to this port or a higher one. `nft` accepts this only after a match of the transport protocol.
+    MasqueradeFrom(u16),
     /// Continues in another chain and does not return.
     Goto(&'static str),
     /// Continues in another chain, and returns if that reaches no verdict.
@@ -270,6 +272,18 @@ impl Expression {
                     .for_each(|(kind, word)| body.number(kind, word));
             }),
             Expression::Masquerade => put("masq", &|_| {}),
+            Expression::MasqueradeFrom(first) => {
+                put("immediate", &|body| load(body, &first.to_be_bytes()));
+                put("immediate", &|body| {
+                    body.number(IMMEDIATE_DREG, libc::NFT_REG_2 as u32);
+                    value(body, IMMEDIATE_DATA, &u16::MAX.to_be_bytes());
+                });
+                put("masq", &|body| {
+                    body.number(MASQ_FLAGS, NAT_RANGE_PROTO_SPECIFIED);
+                    body.number(MASQ_REG_PROTO_MIN, REGISTER);
+                    body.number(MASQ_REG_PROTO_MAX, libc::NFT_REG_2 as u32);
+                });
+            }
             Expression::Transmit => put("fwd", &|body| body.number(FWD_SREG_DEV, REGISTER)),
             Expression::Goto(chain) => put("immediate", &|body| verdict(body, libc::NFT_GOTO, Some(chain))),
             Expression::Jump(chain) => put("immediate", &|body| verdict(body, libc::NFT_JUMP, Some(chain))),
@@ -309,6 +323,10 @@ pub(super) const NAT_TYPE: u16 = 1;
 const NAT_FAMILY: u16 = 2;
 /// The registers of the first address and port, and of the last.
 const NAT_RANGE: [u16; 4] = [3, 5, 4, 6];
+const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
+const MASQ_FLAGS: u16 = 1;
+const MASQ_REG_PROTO_MIN: u16 = 2;
+const MASQ_REG_PROTO_MAX: u16 = 3;
 const CMP_SREG: u16 = 1;
 const CMP_OP: u16 = 2;
 const CMP_DATA: u16 = 3;

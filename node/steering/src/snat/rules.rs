@@ -8,18 +8,20 @@
 //!   dns         a query of a pool address with a block ─> short timeout
 //!   limits      no credit left for the pool address or for the node ─> drop
 //!   translate   pool address ─> its block, or masqueraded   the host's own connections ─> a port below the blocks
+//!   to_node     TCP and UDP ─> a port above the host's      ESP and AH ─> drop
 //!   leaks       still has a pool address or an alias ─> drop
 //!   strays      to a port of a block, and not translated ─> drop, before the host can reset it
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipsec::esp::flow::protocol::{ICMP, TCP, UDP};
+use ipsec::esp::flow::protocol::{ESP, ICMP, TCP, UDP};
 use ipsec::policy::LeaseRange;
 use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Snat};
 use node_io::nftables::Expression::{
-    Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade, Meta,
-    Network, NotIn, Overdraws, SetDestination, SetPacketType, SetTimeout, SourceNat, Transport, Untrack,
+    Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade,
+    MasqueradeFrom, Meta, Network, NotIn, Overdraws, SetDestination, SetPacketType, SetTimeout, SourceNat,
+    Transport, Untrack,
 };
 use node_io::nftables::conntrack::DNS_PORT;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind};
@@ -46,6 +48,7 @@ const DNS: &str = "dns";
 const LIMITS: &str = "limits";
 const TRANSLATE: &str = "translate";
 const TO_BLOCK: &str = "to_block";
+const TO_NODE: &str = "to_node";
 const LEAKS: &str = "leaks";
 const STRAYS: &str = "strays";
 
@@ -69,6 +72,8 @@ const LINK_LOCAL: [[u8; 4]; 2] = [[169, 254, 0, 0], [169, 254, 255, 255]];
 const SOURCE: Expression = Network { at: 12, len: 4 };
 const DESTINATION: Expression = Network { at: 16, len: 4 };
 
+const AH: u8 = libc::IPPROTO_AH as u8;
+
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
 /// Destination unreachable, time exceeded and parameter problem.
@@ -91,6 +96,9 @@ pub(crate) fn table(config: &Config, snat: &Snat) -> Vec<Change> {
         rule(TRANSLATE, &[&from_tun, &to_link_local, &carries(TCP), &[Accept]]),
         rule(LEAKS, &[&to_tun, &[Accept]]),
     ]);
+    if !snat.masqueraded.is_empty() {
+        content.extend(to_node());
+    }
     if !snat.runs.is_empty() {
         content.extend([blocks(config, snat), replies(config, snat)].concat());
         content.extend(strays(config, snat, -2, &[Count(UNMATCHED), Drop]));
@@ -152,7 +160,8 @@ fn pools<'a>(
     snat: &'a Snat,
 ) -> impl Iterator<Item = (IpAddr, Vec<Expression>, Expression)> + 'a {
     let from_tun = |range| [&arrives(&config.tun)[..], &from(range)].concat();
-    let masqueraded = snat.masqueraded.iter().map(move |range| (range.first, from_tun(*range), Masquerade));
+    let masqueraded =
+        snat.masqueraded.iter().map(move |range| (range.first, from_tun(*range), Goto(TO_NODE)));
     masqueraded.chain(snat.runs.iter().map(move |run| {
         let device = leaves(device(config, run.first_block.address));
         let matches = [&from_tun(run.range())[..], &device, &[DESTINATION, NotIn(GATEWAYS)]].concat();
@@ -165,6 +174,16 @@ pub(crate) fn guard(config: &Config, snat: &Snat) -> Vec<Change> {
     // Without any NAT chain the kernel stops translating. Tracked replies would then pass for the host's own.
     let keep_translating = Change::Chain { name: TRANSLATE, hook: Hook::SourceNat };
     [vec![keep_translating], strays(config, snat, -1, &[Drop])].concat()
+}
+
+/// Returns the chain that masquerades. A flow that kept a port of the host, such as 500, would receive the host's packets.
+fn to_node() -> Vec<Change> {
+    let mut content = vec![Change::Target { name: TO_NODE }];
+    // ESP has no port to change. AH never survives NAT, and over IPv6 it would hide TCP and UDP from the next rules.
+    content.extend([ESP, AH].map(|it| rule(TO_NODE, &[&carries(it), &[Count(UNTRANSLATED), Drop]])));
+    content.extend([TCP, UDP].map(|it| rule(TO_NODE, &[&carries(it), &[MasqueradeFrom(FIRST_PORT)]])));
+    content.push(rule(TO_NODE, &[&[Masquerade]]));
+    content
 }
 
 /// Returns the map from source address to ports, and the rules that apply it.
