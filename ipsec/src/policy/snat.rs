@@ -28,7 +28,7 @@ pub struct Snat {
     /// The service addresses, in the order that numbers their aliases.
     pub addresses: Vec<Ipv4Addr>,
     pub runs: Vec<Run>,
-    /// The addresses of the pools with `snat_connections`, and the most translated connections of each address.
+    /// The addresses of the pools with `snat_connections`, and the most tracked connections of each address.
     pub limits: Vec<(LeaseRange, u32)>,
 }
 

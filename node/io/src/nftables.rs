@@ -156,6 +156,8 @@ pub enum Hook {
     Input(i32),
     /// The first packet of each connection, before `SourceNat`.
     NewConnection,
+    /// The first packet of each connection to the host.
+    NewInput,
     /// The first packet of each connection, before the host's own source NAT.
     SourceNat,
     /// After source NAT.
@@ -281,6 +283,7 @@ impl Table {
                         Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
                         Hook::Input(priority) => (libc::NF_INET_LOCAL_IN, *priority),
                         Hook::NewConnection => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 2),
+                        Hook::NewInput => (libc::NF_INET_LOCAL_IN, libc::NF_IP_PRI_NAT_SRC - 2),
                         Hook::SourceNat => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC - 1),
                         Hook::Postrouting => (libc::NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC + 1),
                     };
@@ -294,7 +297,7 @@ impl Table {
                         }
                     });
                     body.number(CHAIN_POLICY, libc::NF_ACCEPT as u32);
-                    let is_nat = matches!(hook, Hook::NewConnection | Hook::SourceNat);
+                    let is_nat = matches!(hook, Hook::NewConnection | Hook::NewInput | Hook::SourceNat);
                     body.text(CHAIN_TYPE, if is_nat { "nat" } else { "filter" });
                 })]
             }

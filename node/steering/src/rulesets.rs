@@ -77,7 +77,7 @@ pub fn validate(config: Option<&Config>, lease: Duration, snat: &Snat) -> Vec<Re
         let result = check(Table::owned(TABLE), parts.concat());
         results.push(describe(
             "the timeouts and limits of snat",
-            "NF_CONNTRACK_TIMEOUT and nft_limit",
+            "NF_CONNTRACK_TIMEOUT, NF_CONNTRACK_LABELS and nft_limit",
             false,
             result,
         ));

@@ -11,7 +11,7 @@ use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
 use testbed_support::netns::Repeater;
 
 use crate::prelude::*;
-use crate::snat::{Stream, check_echo, entries, expect_shortage, udp};
+use crate::snat::{check_echo, entries, expect_shortage, udp};
 
 scenarios! {
     /// a /24 pool serves 30 DNS queries a second across a drain and a kill; a late answer arrives
@@ -115,9 +115,10 @@ fn limit(env: &TestEnv, snat: &str) -> Result {
     expect_shortage(&fixture, "snat-limit", "has reached snat_connections = 50")?;
     env.note(format_args!("{}", cluster.any()?.cli_ok(&["diagnose", ALICE])?));
     check_echo(&socket, &server).context("an open connection")?;
-    if snat != "node" {
-        Stream::open(&fixture, &cluster.server, SERVER).context("an untranslated connection")?;
+    for to in [SERVER, fixture.owner()?.inside()] {
+        socket.send_to(b"x", (to, 9))?;
     }
+    wait_eq(TIMEOUT, "drops to the inside and to the node", 32, || cluster.counter(DROPS, "snat_limited"))?;
     for machine in cluster.edges().map(|edge| cluster.machine(edge)) {
         machine.load_ruleset(&machine.run("nft", &["list ruleset"])?)?;
     }
@@ -145,7 +146,27 @@ fn limit(env: &TestEnv, snat: &str) -> Result {
     wait_eq(TIMEOUT, "new connections", LIMIT, || {
         open(&socket, next.replace(next.get() + 5)..next.get())?;
         tracked()
-    })
+    })?;
+
+    // Untranslated connections have the same limit, which outlasts each census, and end with the lease.
+    let (machine, node) = (cluster.machine(owner), owner.inside());
+    let untranslated = || -> Result<usize> {
+        Ok(machine.run("conntrack", &["-L", "-s", POOL, "-d", &node.to_string()])?.lines().count())
+    };
+    let open_more = || -> Result<usize> {
+        for port in next.replace(next.get() + 5)..next.get() {
+            socket.send_to(b"x", (node, port))?;
+        }
+        untranslated()
+    };
+    machine.run("conntrack", &["-D", "-s", POOL])?;
+    wait_eq(TIMEOUT, "untranslated connections", LIMIT, open_more)?;
+    for _ in 0..4 {
+        std::thread::sleep(Duration::from_secs(1));
+        ensure!(open_more()? == LIMIT, "the untranslated connections exceed the limit");
+    }
+    fixture.client.terminate(ALICE)?;
+    wait_eq(TIMEOUT, "entries after the lease", 0, untranslated)
 }
 
 fn table(env: &TestEnv) -> Result {

@@ -1,8 +1,8 @@
-//! Limits the translated connections of each client and of the node. All calls block.
+//! Limits the tracked connections of each client with `snat`, and of all together. All calls block.
 //!
 //! ```text
 //!   0 ──────────────────────────────────── 21/32 ───────────────────────── 3/4 ───────────── nf_conntrack_max
-//!     all clients, and copies                    clients with few connections     only untranslated connections
+//!     all clients, and copies                    clients with few connections     only other connections
 //! ```
 //!
 //! The kernel charges each new connection to a credit, and drops it if none is left. When a credit runs low, a census of the
@@ -32,7 +32,7 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The division of a connection tracking table, in entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// For translated connections and copies.
+    /// For the clients' connections and copies.
     pub total: u32,
     /// The part of it that copies, and clients with more than `step` connections, can fill.
     common: u32,
@@ -112,8 +112,14 @@ impl Budget {
             (self.copy_room as usize) < copies && (had_room || self.retry_at <= Instant::now());
     }
 
-    /// Renews the credits that run low. `is_served` says which clients this node translates.
-    pub fn review(&mut self, kernel: Kernel<'_>, is_served: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+    /// Renews the credits that run low. `is_served` says which clients this node translates. Any other client with a lease
+    /// keeps its account too, because a connection between two tunnels can be tracked by the owner of either.
+    pub fn review(
+        &mut self,
+        kernel: Kernel<'_>,
+        is_served: impl Fn(IpAddr) -> bool,
+        is_leased: impl Fn(IpAddr) -> bool,
+    ) -> io::Result<()> {
         let (Kernel { translator, conntrack, snat }, began) = (kernel, Instant::now());
         if began < self.pause_until {
             return Ok(());
@@ -127,17 +133,27 @@ impl Budget {
             return Ok(());
         }
         let before = translator.credits()?;
-        let is_gone = |account: &Account| matches!(*account, Account::Client(client) if !is_served(client));
+        let is_gone = |account: &Account| matches!(*account, Account::Client(client) if !is_leased(client));
         let mut grants = Vec::from_iter(before.keys().filter(|it| is_gone(it)).map(|it| (*it, None)));
         self.has_low_credit =
             before.iter().any(|(account, credit)| is_low(credit.left(), self.step(snat, *account)));
         if self.is_outdated || self.has_low_credit || self.lacked_ports {
             let mut entries = conntrack.entries()?;
-            entries.retain(|entry| entry.is_translated() && snat.translates(entry.client()));
+            // Any host can forge a client's address, so an untranslated entry counts only if the rules have charged it.
+            entries.retain(|entry| {
+                (entry.is_translated() || entry.is_labelled) && snat.translates(entry.client())
+            });
             let after = translator.credits()?;
-            grants.extend(self.renew(snat, &entries, [&before, &after], is_gone));
+            // Copies alone open no account.
+            let needs_credit = |account: &Account| match *account {
+                Account::Node => true,
+                Account::Client(client) => {
+                    is_served(client) || is_leased(client) && after.contains_key(account)
+                }
+            };
+            grants.extend(self.renew(snat, &entries, [&before, &after], needs_credit));
             if std::mem::take(&mut self.lacked_ports) {
-                entries.retain(|entry| is_served(entry.client()));
+                entries.retain(|entry| entry.is_translated() && is_served(entry.client()));
                 self.shortages.extend(shortages::exhausted_blocks(snat, &entries));
             }
         }
@@ -155,14 +171,16 @@ impl Budget {
         snat: &Snat,
         entries: &[Entry],
         [before, after]: [&Credits; 2],
-        is_gone: impl Fn(&Account) -> bool,
+        needs_credit: impl Fn(&Account) -> bool,
     ) -> Vec<(Account, Option<u32>)> {
         let used = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         let mut counts = BTreeMap::from([(Account::Node, used)]);
         entries.iter().for_each(|entry| *counts.entry(Account::Client(entry.client())).or_default() += 1);
         (self.copy_room, self.has_low_credit) = (self.shares.common.saturating_sub(used), false);
         let mut grants = Vec::new();
-        for &account in counts.keys().chain(after.keys()).filter(|it| !is_gone(it)).collect::<BTreeSet<_>>() {
+        for &account in
+            counts.keys().chain(after.keys()).filter(|it| needs_credit(it)).collect::<BTreeSet<_>>()
+        {
             let (count, step) = (counts.get(&account).copied().unwrap_or(0), self.step(snat, account));
             let [before, after] = [before, after]
                 .map(|all| all.get(&account).copied().unwrap_or(Credit { granted: step, charged: 0 }));

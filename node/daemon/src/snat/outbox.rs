@@ -78,6 +78,7 @@ pub fn decode(copy: &SnatCopy) -> Option<Entry> {
         tcp_state: copy.tcp_state.try_into().ok()?,
         timeout_s: copy.timeout_s.unwrap_or(u32::MAX),
         is_closed: copy.is_closed,
+        is_labelled: false,
     })
 }
 

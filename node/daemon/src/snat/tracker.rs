@@ -2,7 +2,7 @@
 //!
 //! | change of a pool address | its entries on this node |
 //! |---|---|
-//! | the lease ends, or its block changes | deleted |
+//! | the lease ends, or its block changes | deleted, including the untranslated ones |
 //! | another node becomes the owner | deleted; first sent there if the address has passed to a new IKE SA |
 //! | this node becomes the owner | get the timeout of a connection in place of that of a copy |
 //! | the standby changes or restarts | copied to it |
@@ -76,6 +76,8 @@ struct Holder<'a> {
 
 #[derive(Clone, Copy)]
 enum Action {
+    /// Also deletes the untranslated entries, which any node may have and which may outlast a change of the owner.
+    DeleteAll,
     Delete,
     PassTo(NodeId),
     Adopt,
@@ -191,7 +193,7 @@ impl Tracker {
                 continue;
             };
             let action = match now.filter(|now| now.peer == before.peer) {
-                None if owned || has_block => Action::Delete,
+                None => Action::DeleteAll,
                 Some(now) if owned && !owns => now
                     .owner
                     .filter(|_| has_block && now.segment != before.segment)
@@ -210,8 +212,10 @@ impl Tracker {
             return Ok(());
         }
         let (mut edits, timeouts) = (Vec::new(), Timeouts::read());
-        for entry in self.conntrack.entries()?.into_iter().filter(Entry::is_translated) {
+        for entry in self.conntrack.entries()? {
             match actions.get(&entry.client()) {
+                Some(Action::DeleteAll) => edits.push(Edit::Delete(entry)),
+                _ if !entry.is_translated() => {}
                 Some(Action::Delete) => edits.push(Edit::Delete(entry)),
                 Some(Action::PassTo(node)) => {
                     self.outboxes.entry(*node).or_default().push_changed(entry);
@@ -290,7 +294,8 @@ impl Tracker {
             return Ok(());
         };
         let is_served = |client| holder(state, client).is_some_and(|holder| holder.owner == Some(*me));
-        budget.review(Kernel { translator, conntrack, snat }, is_served)
+        let is_leased = |client| holder(state, client).is_some();
+        budget.review(Kernel { translator, conntrack, snat }, is_served, is_leased)
     }
 
     /// Returns whether this node may be translating connections.
@@ -343,7 +348,12 @@ impl Tracker {
         if !self.budget.as_ref().is_some_and(Budget::fits_host) {
             match Budget::install(&mut self.translator, config, &self.snat) {
                 Ok(budget) => self.budget = Some(budget),
-                Err(error) => result = refusal("the limits on connections, which need nft_limit", error),
+                Err(error) => {
+                    result = refusal(
+                        "the limits on connections, which need nft_limit and NF_CONNTRACK_LABELS",
+                        error,
+                    )
+                }
             }
         }
         result

@@ -23,6 +23,9 @@ const REQUESTS_MAX: usize = 96;
 
 pub const DNS_PORT: u16 = 53;
 
+/// The one of a connection's 128 labels that pontoon uses. Hosts number theirs from 0.
+pub(super) const LABEL: u128 = 1 << 120;
+
 /// One direction of a connection. For a ping, the port of the requester is the identifier, and the other is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tuple {
@@ -44,6 +47,8 @@ pub struct Entry {
     pub timeout_s: u32,
     /// The kernel has removed the entry.
     pub is_closed: bool,
+    /// A rule has applied `Expression::SetLabel`. Only `Conntrack::entries` always reports this, and no edit writes it.
+    pub is_labelled: bool,
 }
 
 impl Entry {
@@ -217,6 +222,7 @@ fn read(body: &[u8], is_closed: bool) -> Option<Entry> {
         tcp_state,
         timeout_s: field(body, &[TIMEOUT]).map_or(0, u32::from_be_bytes),
         is_closed,
+        is_labelled: field(body, &[LABELS]).map_or(0, u128::from_ne_bytes) & LABEL != 0,
     })
 }
 
@@ -314,6 +320,7 @@ const STATUS: u16 = 3;
 const PROTOINFO: u16 = 4;
 const NAT_SOURCE: u16 = 6;
 const TIMEOUT: u16 = 7;
+const LABELS: u16 = 22;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTO: u16 = 2;
 const PROTO_NUMBER: u16 = 1;
@@ -347,7 +354,15 @@ mod tests {
             [([10, 99, 0, 1], port), ([203, 0, 113, 9], DNS_PORT), ([192, 0, 2, 1], port)]
                 .map(SocketAddr::from);
         let original = Tuple { source, destination, protocol: UDP };
-        Entry { original, public, status: 0, tcp_state: 0, timeout_s: 0, is_closed: false }
+        Entry {
+            original,
+            public,
+            status: 0,
+            tcp_state: 0,
+            timeout_s: 0,
+            is_closed: false,
+            is_labelled: false,
+        }
     }
 
     #[test]

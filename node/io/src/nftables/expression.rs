@@ -4,7 +4,7 @@ pub(super) mod decode;
 
 use std::time::Duration;
 
-use super::{Body, DATA_VALUE, LIST_ELEM, OBJECT_COUNTER, OBJECT_TIMEOUT, credit};
+use super::{Body, DATA_VALUE, LIST_ELEM, OBJECT_COUNTER, OBJECT_TIMEOUT, conntrack, credit};
 
 /// One step of a rule. All steps use the same register; a failed comparison or lookup ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +74,8 @@ pub enum Expression {
     },
     /// Gives a new connection the named `Change::UdpTimeout`.
     SetTimeout(&'static str),
+    /// Sets `Entry::is_labelled` for the connection, and keeps its other labels.
+    SetLabel,
     /// Adds the packet to a named counter.
     Count(&'static str),
     /// Transmits the frame on the device whose index is in the register. Only in a `netdev` table.
@@ -262,6 +264,13 @@ impl Expression {
                 body.number(CT_DREG, REGISTER);
                 body.number(CT_KEY, libc::NFT_CT_DIRECTION as u32);
             }),
+            Expression::SetLabel => {
+                put("immediate", &|body| load(body, &conntrack::LABEL.to_ne_bytes()));
+                put("ct", &|body| {
+                    body.number(CT_KEY, libc::NFT_CT_LABELS as u32);
+                    body.number(CT_SREG, REGISTER);
+                });
+            }
             Expression::Untrack => put("notrack", &|_| {}),
             Expression::SourceNat => put("nat", &|body| {
                 body.number(NAT_TYPE, libc::NFT_NAT_SNAT as u32);
@@ -319,6 +328,7 @@ const PAYLOAD_CSUM_FLAGS: u16 = 8;
 const CSUM_PSEUDO_HEADER: u32 = 1;
 const CT_DREG: u16 = 1;
 const CT_KEY: u16 = 2;
+const CT_SREG: u16 = 4;
 pub(super) const NAT_TYPE: u16 = 1;
 const NAT_FAMILY: u16 = 2;
 /// The registers of the first address and port, and of the last.

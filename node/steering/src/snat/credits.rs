@@ -1,4 +1,4 @@
-//! The numbers of further connections that the kernel may translate: for each pool address, and for all together.
+//! The numbers of further connections that the kernel may track: for each pool address, and for all together.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -6,7 +6,8 @@
 //!   steer       in `served` ─> restore                      else untracked, and routed into the TUN
 //!   restore     alias ─> service address
 //!   dns         a query of a pool address with a block ─> short timeout
-//!   limits      no credit left for the pool address or for the node ─> drop
+//!   limits      a new connection from the TUN ─> charge     `input_limits` does the same for those to the host
+//!   charge      no credit left for the pool address or for the node ─> drop
 //!   translate   pool address ─> its block, or masqueraded   the host's own connections ─> a port below the blocks
 //!   to_node     TCP and UDP ─> a port above the host's      ESP and AH ─> drop
 //!   leaks       still has a pool address or an alias ─> drop
@@ -17,11 +18,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipsec::esp::flow::protocol::{ESP, ICMP, TCP, UDP};
 use ipsec::policy::LeaseRange;
-use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Snat};
+use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Run, Snat};
 use node_io::nftables::Expression::{
     Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade,
-    MasqueradeFrom, Meta, Network, NotIn, Overdraws, SetDestination, SetPacketType, SetTimeout, SourceNat,
-    Transport, Untrack,
+    MasqueradeFrom, Meta, Network, NotIn, Overdraws, SetDestination, SetLabel, SetPacketType, SetTimeout,
+    SourceNat, Transport, Untrack,
 };
 use node_io::nftables::conntrack::DNS_PORT;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind};
@@ -46,6 +47,8 @@ const RESTORE: &str = "restore";
 const TO_GATEWAY: &str = "to_gateway";
 const DNS: &str = "dns";
 const LIMITS: &str = "limits";
+const INPUT_LIMITS: &str = "input_limits";
+const CHARGE: &str = "charge";
 const TRANSLATE: &str = "translate";
 const TO_BLOCK: &str = "to_block";
 const TO_NODE: &str = "to_node";
@@ -123,8 +126,8 @@ pub(crate) fn dns_timeout(config: &Config, snat: &Snat) -> Vec<Change> {
     content
 }
 
-/// Returns the addition to `table` that charges each translated connection to two credits, or replaces its rules. A credit
-/// starts at `initial` connections, or at the pool's limit if that is lower.
+/// Returns the addition to `table` that charges each connection of a client to two credits, translated or not, or replaces its
+/// rules. A credit starts at `initial` connections, or at the pool's limit if that is lower.
 pub(crate) fn limits(config: &Config, snat: &Snat, initial: u32) -> Vec<Change> {
     let mut content = Vec::new();
     for (names, key) in
@@ -132,21 +135,26 @@ pub(crate) fn limits(config: &Config, snat: &Snat, initial: u32) -> Vec<Change> 
     {
         content.extend(names.map(|name| Change::Set { name, key, value: None, kind: SetKind::Credits }));
     }
-    content.extend([
-        Change::Chain { name: LIMITS, hook: Hook::NewConnection },
-        Change::Flush { chain: LIMITS },
-        rule(LIMITS, &[&leaves(&config.tun), &[Accept]]),
-    ]);
-    for (client, matches, _) in pools(config, snat) {
+    content.extend([Change::Target { name: CHARGE }, Change::Flush { chain: CHARGE }]);
+    for (name, hook) in [(LIMITS, Hook::NewConnection), (INPUT_LIMITS, Hook::NewInput)] {
+        content.extend([
+            Change::Chain { name, hook },
+            Change::Flush { chain: name },
+            rule(name, &[&arrives(&config.tun), &[Goto(CHARGE)]]),
+        ]);
+    }
+    for range in snat.masqueraded.iter().copied().chain(snat.runs.iter().map(Run::range)) {
+        let (client, matches) = (range.first, from(range));
+        content.push(rule(CHARGE, &[&matches, &[SetLabel]]));
         let own = CLIENT_CREDITS[usize::from(client.is_ipv6())];
         for ([set, granted], key, initial, counter) in [
             (own, &[source(client)][..], initial.min(snat.limit(client)), LIMITED),
             (NODE_CREDIT, &Expression::zero_key(), initial, TABLE_FULL),
         ] {
             let refuse = [Count(counter), Drop];
-            content.push(rule(LIMITS, &[&matches, key, &[In(granted)], &refuse]));
+            content.push(rule(CHARGE, &[&matches, key, &[In(granted)], &refuse]));
             content.push(rule(
-                LIMITS,
+                CHARGE,
                 &[&matches, key, &[NotIn(granted)], key, &[Overdraws { set, initial }], &refuse],
             ));
         }
