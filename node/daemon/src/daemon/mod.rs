@@ -311,6 +311,7 @@ impl Daemon {
             self.spawn("snat", self.snat.start(context));
         }
         let context = SteeringContext {
+            monitor: self.peer_monitor.clone(),
             snat: self.snat.clone(),
             rpc: self.rpc.clone(),
             member: member(),

@@ -30,6 +30,8 @@ use crate::cluster::drain;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
+use crate::failover::liveness::PeerState;
+use crate::failover::monitor::PeerMonitor;
 use crate::segment::mailboxes::Mailboxes;
 use crate::snat::SourceNat;
 use crate::tasks::dynamic_routes;
@@ -55,6 +57,7 @@ const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct SteeringContext {
     pub member: MemberWatch,
+    pub monitor: PeerMonitor,
     pub rpc: Rpc,
     pub worker: DatapathHandle,
     pub gateway: CurrentGateway,
@@ -226,14 +229,15 @@ impl AddressTask<'_> {
         self.context.mailboxes.holds(Segment(0))
     }
 
-    /// Returns whether this gateway and another one that has finished joining have the cluster's service addresses and
+    /// Returns whether this gateway and another live one that has finished joining have the cluster's service addresses and
     /// steering modes.
     fn has_matching_peer(&self) -> bool {
         let Some(cluster) = self.context.member.get() else { return false };
         let state = cluster.state();
         let unfit = self.context.settings.unfit(&state);
         let mut started = state.members().gateways().filter(|it| it.incarnation.0 != 0).map(|it| it.id);
-        !unfit.contains(&cluster.node()) && started.any(|id| id != cluster.node() && !unfit.contains(&id))
+        let is_live_peer = |id| self.context.monitor.state(id) == Some(PeerState::Alive);
+        !unfit.contains(&cluster.node()) && started.any(|id| is_live_peer(id) && !unfit.contains(&id))
     }
 
     fn is_alone(&self) -> bool {
@@ -247,7 +251,7 @@ impl AddressTask<'_> {
             return;
         }
         self.host_checked_at = Some(Instant::now());
-        // Reception can be checked only if another node is sending; a valid lease proves that one is up.
+        // Reception can be checked only if another gateway is sending. A witness sends nothing, but keeps the lease valid.
         // The first probe of a node that has just joined has until the next check to arrive.
         let has_sender = self.has_matching_peer() && (self.entitled)();
         let problems = if !std::mem::replace(&mut self.had_sender, has_sender) || !has_sender {

@@ -9,6 +9,8 @@ use crate::prelude::*;
 scenarios! {
     /// two gateways and an unprivileged witness: each node fails in turn, and the same SAs continue
     "witness::failover" => failover,
+    /// with a shared MAC, the last gateway does not blame the switch for the other one's silence
+    "witness::shared_mac" => shared_mac,
     /// a witness with the longest log is elected, and hands leadership to the gateway that returns
     "witness::elected" => elected,
     /// two voters, promotion, and each command with and on a witness; the last gateway stays
@@ -37,6 +39,17 @@ fn failover(env: &TestEnv) -> Result {
         );
     }
     check.finish(env, &fixture, Allowed::default()).map(drop)
+}
+
+fn shared_mac(env: &TestEnv) -> Result {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec { steering: "shared-mac", ..spec() })?;
+    let [first, second, _] = edges(&fixture.cluster)?;
+    fixture.cluster.fail_over(second)?;
+    // Reception times out after 5 s, and is checked every 5 s.
+    std::thread::sleep(Duration::from_secs(12));
+    let health = fixture.cluster.node(first).health()?;
+    ensure!(!health.contains_key("steering-reception"), "{first} reports {health:?}");
+    Ok(())
 }
 
 fn check_unprivileged(cluster: &Cluster, witness: Edge) -> Result {
