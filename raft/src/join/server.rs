@@ -82,11 +82,8 @@ impl JoinServer {
             return;
         };
         let name = request.name.clone();
-        let outcome = match self.admit(request).await {
-            Ok(admitted) => {
-                tracing::info!(%from, name, node = admitted.node, "admitted a node to the cluster");
-                Outcome::Admitted(admitted)
-            }
+        let outcome = match self.admit(request, from).await {
+            Ok(admitted) => Outcome::Admitted(admitted),
             Err(Rejection(kind, why)) => {
                 tracing::warn!(%from, name, %why, "refused a join");
                 Outcome::Refused(Refused { kind: kind as u32, why })
@@ -97,7 +94,7 @@ impl JoinServer {
         let _ = stream.shutdown().await;
     }
 
-    async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
+    async fn admit(&self, request: Request, from: SocketAddr) -> Result<Admitted, Rejection> {
         let Request { version, token, secret, name, software, max_version, public_key, witness, .. } =
             request;
         let address = if request.addresses.is_empty() { request.address } else { request.addresses };
@@ -114,11 +111,16 @@ impl JoinServer {
         let known = cluster.state().members().by_name_and_key(&name, key.hash()).map(|member| member.id);
         let node = match known {
             // A retry after a lost response. The certificate is useless without the private key.
-            Some(node) => node,
+            Some(node) => {
+                tracing::debug!(%from, name, node = node.0, "answered a repeated join");
+                node
+            }
             None => {
                 self.check_token(&cluster, &token).await?;
-                let member = NewMember { name, address, software, max_version };
-                self.add(&cluster, member, &key, token, witness).await?
+                let member = NewMember { name: name.clone(), address, software, max_version };
+                let node = self.add(&cluster, member, &key, token, witness).await?;
+                tracing::info!(%from, name, node = node.0, "admitted a node to the cluster");
+                node
             }
         };
         let state = cluster.state();
