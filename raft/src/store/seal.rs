@@ -12,7 +12,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -207,7 +207,9 @@ fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
     if text.len() > WRITTEN_LEN_MAX {
         return Err(unusable(file, "has no room for another key until the old ones are destroyed"));
     }
-    let before = OpenOptions::new().write(true).open(file).ok();
+    // A file with another name, as in a backup made of hard links, is not freed and must keep its keys.
+    let is_linked = fs::symlink_metadata(file).is_ok_and(|it| it.is_symlink() || it.nlink() > 1);
+    let before = if is_linked { None } else { OpenOptions::new().write(true).open(file).ok() };
     raft_base::file::replace(file, text.as_bytes(), raft_base::file::SECRET)
         .map_err(StoreError::io("write the storage key", file))?;
     before.map_or(Ok(()), |before| wipe(&before)).map_err(StoreError::io("wipe the old", file))
@@ -302,6 +304,23 @@ mod tests {
             keyring.open_sealed(b"", &old).expect_err("the old generation is destroyed");
             assert_eq!(keyring.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
         }
+    }
+
+    #[test]
+    fn replaced_file_is_wiped_unless_it_has_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, hard, symbolic] = [KEY_FILE, "hard", "symbolic"].map(|name| dir.path().join(name));
+        let keyring = Keyring::open(&file, true, dir.path()).unwrap();
+        let content = fs::read(&file).unwrap();
+        fs::hard_link(&file, &hard).unwrap();
+        std::os::unix::fs::symlink(&file, &symbolic).unwrap();
+        for link in [hard, symbolic] {
+            write(&link, &parse(&content).unwrap()).unwrap();
+            assert_eq!(fs::read(&file).unwrap(), content, "{}", link.display());
+        }
+        let replaced = File::open(&file).unwrap();
+        keyring.rotate().unwrap();
+        assert_eq!(io::read_to_string(replaced).unwrap(), "\0".repeat(content.len()));
     }
 
     #[test]
