@@ -103,14 +103,14 @@ impl<R: Read> PieceReader<R> {
     fn next(&mut self) -> io::Result<()> {
         let damaged = |what: &str| io::Error::from(damaged(&self.path, what));
         let mut head = [0; 8];
-        self.input.read_exact(&mut head).map_err(|_| damaged("is truncated"))?;
+        read_exact(&mut self.input, &mut head, &self.path)?;
         let length = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let checksum = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
         if length > PIECE_LEN + OVERHEAD {
             return Err(damaged("has an invalid length"));
         }
         let mut sealed = vec![0; length];
-        self.input.read_exact(&mut sealed).map_err(|_| damaged("is truncated"))?;
+        read_exact(&mut self.input, &mut sealed, &self.path)?;
         if crc32c::crc32c(&sealed) != checksum {
             return Err(damaged("has a wrong checksum"));
         }
@@ -144,7 +144,7 @@ impl<R: Read> Read for PieceReader<R> {
 
 pub fn read_header(file: &mut impl Read, path: &Path) -> Result<Vec<u8>, StoreError> {
     let mut head = [0; 20];
-    file.read_exact(&mut head).map_err(|_| damaged(path, "is truncated"))?;
+    read_exact(file, &mut head, path)?;
     let number = |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     if &head[..8] != MAGIC {
         return Err(damaged(path, "has a wrong magic number"));
@@ -157,11 +157,19 @@ pub fn read_header(file: &mut impl Read, path: &Path) -> Result<Vec<u8>, StoreEr
         return Err(damaged(path, "has an invalid length"));
     }
     let mut header = vec![0; length];
-    file.read_exact(&mut header).map_err(|_| damaged(path, "is truncated"))?;
+    read_exact(file, &mut header, path)?;
     if crc32c::crc32c(&header) != number(12) {
         return Err(damaged(path, "has a wrong checksum"));
     }
     Ok(header)
+}
+
+/// Fills `out`. Only an early end of the file is damage, because another error may pass.
+fn read_exact(file: &mut impl Read, out: &mut [u8], path: &Path) -> Result<(), StoreError> {
+    file.read_exact(out).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => damaged(path, "is truncated"),
+        _ => StoreError::io("read the snapshot", path)(error),
+    })
 }
 
 pub fn damaged(path: &Path, what: &str) -> StoreError {
