@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::child::Child;
-use super::flow::Ports;
+use super::flow::{Ports, protocol};
 use super::lifetime::Age;
 use super::mss::Clamp;
 use super::table::{Event, Table, raise};
@@ -142,6 +142,10 @@ impl Table {
         if is_alias(own.source) || is_alias(own.destination) {
             return Err(DropReason::Selectors);
         }
+        // The host would take the peer for a router on the link of the TUN device, and accept its routes.
+        if is_neighbour_discovery(&own) {
+            return Err(DropReason::Selectors);
+        }
         // With the peer's outer address as its source, the packet moves nothing that the peer could not move anyway.
         if self.own.would_receive(&own, child.path.local.ip()) && own.source != child.path.peer.ip() {
             return Err(DropReason::Nested);
@@ -197,6 +201,12 @@ impl Table {
         let start = ESP_HEADER_LEN + protection.iv_len();
         Ok(Some(start..start + inner.len()))
     }
+}
+
+/// Returns true for the messages of RFC 4861, 4, which include router advertisements and redirects.
+fn is_neighbour_discovery(flow: &Flow) -> bool {
+    let Ports::Visible { source: kind, .. } = flow.ports else { return false };
+    matches!((flow.protocol, kind >> 8), (protocol::ICMPV6, 133..=137))
 }
 
 /// Returns whether the ports decide if the Child SA admits the later fragments of this datagram.

@@ -14,7 +14,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipsec::esp::flow::Ports;
+use ipsec::esp::flow::{Ports, protocol};
 use ipsec::esp::selectors::Selectors;
 use ipsec::esp::{DropReason, Flow};
 use ipsec::ike::TriggerPacket;
@@ -195,6 +195,9 @@ impl Slots {
 impl<C: Clock> WorkerCore<C> {
     /// Queues or relays the packets of a flow without an SA. Returns false if no trap matches: the caller drops the rest.
     pub fn trap<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) -> bool {
+        if is_link_control(flow) {
+            return false;
+        }
         let Some(index) = self.traps.find(flow) else {
             self.report_narrowed(now, flow, packets);
             return false;
@@ -248,4 +251,10 @@ impl<C: Clock> WorkerCore<C> {
             }
         }
     }
+}
+
+/// Returns true for the router solicitations and MLD reports that the kernel sends into the TUN device unasked.
+fn is_link_control(flow: &Flow) -> bool {
+    let IpAddr::V6(source) = flow.source else { return false };
+    flow.protocol == protocol::ICMPV6 && (source.is_unicast_link_local() || source.is_unspecified())
 }

@@ -45,6 +45,23 @@ fn decrypted_packet_never_uses_an_alias() {
 }
 
 #[test]
+fn neighbour_discovery_leaves_no_tunnel() {
+    let mut ends = full_tunnel();
+    for kind in 132..=138 {
+        let expected = if matches!(kind, 132 | 138) { Ok(()) } else { Err(DropReason::Selectors) };
+        let message = vec![kind, 0, 0, 0, 0, 0, 0, 0];
+        let behind_option = [&[protocol::ICMPV6, 0, 1, 4, 0, 0, 0, 0], &message[..]].concat();
+        for (next, payload) in [(protocol::ICMPV6, message), (protocol::DESTINATION, behind_option)] {
+            assert_eq!(
+                send(&mut ends, &ipv6("2001:db8:9::7", "ff02::1", next, &payload)),
+                expected,
+                "{kind}"
+            );
+        }
+    }
+}
+
+#[test]
 fn icmp_error_must_quote_a_packet_to_its_own_peer() {
     let mut ends = full_tunnel();
     for (ike, spi, network) in [(IKE, 1, "10.20.0.0/16"), (Spi(IKE.0 + 1), 2, "10.9.0.8/32")] {
