@@ -64,7 +64,14 @@ impl TooBig {
         };
         let mtu = u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize;
         let (local, peer) = (address(8)?, address(24)?);
-        Some(TooBig { mtu: mtu.max(IPV6_MTU_MIN), local, peer, quoted: QuotedHeader::of(ip[6], rest)? })
+        let quoted = match (ip[6], rest) {
+            // The first fragment: offset 0, and more follow (RFC 8200, 4.5).
+            (protocol::FRAGMENT, [next, _, 0, 1, _, _, _, _, payload @ ..]) => {
+                QuotedHeader::of(*next, payload)?
+            }
+            (next, _) => QuotedHeader::of(next, rest)?,
+        };
+        Some(TooBig { mtu: mtu.max(IPV6_MTU_MIN), local, peer, quoted })
     }
 }
 
@@ -124,6 +131,8 @@ mod tests {
         for (message, expected) in [
             (icmp6(1_400, &v6(protocol::ESP, &ESP)), esp),
             (icmp6(100, &v6(protocol::UDP, &UDP)), Some((1_280, QuotedHeader::Udp(0xf000)))),
+            (icmp6(1_400, &v6(protocol::FRAGMENT, &[[50, 0, 0, 1, 0, 0, 0, 7], ESP].concat())), esp),
+            (icmp6(1_400, &v6(protocol::FRAGMENT, &[[50, 0, 0, 9, 0, 0, 0, 7], ESP].concat())), None),
             (icmp6(1_400, &v4(protocol::ESP, &ESP)), None),
         ] {
             let found = TooBig::of_ipv6(&message);
