@@ -67,7 +67,7 @@ impl ParsedTrailer {
     pub fn parse(plain: &[u8]) -> Option<ParsedTrailer> {
         let (rest, &[pad_len, next_header]) = plain.split_last_chunk::<ESP_TRAILER_LEN>()?;
         let len = rest.len().checked_sub(usize::from(pad_len))?;
-        let counts = rest[len..].iter().zip(1u8..).all(|(&octet, count)| octet == count);
+        let counts = rest[len..].iter().zip(1..=u8::MAX).all(|(&octet, count)| octet == count);
         counts.then_some(ParsedTrailer { len, next_header })
     }
 }
@@ -79,11 +79,13 @@ mod tests {
     //= test ES-2
     #[test]
     fn trailer_padding_is_validated() {
+        let longest: Vec<u8> = (1..=u8::MAX).chain([u8::MAX, 4]).collect();
         for (plain, expected) in [
             (&[9, 9, 1, 2, 2, 4][..], Some((2, 4))),
             (&[9, 9, 0, 41], Some((2, 41))),
             (&[1, 2, 2, 59], Some((0, 59))),
             (&[0, 4], Some((0, 4))),
+            (&longest[..], Some((0, 4))),
             (&[9, 9, 1, 3, 2, 4], None),
             (&[9, 9, 0, 0, 2, 4], None),
             (&[1, 2, 3, 4], None),
