@@ -21,7 +21,7 @@ use ipsec::record::Side;
 use ipsec::types::{ChildSpi, Millis, Segment};
 use ipsec::wire::Class;
 use node_io::clock::Clock;
-use node_io::{Route, Segments};
+use node_io::{Fragmentation, Route, Segments};
 
 use super::counters::LocalCounters;
 use super::held::Forwarded;
@@ -308,16 +308,19 @@ impl<C: Clock> FlowSender<'_, C> {
         let len = sealer.seal(packet, slot)?;
         let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos };
         self.taps.offer(self.now, Class::Esp { spi: sealer.child().spi_in() }, &slot[..len], envelope);
+        let fragmentation = if packet.len() > sealer.child().inner_mtu() {
+            Fragmentation::Required
+        } else if sealer.outer_df(len, packet.len(), self.inner_df) {
+            Fragmentation::Forbidden
+        } else {
+            Fragmentation::Allowed
+        };
         if let Some((port, relay)) = &mut self.remote {
             relay.send_through(*port, self.route, &slot[..len], self.stats, || {
                 self.lease.holds(self.clock.now())
             });
         } else {
-            self.port.batch.commit_with_df(
-                self.route,
-                len,
-                sealer.outer_df(len, packet.len(), self.inner_df),
-            );
+            self.port.batch.commit_with(self.route, len, fragmentation);
         }
         self.stats.packets_out += 1;
         self.stats.octets_out += packet.len() as u64;

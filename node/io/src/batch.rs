@@ -209,11 +209,22 @@ pub struct Route {
     pub tos: u8,
 }
 
+/// Whether a datagram leaves in fragments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fragmentation {
+    /// The kernel and IPv4 routers may fragment it.
+    Allowed,
+    /// It has DF.
+    Forbidden,
+    /// It exceeds a path MTU that the kernel may not know. Over IPv4, this equals `Allowed`.
+    Required,
+}
+
 /// Contiguous datagrams with the same route. Each is `stride` bytes long, except that the last may be shorter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     pub route: Route,
-    pub dont_fragment: bool,
+    pub fragmentation: Fragmentation,
     pub start: usize,
     pub len: usize,
     pub stride: usize,
@@ -295,15 +306,15 @@ impl SendBatch {
     /// # Panics
     /// If `len` is zero or exceeds any possible slot. This is a caller bug; a peer cannot cause it.
     pub fn commit(&mut self, route: Route, len: usize) {
-        self.commit_with_df(route, len, false);
+        self.commit_with(route, len, Fragmentation::Allowed);
     }
 
-    /// Like `commit`, for a datagram that neither the kernel nor a router should fragment if `dont_fragment` is set.
-    pub fn commit_with_df(&mut self, route: Route, len: usize, dont_fragment: bool) {
+    /// Like `commit`, with a choice of fragmentation.
+    pub fn commit_with(&mut self, route: Route, len: usize, fragmentation: Fragmentation) {
         assert!(len > 0 && len <= UDP_PAYLOAD_MAX && self.used + len <= self.arena.len());
         match self.runs.last_mut() {
-            Some(run) if run.can_append(&route, len) && run.dont_fragment == dont_fragment => run.len += len,
-            _ => self.runs.push(Run { route, dont_fragment, start: self.used, len, stride: len }),
+            Some(run) if run.can_append(&route, len) && run.fragmentation == fragmentation => run.len += len,
+            _ => self.runs.push(Run { route, fragmentation, start: self.used, len, stride: len }),
         }
         self.used += len;
         self.datagrams += 1;

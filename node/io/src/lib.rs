@@ -38,7 +38,7 @@ pub mod udp;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-pub use batch::{Datagram, InnerBatch, RECV_SLOTS, RecvBatch, Route, SendBatch};
+pub use batch::{Datagram, Fragmentation, InnerBatch, RECV_SLOTS, RecvBatch, Route, SendBatch};
 pub use drops::{Drop, Drops};
 pub use filter::{KeptSegments, Steering, worker_of};
 pub use linkwatch::LinkWatch;

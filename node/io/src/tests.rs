@@ -232,12 +232,39 @@ in_namespace! { a_datagram_with_df_that_exceeds_the_mtu_is_fragmented_and_report
         {
             for _ in 0..count {
                 batch.slot(len).unwrap().fill(7);
-                batch.commit_with_df(route, len, df);
+                batch.commit_with(route, len, if df { Fragmentation::Forbidden } else { Fragmentation::Allowed });
             }
             assert_eq!(near.send(&mut batch), count, "{host}: {:?}", near.drops());
             assert_eq!(octets(receive(&mut far, count)), vec![vec![7; len]; count]);
             assert_eq!(batch.take_refusal(route.peer), refusal, "{host}: {count} of {len}");
         }
+    }
+}}
+
+/// Returns the number of IPv6 fragments that this thread's namespace has received.
+fn ipv6_fragments() -> usize {
+    let counters = std::fs::read_to_string("/proc/thread-self/net/snmp6").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("Ip6ReasmReqds")).unwrap().trim().parse().unwrap()
+}
+
+in_namespace! { ipv6_is_fragmented_without_a_path_mtu_in_the_kernel {
+    let route = Route { peer: SocketAddr::new(LOOPBACKS[1], 4500), tos: 0xb8 };
+    let mut udp = UdpSocket::open(route.peer).unwrap();
+    let mut esp = open_esp(route.peer.ip()).unwrap();
+    let sockets: [(&mut dyn Outside, usize); 2] = [(&mut udp, 1_232), (&mut esp, 1_240)];
+    for (socket, fits) in sockets {
+        let before = ipv6_fragments();
+        let mut batch = SendBatch::new();
+        let expected = [fits, 1_316, 1_316, fits + 1].map(|len| (0..len).map(|at| at as u8).collect::<Vec<u8>>());
+        for datagram in &expected {
+            batch.slot(datagram.len()).unwrap().copy_from_slice(datagram);
+            batch.commit_with(route, datagram.len(), Fragmentation::Required);
+        }
+        assert_eq!(socket.send(&mut batch), 4);
+        let received = receive(socket, 4);
+        assert!(received.iter().all(|(datagram, _)| datagram.tos == route.tos));
+        assert_eq!(octets(received), expected);
+        assert_eq!(ipv6_fragments() - before, 6, "two for each datagram above {fits} bytes");
     }
 }}
 

@@ -2,6 +2,7 @@
 
 use ipsec::esp::pmtu::REPORT_LIFETIME_MS;
 use ipsec::policy::{OuterDf, Sizing};
+use node_io::Fragmentation::{self, Allowed, Forbidden, Required};
 
 use super::*;
 
@@ -53,28 +54,30 @@ fn configured_mtu_limits_outer_packets_except_those_of_minimum_size() {
     }
 }
 
-/// Sends three packets with DF and this payload, and returns the DF bits of the outer packets.
-fn outer_df(env: &mut TestWorker, payload: usize) -> [bool; 3] {
+/// Sends three packets with DF and this payload, and returns the fragmentation of the outer packets.
+fn outer_df(env: &mut TestWorker, payload: usize) -> [Fragmentation; 3] {
     std::array::from_fn(|_| {
         let core = &mut env.event_loop.core;
         core.send_single(env.clock.now(), &downstream(payload), false);
-        let dont_fragment = core.ports[1].batch.runs()[0].dont_fragment;
+        let fragmentation = core.ports[1].batch.runs()[0].fragmentation;
         core.flush();
-        dont_fragment
+        fragmentation
     })
 }
 
 #[test]
 fn outer_df_follows_the_setting_before_and_after_a_report() {
-    for (df, expected) in
-        [(OuterDf::Clear, [false; 3]), (OuterDf::Probe, [false, true, false]), (OuterDf::Copy, [true; 3])]
-    {
+    for (df, expected) in [
+        (OuterDf::Clear, [Allowed; 3]),
+        (OuterDf::Probe, [Allowed, Forbidden, Allowed]),
+        (OuterDf::Copy, [Forbidden; 3]),
+    ] {
         let mut env = TestWorker::serving(1_000);
         env.install(Install { sizing: Sizing { mtu: None, df }, ..install(child(block(1_000)), path()) });
         assert_eq!(outer_df(&mut env, 1_372), expected, "{df:?}");
         report(&mut env, 1_300);
         assert_eq!(outer_df(&mut env, 1_210), expected, "{df:?} after a report");
         report(&mut env, 576);
-        assert_eq!(outer_df(&mut env, 548), [false; 3], "{df:?}: the outer packet must be fragmented");
+        assert_eq!(outer_df(&mut env, 548), [Required; 3], "{df:?}: the outer packet must be fragmented");
     }
 }

@@ -3,7 +3,9 @@
 //! The arrays are allocated once per socket. Their pointers are set immediately before each call and not used
 //! afterwards. Control data and addresses are handled as bytes, which confines `unsafe` to the calls themselves.
 
+mod fragments;
 mod name;
+mod pauses;
 mod recv;
 mod send;
 

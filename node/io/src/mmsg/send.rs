@@ -13,11 +13,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use ipsec::types::Millis;
-
+use super::fragments::{Fragmenter, needs_fragments};
+use super::pauses::Pauses;
 use super::{Arrays, CMSG_HEADER, Control, Kind};
-use crate::batch::{Route, Run, SendBatch};
-use crate::clock::{Clock, SystemClock};
+use crate::batch::{Fragmentation, Route, Run, SendBatch};
 use crate::drops::{Drop, Drops};
 use crate::socket::set_dont_fragment;
 
@@ -27,12 +26,6 @@ const MESSAGES: usize = 64;
 /// Time to wait for send buffer space, in milliseconds. Short, because the owner's lease was checked before the wait.
 const WAIT_MS: libc::c_int = 2;
 
-/// Time for which a route does not use UDP_SEGMENT after a rejection, in milliseconds.
-const PAUSE_MS: u64 = 10_000;
-
-/// Maximum number of paused routes. The oldest is evicted.
-const PAUSES_MAX: usize = 64;
-
 /// The longest datagram that fits the minimum MTU of IPv4, 576 bytes, with its IP and UDP headers.
 const SHORT_LEN_MAX: usize = 548;
 
@@ -41,8 +34,12 @@ pub struct Sender {
     arrays: Arrays<MESSAGES>,
     kind: Kind,
     queue: Vec<Message>,
-    /// The peer, the rejected datagram length, and the end of each pause.
-    pauses: Vec<(SocketAddr, usize, Millis)>,
+    /// The routes that do not use UDP_SEGMENT.
+    pauses: Pauses,
+    /// Opened for the first datagram that needs it.
+    fragmenter: Option<Fragmenter>,
+    /// The routes that do not use `fragmenter`.
+    fragmenter_pauses: Pauses,
     /// The current option of the socket.
     dont_fragment: bool,
     /// The peer of the last datagram that exceeded the kernel's path MTU.
@@ -74,7 +71,9 @@ impl Sender {
             arrays: Arrays::new(),
             kind,
             queue: Vec::with_capacity(MESSAGES),
-            pauses: Vec::with_capacity(PAUSES_MAX),
+            pauses: Pauses::new(),
+            fragmenter: None,
+            fragmenter_pauses: Pauses::new(),
             dont_fragment: false,
             refused: None,
         }
@@ -89,12 +88,17 @@ impl Sender {
     pub fn send(&mut self, fd: BorrowedFd<'_>, batch: &mut SendBatch, drops: &mut Drops) -> usize {
         let mut sent = 0;
         for run in batch.runs() {
-            let Run { route, dont_fragment, start, len, stride } = *run;
+            let Run { route, fragmentation, start, len, stride } = *run;
+            let dont_fragment = fragmentation == Fragmentation::Forbidden;
             if dont_fragment != self.dont_fragment && stride > SHORT_LEN_MAX {
                 sent += self.flush(fd, batch.arena(), drops);
                 self.switch_df(fd, route.peer, dont_fragment);
             }
-            if self.kind == Kind::Udp && run.count() > 1 && !self.is_paused(route.peer, stride) {
+            if fragmentation == Fragmentation::Required && route.peer.is_ipv6() {
+                sent += self.send_fragmented(fd, batch.arena(), run, drops);
+                continue;
+            }
+            if self.kind == Kind::Udp && run.count() > 1 && !self.pauses.contains(route.peer, stride) {
                 sent += self.enqueue(fd, batch.arena(), Message { route, start, len, stride }, drops);
                 continue;
             }
@@ -106,6 +110,37 @@ impl Sender {
         sent += self.flush(fd, batch.arena(), drops);
         batch.clear();
         sent as usize
+    }
+
+    /// Sends a run in IPv6 fragments. If the host's firewall refuses them, the kernel gets the whole datagrams.
+    #[cold]
+    fn send_fragmented(&mut self, fd: BorrowedFd<'_>, arena: &[u8], run: &Run, drops: &mut Drops) -> u64 {
+        let route = run.route;
+        let mut sent = 0;
+        for part in run.datagrams() {
+            let (start, len) = (part.start, part.len());
+            if needs_fragments(self.kind, len) && !self.fragmenter_pauses.contains(route.peer, len) {
+                // The queued datagrams have earlier sequence numbers.
+                sent += self.flush(fd, arena, drops);
+                if self.fragmenter.is_none() {
+                    self.fragmenter = Fragmenter::open(self.kind, fd).ok();
+                }
+                match self.fragmenter.as_mut().map(|fragmenter| fragmenter.send(route, &arena[part])) {
+                    Some(Ok(())) => {
+                        sent += 1;
+                        continue;
+                    }
+                    Some(Err(error)) if reason(&error) == Drop::SendQueue => {
+                        drops.count(Drop::SendQueue, 1);
+                        continue;
+                    }
+                    // Each further attempt could leave a lone first fragment in the peer's memory.
+                    _ => self.fragmenter_pauses.insert(route.peer, 0),
+                }
+            }
+            sent += self.enqueue(fd, arena, Message { route, start, len, stride: len }, drops);
+        }
+        sent
     }
 
     fn enqueue(&mut self, fd: BorrowedFd<'_>, arena: &[u8], message: Message, drops: &mut Drops) -> u64 {
@@ -176,7 +211,7 @@ impl Sender {
         if self.switch_df(fd, peer, dont_fragment) {
             self.refused = Some(peer);
         } else {
-            self.pause(peer, whole.stride);
+            self.pauses.insert(peer, whole.stride);
         }
         sent
     }
@@ -216,25 +251,6 @@ impl Sender {
             0 => Err(io::ErrorKind::WriteZero.into()),
             _ => Err(io::Error::last_os_error()),
         }
-    }
-
-    fn is_paused(&self, peer: SocketAddr, stride: usize) -> bool {
-        if self.pauses.is_empty() {
-            return false;
-        }
-        let now = SystemClock.now();
-        self.pauses
-            .iter()
-            .any(|&(paused, rejected, until)| paused == peer && stride >= rejected && now < until)
-    }
-
-    fn pause(&mut self, peer: SocketAddr, stride: usize) {
-        let now = SystemClock.now();
-        self.pauses.retain(|&(paused, _, until)| paused != peer && now < until);
-        if self.pauses.len() == PAUSES_MAX {
-            self.pauses.remove(0);
-        }
-        self.pauses.push((peer, stride, now.after(PAUSE_MS)));
     }
 }
 
