@@ -307,6 +307,15 @@ fn initiator_retries_with_cookie_and_group() {
     sites.pass(0);
     sites.assert_one();
     assert_eq!(sites.lyon.only().suite.group, Group::Curve25519);
+
+    // INVALID_KE_PAYLOAD arrives twice, as after a retransmission.
+    let mut sites = Sites::initiating(|lyon, _| lyon.connections[0].ike.insert(0, other));
+    let first = sites.lyon.sleep(0);
+    let refusal = sites.paris.deliver(&first[0].reversed())[0].reversed();
+    assert_eq!(sites.lyon.deliver_all(&[refusal.clone(), refusal]).len(), 1);
+    sites.pass(limits::RETRANSMIT_FIRST_MS);
+    assert!(sites.failures().is_empty(), "{:?}", sites.failures());
+    sites.assert_one();
 }
 
 //= test IK-28

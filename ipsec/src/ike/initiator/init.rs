@@ -32,6 +32,15 @@ pub(in crate::ike) struct Init {
     pub request: Datagram,
 }
 
+impl Init {
+    /// Returns true if `response` asks for the group of a retried request, and so answers an earlier one.
+    fn has_followed(&self, response: &Payloads) -> bool {
+        let notify = response.notify(NotifyType::INVALID_KE_PAYLOAD);
+        let group = notify.and_then(|notify| notify.group()).and_then(|id| id.group());
+        self.rounds > 0 && group == Some(self.private.group()) && !response.has_notify(NotifyType::COOKIE)
+    }
+}
+
 impl Endpoint {
     pub(in crate::ike) fn initiate(
         &mut self,
@@ -111,6 +120,9 @@ impl Endpoint {
             return Ok(self.init_redirected(connection, Redirect::new(&to, datagram.peer.ip()), ctx));
         }
         if payloads.sa().is_none() {
+            if init.has_followed(payloads) {
+                return Err(DropReason::Unsolicited);
+            }
             return self.init_refused(connection, payloads, ctx);
         }
         let init = self.starts.take_init(&connection.name).ok_or(DropReason::Internal)?;
