@@ -157,6 +157,23 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
     assert_eq!(established(&lab), 1);
 }
 
+/// `Lab` compares the IVs when it is dropped.
+#[test]
+fn removing_a_connection_during_its_first_commit_repeats_no_iv() {
+    let mut sites = Sites::initiating(|_, _| {});
+    let first = sites.lyon.sleep(0);
+    let answer = sites.paris.deliver(&first[0].reversed());
+    sites.lyon.hold = true;
+    sites.lyon.deliver(&answer[0].reversed());
+    sites.lyon.hold = false;
+    sites.lyon.gateway.connections.clear();
+    sites.lyon.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+    let decision = sites.lyon.held.remove(0);
+    let request = sites.lyon.commit(decision).unwrap();
+    let response = sites.paris.deliver(&request[0].reversed());
+    assert_eq!(sites.lyon.deliver(&response[0].reversed()).len(), 1, "the Delete");
+}
+
 #[test]
 fn removing_a_child_deletes_only_its_sa() {
     let mut sites = Sites::initiating(|lyon, paris| {

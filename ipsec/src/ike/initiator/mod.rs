@@ -71,6 +71,9 @@ pub(super) struct Starts {
     connections: BTreeMap<String, Start>,
     /// Emptied by the next calls of `timeout`.
     notices: Vec<Notice>,
+    /// The keys of the `Connecting` IKE SAs that are being committed. They have sealed an IKE_AUTH request, so their IV
+    /// counters must outlive the attempt and its connection (I1).
+    proposed_keys: BTreeMap<Spi, Box<(SealKey, OpenKey)>>,
 }
 
 struct Start {
@@ -111,8 +114,8 @@ struct Start {
 pub(super) enum Attempt {
     Init(Box<Init>),
     Intermediate(Box<Intermediate>),
-    /// The `Connecting` IKE SA is being committed. These keys have already sealed its IKE_AUTH request.
-    Commit(Spi, Box<(SealKey, OpenKey)>),
+    /// The `Connecting` IKE SA is being committed.
+    Commit(Spi),
 }
 
 const NEVER: Millis = Millis(u64::MAX);
@@ -437,23 +440,25 @@ impl Starts {
 
     /// Records that the `Connecting` IKE SA has been proposed.
     pub fn await_commit(&mut self, connection: &str, spi: Spi, keys: (SealKey, OpenKey)) {
+        self.proposed_keys.insert(spi, Box::new(keys));
         if let Some(start) = self.connections.get_mut(connection) {
-            start.attempt = Some(Attempt::Commit(spi, Box::new(keys)));
+            start.attempt = Some(Attempt::Commit(spi));
             start.redirect = None;
         }
     }
 
     /// Returns the keys of the committed IKE SA, so that their IV counter continues.
     pub fn committed(&mut self, spi: Spi) -> Option<(SealKey, OpenKey)> {
-        let start = self.proposed(spi)?;
-        match start.attempt.take() {
-            Some(Attempt::Commit(_, keys)) => Some(*keys),
-            _ => None,
+        let keys = self.proposed_keys.remove(&spi)?;
+        if let Some(start) = self.proposed(spi) {
+            start.attempt = None;
         }
+        Some(*keys)
     }
 
     /// Handles a rejected commit. The IKE_AUTH request was never sent, so the next attempt starts with new keys.
     pub fn refused(&mut self, spi: Spi, ctx: &mut Context<'_>) {
+        self.proposed_keys.remove(&spi);
         if let Some(start) = self.proposed(spi) {
             start.back_off(limits::START_WAIT_MS_MAX, ctx);
         }
@@ -462,7 +467,7 @@ impl Starts {
     fn proposed(&mut self, spi: Spi) -> Option<&mut Start> {
         self.connections
             .values_mut()
-            .find(|start| matches!(&start.attempt, Some(Attempt::Commit(proposed, _)) if *proposed == spi))
+            .find(|start| matches!(&start.attempt, Some(Attempt::Commit(proposed)) if *proposed == spi))
     }
 
     /// Schedules an immediate check after a change to an IKE SA of this connection, unless it is backing off.
