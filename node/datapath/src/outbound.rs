@@ -316,7 +316,7 @@ impl<C: Clock> FlowSender<'_, C> {
             Fragmentation::Allowed
         };
         if let Some((port, relay)) = &mut self.remote {
-            relay.send_through(*port, self.route, &slot[..len], self.stats, || {
+            relay.send_through(port.with(fragmentation), self.route, &slot[..len], self.stats, || {
                 self.lease.holds(self.clock.now())
             });
         } else {

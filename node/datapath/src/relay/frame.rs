@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipsec::types::{Epoch, Segment, Spi};
 use ipsec::wire::Class;
+use node_io::Fragmentation;
 
 use crate::ports::{self, PortKind};
 
@@ -68,7 +69,8 @@ pub enum RelayPayload {
     /// An outer packet from the client at `peer` to the service address `local`.
     //= CL-19
     Outer { carries: PortKind, peer: SocketAddr, local: IpAddr },
-    /// A sealed outer packet that the receiver sends to `peer` from `local`. Its segment and epoch are zero.
+    /// A sealed outer packet that the receiver sends to `peer` from `local`. Its segment is zero, and its epoch
+    /// comes from `emit_fragmentation`.
     Outgoing { carries: PortKind, peer: SocketAddr, local: IpAddr },
     /// An inner packet from the protected network.
     Inner,
@@ -176,6 +178,24 @@ impl Header {
         };
         let epoch = Epoch(u32::from_be_bytes([a, b, c, d]));
         Some(Header { payload, hops, tos, segment: Segment(segment), epoch })
+    }
+}
+
+/// Encodes the epoch field of a `RelayPayload::Outgoing` frame. Nodes before 0.4.0 send zero and ignore the field, so it
+/// needs no cluster version.
+pub(super) fn emit_fragmentation(fragmentation: Fragmentation) -> Epoch {
+    match fragmentation {
+        Fragmentation::Allowed => Epoch(0),
+        Fragmentation::Forbidden => Epoch(1),
+        Fragmentation::Required => Epoch(2),
+    }
+}
+
+pub(super) fn parse_fragmentation(field: Epoch) -> Fragmentation {
+    match field.0 {
+        1 => Fragmentation::Forbidden,
+        2 => Fragmentation::Required,
+        _ => Fragmentation::Allowed,
     }
 }
 

@@ -113,12 +113,17 @@ pub(super) struct Relay {
     index: usize,
     workers: Inlet,
     budget: Budget,
+    known: SharedKnown,
+    /// When an owner was last told of a refusal by this node's kernel; see `senders`.
+    refusal_reported_at: Millis,
 }
 
 impl Relay {
     pub fn new(index: usize, workers: Inlet, known: SharedKnown) -> Relay {
         Relay {
-            budget: Budget::new(known, workers.worker_count()),
+            budget: Budget::new(known.clone(), workers.worker_count()),
+            known,
+            refusal_reported_at: Millis(0),
             owners: [None; Segment::COUNT],
             senders: Vec::new(),
             keeps_initial: false,

@@ -7,7 +7,6 @@ use ipsec::esp::{Arrival, DropReason, Flow, Origin};
 use ipsec::record::Side;
 use ipsec::types::Millis;
 use ipsec::wire::Class;
-use node_io::Route;
 use node_io::clock::Clock;
 
 use super::frame::{HANDED_OFF, Header, RelayPayload};
@@ -117,7 +116,7 @@ impl<C: Clock> EventLoop<C> {
         let (carries, peer, local) = match header.payload {
             RelayPayload::Outer { carries, peer, local } => (carries, peer, local),
             RelayPayload::Outgoing { carries, peer, local } => {
-                core.send_for_owner(local, carries, Route { peer, tos: header.tos }, header.hops, packet);
+                core.send_for_owner(now, local, carries, peer, &header, packet);
                 return None;
             }
             RelayPayload::Inner => {

@@ -4,41 +4,51 @@
 //!   owner: seal ─> frame ─ link ─> the node of the address: socket ─> peer
 //! ```
 //!
-//! Both nodes need their lease. The packets leave without DF, because the owner cannot learn that the other node's
-//! kernel has refused one.
+//! Both nodes need their lease. The owner chooses DF. If the sending kernel refuses a packet with DF, no router reports
+//! the path MTU, so the sending node does.
 
 use std::net::{IpAddr, SocketAddr};
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::DropReason;
 use ipsec::record::Side;
-use ipsec::types::{Epoch, Millis, Segment};
+use ipsec::types::{Millis, Segment};
 use ipsec::wire::Class;
-use node_io::Route;
 use node_io::clock::Clock;
+use node_io::{Fragmentation, Route};
 use raft_state::NodeId;
 
-use super::frame::{HOPS_MAX, Header, RelayPayload};
+use super::frame::{HOPS_MAX, Header, RelayPayload, emit_fragmentation, parse_fragmentation};
 use super::{PACKET_LEN_MAX, Relay, RelayDrop};
 use crate::counters::LocalCounters;
 use crate::ports::PortKind;
 use crate::tap::Envelope;
 use crate::worker_core::{IKE_TOS, WorkerCore};
 
-/// A socket of another node.
+/// The minimum interval between a worker's reports of refusals. Each costs a search of the IKE SAs of one peer address.
+const REFUSAL_INTERVAL_MS: u64 = 10;
+
+/// A socket of another node, and how it is to send a datagram.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemotePort {
     node: NodeId,
     hops: u8,
     pub local: SocketAddr,
     pub carries: PortKind,
+    fragmentation: Fragmentation,
+}
+
+impl RemotePort {
+    pub fn with(self, fragmentation: Fragmentation) -> RemotePort {
+        RemotePort { fragmentation, ..self }
+    }
 }
 
 impl Relay {
     /// Returns the socket for packets from `local`, if another node must send them.
     pub fn remote_port(&self, local: SocketAddr, carries: PortKind) -> Option<RemotePort> {
         let &(_, node) = self.senders.iter().find(|(ip, _)| *ip == local.ip())?;
-        Some(RemotePort { node, hops: HOPS_MAX, local, carries })
+        Some(RemotePort { node, hops: HOPS_MAX, local, carries, fragmentation: Fragmentation::Allowed })
     }
 
     /// Queues a complete datagram for `port`, or counts its drop. Calls `has_lease` before it sends a full queue.
@@ -61,7 +71,8 @@ impl Relay {
             }
         }
         let payload = RelayPayload::Outgoing { carries: port.carries, peer, local: port.local.ip() };
-        let header = Header { payload, hops: port.hops, tos, segment: Segment(0), epoch: Epoch(0) };
+        let epoch = emit_fragmentation(port.fragmentation);
+        let header = Header { payload, hops: port.hops, tos, segment: Segment(0), epoch };
         match link.queue(port.node, &header, datagram) {
             true => stats.relayed += 1,
             false => stats.count_relay(RelayDrop::NoSession),
@@ -89,16 +100,21 @@ impl<C: Clock> WorkerCore<C> {
     /// Sends a datagram that another node has sealed. After a detour, it goes on to the node that has `local`.
     pub fn send_for_owner(
         &mut self,
+        now: Millis,
         local: IpAddr,
         carries: PortKind,
-        route: Route,
-        hops: u8,
+        peer: SocketAddr,
+        header: &Header,
         datagram: &[u8],
     ) {
+        let route = Route { peer, tos: header.tos };
+        let fragmentation = parse_fragmentation(header.epoch);
         if let Some(port) = self.relay.remote_port(SocketAddr::new(local, 0), carries) {
-            return match hops {
+            return match header.hops {
                 0 | 1 => self.stats.count_relay(RelayDrop::Hops),
-                _ => self.send_through(RemotePort { hops: hops - 1, ..port }, route, datagram),
+                hops => {
+                    self.send_through(RemotePort { hops: hops - 1, fragmentation, ..port }, route, datagram)
+                }
             };
         }
         let found = self.ports.iter().position(|port| port.carries == carries && port.local.ip() == local);
@@ -106,9 +122,29 @@ impl<C: Clock> WorkerCore<C> {
         if self.ports[index].batch.slot(datagram.len()).is_none() {
             self.flush_port(index);
         }
-        match self.ports[index].batch.push(route, datagram) {
-            true => self.stats.relayed += 1,
-            false => self.stats.count_relay(RelayDrop::BadFrame),
+        let batch = &mut self.ports[index].batch;
+        let Some(slot) = batch.slot(datagram.len()).filter(|slot| !slot.is_empty()) else {
+            return self.stats.count_relay(RelayDrop::BadFrame);
+        };
+        slot.copy_from_slice(datagram);
+        batch.commit_with(route, datagram.len(), fragmentation);
+        self.stats.relayed += 1;
+        if now.since(self.relay.refusal_reported_at) >= REFUSAL_INTERVAL_MS
+            && let Some(mtu) = batch.take_refusal(peer)
+        {
+            self.report_refusal(now, local, peer, mtu);
+        }
+    }
+
+    /// Reports this kernel's path MTU to the owners of the IKE SAs between `local` and `peer`.
+    #[cold]
+    fn report_refusal(&mut self, now: Millis, local: IpAddr, peer: SocketAddr, mtu: usize) {
+        self.relay.refusal_reported_at = now;
+        let Some(known) = self.relay.known.load_full() else { return };
+        for record in known.state.sas().of_peer_address(peer.ip()) {
+            if (record.path.local.ip(), record.path.peer) == (local, peer) {
+                self.update_path_mtu(record.spi, mtu, now);
+            }
         }
     }
 }

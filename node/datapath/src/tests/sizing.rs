@@ -4,6 +4,7 @@ use ipsec::esp::pmtu::REPORT_LIFETIME_MS;
 use ipsec::policy::{OuterDf, Sizing};
 use node_io::Fragmentation::{self, Allowed, Forbidden, Required};
 
+use super::relay::{OTHER, deliver_frames};
 use super::*;
 
 /// Returns whether a packet with DF and this payload is sent.
@@ -79,5 +80,28 @@ fn outer_df_follows_the_setting_before_and_after_a_report() {
         assert_eq!(outer_df(&mut env, 1_210), expected, "{df:?} after a report");
         report(&mut env, 576);
         assert_eq!(outer_df(&mut env, 548), [Required; 3], "{df:?}: the outer packet must be fragmented");
+    }
+}
+
+#[test]
+fn sending_node_fragments_as_the_owner_has_chosen() {
+    let mut owner = TestWorker::serving(1_000);
+    let sizing = Sizing { mtu: None, df: OuterDf::Probe };
+    owner.install(Install { sizing, ..install(child(block(1_000)), path()) });
+    let (mut detour, mut sender) = (TestWorker::new(), TestWorker::new());
+    let [from_owner, from_detour] = [&mut owner, &mut detour].map(|env| {
+        env.execute(vec![WorkerCommand::Senders(vec![(path().local.ip(), OTHER)])]);
+        env.link()
+    });
+    for (mtu, payload, expected) in [(1_500, 1_372, Allowed), (1_500, 1_372, Forbidden), (576, 548, Required)]
+    {
+        report(&mut owner, mtu);
+        owner.receive_inner(&downstream(payload));
+        deliver_frames(&from_owner, &mut detour);
+        sender.inlet.push(&from_detour.take()[0]);
+        sender.inlet.flush();
+        sender.event_loop.process_inlet(sender.clock.now(), true).unwrap();
+        assert_eq!(sender.event_loop.core.ports[1].batch.runs()[0].fragmentation, expected);
+        sender.event_loop.core.flush();
     }
 }
