@@ -228,6 +228,7 @@ impl Endpoint {
         let duplicates = start.duplicates.find(connection, sas, ctx);
         if let Some((winner, loser)) = duplicates.or_else(|| reauth::needless_pair(sas, ctx))
             && winner.outstanding.is_none()
+            && [winner, loser].iter().any(|sa| self.sas.contains_key(&sa.spi))
         {
             if duplicates.is_none() || start.duplicates.has_answered(winner) {
                 return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
