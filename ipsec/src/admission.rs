@@ -27,6 +27,7 @@ pub enum Denial {
     Filter,
     Method,
     Secret,
+    Ppk,
     Lease,
     Certificate(ChainError),
     Children,
@@ -54,6 +55,7 @@ impl Denial {
             Denial::Filter => "the user's Filter-Id needs access = \"rules\"",
             Denial::Method => "the connection requires another authentication method",
             Denial::Secret => "the peer's secret was removed",
+            Denial::Ppk => "the connection requires a PPK, and the peer has used none",
             Denial::Lease => "the inner address is outside the connection's pool",
             Denial::Certificate(distrust) => distrust.text(),
             Denial::Children => "the child was removed or its traffic selectors were narrowed",
@@ -96,6 +98,9 @@ pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Resul
     check_peer(connection, record)?;
     check_method(connection, record, utc)?;
     check_secrets(gateway, connection, record)?;
+    if connection.ppk.required && record.has_used_ppk() == Some(false) {
+        return Err(Denial::Ppk);
+    }
     if selector_budget::is_exceeded(connection, record) {
         return Err(Denial::Selectors);
     }

@@ -71,6 +71,17 @@ impl IkeRecord {
         let used = self.secrets.iter().find(|used| used.kind == SecretKind::Managed)?;
         Some(UserName::from_stored(used.pattern.0.clone()))
     }
+
+    /// Returns whether a PPK is mixed into the keys, or `None` if the record does not show that.
+    ///
+    /// The first release lists no secrets, and neither does a certificate or RADIUS login without a PPK. A path profile
+    /// or a NAS-Port tells them apart: these need cluster versions 2 and 3, which exclude the first release.
+    pub fn has_used_ppk(&self) -> Option<bool> {
+        let is_list_complete = !self.secrets.is_empty()
+            || self.certified.as_ref().is_some_and(|path| path.profile.is_some())
+            || self.session.as_ref().is_some_and(|session| session.port.is_some());
+        is_list_complete.then(|| self.secrets.iter().any(|used| used.kind == SecretKind::Ppk))
+    }
 }
 
 fn digest(secret: &[u8]) -> u64 {

@@ -1,9 +1,12 @@
 //! Post-quantum pre-shared keys: admission with a matching, different or missing key.
 
+use std::sync::Arc;
+
 use crypto::Secret;
+use crypto::certificate::{PeerRules, TrustStore};
 use crypto::kex::Group;
 use ipsec::client::{self, EndReason};
-use ipsec::policy::{AdditionalKe, Gateway, IdPattern, Ppk};
+use ipsec::policy::{AdditionalKe, Auth, Gateway, IdPattern, Ppk};
 use ipsec::wire::NotifyType;
 
 use crate::additional_ke::with_additional;
@@ -105,6 +108,39 @@ fn ppk_works_with_certificate_and_password() {
             if admitted {
                 lab.assert_in_sync(&client);
             }
+        }
+    }
+}
+
+#[test]
+fn requiring_a_ppk_ends_only_the_tunnels_that_used_none() {
+    let corp = Corp::new(Key::P256);
+    let mut authorities = TrustStore::default();
+    authorities.add(corp.root.certificate.as_bytes()).unwrap();
+    let authorities = Arc::new(authorities.with_rules(PeerRules::default()));
+    let certified = corp.policy(|it| it.remote_auth = Auth::Certificate(authorities));
+    for (gateway, by_certificate) in [(policy(), false), (certified, true)] {
+        for (uses_ppk, is_of_first_release) in [(false, false), (true, false), (true, true)] {
+            let mut lab = Lab::with(with_ppk(gateway.clone(), "*", false));
+            let ppk = client_ppk("quantum", KEY, true).filter(|_| uses_ppk);
+            let config = client::Config { ppk, ..client_config("anna") };
+            let (mut client, first) = if by_certificate {
+                start(&mut lab, config, corp.anna(Key::P256))
+            } else {
+                lab.client(config)
+            };
+            lab.settle(&mut client, first);
+            lab.run(&mut client, client::ClientCommand::RekeyIke);
+            if is_of_first_release {
+                let record = Arc::make_mut(lab.records.values_mut().next().unwrap());
+                record.secrets.clear();
+                record.certified.iter_mut().for_each(|path| path.profile = None);
+            }
+            lab.gateway.connections[0].ppk.required = true;
+            lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+            lab.pass(&mut client, 0);
+            let end = (!uses_ppk).then_some(EndReason::GatewayDeleted);
+            assert_eq!(client.ended(), end, "{by_certificate} {uses_ppk} {is_of_first_release}");
         }
     }
 }

@@ -327,9 +327,10 @@ fn new_conflicts(
     found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
-/// Returns the counts, and for each pool a notice that names the peers whose connections end.
+/// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK.
 fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
     let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    let mut unknown_ppk = BTreeSet::new();
     let fixed_addresses_lost = super::users::addresses_lost(state, old, new);
     let mut impact = ConfigImpact { fixed_addresses_lost, ..ConfigImpact::default() };
     for record in state.records().filter(|record| record.phase == Phase::Established) {
@@ -342,6 +343,11 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
             None => {}
         }
         impact.tunnels_with_replaced_secret += u64::from(admission::uses_replaced_secret(old, new, record));
+        if record.has_used_ppk().is_none()
+            && new.connection(&record.connection).is_some_and(|it| it.ppk.required)
+        {
+            unknown_ppk.insert(record.peer_id.to_string());
+        }
         let changed =
             record.inner_addresses.iter().find(|ip| old.snat.translation(**ip) != new.snat.translation(**ip));
         if let Some(pool) = changed.and_then(|ip| new.pools.iter().find(|pool| pool.contains(*ip))) {
@@ -355,5 +361,9 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
             "the ports or addresses of snat change for pool {pool}, which ends the connections of {peers}"
         )
     });
-    (impact, notices.collect())
+    let ppk_notice = (!unknown_ppk.is_empty()).then(|| {
+        let peers = abridged(&Vec::from_iter(unknown_ppk), PEERS_NAMED_MAX, ", ");
+        format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
+    });
+    (impact, notices.chain(ppk_notice).collect())
 }
