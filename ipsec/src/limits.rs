@@ -301,6 +301,9 @@ pub mod relocation {
 /// After TEMPORARY_FAILURE a return routability check waits this long. The tunnel may have no traffic until it succeeds.
 pub const ROUTABILITY_RETRY_MS: u64 = 500;
 
+/// The longest time over which the rekeys are spread that a shorter interval has made overdue.
+pub const OVERDUE_SPREAD_MS_MAX: u64 = 600_000;
+
 /// After TEMPORARY_FAILURE a rekey waits this long (RFC 7296, 2.25).
 pub const TEMPORARY_FAILURE_WAIT_MS: u64 = 5_000;
 

@@ -99,6 +99,10 @@ pub trait View {
     fn log_load(&self) -> LogLoad {
         LogLoad::Unbatched
     }
+    /// Returns when the newest configuration was applied (UTC).
+    fn configured_at(&self) -> Option<Millis> {
+        None
+    }
     /// Returns false if the cluster has committed a configuration later than `revision`, or none at all.
     fn is_newest(&self, _revision: u64) -> bool {
         true

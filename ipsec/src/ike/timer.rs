@@ -8,6 +8,7 @@
 //! | rekey (IKE, Child) | establishment; up to 10 % early | CREATE_CHILD_SA | 2.8 |
 //! | expiry (IKE, Child) | establishment; 10 % late | Delete; see `expiry` | 2.8 |
 //! | rekey, expiry (Child SA of a client behind a NAT) | up to 5 % late, so that the client initiates; 20 % late | as above | 2.8 |
+//! | rekey, expiry (SA older than the configuration) | if overdue: spread over up to 10 %; after twice that | as above | |
 //! | session | RADIUS authorization with a session timeout | Delete | RFC 2865, 5.27 |
 //! | user | the expiry of the peer's managed user | Delete | |
 //! | idle | the last ESP packet; see `idle` | Delete | RFC 2865, 5.28 |
@@ -72,6 +73,8 @@ pub(super) struct Retransmit {
 /// The deadlines of an IKE SA or a Child SA. `None` means never.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Lifetime {
+    /// The rekey interval from which the deadlines were computed; zero for none.
+    after_ms: u64,
     pub rekey: Option<Millis>,
     /// A Child SA has one for as long as it receives packets.
     pub expiry: Option<Millis>,
@@ -98,10 +101,40 @@ impl Lifetime {
             false => (after_ms - jitter, after_ms + tenth),
         };
         Lifetime {
+            after_ms,
             rekey: Some(ctx.now.after(rekey_ms.saturating_sub(age_ms))),
             expiry: Some(ctx.now.after(expiry_ms.saturating_sub(age_ms))),
             ..Lifetime::default()
         }
+    }
+
+    /// Spreads an overdue rekey and leaves time for it, because the SA may have aged under a longer interval. The grace
+    /// period began `elapsed_ms` ago.
+    fn with_grace(mut self, elapsed_ms: u64, ctx: &mut Context<'_>) -> Lifetime {
+        let spread_ms = (self.after_ms / 10).min(limits::OVERDUE_SPREAD_MS_MAX);
+        let left_ms = spread_ms.saturating_sub(elapsed_ms);
+        if left_ms > 0 && self.rekey.is_some_and(|at| at <= ctx.now) {
+            self.rekey = Some(ctx.now.after(ctx.rng.u64() % left_ms));
+        }
+        let end = ctx.now.after((2 * spread_ms).saturating_sub(elapsed_ms));
+        self.expiry = self.expiry.map(|at| at.max(end));
+        self
+    }
+
+    /// Advances the rekey if `after_ms` is a shorter interval. An existing expiry stays.
+    fn shorten(&mut self, after_ms: u64, age_ms: u64, defer_to_peer: bool, ctx: &mut Context<'_>) {
+        let was_unlimited = self.after_ms == 0;
+        let is_shorter = after_ms > 0 && (was_unlimited || after_ms < self.after_ms);
+        if !is_shorter {
+            return;
+        }
+        let new = Lifetime::new(after_ms, age_ms, defer_to_peer, ctx).with_grace(0, ctx);
+        // Otherwise the rekey is in progress, or is left to the peer.
+        if was_unlimited || self.rekey.is_some() {
+            self.rekey = self.rekey.into_iter().chain(new.rekey).min();
+        }
+        self.expiry = self.expiry.or(new.expiry);
+        self.after_ms = after_ms;
     }
 
     fn next(&self) -> Option<Millis> {
@@ -111,14 +144,12 @@ impl Lifetime {
 
 impl Timers {
     pub fn new(record: &IkeRecord, ctx: &mut Context<'_>) -> Timers {
-        let rekey_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms);
-        let age_ms = ctx.utc.since(record.established_at);
         let mut timers = Timers {
             expired_child: None,
             last_activity: ctx.now,
             liveness: CheckDelay::default(),
             retransmit: None,
-            ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
+            ike: ike_lifetime(record, ctx),
             end: None,
             reauth: None,
             idle: IdleTimer::default(),
@@ -179,6 +210,24 @@ impl Timers {
                     ChildPhase::Closing { .. } => 0,
                     _ => limits::LEFTOVER_MS,
                 }));
+            }
+        }
+    }
+
+    /// Applies shorter rekey intervals of a new configuration, so that the next owner finds no expired SA.
+    pub fn advance_rekeys(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
+        if !matches!(record.phase, Phase::Connecting | Phase::Established) {
+            return;
+        }
+        let age_ms = ctx.utc.since(record.established_at);
+        self.ike.shorten(ike_interval_ms(record, ctx), age_ms, false, ctx);
+        for child in &record.children {
+            if child.phase == ChildPhase::Live
+                && !ctx.view.is_stale_child(child.spi_in)
+                && let Some(lifetime) = self.children.get_mut(&child.spi_in)
+            {
+                let age_ms = ctx.utc.since(child.established_at);
+                lifetime.shorten(child_interval_ms(record, child, ctx), age_ms, defers_to_peer(record), ctx);
             }
         }
     }
@@ -331,6 +380,14 @@ impl Timers {
     }
 }
 
+fn ike_lifetime(record: &IkeRecord, ctx: &mut Context<'_>) -> Lifetime {
+    let age_ms = ctx.utc.since(record.established_at);
+    let lifetime = Lifetime::new(ike_interval_ms(record, ctx), age_ms, false, ctx);
+    let predates_configuration = ctx.view.configured_at().is_some_and(|at| record.established_at < at);
+    // The grace begins now, because an owner of an earlier release has not advanced the rekey.
+    if predates_configuration { lifetime.with_grace(0, ctx) } else { lifetime }
+}
+
 fn child_lifetime(record: &IkeRecord, child: &ChildRecord, ctx: &mut Context<'_>) -> Lifetime {
     if ctx.view.is_stale_child(child.spi_in) {
         // `recovery` replaces a live one, whatever its age. Any other is deleted at once.
@@ -339,14 +396,29 @@ fn child_lifetime(record: &IkeRecord, child: &ChildRecord, ctx: &mut Context<'_>
             ..Lifetime::default()
         };
     }
-    let after_ms = ctx
-        .gateway
+    let age_ms = ctx.utc.since(child.established_at);
+    let lifetime = Lifetime::new(child_interval_ms(record, child, ctx), age_ms, defers_to_peer(record), ctx);
+    match ctx.view.configured_at().filter(|at| child.established_at < *at) {
+        // The grace begins with the configuration, or the peer could renew it by IKE SA rekeys (I14). For the same
+        // reason, a configuration that is dated far ahead gives none.
+        Some(at) => lifetime.with_grace(ctx.utc.0.abs_diff(at.0), ctx),
+        None => lifetime,
+    }
+}
+
+fn ike_interval_ms(record: &IkeRecord, ctx: &Context<'_>) -> u64 {
+    ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms)
+}
+
+fn child_interval_ms(record: &IkeRecord, child: &ChildRecord, ctx: &Context<'_>) -> u64 {
+    ctx.gateway
         .connection(&record.connection)
         .and_then(|connection| connection.children.iter().find(|policy| policy.name == child.name))
-        .map_or(0, |policy| policy.rekey_after_ms);
-    let age_ms = ctx.utc.since(child.established_at);
-    // Windows behind a NAT refuses a Child SA rekey that it did not initiate, but initiates one in time itself.
-    //= IK-81
-    let defer_to_peer = record.path.peer_behind_nat && !record.inner_addresses.is_empty();
-    Lifetime::new(after_ms, age_ms, defer_to_peer, ctx)
+        .map_or(0, |policy| policy.rekey_after_ms)
+}
+
+/// Windows behind a NAT refuses a Child SA rekey that it did not initiate, but initiates one in time itself.
+//= IK-81
+fn defers_to_peer(record: &IkeRecord) -> bool {
+    record.path.peer_behind_nat && !record.inner_addresses.is_empty()
 }

@@ -1,10 +1,13 @@
 //! IKE SA and Child SA rekeys by both sides: on command, by lifetime, in collision and in conflict.
 
+use std::collections::BTreeSet;
+
 use crypto::kex::Group;
 use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
 use ipsec::limits::LEFTOVER_MS;
+use ipsec::types::{Millis, Segment};
 
 use crate::common::lab::{Lab, client_config, connected, policy};
 
@@ -140,6 +143,72 @@ fn lifetimes_trigger_rekeys() {
     assert_ne!(lab.only().spi, ike);
     assert_eq!(lab.only().suite.group, Group::Curve25519, "the rekey keeps the negotiated group");
     lab.assert_in_sync(&client);
+}
+
+/// Returns a tunnel that is two hours old when both rekey intervals change to one hour. The engine is not notified.
+fn with_shortened_intervals(old_hours: u64, seed: u64) -> (Lab, Client) {
+    const HOUR_MS: u64 = 3_600_000;
+    let every = |hours: u64| {
+        let mut gateway = policy();
+        gateway.connections[0].rekey_ms = hours * HOUR_MS;
+        gateway.connections[0].children[0].rekey_after_ms = hours * HOUR_MS;
+        gateway.connections[0].dpd_ms = 0;
+        gateway
+    };
+    let mut lab = Lab::of(every(old_hours), Segment(0), seed);
+    let mut client = lab.connect(client_config("anna"));
+    lab.pass(&mut client, 2 * HOUR_MS);
+    lab.gateway = every(1);
+    lab.cluster.configured_at = Some(lab.engine(|_, ctx| ctx.utc));
+    (lab, client)
+}
+
+#[test]
+fn shorter_interval_spreads_overdue_rekeys_and_ends_nothing() {
+    for (old_hours, takeover) in [(4, false), (4, true), (0, false)] {
+        let (mut ike_waits, mut child_waits) = (BTreeSet::new(), BTreeSet::new());
+        for seed in 0..8 {
+            let (mut lab, mut client) = with_shortened_intervals(old_hours, seed);
+            let old = lab.only();
+            if takeover {
+                lab.take_over();
+            } else {
+                lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+            }
+            (0..37).for_each(|_| lab.pass(&mut client, 10_000));
+            lab.assert_in_sync(&client);
+            let new = lab.only();
+            assert_ne!(new.spi, old.spi);
+            assert_ne!(new.children[0].spi_in, old.children[0].spi_in);
+            ike_waits.insert(new.established_at.since(old.established_at));
+            child_waits.insert(new.children[0].established_at.since(old.established_at));
+        }
+        assert!(ike_waits.len() > 3 && child_waits.len() > 3, "{ike_waits:?} {child_waits:?}");
+    }
+}
+
+#[test]
+fn shorter_interval_gives_a_child_one_grace_period() {
+    let (mut lab, mut client) = with_shortened_intervals(4, 0);
+    let end = lab.now + 720_000;
+    lab.now += 60_000;
+    let rekey = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.deliver_all(&rekey);
+    let spi = lab.only().spi;
+    for (at, expired) in [(end - 1, 0), (end, 1)] {
+        assert_eq!(lab.engine(|endpoint, _| endpoint.expired_children(spi, Millis(at))).len(), expired);
+    }
+}
+
+#[test]
+fn shorter_interval_that_the_old_owner_ignored_ends_no_ike_sa() {
+    let (mut lab, mut client) = with_shortened_intervals(4, 0);
+    lab.gateway.connections[0].children[0].rekey_after_ms = 0;
+    let old = lab.only().spi;
+    lab.now += 3_600_000;
+    lab.take_over();
+    lab.pass(&mut client, 360_000);
+    assert_ne!(lab.only().spi, old);
 }
 
 /// The peer answers our rekey and then deletes the old Child SA. Its Delete overtakes its response.

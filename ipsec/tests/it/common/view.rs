@@ -20,6 +20,7 @@ pub struct Cluster {
     pub is_unfit: bool,
     pub is_before_version_3: bool,
     pub is_before_version_5: bool,
+    pub configured_at: Option<Millis>,
     pub throttle: Throttle,
     pub quotas: Quotas,
     pub redirect: Option<GatewayId>,
@@ -109,6 +110,9 @@ impl View for LabView<'_> {
     }
     fn node_addresses(&self) -> Vec<NodeAddress> {
         self.cluster.nodes.clone()
+    }
+    fn configured_at(&self) -> Option<Millis> {
+        self.cluster.configured_at
     }
     fn is_unfit(&self) -> bool {
         self.cluster.is_unfit

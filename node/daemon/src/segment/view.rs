@@ -241,6 +241,10 @@ impl View for SegmentView<'_> {
         }
     }
 
+    fn configured_at(&self) -> Option<Millis> {
+        self.state.configuration().map(|newest| newest.at)
+    }
+
     fn is_newest(&self, revision: u64) -> bool {
         self.state.configuration().is_some_and(|newest| newest.revision == revision)
     }
