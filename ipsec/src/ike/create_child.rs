@@ -128,7 +128,8 @@ impl Endpoint {
         let gateway = ctx.gateway;
         let connection =
             gateway.connection(&record.connection).ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
-        let has_room = match replaces {
+        // Another rekey of a replaced Child SA adds a live one.
+        let has_room = match replaces.filter(|old| old.phase == ChildPhase::Live) {
             Some(_) => record.has_room_for_rekey(ctx.view.children_max()),
             None => record.has_room_for_new_child(ctx.view.children_max()),
         };
