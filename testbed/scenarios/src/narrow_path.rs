@@ -15,6 +15,8 @@ scenarios! {
     "narrow_path::pmtu_shared_mac" => |env| discovery(env, "shared-mac"),
     /// downloads over a narrow path; the router sends ICMP to a node that is not the owner
     "narrow_path::pmtu_external" => |env| discovery(env, "external"),
+    /// downloads over a narrow path; the holder sends for the owner, and reports the MTU that its kernel knows
+    "narrow_path::pmtu_hook" => discovery_with_hook,
     /// a narrow path that passes fragments but no ICMP: downloads work with the defaults
     "narrow_path::fragments_only" => fragments_only,
     /// a narrow path without ICMP: with mtu, TCP works in both directions and families
@@ -30,7 +32,22 @@ const TOO_BIG_DROPPED: &str = "icmp type destination-unreachable drop; icmpv6 ty
 
 fn discovery(env: &TestEnv, steering: &'static str) -> Result {
     let spec = ClusterSpec { steering, ..ClusterSpec::relaxed() };
-    let mut cluster = Cluster::start(env, spec, &Gateway::default().toml())?;
+    check_discovery(Cluster::start(env, spec, &Gateway::default().toml())?, steering)
+}
+
+fn discovery_with_hook(env: &TestEnv) -> Result {
+    let steering = "announce";
+    let mut cluster = Cluster::build(env, ClusterSpec { steering, ..ClusterSpec::relaxed() })?;
+    for edge in cluster.edges() {
+        cluster.restart_with_node_toml(edge, |text| {
+            text.replace("[outside]", "[outside]\nhook = \"/bin/true\"")
+        })?;
+    }
+    cluster.form(3, &Gateway::default().toml())?;
+    check_discovery(cluster, steering)
+}
+
+fn check_discovery(mut cluster: Cluster, steering: &str) -> Result {
     cluster.wait_balanced()?;
     let entry = cluster.holder()?;
     if steering == "external" {
