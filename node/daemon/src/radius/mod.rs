@@ -27,6 +27,7 @@ use ipsec::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
 use ipsec::policy::Radius;
 use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
 use ipsec::rate::Shares;
+use node_config::active::CurrentGateway;
 use node_observe::Observe;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
@@ -128,26 +129,33 @@ impl RadiusClient {
     }
 
     /// Sends an Accounting-Request until a server confirms it. Returns `false` if none does within `retry_for`.
+    /// Each round uses the section as `gateway` has it then, or `radius` if it was removed. If accounting was turned off,
+    /// the request counts as confirmed.
     //= RA-7
     pub async fn send_accounting(
         &self,
-        radius: &Radius,
+        gateway: &CurrentGateway,
+        radius: &Arc<Radius>,
         accounting: &Accounting,
         retry_for: Duration,
     ) -> bool {
-        let servers = radius.servers.iter().map(|server| SocketAddr::new(server.ip(), server.port() + 1));
-        let servers: Vec<SocketAddr> = servers.collect();
         let (start, mut wait) = (Instant::now(), ACCOUNTING_BACKOFF_MIN);
         let pending = self.pending(radius);
         loop {
             // The semaphore is never closed.
             let permits = pending.accounting_permits.acquire().await;
-            for server in self.in_order(servers.clone()) {
+            let radius = gateway.load().radius(&radius.name).unwrap_or(radius).clone();
+            if !radius.accounting {
+                return true;
+            }
+            let accounting_port = |server: &SocketAddr| SocketAddr::new(server.ip(), server.port() + 1);
+            let servers = self.in_order(radius.servers.iter().map(accounting_port).collect());
+            for server in servers {
                 let delay_s = u32::try_from(start.elapsed().as_secs()).unwrap_or(u32::MAX);
                 let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
                     return false;
                 };
-                if self.exchange(server, &request, timeout_ms(radius, false), |_| ()).await.is_some() {
+                if self.exchange(server, &request, timeout_ms(&radius, false), |_| ()).await.is_some() {
                     return true;
                 }
             }

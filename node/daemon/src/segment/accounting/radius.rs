@@ -84,6 +84,7 @@ pub struct Accounts {
 
 struct TrackedSession {
     account: Account,
+    /// The section as last configured, for the Stop that follows its removal.
     radius: Arc<Radius>,
     /// The IKE SA that currently carries the session.
     ike_spi: Spi,
@@ -174,6 +175,9 @@ impl Accounts {
             if !tracked.ended {
                 self.by_ike.remove(&tracked.ike_spi);
                 self.by_ike.insert(record.spi, session.id);
+            }
+            if let Some(radius) = context.gateway.load().radius(&session.radius) {
+                tracked.radius = radius.clone();
             }
             tracked.update(&context.worker, record, session);
             self.polled.insert(session.id);
@@ -336,6 +340,7 @@ impl TrackedSession {
         let address = oldest.or_else(|| context.gateway.load().addresses.first().copied());
         let (radius, mut account) = (self.radius.clone(), self.account.clone());
         let (before, children) = (self.base_usage, self.children.clone());
+        let gateway = context.gateway.clone();
         let now = context.cluster_clock.utc();
         self.send_task = Some(raft::task::spawn(async move {
             tokio::time::sleep(SETTLE_DELAY).await;
@@ -345,7 +350,7 @@ impl TrackedSession {
                 let _ = earlier.await;
             }
             let Some(accounting) = account.to_accounting(moment, address, now) else { return };
-            if !servers.send_accounting(&radius, &accounting, retry_for).await {
+            if !servers.send_accounting(&gateway, &radius, &accounting, retry_for).await {
                 tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
             }
         }));

@@ -5,16 +5,22 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crypto::hash::md5;
 use ipsec::record::{Guard, Step};
+use ipsec::types::Epoch;
 use node_config::{GatewaySource, compile};
 use raft::state::Cause;
 use tokio::net::UdpSocket;
 
 use super::*;
 use crate::segment::tests::{SEGMENT, change, established};
-use crate::test_support::commands::assign;
+use crate::test_support::commands::{apply, assign};
 use crate::test_support::{TestMember, assert_golden};
 
 const SECRET: &str = "between us and nobody else";
+
+/// Acct-Status-Type and two of its values.
+const STATUS: u8 = 40;
+const START: u32 = 1;
+const STOP: u32 = 2;
 
 /// Binds an accounting socket. Also returns the matching authentication address, one port lower.
 async fn server() -> (UdpSocket, SocketAddr) {
@@ -67,6 +73,71 @@ psk = "a pre-shared key of some length"
     compile(&GatewaySource { toml, ..GatewaySource::default() }, 1).unwrap()
 }
 
+fn with_session(epoch: Epoch) -> IkeRecord {
+    let session = Session {
+        id: established().spi,
+        epoch,
+        radius: "corp".into(),
+        user: b"Alice".to_vec(),
+        class: vec![b"abc".to_vec()],
+        groups: Default::default(),
+        since: SystemClock.utc(),
+        until: None,
+        idle_ms: None,
+        interim_ms: None,
+        latest_coas: Vec::new(),
+        port: None,
+    };
+    // Otherwise the SAs would have expired and be closed.
+    let now = SystemClock.utc();
+    let mut record = IkeRecord { session: Some(Box::new(session)), established_at: now, ..established() };
+    record.children[0].established_at = now;
+    record
+}
+
+/// One session in a copy of the state, so that the member's own actor does not account for it.
+struct Fixture {
+    member: TestMember,
+    server: UdpSocket,
+    last: Vec<u8>,
+    state: State,
+    accounts: Accounts,
+}
+
+impl Fixture {
+    async fn new() -> Fixture {
+        let member = TestMember::serving().await;
+        let (server, address) = server().await;
+        member.gateway.enforce(Arc::new(gateway(address)));
+        let state = State::clone(&member.cluster.state());
+        let grant = state.segment(SEGMENT);
+        let guard =
+            Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
+        let mut fixture = Fixture { member, server, last: Vec::new(), state, accounts: Accounts::new(guard) };
+        fixture.step(Step::Establish(Box::new(with_session(grant.epoch))));
+        fixture
+    }
+
+    fn step(&mut self, step: Step) {
+        let spi = established().spi;
+        let command = change(&self.state, self.accounts.guard, spi, SystemClock.utc(), vec![step]);
+        apply(&mut self.state, command);
+        self.accounts.on_record_changed(&self.member, &self.state, spi);
+    }
+
+    fn end_session(&mut self) {
+        self.step(Step::Remove { why: CloseReason::PeerSilent });
+    }
+
+    /// Confirms the next request, and returns its attributes of four octets as numbers.
+    async fn receive(&mut self) -> BTreeMap<u8, u32> {
+        let attributes = receive_request(&self.server, &mut self.last).await.into_iter();
+        attributes
+            .filter_map(|(kind, value)| Some((kind, u32::from_be_bytes(value.try_into().ok()?))))
+            .collect()
+    }
+}
+
 //= test RA-7
 //= test RA-11
 #[tokio::test(flavor = "multi_thread")]
@@ -82,24 +153,7 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         let guard = Guard { segment: SEGMENT, epoch: grant().epoch, incarnation: owner.incarnation };
         cluster.propose(change(&cluster.state(), guard, spi, SystemClock.utc(), steps)).await.unwrap();
     };
-    let session = Session {
-        id: established().spi,
-        epoch: grant().epoch,
-        radius: "corp".into(),
-        user: b"Alice".to_vec(),
-        class: vec![b"abc".to_vec()],
-        groups: Default::default(),
-        since: SystemClock.utc(),
-        until: None,
-        idle_ms: None,
-        interim_ms: None,
-        latest_coas: Vec::new(),
-        port: None,
-    };
-    // Otherwise the SAs would have expired and be closed.
-    let now = SystemClock.utc();
-    let mut first = IkeRecord { session: Some(Box::new(session)), established_at: now, ..established() };
-    first.children[0].established_at = now;
+    let first = with_session(grant().epoch);
     change(first.spi, vec![Step::Establish(Box::new(first.clone()))]).await;
     let start = receive_request(&server, &mut last).await;
     let status = |attributes: &BTreeMap<u8, Vec<u8>>| attributes[&40][3];
@@ -127,6 +181,18 @@ async fn session_keeps_its_id_across_move_and_rekey() {
         assert_eq!((&attributes[&25], &attributes[&32]), (&start[&25], &start[&32]));
     }
     member.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_session_follows_a_change_of_servers() {
+    let mut fixture = Fixture::new().await;
+    assert_eq!(fixture.receive().await[&STATUS], START);
+    let (replacement, address) = server().await;
+    fixture.server = replacement;
+    fixture.member.gateway.enforce(Arc::new(gateway(address)));
+    fixture.end_session();
+    assert_eq!(fixture.receive().await[&STATUS], STOP);
+    fixture.member.end().await;
 }
 
 #[test]
@@ -169,7 +235,7 @@ fn idle_session_is_not_polled_and_a_changed_one_is_synced() {
         TrackedSession::new(Account { id: id.0, ..Account::default() }, radius, Usage::default());
     tracked.children.insert(ChildSpi(0x0700_0001), stats.clone());
     let incarnation = ipsec::types::Incarnation(1);
-    let mut accounts = Accounts::new(Guard { segment: SEGMENT, epoch: ipsec::types::Epoch(1), incarnation });
+    let mut accounts = Accounts::new(Guard { segment: SEGMENT, epoch: Epoch(1), incarnation });
     accounts.sessions.insert(id, tracked);
     accounts.polled.insert(id);
     // The packets so far, and whether the session is then polled and has changed.
