@@ -45,6 +45,9 @@ const ACCOUNTING_REQUESTS_MAX: usize = 64;
 const ACCOUNTING_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const ACCOUNTING_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
+/// An accounting request for an older event is dropped. This bounds the queue while the servers are silent.
+pub const ACCOUNTING_AGE_MAX: Duration = Duration::from_secs(3_600);
+
 /// Transmissions of a request within one server's timeout. A long timeout has more, so that a lost request is repeated soon.
 const TRIES: u32 = 3;
 const RETRANSMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -128,7 +131,9 @@ impl RadiusClient {
         Err(RadiusQueryError::Timeout)
     }
 
-    /// Sends an Accounting-Request until a server confirms it. Returns `false` if none does within `retry_for`.
+    /// Sends an Accounting-Request until a server confirms it. Returns `false` if none does within `retry_for`
+    /// of `event_at`.
+    ///
     /// Each round uses the section as `gateway` has it then, or `radius` if it was removed. If accounting was turned off,
     /// the request counts as confirmed.
     //= RA-7
@@ -137,13 +142,17 @@ impl RadiusClient {
         gateway: &CurrentGateway,
         radius: &Arc<Radius>,
         accounting: &Accounting,
+        event_at: Instant,
         retry_for: Duration,
     ) -> bool {
-        let (start, mut wait) = (Instant::now(), ACCOUNTING_BACKOFF_MIN);
+        let mut wait = ACCOUNTING_BACKOFF_MIN;
         let pending = self.pending(radius);
         loop {
             // The semaphore is never closed.
             let permits = pending.accounting_permits.acquire().await;
+            if event_at.elapsed() > ACCOUNTING_AGE_MAX {
+                return false;
+            }
             let radius = gateway.load().radius(&radius.name).unwrap_or(radius).clone();
             if !radius.accounting {
                 return true;
@@ -151,7 +160,7 @@ impl RadiusClient {
             let accounting_port = |server: &SocketAddr| SocketAddr::new(server.ip(), server.port() + 1);
             let servers = self.in_order(radius.servers.iter().map(accounting_port).collect());
             for server in servers {
-                let delay_s = u32::try_from(start.elapsed().as_secs()).unwrap_or(u32::MAX);
+                let delay_s = u32::try_from(event_at.elapsed().as_secs()).unwrap_or(u32::MAX);
                 let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
                     return false;
                 };
@@ -160,7 +169,7 @@ impl RadiusClient {
                 }
             }
             drop(permits);
-            if start.elapsed() + wait > retry_for {
+            if event_at.elapsed() + wait > retry_for {
                 return false;
             }
             tokio::time::sleep(wait).await;

@@ -26,12 +26,14 @@ use node_datapath::DatapathHandle;
 use node_io::clock::{Clock, SystemClock};
 use raft::state::{NodeId, State};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::{difference, total};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::proto::AccountingAck;
 pub use crate::proto::AccountingUpdate;
+use crate::radius::ACCOUNTING_AGE_MAX;
 use crate::radius::account::Account;
 use crate::segment::NodeContext;
 use crate::segment::migration::{MigratedSegment, MigrationStore};
@@ -51,7 +53,7 @@ const INTERIM_MS_MIN: u64 = 60_000;
 
 /// Retry periods for Start and Interim-Update, and for Stop.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
-const STOP_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
+const STOP_RETRY_PERIOD: Duration = ACCOUNTING_AGE_MAX;
 
 /// Delay before reading the counters, to include packets still in a worker when a Child SA ends.
 const SETTLE_DELAY: Duration = Duration::from_millis(20);
@@ -328,11 +330,19 @@ impl TrackedSession {
 
     /// Returns whether the session has ended and its Stop was confirmed or given up.
     fn is_confirmed(&self) -> bool {
-        self.ended && self.send_task.as_ref().is_none_or(JoinHandle::is_finished)
+        self.ended && !self.is_sending()
+    }
+
+    fn is_sending(&self) -> bool {
+        self.send_task.as_ref().is_some_and(|task| !task.is_finished())
     }
 
     fn send(&mut self, context: &NodeContext, moment: StatusType, retry_for: Duration) {
         self.interim_due = SystemClock.now().after(self.interim_ms);
+        // Updates would queue up while the servers are silent. The counters are cumulative, so skipping one loses nothing.
+        if moment == StatusType::Interim && self.is_sending() {
+            return;
+        }
         let (earlier, servers) = (self.send_task.take(), context.radius.clone());
         // Servers match a session's records by this address, so nodes with their own addresses send the oldest member's.
         let oldest =
@@ -342,6 +352,7 @@ impl TrackedSession {
         let (before, children) = (self.base_usage, self.children.clone());
         let gateway = context.gateway.clone();
         let now = context.cluster_clock.utc();
+        let event_at = Instant::now();
         self.send_task = Some(raft::task::spawn(async move {
             tokio::time::sleep(SETTLE_DELAY).await;
             account.set_usage(total(before, children.values()));
@@ -350,7 +361,7 @@ impl TrackedSession {
                 let _ = earlier.await;
             }
             let Some(accounting) = account.to_accounting(moment, address, now) else { return };
-            if !servers.send_accounting(&gateway, &radius, &accounting, retry_for).await {
+            if !servers.send_accounting(&gateway, &radius, &accounting, event_at, retry_for).await {
                 tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
             }
         }));

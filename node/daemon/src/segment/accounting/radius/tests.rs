@@ -195,6 +195,21 @@ async fn open_session_follows_a_change_of_servers() {
     fixture.member.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn updates_do_not_queue_behind_an_unconfirmed_request() {
+    let mut fixture = Fixture::new().await;
+    fixture.accounts.interims = BTreeSet::from([(Millis(0), established().spi)]);
+    fixture.accounts.tick(&fixture.member);
+    assert_eq!(fixture.accounts.interims.len(), 1, "the next update is scheduled");
+    fixture.end_session();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(fixture.receive().await[&STATUS], START);
+    let stop = fixture.receive().await;
+    assert_eq!(stop[&STATUS], STOP);
+    assert!(stop[&41] >= 1, "Acct-Delay-Time includes the wait for the Start");
+    fixture.member.end().await;
+}
+
 #[test]
 fn golden_accounts_update() {
     let account = Account {
