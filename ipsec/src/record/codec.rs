@@ -157,6 +157,18 @@ numbered!(why_number, why_of, CloseReason {
     140 = CloseReason::Redirected,
 });
 
+impl CloseReason {
+    /// Returns the number that encodes this reason in the log and between nodes.
+    pub fn number(self) -> u32 {
+        why_number(self)
+    }
+
+    /// Returns the reason with this number, or `None` if it is unknown.
+    pub fn from_number(number: u32) -> Option<CloseReason> {
+        why_of(number).ok()
+    }
+}
+
 pub(crate) fn need<T>(field: Option<T>, what: &'static str) -> Result<T> {
     field.ok_or(DecodeError(what))
 }

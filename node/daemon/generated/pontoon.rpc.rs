@@ -43,6 +43,10 @@ pub struct Account {
     pub octets_out: u64,
     #[prost(uint32, optional, tag = "14")]
     pub port: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "15")]
+    pub ended_at: ::core::option::Option<u64>,
+    #[prost(uint32, optional, tag = "16")]
+    pub close_reason: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ActivityRequest {

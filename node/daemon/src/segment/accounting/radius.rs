@@ -135,8 +135,9 @@ impl Accounts {
         for account in inherited.into_values() {
             let Some(radius) = accounting_servers(context, &account.radius) else { continue };
             let (id, before) = (Spi(account.id), account.usage());
+            let why = account.close_reason.and_then(CloseReason::from_number);
             let mut tracked = TrackedSession::new(account, radius, before);
-            tracked.end(context, None);
+            tracked.end(context, why);
             self.sessions.insert(id, tracked);
             self.polled.insert(id);
         }
@@ -160,6 +161,7 @@ impl Accounts {
         if let Some(tracked) = self.sessions.get_mut(&id) {
             self.interims.remove(&(tracked.interim_due, id));
             tracked.end(context, Some(close_reason(state, spi)));
+            self.unsynced.insert(id);
             self.polled.insert(id);
             self.next_tick_at = Millis(0);
         }
@@ -237,13 +239,13 @@ impl Accounts {
                 self.unsynced.insert(*id);
                 return false;
             }
-            if tracked.ended {
-                return true;
-            }
             let before = tracked.account.usage();
             tracked.update_usage();
             if tracked.account.usage() != before {
                 self.unsynced.insert(*id);
+                return true;
+            }
+            if tracked.ended {
                 return true;
             }
             // The counters are read once more after the watch begins, for a packet that passed in between.
@@ -311,7 +313,8 @@ impl TrackedSession {
             self.children.entry(child.spi_in).or_insert_with(|| worker.stats(child.spi_in));
         }
         let usage = self.account.usage();
-        self.account = Account::new(record, session);
+        let Account { ended_at, close_reason, .. } = self.account;
+        self.account = Account { ended_at, close_reason, ..Account::new(record, session) };
         self.account.set_usage(usage);
         // Add the usage of deleted Child SAs exactly once.
         let gone = |spi: &ChildSpi| record.child(*spi).is_none();
@@ -325,6 +328,9 @@ impl TrackedSession {
 
     fn end(&mut self, context: &NodeContext, why: Option<CloseReason>) {
         self.ended = true;
+        // An inherited session may have ended long before.
+        self.account.ended_at.get_or_insert(context.cluster_clock.utc().0);
+        self.account.close_reason = why.map(CloseReason::number);
         self.send(context, StatusType::Stop(why), STOP_RETRY_PERIOD);
     }
 
@@ -352,7 +358,9 @@ impl TrackedSession {
         let (before, children) = (self.base_usage, self.children.clone());
         let gateway = context.gateway.clone();
         let now = context.cluster_clock.utc();
-        let event_at = Instant::now();
+        let event_utc = account.ended_at.map_or(now, Millis);
+        let age = Duration::from_millis(now.since(event_utc));
+        let event_at = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         self.send_task = Some(raft::task::spawn(async move {
             tokio::time::sleep(SETTLE_DELAY).await;
             account.set_usage(total(before, children.values()));
@@ -360,7 +368,7 @@ impl TrackedSession {
                 // Its outcome is irrelevant: this request supersedes it.
                 let _ = earlier.await;
             }
-            let Some(accounting) = account.to_accounting(moment, address, now) else { return };
+            let Some(accounting) = account.to_accounting(moment, address, event_utc) else { return };
             if !servers.send_accounting(&gateway, &radius, &accounting, event_at, retry_for).await {
                 tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
             }

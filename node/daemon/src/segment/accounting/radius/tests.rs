@@ -129,6 +129,12 @@ impl Fixture {
         self.step(Step::Remove { why: CloseReason::PeerSilent });
     }
 
+    /// Resumes as the next owner would.
+    fn resume(&mut self, migrated: &MigratedSegment) {
+        self.accounts = Accounts::new(self.accounts.guard);
+        self.accounts.resume(&self.member, &self.state, migrated);
+    }
+
     /// Confirms the next request, and returns its attributes of four octets as numbers.
     async fn receive(&mut self) -> BTreeMap<u8, u32> {
         let attributes = receive_request(&self.server, &mut self.last).await.into_iter();
@@ -210,6 +216,24 @@ async fn updates_do_not_queue_behind_an_unconfirmed_request() {
     fixture.member.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn inherited_stop_keeps_its_time_and_cause() {
+    let mut fixture = Fixture::new().await;
+    fixture.end_session();
+    let mut accounts = fixture.accounts.hand_over();
+    assert_eq!(fixture.receive().await[&STATUS], START);
+    let original = fixture.receive().await;
+    // The handover comes ten minutes after the end.
+    accounts[0].since -= 600_000;
+    accounts[0].ended_at = accounts[0].ended_at.map(|at| at - 600_000);
+    fixture.resume(&MigratedSegment { accounts, ..MigratedSegment::default() });
+    let repeated = fixture.receive().await;
+    assert_eq!(repeated[&46], original[&46], "Acct-Session-Time");
+    assert_eq!(repeated[&49], original[&49], "Acct-Terminate-Cause");
+    assert!(repeated[&41] >= 599, "Acct-Delay-Time");
+    fixture.member.end().await;
+}
+
 #[test]
 fn golden_accounts_update() {
     let account = Account {
@@ -227,6 +251,8 @@ fn golden_accounts_update() {
         packets_out: 3,
         octets_out: 4,
         port: None,
+        ended_at: None,
+        close_reason: None,
     };
     let attributes = account.to_accounting(StatusType::Interim, None, Millis(1_700_000_060_999)).unwrap();
     assert_eq!(
