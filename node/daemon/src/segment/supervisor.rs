@@ -368,8 +368,10 @@ impl Supervisor {
                         continue;
                     }
                     // Also reclaim segments whose actor Close never reached: nothing else would restart them.
-                    self.running.remove(&segment);
-                    self.mailboxes.set(segment, None);
+                    if self.running.contains_key(&segment) {
+                        // This also drops the worker's counters, which the stored accounts include.
+                        self.stop(segment).await;
+                    }
                     self.closed.insert(segment, epoch);
                     self.mailboxes.set_leaving(segment, true);
                     // Only an administrator's move pins a segment against balancing.

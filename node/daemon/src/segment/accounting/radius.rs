@@ -9,6 +9,7 @@
 //! Interim-Update immediately and no Start, so the server learns of the session even if the Start was lost with the
 //! previous owner. The standby holds the accounts as of one second ago, including those with an unconfirmed Stop. A
 //! crash therefore loses at most the counts since then, and may duplicate a Stop but does not lose it.
+//! The owner also keeps a copy, from which it resumes after an aborted move or a restart of the actor.
 //!
 //! Idle sessions cost nothing between their Interim-Updates: their counters are not read until the worker reports a packet.
 
@@ -41,7 +42,7 @@ use crate::segment::migration::{MigratedSegment, MigrationStore};
 /// Interval for reading the counters and updating the standby.
 const SYNC_INTERVAL_MS: u64 = 1_000;
 
-/// The standby discards mirrored accounts after this long without an update from the owner.
+/// A copy of the accounts is stale after this long without an update from the owner.
 pub const MIRRORED_ACCOUNTS_TTL_MS: u64 = 5 * SYNC_INTERVAL_MS;
 
 /// Timeout for the standby's response.
@@ -133,12 +134,16 @@ impl Accounts {
         }
         // The remaining sessions have ended, but their Stop may not have reached a server.
         for account in inherited.into_values() {
+            if migrated.accounts_are_stale && !may_need_stop(&account, state, context.cluster_clock.utc()) {
+                continue;
+            }
             let Some(radius) = accounting_servers(context, &account.radius) else { continue };
             let (id, before) = (Spi(account.id), account.usage());
             let why = account.close_reason.and_then(CloseReason::from_number);
             let mut tracked = TrackedSession::new(account, radius, before);
             tracked.end(context, why);
             self.sessions.insert(id, tracked);
+            self.unsynced.insert(id);
             self.polled.insert(id);
         }
     }
@@ -227,6 +232,7 @@ impl Accounts {
                 self.polled.insert(id);
             }
         }
+        self.keep_copy(context, self.to_update(false));
         self.sync_standby(context);
     }
 
@@ -255,13 +261,34 @@ impl Accounts {
 
     /// Returns the accounts for the target of a planned move. Both nodes send unconfirmed Stops, since either may
     /// crash.
-    pub fn hand_over(&mut self) -> Vec<Account> {
+    pub fn hand_over(&mut self, context: &NodeContext) -> Vec<Account> {
         self.sessions.retain(|_, tracked| !tracked.is_confirmed());
         self.sessions.values_mut().for_each(TrackedSession::update_usage);
-        self.sessions.values().map(|tracked| tracked.account.clone()).collect()
+        let update = self.to_update(true);
+        self.keep_copy(context, update.clone());
+        update.accounts
     }
 
-    /// Sends an update even if nothing has changed, so that the standby's copy does not expire.
+    /// Updates this node's copy, unless the epoch has ended and the copy is that of the next owner.
+    fn keep_copy(&self, context: &NodeContext, update: AccountingUpdate) {
+        if context.cluster.state().holds(&self.guard) {
+            context.migration_store.update_accounts(self.guard.segment, update, SystemClock.now());
+        }
+    }
+
+    /// Returns the unsynced changes, or with `full` all accounts.
+    fn to_update(&self, full: bool) -> AccountingUpdate {
+        let accounts = if full {
+            self.sessions.values().map(|tracked| tracked.account.clone()).collect()
+        } else {
+            self.unsynced.iter().filter_map(|id| Some(self.sessions.get(id)?.account.clone())).collect()
+        };
+        let ended =
+            self.unsynced.iter().filter(|id| !self.sessions.contains_key(id)).map(|id| id.0).collect();
+        AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended }
+    }
+
+    /// Sends an update even if nothing has changed, so that the standby's copy does not become stale.
     fn sync_standby(&mut self, context: &NodeContext) {
         let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else {
             // The next standby gets all accounts.
@@ -276,13 +303,8 @@ impl Accounts {
             Some((to, task)) => to != standby || !matches!(task.now_or_never(), Some(Ok(true))),
             None => true,
         };
-        let mut ids = std::mem::take(&mut self.unsynced);
-        if full {
-            ids.extend(self.sessions.keys());
-        }
-        let accounts = ids.iter().filter_map(|id| Some(self.sessions.get(id)?.account.clone())).collect();
-        let ended = ids.iter().filter(|id| !self.sessions.contains_key(id)).map(|id| id.0).collect();
-        let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
+        let update = self.to_update(full);
+        self.unsynced.clear();
         let rpc = context.rpc.clone();
         let task = raft::task::spawn(async move {
             rpc.call(standby, method::ACCOUNTING, &update, SYNC_TIMEOUT).await.is_ok()
@@ -380,6 +402,15 @@ impl TrackedSession {
 fn active_session(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
     let session = record.session.as_deref()?;
     (!matches!(record.phase, Phase::Closing { .. })).then_some((record, session))
+}
+
+/// Returns whether to send a Stop for an account of a stale copy. If the session was removed after the copy was made,
+/// its owner has sent a Stop with later counters, which a second one would overwrite.
+fn may_need_stop(account: &Account, state: &State, now: Millis) -> bool {
+    match account.ended_at {
+        Some(at) => Duration::from_millis(now.since(Millis(at))) < STOP_RETRY_PERIOD,
+        None => state.sas().of_session(Spi(account.id)).next().is_some(),
+    }
 }
 
 /// Returns why an IKE SA is closing. For a removed SA, a stored response means that the peer deleted it.

@@ -1,5 +1,6 @@
 //! State received for segments that this node may soon own: exact replay windows and counters from a planned move, or
-//! the half-open IKE SAs and accounting sessions that an owner mirrors to its standby.
+//! the half-open IKE SAs and accounting sessions that an owner mirrors to its standby. An owner also stores its own
+//! accounting sessions here, for its next epoch.
 //!
 //! Exact state is valid for one epoch only. Its sender never serves the old epoch again, so no packet has been received
 //! since, whether the move or a crash during it started the next epoch. It is invalid for any other epoch.
@@ -28,6 +29,8 @@ pub struct MigratedSegment {
     pub ike: Vec<(Secret, u64)>,
     pub forwarded: Forwarded,
     pub accounts: Vec<Account>,
+    /// The owner may have continued after its last update of `accounts`, so their counters are only lower bounds.
+    pub accounts_are_stale: bool,
     pub meters: Vec<crate::proto::SessionMeter>,
 }
 
@@ -66,7 +69,6 @@ impl MigrationStore {
 
     pub fn update_accounts(&self, segment: Segment, update: AccountingUpdate, now: Millis) {
         let mut inner = self.lock();
-        inner.accounts.retain(|_, (updated_at, _)| now.since(*updated_at) < MIRRORED_ACCOUNTS_TTL_MS);
         let (updated_at, accounts) = inner.accounts.entry(segment).or_default();
         *updated_at = now;
         if update.full {
@@ -82,17 +84,17 @@ impl MigrationStore {
     pub fn take(&self, segment: Segment, epoch: Epoch, now: Millis) -> (MigratedSegment, bool) {
         let mut inner = self.lock();
         let mirrored = inner.mirrored.remove(&segment).unwrap_or_default();
-        let accounts = inner
-            .accounts
-            .remove(&segment)
-            .filter(|(updated_at, _)| now.since(*updated_at) < MIRRORED_ACCOUNTS_TTL_MS);
+        let accounts = inner.accounts.remove(&segment);
+        let accounts_are_stale = accounts
+            .as_ref()
+            .is_some_and(|(updated_at, _)| now.since(*updated_at) >= MIRRORED_ACCOUNTS_TTL_MS);
         match inner.exact.remove(&segment) {
             Some((of, migrated)) if of == epoch => (migrated, true),
             _ => {
                 let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS_MAX);
                 let ike = young.map(|(since, it)| (it, now.since(since))).collect();
                 let accounts = accounts.map(|(_, it)| it.into_values().collect()).unwrap_or_default();
-                (MigratedSegment { ike, accounts, ..MigratedSegment::default() }, false)
+                (MigratedSegment { ike, accounts, accounts_are_stale, ..MigratedSegment::default() }, false)
             }
         }
     }
@@ -128,7 +130,7 @@ mod tests {
 
     /// A former standby that was not notified of its replacement holds outdated accounts.
     #[test]
-    fn accounts_follow_updates_and_expire() {
+    fn accounts_follow_updates_and_become_stale() {
         let store = MigrationStore::default();
         let account = |id| Account { id, ..Account::default() };
         let update = |full, accounts: &[u64], ended: &[u64]| AccountingUpdate {
@@ -149,7 +151,11 @@ mod tests {
         store.update_accounts(SEGMENT, update(true, &[3], &[]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [3]);
         store.update_accounts(SEGMENT, update(true, &[1], &[]), Millis(0));
-        assert!(taken(Millis(MIRRORED_ACCOUNTS_TTL_MS)).is_empty());
+        let late = Millis(MIRRORED_ACCOUNTS_TTL_MS);
+        store.update_accounts(Segment(8), update(true, &[2], &[]), late);
+        assert!(!store.take(Segment(8), Epoch(2), late).0.accounts_are_stale);
+        let (migrated, _) = store.take(SEGMENT, Epoch(2), late);
+        assert!(migrated.accounts_are_stale && migrated.accounts == [account(1)]);
     }
 
     #[test]

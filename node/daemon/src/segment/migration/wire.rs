@@ -109,6 +109,7 @@ impl Part {
             ike: vec![(Secret::from(self.ike), 0)],
             forwarded,
             accounts: self.accounts,
+            accounts_are_stale: false,
             meters: self.meters,
         };
         Some((segment(self.segment)?, Epoch(self.epoch), migrated))

@@ -220,7 +220,7 @@ async fn updates_do_not_queue_behind_an_unconfirmed_request() {
 async fn inherited_stop_keeps_its_time_and_cause() {
     let mut fixture = Fixture::new().await;
     fixture.end_session();
-    let mut accounts = fixture.accounts.hand_over();
+    let mut accounts = fixture.accounts.hand_over(&fixture.member);
     assert_eq!(fixture.receive().await[&STATUS], START);
     let original = fixture.receive().await;
     // The handover comes ten minutes after the end.
@@ -231,6 +231,30 @@ async fn inherited_stop_keeps_its_time_and_cause() {
     assert_eq!(repeated[&46], original[&46], "Acct-Session-Time");
     assert_eq!(repeated[&49], original[&49], "Acct-Terminate-Cause");
     assert!(repeated[&41] >= 599, "Acct-Delay-Time");
+    fixture.member.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counters_survive_actor_restart_and_aborted_move() {
+    let mut fixture = Fixture::new().await;
+    let stats = fixture.member.worker.stats(established().children[0].spi_in);
+    let store = fixture.member.migration_store.clone();
+    let take_late = || store.take(SEGMENT, Epoch(2), SystemClock.now().after(MIRRORED_ACCOUNTS_TTL_MS)).0;
+    stats.octets_in.store(500, Relaxed);
+    fixture.accounts.tick(&fixture.member);
+    // The actor fails. In each epoch, the worker counts from zero.
+    fixture.resume(&take_late());
+    stats.octets_in.store(70, Relaxed);
+    fixture.accounts.hand_over(&fixture.member);
+    let reclaimed = take_late();
+    assert_eq!(reclaimed.accounts[0].octets_in, 570);
+
+    fixture.end_session();
+    fixture.accounts.tick(&fixture.member);
+    fixture.resume(&take_late());
+    assert_eq!(fixture.accounts.sessions.len(), 1, "an unconfirmed Stop is repeated");
+    fixture.resume(&reclaimed);
+    assert!(fixture.accounts.sessions.is_empty(), "a stale copy of an open session causes no second Stop");
     fixture.member.end().await;
 }
 
