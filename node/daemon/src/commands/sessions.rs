@@ -53,10 +53,7 @@ impl Handle<call::Sessions> for Daemon {
         };
         let (answers, unanswered) = self.ask(self.all_gateways(), &request).await;
         if answers.is_empty() {
-            let reasons: Vec<String> =
-                unanswered.iter().map(|it| format!("{}: {}", it.node, it.why)).collect();
-            let error = UserError::failed("no gateway can supply a session history").why(reasons.join("; "));
-            return Err(error.hint("pontoon status").hint("check [history] in node.toml"));
+            return Err(no_history(&unanswered));
         }
         let records = || answers.iter().flat_map(|(_, answer)| answer.sessions.iter().cloned());
         let mut sessions = merge_all(records());
@@ -120,7 +117,11 @@ impl Daemon {
             return Err(UserError::usage("--port needs an IPv4 service address as --address"));
         };
         let (public, mut layouts) = (SocketAddrV4::new(address, port), Vec::new());
-        for (_, answer) in self.ask(self.all_gateways(), &SessionsRequest::default()).await.0 {
+        let (answers, unanswered) = self.ask(self.all_gateways(), &SessionsRequest::default()).await;
+        if answers.is_empty() {
+            return Err(no_history(&unanswered));
+        }
+        for (_, answer) in answers {
             port_blocks::merge(&mut layouts, answer.port_layouts);
         }
         match port_blocks::holders(&layouts, public, from, to)[..] {
@@ -150,6 +151,12 @@ impl Daemon {
         }
         (answers, unanswered)
     }
+}
+
+fn no_history(unanswered: &[Unanswered]) -> UserError {
+    let reasons: Vec<String> = unanswered.iter().map(|it| format!("{}: {}", it.node, it.why)).collect();
+    let error = UserError::failed("no gateway can supply a session history").why(reasons.join("; "));
+    error.hint("pontoon status").hint("check [history] in node.toml")
 }
 
 /// Answers from this node's store, with the present bytes of the open sessions that it owns.
