@@ -342,7 +342,7 @@ impl From<io::Error> for StoreError {
         let lacks_resources =
             matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem | OutOfMemory)
                 || matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE));
-        if lacks_resources {
+        if lacks_resources || error.kind() == io::ErrorKind::PermissionDenied {
             StoreError::Unusable(error.to_string())
         } else {
             StoreError::Damaged(error.to_string())
