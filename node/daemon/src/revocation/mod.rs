@@ -135,8 +135,8 @@ impl FetchState {
     }
 
     //= RV-6
-    fn is_due(&self, cached: Option<&CachedCrl>, rank: u32, now: Instant) -> bool {
-        let seen = cached.and_then(|cached| Some(cached.confirmed_at? + refresh_interval(&cached.list)));
+    fn is_due(&self, cached: Option<&CachedCrl>, rank: u32, now: Instant, now_s: i64) -> bool {
+        let seen = cached.and_then(|cached| refresh_at(cached, now, now_s));
         let is_scheduled = self.next <= now && seen.unwrap_or(self.since) + rank * RANK_DELAY <= now;
         self.started_at.is_none() && (self.is_demanded || is_scheduled)
     }
@@ -149,6 +149,17 @@ fn sync_source(turn: usize, others: usize) -> usize {
         rest if rest > 0 && turn % 3 == 2 => 1 + (turn / 3) % rest,
         _ => 0,
     }
+}
+
+/// Returns when a confirmed CRL is due again. `now_s` is `now` in Unix seconds.
+///
+/// A CA may publish only minutes before `nextUpdate`, or late, and peers may be refused from then on. The interval is
+/// therefore at most half of the distance to that time, on either side of it.
+fn refresh_at(cached: &CachedCrl, now: Instant, now_s: i64) -> Option<Instant> {
+    let confirmed_at = cached.confirmed_at?;
+    let confirmed_s = now_s.saturating_sub_unsigned(now.duration_since(confirmed_at).as_secs());
+    let distance = Duration::from_secs(cached.list.next_update.abs_diff(confirmed_s));
+    Some(confirmed_at + (distance / 2).clamp(REFRESH_INTERVAL_MIN, refresh_interval(&cached.list)))
 }
 
 fn refresh_interval(list: &RevocationList) -> Duration {
@@ -386,7 +397,8 @@ impl CrlUpdater {
     fn fetch(&mut self, url: &str, source: &Arc<CrlSource>, rank: u32, now: Instant) {
         let (cached, cache) = (self.cache().get(url), self.cache().clone());
         let in_progress = self.fetches.values().filter(|state| state.started_at.is_some()).count();
-        let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now));
+        let now_s = self.cluster_clock.certificate_time_s();
+        let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now, now_s));
         let Some(state) = due.filter(|state| state.is_demanded || in_progress < FETCHES_MAX) else { return };
         (state.started_at, state.is_demanded) = (Some(now), false);
         // A conditional request is useful only if the CRL is cached as the regular one.

@@ -56,7 +56,7 @@ fn fetch_is_due_by_rank_and_crl_age() {
     };
     let (day, minute) = (86_400, 60);
     for (what, cached, rank, after_s, due) in [
-        ("no CRL: the leader fetches immediately", None, 0, 0, true),
+        ("no CRL: the leader fetches immediately", None, 0, 0_u32, true),
         ("no CRL: the second node waits", None, 1, 14, false),
         ("no CRL: the second node fetches", None, 1, 15, true),
         ("no CRL: the third node waits", None, 2, 29, false),
@@ -68,9 +68,21 @@ fn fetch_is_due_by_rank_and_crl_age() {
         ("valid for ten minutes", Some(cached(10 * minute, Some(now))), 0, 74, false),
     ] {
         let tries = FetchState::new(now);
-        assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second), due, "{what}");
+        let now_s = VALID_PERIOD.0 as i64 + i64::from(after_s);
+        assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second, now_s), due, "{what}");
         let in_progress = FetchState { started_at: Some(now), ..FetchState::new(now) };
-        assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second), "{what}");
+        assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second, now_s), "{what}");
+    }
+
+    let crl = cached(day, Some(now));
+    for (remaining_s, interval_s) in
+        [(9_000_i64, 3_600_u32), (900, 450), (5, 10), (-5, 10), (-60, 30), (-9_000, 3_600)]
+    {
+        let is_due = |after_s: u32| {
+            let now_s = crl.list.next_update - remaining_s + i64::from(after_s);
+            FetchState::new(now).is_due(Some(&crl), 0, now + after_s * second, now_s)
+        };
+        assert!(!is_due(interval_s - 1) && is_due(interval_s), "confirmed {remaining_s} s before expiry");
     }
 }
 
@@ -100,7 +112,7 @@ async fn failed_fetches_back_off_exponentially() {
         });
         let tries = &updater.fetches[url];
         waits.push((tries.next - start).as_secs());
-        assert!(!tries.is_due(None, 0, start) && tries.is_due(None, 0, tries.next));
+        assert!(!tries.is_due(None, 0, start, 0) && tries.is_due(None, 0, tries.next, 0));
     }
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 900, 900]);
     let emitted = events(&updater.observe);
