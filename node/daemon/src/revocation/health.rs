@@ -18,17 +18,19 @@ pub const GRACE: Duration = Duration::from_secs(10);
 const EXPIRY_WARNING_DIVISOR: i64 = 20;
 
 /// Updates the health codes. `is_available` returns whether a URL's CRL has arrived or is still within `GRACE`.
-/// `responders` describes the OCSP responders that fail.
+/// `outages` describes the CRLs that cannot be refreshed, and `responders` the OCSP responders that fail.
 pub fn check(
     observe: &Observe,
     gateway: &Gateway,
     sources: &[Arc<CrlSource>],
+    outages: Vec<String>,
     responders: Vec<String>,
     now_s: i64,
     is_available: impl Fn(&str) -> bool,
 ) {
     observe.check(HealthCode::OcspUnavailable, !responders.is_empty(), || responders.join("; "));
     let (mut missing, ending) = find_problems(gateway, sources, is_available, now_s);
+    missing.extend(outages);
     missing.extend(responders);
     observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));
     observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));

@@ -21,6 +21,7 @@ pub(crate) mod ldap;
 mod ocsp;
 mod ocsp_failures;
 mod ocsp_query;
+mod outages;
 mod replicated;
 pub mod share;
 
@@ -108,6 +109,8 @@ struct FetchState {
     since: Instant,
     /// When this node learned of the URL. Unlike `since`, it outlasts a new configuration, and so does the warning.
     known_since: Instant,
+    /// The first failed fetch since any node confirmed the CRL. It also outlasts a new configuration.
+    failing_since: Option<Instant>,
     /// The earliest time for the next attempt.
     next: Instant,
     backoff: Duration,
@@ -125,6 +128,7 @@ impl FetchState {
         FetchState {
             since: now,
             known_since: now,
+            failing_since: None,
             next: now,
             backoff: BACKOFF_MIN,
             version: Validators::default(),
@@ -339,7 +343,11 @@ impl CrlUpdater {
         for state in self.fetches.values_mut() {
             let is_awaited = state.started_at.is_some() && !self.waiting.is_empty();
             if !is_awaited {
-                *state = FetchState { known_since: state.known_since, ..FetchState::new(Instant::now()) };
+                *state = FetchState {
+                    known_since: state.known_since,
+                    failing_since: state.failing_since,
+                    ..FetchState::new(Instant::now())
+                };
             }
         }
     }
@@ -369,6 +377,7 @@ impl CrlUpdater {
         if gateway.revision == self.revision {
             self.forget_others(&with_deltas);
         }
+        self.end_outages();
         // A certificate may name mirrors, of which one is enough.
         let has_crl = |ca| gateway.revocations.lists_of(IssuerId::of(ca)).iter().any(|it| !it.is_delta());
         let learned = sources.iter().skip(gateway.crl_sources.len());
@@ -382,7 +391,7 @@ impl CrlUpdater {
             is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
         };
         let (responders, now_s) = (self.ocsp_failures.messages(), self.cluster_clock.certificate_time_s());
-        health::check(&self.observe, &gateway, &sources, responders, now_s, is_available);
+        health::check(&self.observe, &gateway, &sources, self.outages(now), responders, now_s, is_available);
         if self.fetches.is_empty() && gateway.crl_discovery.is_none() {
             return;
         }
@@ -458,6 +467,7 @@ impl CrlUpdater {
                     }
                     Err(why) => {
                         metrics.revocations_fetched("failed");
+                        state.failing_since.get_or_insert(now);
                         let again_s = state.backoff.as_secs();
                         state.next = now + state.backoff;
                         state.backoff = (2 * state.backoff).min(BACKOFF_MAX);

@@ -126,6 +126,35 @@ async fn failed_fetches_back_off_exponentially() {
     assert_eq!(updater.fetches[url].backoff, BACKOFF_MIN);
 }
 
+#[tokio::test]
+async fn lasting_outage_is_reported_until_any_node_reaches_a_mirror() {
+    let root = Ca::root("corp");
+    let urls = ["http://pki.example.org/corp.crl", "http://mirror.example.org/corp.crl"];
+    let rpc = TestNetwork::default().connect(NodeId(1));
+    // At this rank, no real fetch is due during the test.
+    let order = FetchOrder { rank: 1_000, others: Vec::new() };
+    let mut updater = new_updater(&rpc, &gateway(&root, &urls), order);
+    let is_reported = |updater: &mut CrlUpdater| {
+        updater.start_due_work();
+        updater.observe.health().iter().any(|it| it.code == "revocations-missing")
+    };
+    for url in urls {
+        updater.cache().store(url, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
+        updater.on_task_finished(TaskResult::Fetched { url: url.into(), result: Err("timed out".into()) });
+    }
+    assert!(!is_reported(&mut updater), "one failure");
+    for state in updater.fetches.values_mut() {
+        state.failing_since = state.failing_since.map(|since| since - REFRESH_INTERVAL_MAX);
+    }
+    assert!(is_reported(&mut updater), "an hour later");
+    updater.make_all_due();
+    assert!(is_reported(&mut updater), "a new configuration");
+    updater.cache().confirm(urls[1], Instant::now());
+    assert!(!is_reported(&mut updater), "another node has reached the mirror");
+    updater.make_all_due();
+    assert!(!is_reported(&mut updater), "an ended outage does not return");
+}
+
 /// A download is verified before it is cached or shared.
 #[tokio::test]
 async fn invalid_download_leaves_cache_unchanged() {
