@@ -222,7 +222,11 @@ impl OcspClient {
             (self.gateway.load().revocations.clone(), self.cluster_clock.certificate_time_s());
         let response = query(&address, (issuer, &link.serial[..]), &revocations, now_s).await;
         let response = response.map_err(|error| (error.to_string(), Scope::of_fetch(&error, link.issuer)))?;
-        response.map_err(|error| (error.text().to_owned(), Scope::of_response(&error, link.issuer)))
+        let statuses = self.cache().statuses();
+        let has_lost_status = statuses.get(link).is_some() && !statuses.is_answered(link);
+        response.map_err(|error| {
+            (error.text().to_owned(), Scope::of_response(&error, link.issuer, has_lost_status))
+        })
     }
 
     fn failed(&self, url: &str, issuer: &Certificate, why: String, scope: Scope) {

@@ -43,9 +43,11 @@ impl Scope {
         }
     }
 
-    pub fn of_response(error: &OcspError, issuer: IssuerId) -> Scope {
+    /// `has_lost_status` says that the certificate once got a status, but from no responder at the last question. It
+    /// tells a responder that has lost its data from one that has never served this certificate.
+    pub fn of_response(error: &OcspError, issuer: IssuerId, has_lost_status: bool) -> Scope {
         match error {
-            OcspError::Unknown | OcspError::Refused(6) | OcspError::Validity => Scope::Certificate,
+            OcspError::Unknown | OcspError::Refused(6) if !has_lost_status => Scope::Certificate,
             _ => Scope::Issuer(issuer),
         }
     }
@@ -129,8 +131,11 @@ mod tests {
         for (scope, expected) in [
             (Scope::of_fetch(&FetchError::TimedOut(PAUSE), ROOT), (true, true, true)),
             (Scope::of_fetch(&FetchError::Status(StatusCode::NOT_FOUND), ROOT), (false, true, false)),
-            (Scope::of_response(&OcspError::Signature, ROOT), (false, true, false)),
-            (Scope::of_response(&OcspError::Unknown, ROOT), (false, false, false)),
+            (Scope::of_response(&OcspError::Signature, ROOT, false), (false, true, false)),
+            (Scope::of_response(&OcspError::Unknown, ROOT, false), (false, false, false)),
+            (Scope::of_response(&OcspError::Unknown, ROOT, true), (false, true, false)),
+            (Scope::of_response(&OcspError::Refused(6), ROOT, true), (false, true, false)),
+            (Scope::of_response(&OcspError::Validity, ROOT, false), (false, true, false)),
         ] {
             let failures = Failures::default();
             assert!(failures.add(URL, scope, "why") && !failures.add(URL, scope, "why"));
@@ -140,6 +145,7 @@ mod tests {
                 expected,
                 "{scope:?}"
             );
+            assert_eq!(failures.messages().len(), usize::from(has_failed(ROOT)), "{scope:?}");
         }
     }
 
