@@ -311,6 +311,9 @@ impl CrlUpdater {
 
     /// Updates the set of URLs and makes all CRLs due, since applying a configuration should refresh them.
     fn reconfigured(&mut self) {
+        // A revision lacks the CRLs that arrived while it was being selected.
+        self.gateway.apply_crls();
+        self.updated.notify_one();
         let gateway = self.gateway.load().clone();
         if gateway.revision > 0 {
             // A learned URL that has never worked, or whose CA has expired, is kept only while a tunnel depends on it.

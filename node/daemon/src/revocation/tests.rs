@@ -217,6 +217,21 @@ async fn one_node_fetches_crl_for_cluster() {
     }
 }
 
+#[tokio::test]
+async fn crl_that_arrives_during_the_selection_of_a_revision_is_in_force_under_it() {
+    const URL: &str = "http://pki.example.org/corp.crl";
+    let root = Ca::root("corp");
+    let rpc = TestNetwork::default().connect(NodeId(1));
+    let mut updater = new_updater(&rpc, &gateway(&root, &[URL]), FetchOrder::default());
+    let next = Arc::new(Gateway { revision: 2, ..gateway(&root, &[URL]) });
+    updater.cache().fill(&next);
+    updater.cache().store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
+    updater.activate(URL, URL);
+    updater.gateway.enforce(next.clone());
+    updater.reconfigured();
+    assert_eq!(next.revocations.lists_of(IssuerId::of(&certificates(&root)[0])).len(), 1);
+}
+
 fn following(ca: &Ca) -> Gateway {
     let mut discovery = CrlDiscovery::default();
     discovery.authorities.add(ca.certificate.as_bytes()).unwrap();
