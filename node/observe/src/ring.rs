@@ -1,6 +1,6 @@
 //! This node's recent events, with subscriptions to new ones.
 //!
-//! Refusals, other IKE events and the remaining kinds have a bounded ring each, so that a burst in one class displaces
+//! Failed logins, other IKE events and the remaining kinds have a bounded ring each, so that a burst in one class displaces
 //! no event of another. A slow follower never slows the node: it loses the oldest events and learns how many.
 
 use std::collections::VecDeque;
@@ -104,7 +104,7 @@ impl Rings {
 
 fn class_of(event: &Event) -> usize {
     match event.name() {
-        ("ike", "refused") => 0,
+        ("ike", "refused" | "attempt-failed") => 0,
         ("ike", _) => 1,
         _ => 2,
     }
