@@ -149,6 +149,14 @@ impl SigningKey {
         }
     }
 
+    /// Returns the length of an RSA key's modulus in bytes, or `None` for another type of key.
+    pub fn modulus_len(&self) -> Option<usize> {
+        match &self.0 {
+            Private::Rsa { key, .. } => Some(key.public_modulus_len()),
+            Private::Ecdsa { .. } | Private::Ed25519(_) => None,
+        }
+    }
+
     /// Returns whether `public` is the public half of this key.
     pub fn belongs_to(&self, public: &VerifyingKey) -> bool {
         let own = match &self.0 {

@@ -92,6 +92,7 @@ pub mod unauthenticated {
     pub const LIGHT_RESERVE_US: u64 = 500_000;
     pub const LIGHT_USE_US: u64 = 1_000;
     /// What the one attempt of such a source may cost: MODP-4096, two RSA-4096 signatures and a TLS handshake.
+    /// `work::sha1_surcharge` is allowed in addition.
     pub const LIGHT_ATTEMPT_US: u64 = 64_000;
     /// The bytes of half-open IKE SAs that are sent to the standby.
     pub const MIRRORED_BYTES: Rate = Rate { burst: 4 << 20, per_second: 1 << 20 };
@@ -124,6 +125,12 @@ pub mod work {
     /// Returns the cost of our signature of `len` bytes. That of RSA is cubic in the length of the key.
     pub fn of_signature(len: usize) -> u64 {
         (len as u64).pow(3) / 16_384
+    }
+
+    /// Returns what an RSA signature with SHA-1 costs beyond `of_signature`. It is a full exponentiation in the library
+    /// of the MODP groups, so the factor comes from scaling `Group::cost_us` to an exponent of `len` bytes.
+    pub fn sha1_surcharge(len: usize) -> u64 {
+        8 * of_signature(len)
     }
 }
 

@@ -76,6 +76,8 @@ pub(super) struct Permit {
     quotas: Option<Quotas>,
     source: Source,
     charged_us: u64,
+    /// The part of `charged_us` that does not count towards `LIGHT_ATTEMPT_US`.
+    surcharge_us: u64,
     admitted_at: Millis,
 }
 
@@ -113,13 +115,19 @@ impl Quotas {
             return None;
         }
         half_open.add(source, 1);
-        Some(Permit { quotas: Some(self.clone()), source, charged_us: 0, admitted_at: now })
+        Some(Permit { quotas: Some(self.clone()), source, charged_us: 0, surcharge_us: 0, admitted_at: now })
     }
 
     /// Takes on an attempt that an earlier owner has admitted.
     pub(super) fn adopt(&self, now: Millis) -> Permit {
         self.lock().half_open.add(Source::Unproven, 1);
-        Permit { quotas: Some(self.clone()), source: Source::Unproven, charged_us: 0, admitted_at: now }
+        Permit {
+            quotas: Some(self.clone()),
+            source: Source::Unproven,
+            charged_us: 0,
+            surcharge_us: 0,
+            admitted_at: now,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Tables> {
@@ -184,6 +192,21 @@ impl Permit {
         }
     }
 
+    /// Admits and charges the extra work of a costly signature for the latest admitted request. Charging it afterwards
+    /// could leave no work free for cheap logins, or for the attempts that have their signature.
+    pub fn admit_surcharge(&mut self, work_us: u64) -> bool {
+        let Some(quotas) = &self.quotas else { return true };
+        let mut tables = quotas.lock();
+        let shares = tables.work_us.at(self.admitted_at);
+        let has_room = fits(shares, work_us);
+        if has_room {
+            shares.add(self.source, work_us);
+            self.charged_us += work_us;
+            self.surcharge_us = work_us;
+        }
+        has_room
+    }
+
     /// Admits and charges an authentic request of the attempt. It proves `address`, to which the keys were sent.
     pub fn continue_with(&mut self, address: IpAddr, stage: Stage, work_us: u64, now: Millis) -> bool {
         let Some(quotas) = &self.quotas else { return true };
@@ -200,7 +223,7 @@ impl Permit {
         let shares = tables.work_us.at(now);
         let held_us = shares.held(proven);
         let is_light = held_us.saturating_sub(self.charged_us) <= LIGHT_USE_US
-            && self.charged_us + work_us <= LIGHT_ATTEMPT_US;
+            && self.charged_us + work_us <= LIGHT_ATTEMPT_US + self.surcharge_us;
         let percent = match stage {
             Stage::BeginsEap => BEGIN_EAP_PERCENT,
             Stage::Continues => CONTINUATION_PERCENT,
@@ -224,7 +247,8 @@ impl Permit {
         let Some(quotas) = &self.quotas else { return };
         let Tables { work_us, refunds, .. } = &mut *quotas.lock();
         let is_refunded = limited.is_none_or(|(identity, logins_max)| {
-            let all_at_once = (logins_max as u64).saturating_mul(LIGHT_ATTEMPT_US + work::LOGIN_US);
+            let all_at_once =
+                (logins_max as u64).saturating_mul(LIGHT_ATTEMPT_US + self.surcharge_us + work::LOGIN_US);
             let rate = Rate { burst: login::WORK_US.burst.max(all_at_once), ..login::WORK_US };
             refunds[hash_of(identity.canonical()) as usize % IDENTITY_BUCKETS].take(
                 rate,
@@ -330,6 +354,31 @@ mod tests {
                 }
                 begun.into_iter().for_each(|it| it.refund(None, now));
             }
+        }
+    }
+
+    #[test]
+    fn sha1_signatures_stay_within_the_total_and_leave_room_to_finish() {
+        // MODP-2048 and a key of RSA-4096, from one address and from many. No time passes.
+        for (hosts, expected) in [(1, 13), (200, 31)] {
+            let (quotas, now) = (Quotas::default(), Millis(0));
+            let begin = |turn: u8| {
+                let address = host(turn % hosts);
+                let mut permit = quotas.admit(Source::proven(address), 3_000, now)?;
+                permit.charge(3_000);
+                let has_begun = permit.continue_with(address, Stage::BeginsEap, 200, now)
+                    && permit.admit_surcharge(work::sha1_surcharge(512));
+                has_begun.then(|| {
+                    permit.charge(work::of_signature(512));
+                    (address, permit)
+                })
+            };
+            let mut begun: Vec<(IpAddr, Permit)> = (0..200).map_while(begin).collect();
+            assert_eq!(begun.len(), expected, "{hosts} addresses");
+            for (address, permit) in &mut begun {
+                assert!(permit.continue_with(*address, Stage::Continues, 1_000, now));
+            }
+            assert!(quotas.admit(Source::proven(host(255)), 18_000, now).is_some());
         }
     }
 

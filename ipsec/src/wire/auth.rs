@@ -38,17 +38,24 @@ impl Auth {
     //= IK-55
     //= EX-2
     pub fn sign(key: &SigningKey, hashes: &[HashId], octets: &[u8]) -> Option<Auth> {
-        let understood = |scheme: &&Scheme| hash_of(**scheme).is_some_and(|hash| hashes.contains(&hash));
-        if let Some(scheme) = key.schemes().iter().find(understood) {
+        if let Some(scheme) = Auth::announced_scheme(key, hashes) {
             let identifier = scheme.identifier()?;
             let mut data = vec![u8::try_from(identifier.len()).ok()?];
             data.extend(identifier);
-            data.extend(key.sign(*scheme, octets)?);
+            data.extend(key.sign(scheme, octets)?);
             return Some(Auth { method: AuthMethod::DIGITAL_SIGNATURE, data });
         }
         let (method, scheme) =
             LEGACY_METHODS.into_iter().find(|(_, scheme)| key.schemes().contains(scheme))?;
         Some(Auth { method, data: key.sign(scheme, octets)? })
+    }
+
+    /// Returns the first scheme of `key` with one of the peer's `hashes`. Without one, `sign` uses a legacy method.
+    pub fn announced_scheme(key: &SigningKey, hashes: &[HashId]) -> Option<Scheme> {
+        key.schemes()
+            .iter()
+            .copied()
+            .find(|scheme| hash_of(*scheme).is_some_and(|hash| hashes.contains(&hash)))
     }
 
     /// Returns the scheme and the signature, or `None` if the method or scheme is not accepted.

@@ -21,12 +21,12 @@ pub(super) mod radius;
 pub(super) mod tls;
 
 use crypto::Secret;
-use crypto::certificate::CertificationPath;
+use crypto::certificate::{CertificationPath, Credential};
 use crypto::hash::ct_eq;
 use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 
 use crate::datagram::Datagram;
-use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX, SELECTOR_LEN_MAX};
+use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX, SELECTOR_LEN_MAX, work};
 use crate::policy::selection::{Claimed, Claims};
 use crate::policy::{Auth, Connection, IdKind, Identity, LoginName};
 use crate::record::UsedSecret;
@@ -98,10 +98,23 @@ impl Endpoint {
         payloads: &Payloads,
         ctx: &Context<'_>,
     ) -> Result<Action, DropReason> {
-        let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
-        match initial_state(half_open, datagram, payloads, ctx) {
+        let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
+        let (eap, connection, credential) = match initial_state(half_open, datagram, payloads, ctx) {
+            Ok(selected) => selected,
+            Err(refused) => return self.fail(header, datagram, unauthenticated(), refused),
+        };
+        let id_r = authentication::responder_id(&connection.local_id, payloads);
+        let surcharge_us = signature_surcharge_us(half_open, credential);
+        let own_auth = if eap.eap_only {
+            Ok(Payloads::default().with(Payload::IdR(id_r)))
+        } else if half_open.permit.admit_surcharge(surcharge_us) {
+            authentication::by_certificate(half_open, id_r, credential)
+        } else {
+            return Err(DropReason::Quota);
+        };
+        match own_auth.map_err(|reason| explain::of_request(reason, payloads).on(connection)) {
             // Windows sends its address in IDi, so always request the EAP identity.
-            Ok((eap, own_auth)) => {
+            Ok(own_auth) => {
                 let identity = request(header, EapType::IDENTITY, &[]);
                 self.eap_step(header, datagram, own_auth.with(identity), eap, ExchangeResult::Done)
             }
@@ -351,13 +364,13 @@ fn claimed_name(eap_identity: &[u8], first_request: &Payloads) -> Vec<u8> {
     }
 }
 
-/// Selects our identity for this peer and builds the payloads that authenticate it. The user is not known yet.
+/// Selects the connection whose identity we present to this peer, and our credential. The user is not known yet.
 fn initial_state<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
     payloads: &Payloads,
     ctx: &Context<'a>,
-) -> Result<(Eap, Payloads), Failure> {
+) -> Result<(Eap, &'a Connection, &'a Credential), Failure> {
     let id_i = payloads.id_i().ok_or(Cause::Malformed.because("no IDi"))?;
     let refused = |reason| explain::of_request(reason, payloads);
     let requested_id = match payloads.id_r() {
@@ -410,16 +423,16 @@ fn initial_state<'a>(
     }
     let credential =
         authentication::requested_credential(connection, payloads, ctx.gateway).unwrap_or(credential);
-    let id_r = authentication::responder_id(&connection.local_id, payloads);
-    let own_auth = match eap_only {
-        true => Payloads::default().with(Payload::IdR(id_r)),
-        false => authentication::by_certificate(half_open, id_r, credential)
-            .map_err(|reason| refused(reason).on(connection))?,
-    };
-    Ok((
-        Eap { first_request, connection: connection.name.clone(), eap_only, stage: Stage::Identity },
-        own_auth,
-    ))
+    let eap = Eap { first_request, connection: connection.name.clone(), eap_only, stage: Stage::Identity };
+    Ok((eap, connection, credential))
+}
+
+/// Returns the extra work of our signature if it must use RSA with SHA-1, as for Windows, and otherwise zero.
+fn signature_surcharge_us(half_open: &HalfOpen, credential: &Credential) -> u64 {
+    match wire::Auth::announced_scheme(&credential.key, &half_open.announced.hashes) {
+        Some(_) => 0,
+        None => credential.key.modulus_len().map_or(0, work::sha1_surcharge),
+    }
 }
 
 /// Returns true if a connection for the EAP identity `name` uses passwords.

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use ipsec::client::{Client, ClientCommand, Config, Dialect, EndReason, PayloadSlot, Tunnel};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, ExchangeResult};
+use ipsec::ike::{DropReason, Event, ExchangeResult};
 use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Identity, Selector, suites};
 use ipsec::types::{ChildSpi, Millis};
 use ipsec::wire::{CertEncoding, CertReq, Notify, NotifyType, ProtocolId};
@@ -96,6 +96,22 @@ fn default_windows_requires_legacy_proposals() {
     let (mut client, first) = start_client(&mut lab, windows, &corp);
     lab.settle(&mut client, first);
     assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
+}
+
+/// Windows announces no hashes, so each of its attempts costs a signature with SHA-1.
+#[test]
+fn unfinished_windows_logins_are_charged_for_their_signatures() {
+    let corp = Corp::new(Key::Rsa);
+    let windows = &PROFILES[0];
+    let mut lab = Lab::with(gateway(windows, &corp));
+    let admitted = (0..120).position(|_| {
+        // A new endpoint has the same quotas, but no half-open SAs, whose limit would apply first.
+        lab.take_over_with(|_, _| None);
+        let (mut client, mut request) = start_client(&mut lab, windows, &corp);
+        lab.steps(&mut client, &mut request, 3);
+        lab.drops.contains(&DropReason::Quota)
+    });
+    assert!(admitted.is_some_and(|count| count > 50), "{admitted:?}");
 }
 
 fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
