@@ -149,6 +149,7 @@ pub async fn start(
             worker,
             mesh.clone(),
             ctx.monitor.clone(),
+            ctx.cluster_clock.clone(),
         );
         node.spawn("checkpoint-sync", checkpoints);
     }

@@ -22,8 +22,10 @@ use node_io::clock::thread_time;
 use raft::Cluster;
 
 use super::ReplayCheckpoints;
+use super::absence::Absence;
 use super::schedule::{BROADCAST_INTERVAL, Placement, Recipient, Schedule};
 use crate::cluster::mesh::{Frame, Kind, Mesh};
+use crate::cluster::time::ClusterClock;
 use crate::failover::monitor::PeerMonitor;
 
 /// Interval at which changes are sent to the standbys.
@@ -49,15 +51,22 @@ pub async fn send(
     worker: DatapathHandle,
     mesh: Mesh,
     peer_monitor: PeerMonitor,
+    clock: ClusterClock,
 ) {
     receive(&checkpoints, &mesh, worker.downgrade());
     let me = cluster.node();
     let (mut schedule, mut changed) = (Schedule::new(me, Instant::now()), peer_monitor.subscribe());
     let (mut placed, mut cleaned) = (Weak::new(), Instant::now());
+    let mut absence = Absence::new(checkpoints.clone(), cluster.clone(), Instant::now(), clock.utc());
     loop {
         let mut applied = cluster.applied();
         // A round never awaits, so it runs on one thread and its CPU time can be measured.
         let (started, now, state) = (thread_time(), Instant::now(), cluster.state());
+        if absence.update(peer_monitor.is_isolated(), now, clock.utc()) {
+            // A new schedule sends everything, also to the owners.
+            schedule = Schedule::new(me, now);
+            placed = Weak::new();
+        }
         let others = state.members().gateways().filter(|member| member.id != me).map(|member| {
             let (incarnation, reconnects) = (member.incarnation, peer_monitor.reconnects(member.id));
             (member.id, Recipient { incarnation, reconnects })
@@ -74,7 +83,8 @@ pub async fn send(
             }
         }
         checkpoints.collect(&worker);
-        let outbox = schedule.round(&checkpoints, now);
+        let mut outbox = schedule.round(&checkpoints, now);
+        absence.withhold(&mut outbox);
         let is_idle = outbox.is_empty() && !schedule.has_queued();
         for (node, checkpoints) in outbox {
             for part in checkpoints.chunks(CHECKPOINTS_MAX) {

@@ -10,6 +10,7 @@
 //! A second copy of the file is stored beside the high-water mark, because a restored `data_dir` can have a complete
 //! log but older checkpoints.
 
+mod absence;
 pub(crate) mod file;
 pub mod mirrored;
 mod schedule;
@@ -86,15 +87,14 @@ impl ReplayCheckpoints {
     /// Removes the loaded checkpoints of Child SAs that ended while this node was down. Such a checkpoint would block a
     /// newer Child SA with the same SPI. Call it with a caught-up state, before checkpoints are used, sent or received.
     pub fn remove_outdated(&self, state: &State) {
-        let sas = state.sas();
         // A quick restart need not read any record.
-        if sas.newest_child() <= self.loaded_until {
+        if state.sas().newest_child() <= self.loaded_until {
             return;
         }
         let mut table = self.lock();
         for segment in Segment::all() {
             for (spi, _) in table.of_segment(segment) {
-                if sas.find_child(spi).is_none_or(|(_, child)| child.established_at > self.loaded_until) {
+                if is_outdated(state, spi, self.loaded_until) {
                     table.remove(spi);
                 }
             }
@@ -222,6 +222,11 @@ impl ReplayCheckpoints {
 /// whatever the clocks read, because a checkpoint that is removed by mistake would allow replays (I7).
 fn established_until(state: &State, utc: Millis) -> Millis {
     state.sas().newest_child().max(utc).after(CLOCK_MARGIN_MS)
+}
+
+/// Returns whether the Child SA that had this SPI by the time `until` has ended.
+fn is_outdated(state: &State, spi: ChildSpi, until: Millis) -> bool {
+    state.find_child(spi).is_none_or(|(_, child)| child.established_at > until)
 }
 
 #[cfg(test)]
