@@ -124,7 +124,7 @@ impl Sa {
     /// Advances the next timeout if the new configuration has a shorter `dpd`, `idle` or `rekey`.
     pub fn reconfigure(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
         let before = self.next;
-        self.timers.advance_rekeys(record, ctx);
+        self.timers.set_intervals(record, ctx);
         self.timers.idle.configure(record, ctx);
         self.schedule(record, ctx);
         self.next = self.next.min(before);

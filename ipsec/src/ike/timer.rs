@@ -110,9 +110,13 @@ impl Lifetime {
 
     /// Spreads an overdue rekey and leaves time for it, because the SA may have aged under a longer interval. The grace
     /// period began `elapsed_ms` ago.
-    fn with_grace(mut self, elapsed_ms: u64, ctx: &mut Context<'_>) -> Lifetime {
+    fn with_grace(mut self, age_ms: u64, elapsed_ms: u64, ctx: &mut Context<'_>) -> Lifetime {
         let spread_ms = (self.after_ms / 10).min(limits::OVERDUE_SPREAD_MS_MAX);
-        let left_ms = spread_ms.saturating_sub(elapsed_ms);
+        let mut left_ms = spread_ms.saturating_sub(elapsed_ms);
+        if age_ms < self.after_ms {
+            // Only the jitter can have made the rekey due, and the peer may end the SA with the interval.
+            left_ms = left_ms.min(self.after_ms - age_ms);
+        }
         if left_ms > 0 && self.rekey.is_some_and(|at| at <= ctx.now) {
             self.rekey = Some(ctx.now.after(ctx.rng.u64() % left_ms));
         }
@@ -121,14 +125,33 @@ impl Lifetime {
         self
     }
 
-    /// Advances the rekey if `after_ms` is a shorter interval. An existing expiry stays.
+    /// Applies the interval of a new configuration.
+    fn set_interval(&mut self, after_ms: u64, age_ms: u64, defer_to_peer: bool, ctx: &mut Context<'_>) {
+        let is_shorter = after_ms > 0 && (self.after_ms == 0 || after_ms < self.after_ms);
+        let has_expired = self.expiry.is_some_and(|at| at <= ctx.now);
+        if is_shorter {
+            self.shorten(after_ms, age_ms, defer_to_peer, ctx);
+        } else if after_ms != self.after_ms && !has_expired {
+            self.lengthen(Lifetime::new(after_ms, age_ms, defer_to_peer, ctx), age_ms, ctx.now);
+        }
+    }
+
+    /// Postpones the deadlines to those of `new`, so that a rollback undoes `shorten`.
+    fn lengthen(&mut self, new: Lifetime, age_ms: u64, now: Millis) {
+        let later = |old: Option<Millis>, new: Option<Millis>| old.zip(new).map(|(old, new)| old.max(new));
+        // An earlier rekey is the retry of one with another cause, such as a command.
+        let earliest_ms = self.after_ms - self.after_ms / 10;
+        if self.rekey.is_some_and(|at| age_ms.saturating_add(at.since(now)) >= earliest_ms) {
+            self.rekey = later(self.rekey, new.rekey);
+        }
+        self.expiry = later(self.expiry, new.expiry);
+        self.after_ms = new.after_ms;
+    }
+
+    /// Advances the rekey to that of a shorter interval. An existing expiry stays.
     fn shorten(&mut self, after_ms: u64, age_ms: u64, defer_to_peer: bool, ctx: &mut Context<'_>) {
         let was_unlimited = self.after_ms == 0;
-        let is_shorter = after_ms > 0 && (was_unlimited || after_ms < self.after_ms);
-        if !is_shorter {
-            return;
-        }
-        let new = Lifetime::new(after_ms, age_ms, defer_to_peer, ctx).with_grace(0, ctx);
+        let new = Lifetime::new(after_ms, age_ms, defer_to_peer, ctx).with_grace(age_ms, 0, ctx);
         // Otherwise the rekey is in progress, or is left to the peer.
         if was_unlimited || self.rekey.is_some() {
             self.rekey = self.rekey.into_iter().chain(new.rekey).min();
@@ -214,20 +237,21 @@ impl Timers {
         }
     }
 
-    /// Applies shorter rekey intervals of a new configuration, so that the next owner finds no expired SA.
-    pub fn advance_rekeys(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
+    /// Applies the rekey intervals of a new configuration, so that the next owner finds no expired SA.
+    pub fn set_intervals(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
         if !matches!(record.phase, Phase::Connecting | Phase::Established) {
             return;
         }
         let age_ms = ctx.utc.since(record.established_at);
-        self.ike.shorten(ike_interval_ms(record, ctx), age_ms, false, ctx);
+        self.ike.set_interval(ike_interval_ms(record, ctx), age_ms, false, ctx);
         for child in &record.children {
             if child.phase == ChildPhase::Live
                 && !ctx.view.is_stale_child(child.spi_in)
                 && let Some(lifetime) = self.children.get_mut(&child.spi_in)
             {
                 let age_ms = ctx.utc.since(child.established_at);
-                lifetime.shorten(child_interval_ms(record, child, ctx), age_ms, defers_to_peer(record), ctx);
+                let after_ms = child_interval_ms(record, child, ctx);
+                lifetime.set_interval(after_ms, age_ms, defers_to_peer(record), ctx);
             }
         }
     }
@@ -385,7 +409,7 @@ fn ike_lifetime(record: &IkeRecord, ctx: &mut Context<'_>) -> Lifetime {
     let lifetime = Lifetime::new(ike_interval_ms(record, ctx), age_ms, false, ctx);
     let predates_configuration = ctx.view.configured_at().is_some_and(|at| record.established_at < at);
     // The grace begins now, because an owner of an earlier release has not advanced the rekey.
-    if predates_configuration { lifetime.with_grace(0, ctx) } else { lifetime }
+    if predates_configuration { lifetime.with_grace(age_ms, 0, ctx) } else { lifetime }
 }
 
 fn child_lifetime(record: &IkeRecord, child: &ChildRecord, ctx: &mut Context<'_>) -> Lifetime {
@@ -401,7 +425,7 @@ fn child_lifetime(record: &IkeRecord, child: &ChildRecord, ctx: &mut Context<'_>
     match ctx.view.configured_at().filter(|at| child.established_at < *at) {
         // The grace begins with the configuration, or the peer could renew it by IKE SA rekeys (I14). For the same
         // reason, a configuration that is dated far ahead gives none.
-        Some(at) => lifetime.with_grace(ctx.utc.0.abs_diff(at.0), ctx),
+        Some(at) => lifetime.with_grace(age_ms, ctx.utc.0.abs_diff(at.0), ctx),
         None => lifetime,
     }
 }

@@ -188,6 +188,42 @@ fn shorter_interval_spreads_overdue_rekeys_and_ends_nothing() {
 }
 
 #[test]
+fn rollback_undoes_a_shorter_interval() {
+    for old_hours in [0, 4] {
+        let (mut lab, mut client) = with_shortened_intervals(old_hours, 0);
+        let old = lab.only();
+        lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+        assert!(lab.sleep(0).is_empty());
+        lab.gateway.connections[0].rekey_ms = old_hours * 3_600_000;
+        lab.gateway.connections[0].children[0].rekey_after_ms = old_hours * 3_600_000;
+        lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+        assert!(lab.sleep(0).is_empty());
+        lab.pass(&mut client, 3_600_000);
+        assert_eq!((lab.only().spi, lab.only().children[0].spi_in), (old.spi, old.children[0].spi_in));
+        (0..62).for_each(|_| lab.pass(&mut client, 60_000));
+        assert_eq!(lab.only().spi == old.spi, old_hours == 0);
+    }
+}
+
+#[test]
+fn takeover_after_unrelated_change_rekeys_within_the_interval() {
+    for seed in 0..8 {
+        let mut gateway = policy();
+        gateway.connections[0].rekey_ms = 3_600_000;
+        gateway.connections[0].children[0].rekey_after_ms = 0;
+        gateway.connections[0].dpd_ms = 0;
+        let mut lab = Lab::of(gateway, Segment(0), seed);
+        let mut client = lab.connect(client_config("anna"));
+        let old = lab.only().spi;
+        lab.now += 3_540_000;
+        lab.cluster.configured_at = Some(lab.engine(|_, ctx| ctx.utc));
+        lab.take_over();
+        (0..6).for_each(|_| lab.pass(&mut client, 10_000));
+        assert_ne!(lab.only().spi, old, "seed {seed}");
+    }
+}
+
+#[test]
 fn shorter_interval_gives_a_child_one_grace_period() {
     let (mut lab, mut client) = with_shortened_intervals(4, 0);
     let end = lab.now + 720_000;
