@@ -93,7 +93,9 @@ impl StoreError {
                 io::ErrorKind::PermissionDenied => {
                     "give the user that runs pontoon access to this path".into()
                 }
-                _ => "check the disk, then restart; no acknowledged data is lost".into(),
+                _ => "check the disk, then restart, which loses no acknowledged data; if a file in data_dir stays \
+                      unreadable, move data_dir away and rejoin the cluster"
+                    .into(),
             },
             StoreError::Engine { .. } => "restart; if the error recurs, check the disk".into(),
             StoreError::InUse { .. } => "stop the other process, or give this one its own data_dir".into(),
