@@ -248,16 +248,16 @@ fn node(env: &TestEnv) -> Result {
     machine.load_ruleset(&machine.run("nft", &["list ruleset"])?)
 }
 
-/// Checks that a masqueraded client gets neither a low port of the node nor its ESP.
+/// Checks that a masqueraded client keeps a reserved port for NFS, but gets neither another low port nor the node's ESP.
 fn check_own_ports(fixture: &ClusterFixture, remote: &Netns) -> Result {
     let (cluster, inner) = (&fixture.cluster, fixture.inner()?);
     let server = udp(remote, REMOTE.into())?;
     // The client's IKE daemon has the ports 500 and 4500.
-    for port in [501, 4_501] {
+    for (port, expected) in [(501, 10_000..=u16::MAX), (800, 600..=1_023), (4_501, 10_000..=u16::MAX)] {
         let client = cluster.client.within(move || UdpSocket::bind((inner, port)))??;
         client.send_to(b"x", server.local_addr()?)?;
         let public = server.recv_from(&mut [0])?.1;
-        ensure!(public.port() >= 10_000, "port {port} is translated to {public}");
+        ensure!(expected.contains(&public.port()), "port {port} is translated to {public}");
     }
     let esp = cluster.client.within(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(50))))??;
     esp.bind(&SocketAddr::from((inner, 0)).into())?;

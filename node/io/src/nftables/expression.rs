@@ -89,8 +89,11 @@ pub enum Expression {
     /// Translates the connection's source to the `Key::PortRange` in the register.
     SourceNat,
     Masquerade,
-    /// Masquerades to this port or a higher one. `nft` accepts this only after a match of the transport protocol.
-    MasqueradeFrom(u16),
+    /// Masquerades to a port in `first..=last`. `nft` accepts this only after a match of the transport protocol.
+    MasqueradeTo {
+        first: u16,
+        last: u16,
+    },
     /// Continues in another chain and does not return.
     Goto(&'static str),
     /// Continues in another chain, and returns if that reaches no verdict.
@@ -281,11 +284,11 @@ impl Expression {
                     .for_each(|(kind, word)| body.number(kind, word));
             }),
             Expression::Masquerade => put("masq", &|_| {}),
-            Expression::MasqueradeFrom(first) => {
+            Expression::MasqueradeTo { first, last } => {
                 put("immediate", &|body| load(body, &first.to_be_bytes()));
                 put("immediate", &|body| {
                     body.number(IMMEDIATE_DREG, libc::NFT_REG_2 as u32);
-                    value(body, IMMEDIATE_DATA, &u16::MAX.to_be_bytes());
+                    value(body, IMMEDIATE_DATA, &last.to_be_bytes());
                 });
                 put("masq", &|body| {
                     body.number(MASQ_FLAGS, NAT_RANGE_PROTO_SPECIFIED);

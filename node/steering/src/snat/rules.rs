@@ -9,20 +9,21 @@
 //!   limits      a new connection from the TUN ─> charge     `input_limits` does the same for those to the host
 //!   charge      no credit left for the pool address or for the node ─> drop
 //!   translate   pool address ─> its block, or masqueraded   the host's own connections ─> a port below the blocks
-//!   to_node     TCP and UDP ─> a port above the host's      ESP and AH ─> drop
+//!   to_node     TCP and UDP ─> a high or a reserved port    ESP and AH ─> drop
 //!   leaks       still has a pool address or an alias ─> drop
 //!   strays      to a port of a block, and not translated ─> drop, before the host can reset it
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 
 use ipsec::esp::flow::protocol::{ESP, ICMP, TCP, UDP};
 use ipsec::policy::LeaseRange;
 use ipsec::policy::snat::{ALIASES, Block, FIRST_PORT, Run, Snat};
 use node_io::nftables::Expression::{
-    Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade,
-    MasqueradeFrom, Meta, Network, NotIn, Overdraws, SetDestination, SetLabel, SetPacketType, SetTimeout,
-    SourceNat, Transport, Untrack,
+    Accept, AtLeast, AtMost, Bits, Count, Direction, Drop, Goto, In, Is, Load, Map, Masquerade, MasqueradeTo,
+    Meta, Network, NotIn, Overdraws, SetDestination, SetLabel, SetPacketType, SetTimeout, SourceNat,
+    Transport, Untrack,
 };
 use node_io::nftables::conntrack::DNS_PORT;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind};
@@ -68,6 +69,9 @@ const TABLE_FULL: &str = "snat_table_full";
 
 /// The host's own connections from a service address get the ports from this one up to the blocks.
 const OWN_FIRST_PORT: u16 = 5_000;
+
+/// A masqueraded flow from one of these ports gets one of them, because NFS servers require a port below 1024.
+const RESERVED_PORTS: RangeInclusive<u16> = 600..=1_023;
 
 /// TCP to these addresses is not translated: a cloud's metadata service gives its credentials to the node's address.
 const LINK_LOCAL: [[u8; 4]; 2] = [[169, 254, 0, 0], [169, 254, 255, 255]];
@@ -189,7 +193,15 @@ fn to_node() -> Vec<Change> {
     let mut content = vec![Change::Target { name: TO_NODE }];
     // ESP has no port to change. AH never survives NAT, and over IPv6 it would hide TCP and UDP from the next rules.
     content.extend([ESP, AH].map(|it| rule(TO_NODE, &[&carries(it), &[Count(UNTRANSLATED), Drop]])));
-    content.extend([TCP, UDP].map(|it| rule(TO_NODE, &[&carries(it), &[MasqueradeFrom(FIRST_PORT)]])));
+    let (first, last) = RESERVED_PORTS.into_inner();
+    let is_reserved =
+        [Transport { at: 0, len: 2 }, AtLeast(first.to_be_bytes().into()), AtMost(last.to_be_bytes().into())];
+    for protocol in [TCP, UDP] {
+        content.extend([
+            rule(TO_NODE, &[&carries(protocol), &is_reserved, &[MasqueradeTo { first, last }]]),
+            rule(TO_NODE, &[&carries(protocol), &[MasqueradeTo { first: FIRST_PORT, last: u16::MAX }]]),
+        ]);
+    }
     content.push(rule(TO_NODE, &[&[Masquerade]]));
     content
 }
