@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::policy::Identity;
-use ipsec::policy::snat::Snat;
+use ipsec::policy::snat::{Block, Snat};
 use ipsec::types::{Incarnation, Segment};
 use node_io::nftables::conntrack::{Conntrack, Edit, Entry, Events};
 use node_observe::Observe;
 use node_steering::Config;
-use node_steering::snat::{DNS_TIMEOUT_S, Timeouts, Translator, table_use};
+use node_steering::snat::{DNS_TIMEOUT_S, Timeouts, Translator, can_masquerade_to, table_use};
 use raft::Cluster;
 use raft::state::{NodeId, State};
 
@@ -125,7 +125,7 @@ impl Tracker {
             let continues = || {
                 before == (false, None)
                     && entry.is_translated()
-                    && now.1.is_none_or(|block| block.contains(entry.public))
+                    && fits_rules(entry, now.1)
                     && self.owns(holder(state, client))
             };
             before != now && !continues()
@@ -395,6 +395,14 @@ impl Tracker {
     }
 }
 
+/// Returns whether the rules could have made this translation. Those of 0.3.0 also gave clients the node's IKE ports and ESP.
+fn fits_rules(entry: &Entry, block: Option<Block>) -> bool {
+    match block {
+        Some(block) => block.contains(entry.public),
+        None => can_masquerade_to(entry.original.protocol, entry.public.port()),
+    }
+}
+
 /// A DNS query that outlived its original would keep a port from the client after a handover.
 fn copy_timeout(entry: &Entry) -> u32 {
     if entry.is_dns() { entry.timeout_s.min(DNS_TIMEOUT_S) } else { COPY_TIMEOUT_S }
@@ -412,4 +420,40 @@ fn nodes(state: &State, segment: Segment) -> (Option<NodeId>, Option<(NodeId, In
     let grant = state.segment(segment);
     let standby = grant.standby.and_then(|node| state.members().get(node));
     (grant.owner.map(|owner| owner.node), standby.map(|member| (member.id, member.incarnation)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use ipsec::esp::flow::protocol::{ESP, ICMP, TCP, UDP};
+    use node_io::nftables::conntrack::Tuple;
+
+    use super::*;
+
+    #[test]
+    fn masqueraded_entry_on_a_port_of_the_node_does_not_continue() {
+        for (protocol, port, expected) in [
+            (UDP, 500, false),
+            (UDP, 4_500, false),
+            (ESP, 0, false),
+            (TCP, 800, true),
+            (UDP, 10_000, true),
+            (ICMP, 500, true),
+        ] {
+            let [source, destination, public] =
+                [[10u8, 99, 0, 1], [203, 0, 113, 9], [192, 0, 2, 1]].map(|ip| SocketAddr::from((ip, port)));
+            let original = Tuple { source, destination, protocol };
+            let entry = Entry {
+                original,
+                public,
+                status: 0,
+                tcp_state: 0,
+                timeout_s: 0,
+                is_closed: false,
+                is_labelled: false,
+            };
+            assert_eq!(fits_rules(&entry, None), expected, "{entry:?}");
+        }
+    }
 }

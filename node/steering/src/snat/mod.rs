@@ -26,6 +26,7 @@ use node_io::netlink::{Netlink, NetlinkError};
 use node_io::nftables::conntrack::Entry;
 use node_io::nftables::{Change, Element, Table};
 pub(crate) use rules::TABLE;
+pub use rules::can_masquerade_to;
 
 use crate::{Config, sysctl};
 

@@ -206,6 +206,15 @@ fn to_node() -> Vec<Change> {
     content
 }
 
+/// Returns whether masquerading can give a flow of this protocol this source port.
+pub fn can_masquerade_to(protocol: u8, port: u16) -> bool {
+    match protocol {
+        ESP | AH => false,
+        TCP | UDP => port >= FIRST_PORT || RESERVED_PORTS.contains(&port),
+        _ => true,
+    }
+}
+
 /// Returns the map from source address to ports, and the rules that apply it.
 fn blocks(config: &Config, snat: &Snat) -> Vec<Change> {
     let own = snat.addresses.iter().map(|&address| {
