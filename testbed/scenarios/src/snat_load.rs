@@ -148,7 +148,7 @@ fn limit(env: &TestEnv, snat: &str) -> Result {
         tracked()
     })?;
 
-    // Untranslated connections have the same limit, which outlasts each census, and end with the lease.
+    // Untranslated connections have the same limit, which outlasts each census.
     let (machine, node) = (cluster.machine(owner), owner.inside());
     let untranslated = || -> Result<usize> {
         Ok(machine.run("conntrack", &["-L", "-s", POOL, "-d", &node.to_string()])?.lines().count())
@@ -165,8 +165,23 @@ fn limit(env: &TestEnv, snat: &str) -> Result {
         std::thread::sleep(Duration::from_secs(1));
         ensure!(open_more()? == LIMIT, "the untranslated connections exceed the limit");
     }
+
+    // They survive a reconnect, and end when another peer gets the address.
+    let address: &'static str = fixture.inner()?.to_string().leak();
+    let settle = || std::thread::sleep(Duration::from_secs(2));
     fixture.client.terminate(ALICE)?;
-    wait_eq(TIMEOUT, "entries after the lease", 0, untranslated)
+    settle();
+    fixture.client.initiate(ALICE)?;
+    settle();
+    ensure!(untranslated()? == LIMIT, "a reconnect has deleted untranslated connections");
+    fixture.client.terminate(ALICE)?;
+    settle();
+    fixture.client.connect(&Connection {
+        vips: vec![address],
+        remote_ts: vec![format!("{REMOTE}/32")],
+        ..Connection::client("c")
+    })?;
+    wait_eq(TIMEOUT, "entries of the previous holder", 0, untranslated)
 }
 
 fn table(env: &TestEnv) -> Result {

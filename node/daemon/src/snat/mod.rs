@@ -10,6 +10,7 @@
 mod budget;
 mod gateways;
 mod outbox;
+mod released;
 mod shortages;
 mod tracker;
 

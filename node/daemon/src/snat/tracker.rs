@@ -2,7 +2,8 @@
 //!
 //! | change of a pool address | its entries on this node |
 //! |---|---|
-//! | the lease ends, or its block changes | deleted, including the untranslated ones |
+//! | the lease ends | deleted; the untranslated ones later, see `Released` |
+//! | its block changes | deleted, including the untranslated ones |
 //! | another node becomes the owner | deleted; first sent there if the address has passed to a new IKE SA |
 //! | this node becomes the owner | get the timeout of a connection in place of that of a copy |
 //! | the standby changes or restarts | copied to it |
@@ -25,6 +26,7 @@ use raft::state::{NodeId, State};
 
 use super::budget::{Budget, Kernel};
 use super::outbox::Outbox;
+use super::released::Released;
 use super::shortages::{Alarm, report_table_use};
 
 /// Interval at which all copies are renewed, and their timeout. A copy whose deletion is lost therefore expires.
@@ -50,6 +52,7 @@ pub struct Tracker {
     /// The segment of each masqueraded lease, and their number in each segment.
     masqueraded: BTreeMap<IpAddr, Segment>,
     pinned: BTreeMap<Segment, usize>,
+    released: Released,
     me: NodeId,
     translator: Translator,
     conntrack: Conntrack,
@@ -76,8 +79,6 @@ struct Holder<'a> {
 
 #[derive(Clone, Copy)]
 enum Action {
-    /// Also deletes the untranslated entries, which any node may have and which may outlast a change of the owner.
-    DeleteAll,
     Delete,
     PassTo(NodeId),
     Adopt,
@@ -95,6 +96,7 @@ impl Tracker {
             served: BTreeSet::new(),
             masqueraded: BTreeMap::new(),
             pinned: BTreeMap::new(),
+            released: Released::default(),
             me,
             translator: Translator::open()?,
             failed_inserts: conntrack.failed_inserts()?,
@@ -133,6 +135,7 @@ impl Tracker {
         let outdated = Conntrack::open()?.entries()?.into_iter().filter(is_outdated);
         let edits: Vec<Edit> = outdated.map(Edit::Delete).collect();
         self.conntrack.edit(&edits)?;
+        self.released.retain(|client| snat.translates(client));
         (self.state, self.served, self.masqueraded, self.pinned) = Default::default();
         (self.snat, self.renew_at) = (snat.clone(), Instant::now());
         Ok(())
@@ -154,16 +157,18 @@ impl Tracker {
         }
         if has_missed || self.renew_at <= Instant::now() {
             self.renew_at = Instant::now() + RENEW_INTERVAL;
+            self.released.expire(Instant::now());
             self.served.iter().for_each(|client| _ = actions.entry(*client).or_insert(Action::Copy));
         }
         self.act(&state, &actions)?;
+        self.released.due.clear();
         self.outboxes
             .retain(|node, it| (1..OUTBOX_MAX).contains(&it.len()) && state.members().get(*node).is_some());
         self.state = state;
         Ok(())
     }
 
-    /// Updates `served` and `pinned`, and returns what the changes since `self.state` require.
+    /// Updates `served`, `pinned` and `released`, and returns what the changes since `self.state` require.
     fn compare(&mut self, state: &State) -> BTreeMap<IpAddr, Action> {
         let (known, mut actions) = (self.state.clone(), BTreeMap::new());
         if known.applied() == state.applied() {
@@ -186,6 +191,7 @@ impl Tracker {
             } else {
                 continue;
             }
+            self.released.update(client, before.map(|it| it.peer), now.map(|it| it.peer), Instant::now());
             let Some(before) = before else {
                 // After a start, the kernel may have copies.
                 actions
@@ -193,7 +199,7 @@ impl Tracker {
                 continue;
             };
             let action = match now.filter(|now| now.peer == before.peer) {
-                None => Action::DeleteAll,
+                None if owned || has_block => Action::Delete,
                 Some(now) if owned && !owns => now
                     .owner
                     .filter(|_| has_block && now.segment != before.segment)
@@ -208,14 +214,18 @@ impl Tracker {
     }
 
     fn act(&mut self, state: &State, actions: &BTreeMap<IpAddr, Action>) -> io::Result<()> {
-        if actions.is_empty() {
+        if actions.is_empty() && self.released.due.is_empty() {
             return Ok(());
         }
         let (mut edits, timeouts) = (Vec::new(), Timeouts::read());
         for entry in self.conntrack.entries()? {
+            if !entry.is_translated() {
+                if self.released.due.contains(&entry.client()) {
+                    edits.push(Edit::Delete(entry));
+                }
+                continue;
+            }
             match actions.get(&entry.client()) {
-                Some(Action::DeleteAll) => edits.push(Edit::Delete(entry)),
-                _ if !entry.is_translated() => {}
                 Some(Action::Delete) => edits.push(Edit::Delete(entry)),
                 Some(Action::PassTo(node)) => {
                     self.outboxes.entry(*node).or_default().push_changed(entry);
@@ -290,11 +300,13 @@ impl Tracker {
 
     /// Renews the credits that run low.
     pub fn review(&mut self) -> io::Result<()> {
-        let Tracker { budget: Some(budget), translator, conntrack, snat, state, me, .. } = self else {
+        let Tracker { budget: Some(budget), translator, conntrack, snat, state, me, released, .. } = self
+        else {
             return Ok(());
         };
         let is_served = |client| holder(state, client).is_some_and(|holder| holder.owner == Some(*me));
-        let is_leased = |client| holder(state, client).is_some();
+        // An account lasts as long as its entries, or each reconnect would add a full credit to them.
+        let is_leased = |client| holder(state, client).is_some() || released.keeps(client);
         budget.review(Kernel { translator, conntrack, snat }, is_served, is_leased)
     }
 
