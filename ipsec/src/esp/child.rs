@@ -230,12 +230,21 @@ impl Child {
         self.inner_mtu
     }
 
+    /// Returns whether an inner packet of `inner` bytes is known not to fit the path. The configured MTU does not show
+    /// that: the path may be wider, and drop fragments.
+    #[inline]
+    pub fn exceeds_reported_mtu(&self, inner: usize) -> bool {
+        inner > self.inner_mtu
+            && self.reported_mtu.is_some_and(|(mtu, _)| self.outer().len(self.protection(), inner) > mtu)
+    }
+
     /// Applies a report of the path MTU. It is unauthenticated, so it can only lower the MTU, and it expires.
     //= ES-24
     pub(super) fn lower_path_mtu(&mut self, mtu: usize, now: Millis) {
         self.age_path_mtu(now);
         let mtu = mtu.max(IPV4_MTU_MIN);
-        if mtu < self.path_mtu() {
+        // A report at or above the configured MTU is kept too, for `exceeds_reported_mtu`.
+        if mtu < self.reported_mtu.map_or(PATH_MTU_MAX, |(reported, _)| reported) {
             self.reported_mtu = Some((mtu, now.after(REPORT_LIFETIME_MS)));
             self.set_path(self.path);
         }
@@ -247,6 +256,10 @@ impl Child {
         if self.reported_mtu.take_if(|(_, until)| *until <= now).is_some() {
             self.set_path(self.path);
         }
+    }
+
+    fn outer(&self) -> Outer {
+        Outer { ipv6: self.path.peer.is_ipv6(), udp: self.path.encapsulates() }
     }
 
     fn path_mtu(&self) -> usize {
@@ -289,8 +302,7 @@ impl Child {
         let before = (self.path.peer.ip(), self.inner_mtu);
         self.reported_mtu.take_if(|_| path.peer.ip() != self.path.peer.ip());
         self.path = path;
-        let outer = Outer { ipv6: path.peer.is_ipv6(), udp: path.encapsulates() };
-        self.inner_mtu = outer.inner_mtu(self.protection(), self.path_mtu());
+        self.inner_mtu = self.outer().inner_mtu(self.protection(), self.path_mtu());
         if before != (path.peer.ip(), self.inner_mtu) {
             self.probes = Probes::default();
         }

@@ -308,7 +308,7 @@ impl<C: Clock> FlowSender<'_, C> {
         let len = sealer.seal(packet, slot)?;
         let envelope = || Envelope { sender: Side::Us, carries, local, peer, tos };
         self.taps.offer(self.now, Class::Esp { spi: sealer.child().spi_in() }, &slot[..len], envelope);
-        let fragmentation = if packet.len() > sealer.child().inner_mtu() {
+        let fragmentation = if sealer.child().exceeds_reported_mtu(packet.len()) {
             Fragmentation::Required
         } else if sealer.outer_df(len, packet.len(), self.inner_df) {
             Fragmentation::Forbidden

@@ -84,6 +84,17 @@ fn outer_df_follows_the_setting_before_and_after_a_report() {
 }
 
 #[test]
+fn configured_mtu_requires_fragments_only_after_a_report() {
+    let sizing = Sizing { mtu: Some(600), df: OuterDf::Copy };
+    for (reported, expected) in [(1_500, Allowed), (700, Allowed), (620, Required), (600, Required)] {
+        let mut env = TestWorker::serving(1_000);
+        env.install(Install { sizing, ..install(child(block(1_000)), path()) });
+        report(&mut env, reported);
+        assert_eq!(outer_df(&mut env, 548), [expected; 3], "{reported}");
+    }
+}
+
+#[test]
 fn sending_node_fragments_as_the_owner_has_chosen() {
     let mut owner = TestWorker::serving(1_000);
     let sizing = Sizing { mtu: None, df: OuterDf::Probe };

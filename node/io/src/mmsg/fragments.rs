@@ -1,7 +1,7 @@
 //! Sends a datagram in IPv6 fragments of the minimum MTU (RFC 8200, 4.5).
 //!
-//! The kernel fragments only to a path MTU that it has learnt. It learns none from an error about protocol 50, from an
-//! error that another node receives, or from `mtu`, and IPV6_MTU does not make it fragment either.
+//! The kernel fragments only to a path MTU that it has learnt. It learns none from an error about protocol 50 or from an
+//! error that another node receives, and IPV6_MTU does not make it fragment either.
 //!
 //! The fragments leave through a raw socket of protocol 50 with IPV6_HDRINCL. They therefore follow the routing rules for
 //! ESP even if the peer's address is routed into the TUN, which those of a socket of protocol 44 would not.
