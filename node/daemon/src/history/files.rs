@@ -43,7 +43,7 @@ pub fn open(data_dir: &Path, node_keys: &[Secret]) -> StoreResult<Store> {
     if attempts >= OPENINGS_MAX {
         return Err(StoreError::Damaged(format!("the process ended {attempts} times while opening it")));
     }
-    let is_new = !dir.join(KEY).exists();
+    let is_new = !dir.join(KEY).try_exists()?;
     if is_new && dir.exists() {
         if attempts == 0 {
             return Err(StoreError::Damaged("its key is missing".into()));

@@ -1,5 +1,6 @@
 //! Tests of the store and of its thread, on real sled databases.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crypto::Secret;
@@ -395,6 +396,23 @@ async fn damaged_or_locked_store_is_set_aside_and_recording_continues() {
         running.record(2).await;
         until(|| running.codes().is_empty()).await;
     }
+}
+
+#[test]
+fn unreadable_directory_is_not_damage() {
+    let (dir, _store) = new_store();
+    let set_mode =
+        |mode| std::fs::set_permissions(dir.path().join("history"), PermissionsExt::from_mode(mode));
+    set_mode(0o000).unwrap();
+    let data_dir = dir.path().to_owned();
+    // Root ignores the mode. Capabilities belong to a thread, so other tests keep theirs.
+    let unprivileged = std::thread::spawn(move || {
+        node_io::sandbox::limit_capabilities(rustix::thread::CapabilitySet::empty()).unwrap();
+        files::open(&data_dir, &[node_key(1)]).err()
+    });
+    let error = unprivileged.join().unwrap();
+    set_mode(0o700).unwrap();
+    assert!(matches!(error, Some(StoreError::Unusable(_))), "{error:?}");
 }
 
 #[tokio::test]
