@@ -25,7 +25,9 @@ use crypto::rng::{OsRng, Rng};
 use ipsec::ike::{RadiusQuery, RadiusQueryError};
 use ipsec::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
 use ipsec::policy::Radius;
-use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
+use ipsec::radius::{
+    AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request, StatusType,
+};
 use ipsec::rate::Shares;
 use node_config::active::CurrentGateway;
 use node_observe::Observe;
@@ -135,7 +137,7 @@ impl RadiusClient {
     /// of `event_at`.
     ///
     /// Each round uses the section as `gateway` has it then, or `radius` if it was removed. If accounting was turned off,
-    /// the request counts as confirmed.
+    /// only a Stop is sent, without which the server would keep the session. Other requests count as confirmed.
     //= RA-7
     pub async fn send_accounting(
         &self,
@@ -154,7 +156,7 @@ impl RadiusClient {
                 return false;
             }
             let radius = gateway.load().radius(&radius.name).unwrap_or(radius).clone();
-            if !radius.accounting {
+            if !radius.accounting && !matches!(accounting.status, StatusType::Stop(_)) {
                 return true;
             }
             let accounting_port = |server: &SocketAddr| SocketAddr::new(server.ip(), server.port() + 1);

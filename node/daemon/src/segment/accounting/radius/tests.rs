@@ -53,12 +53,16 @@ async fn receive_request(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8,
 }
 
 fn gateway(server: SocketAddr) -> ipsec::policy::Gateway {
+    gateway_with(server, true)
+}
+
+fn gateway_with(server: SocketAddr, accounting: bool) -> ipsec::policy::Gateway {
     let toml = format!(
         r#"version = 1
 [radius.corp]
 servers = "{server}"
 secret = "{SECRET}"
-accounting = true
+accounting = {accounting}
 [connections.staff]
 local  = {{ id = "gw", auth = "psk" }}
 remote = {{ id = "*", auth = "psk" }}
@@ -191,14 +195,16 @@ async fn session_keeps_its_id_across_move_and_rekey() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_session_follows_a_change_of_servers() {
-    let mut fixture = Fixture::new().await;
-    assert_eq!(fixture.receive().await[&STATUS], START);
-    let (replacement, address) = server().await;
-    fixture.server = replacement;
-    fixture.member.gateway.enforce(Arc::new(gateway(address)));
-    fixture.end_session();
-    assert_eq!(fixture.receive().await[&STATUS], STOP);
-    fixture.member.end().await;
+    for accounting in [true, false] {
+        let mut fixture = Fixture::new().await;
+        assert_eq!(fixture.receive().await[&STATUS], START);
+        let (replacement, address) = server().await;
+        fixture.server = replacement;
+        fixture.member.gateway.enforce(Arc::new(gateway_with(address, accounting)));
+        fixture.end_session();
+        assert_eq!(fixture.receive().await[&STATUS], STOP, "accounting = {accounting}");
+        fixture.member.end().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
