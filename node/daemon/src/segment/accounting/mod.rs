@@ -9,7 +9,7 @@ mod meters;
 mod radius;
 
 pub(super) use meters::Meters;
-pub use radius::{AccountingUpdate, Accounts, MIRRORED_ACCOUNTS_TTL_MS, register_handler};
+pub use radius::{AccountingUpdate, Accounts, register_handler};
 
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -43,7 +43,10 @@ use crate::segment::migration::{MigratedSegment, MigrationStore};
 const SYNC_INTERVAL_MS: u64 = 1_000;
 
 /// A copy of the accounts is stale after this long without an update from the owner.
-pub const MIRRORED_ACCOUNTS_TTL_MS: u64 = 5 * SYNC_INTERVAL_MS;
+const MIRRORED_ACCOUNTS_TTL_MS: u64 = 5 * SYNC_INTERVAL_MS;
+
+/// A stale copy up to this age suggests a late takeover. An older one is probably that of a former owner or standby.
+const LATE_TAKEOVER_MS_MAX: u64 = 120_000;
 
 /// Timeout for the standby's response.
 const SYNC_TIMEOUT: Duration = Duration::from_millis(500);
@@ -134,7 +137,7 @@ impl Accounts {
         }
         // The remaining sessions have ended, but their Stop may not have reached a server.
         for account in inherited.into_values() {
-            if migrated.accounts_are_stale && !may_need_stop(&account, state, context.cluster_clock.utc()) {
+            if !may_need_stop(&account, migrated.accounts_age_ms, state, context.cluster_clock.utc()) {
                 continue;
             }
             let Some(radius) = accounting_servers(context, &account.radius) else { continue };
@@ -404,12 +407,17 @@ fn active_session(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
     (!matches!(record.phase, Phase::Closing { .. })).then_some((record, session))
 }
 
-/// Returns whether to send a Stop for an account of a stale copy. If the session was removed after the copy was made,
-/// its owner has sent a Stop with later counters, which a second one would overwrite.
-fn may_need_stop(account: &Account, state: &State, now: Millis) -> bool {
+/// Returns whether to send a Stop for an inherited account. If the owner continued after the copy was made, it has sent
+/// a Stop with later counters, which a second one would overwrite.
+fn may_need_stop(account: &Account, copy_age_ms: u64, state: &State, now: Millis) -> bool {
+    if copy_age_ms < MIRRORED_ACCOUNTS_TTL_MS {
+        return true;
+    }
     match account.ended_at {
         Some(at) => Duration::from_millis(now.since(Millis(at))) < STOP_RETRY_PERIOD,
-        None => state.sas().of_session(Spi(account.id)).next().is_some(),
+        None => {
+            copy_age_ms <= LATE_TAKEOVER_MS_MAX && state.sas().of_session(Spi(account.id)).next().is_some()
+        }
     }
 }
 

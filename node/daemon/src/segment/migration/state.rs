@@ -16,7 +16,7 @@ use node_datapath::held::Forwarded;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::radius::account::Account;
-use crate::segment::accounting::{AccountingUpdate, MIRRORED_ACCOUNTS_TTL_MS};
+use crate::segment::accounting::AccountingUpdate;
 
 /// Mirrored batches of half-open IKE SAs kept per segment; the oldest is evicted. Nothing is mirrored under load.
 const MIRRORED_MAX: usize = 4 * HALF_OPEN_BEFORE_COOKIE;
@@ -29,8 +29,8 @@ pub struct MigratedSegment {
     pub ike: Vec<(Secret, u64)>,
     pub forwarded: Forwarded,
     pub accounts: Vec<Account>,
-    /// The owner may have continued after its last update of `accounts`, so their counters are only lower bounds.
-    pub accounts_are_stale: bool,
+    /// The time since the owner's last update of `accounts`. It may have continued, so old counters are lower bounds.
+    pub accounts_age_ms: u64,
     pub meters: Vec<crate::proto::SessionMeter>,
 }
 
@@ -85,16 +85,14 @@ impl MigrationStore {
         let mut inner = self.lock();
         let mirrored = inner.mirrored.remove(&segment).unwrap_or_default();
         let accounts = inner.accounts.remove(&segment);
-        let accounts_are_stale = accounts
-            .as_ref()
-            .is_some_and(|(updated_at, _)| now.since(*updated_at) >= MIRRORED_ACCOUNTS_TTL_MS);
+        let accounts_age_ms = accounts.as_ref().map_or(0, |(updated_at, _)| now.since(*updated_at));
         match inner.exact.remove(&segment) {
             Some((of, migrated)) if of == epoch => (migrated, true),
             _ => {
                 let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS_MAX);
                 let ike = young.map(|(since, it)| (it, now.since(since))).collect();
                 let accounts = accounts.map(|(_, it)| it.into_values().collect()).unwrap_or_default();
-                (MigratedSegment { ike, accounts, accounts_are_stale, ..MigratedSegment::default() }, false)
+                (MigratedSegment { ike, accounts, accounts_age_ms, ..MigratedSegment::default() }, false)
             }
         }
     }
@@ -151,11 +149,11 @@ mod tests {
         store.update_accounts(SEGMENT, update(true, &[3], &[]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [3]);
         store.update_accounts(SEGMENT, update(true, &[1], &[]), Millis(0));
-        let late = Millis(MIRRORED_ACCOUNTS_TTL_MS);
+        let late = Millis(5_000);
         store.update_accounts(Segment(8), update(true, &[2], &[]), late);
-        assert!(!store.take(Segment(8), Epoch(2), late).0.accounts_are_stale);
+        assert_eq!(store.take(Segment(8), Epoch(2), late).0.accounts_age_ms, 0);
         let (migrated, _) = store.take(SEGMENT, Epoch(2), late);
-        assert!(migrated.accounts_are_stale && migrated.accounts == [account(1)]);
+        assert!(migrated.accounts_age_ms == 5_000 && migrated.accounts == [account(1)]);
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Part {
             ike: vec![(Secret::from(self.ike), 0)],
             forwarded,
             accounts: self.accounts,
-            accounts_are_stale: false,
+            accounts_age_ms: 0,
             meters: self.meters,
         };
         Some((segment(self.segment)?, Epoch(self.epoch), migrated))

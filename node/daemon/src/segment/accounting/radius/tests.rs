@@ -254,6 +254,13 @@ async fn counters_survive_actor_restart_and_aborted_move() {
     fixture.accounts.hand_over(&fixture.member);
     let reclaimed = take_late();
     assert_eq!(reclaimed.accounts[0].octets_in, 570);
+    // While the record exists, as it does in `Closing`, the age of the copy decides.
+    for (age_ms, expected) in [(LATE_TAKEOVER_MS_MAX, true), (LATE_TAKEOVER_MS_MAX + 1, false)] {
+        assert_eq!(
+            may_need_stop(&reclaimed.accounts[0], age_ms, &fixture.state, SystemClock.utc()),
+            expected
+        );
+    }
 
     fixture.end_session();
     fixture.accounts.tick(&fixture.member);
