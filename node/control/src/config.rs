@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::PathRules;
+use crypto::certificate::{PathRules, Revocations};
 use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::{Exit, UserError};
-use node_config::crl_files::{self, CrlRemoval};
+use node_config::crl_files::{self, CrlRemoval, CrlReview};
 use node_config::{GatewaySource, rejection_error};
 use node_observe::Event;
 use raft_base::blocking::run_blocking;
@@ -31,6 +31,8 @@ pub trait ConfigStore: Backend {
     fn cluster_version(&self) -> ControlResult<u32>;
     /// Returns the source of a revision, or of the newest for `None`. Fails with `NotFound` if it does not exist.
     fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource>;
+    /// Returns a copy of the revocations that a policy would get from the cluster's records and from downloaded CRLs.
+    fn other_revocations(&self, new: &Gateway) -> ControlResult<Revocations>;
     /// Returns the effect of a policy on established tunnels, and any settings that live nodes cannot enforce.
     fn config_preview(
         &self,
@@ -129,11 +131,12 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let Change { previous, changes, gateway, crl_conflicts, .. } =
+        let Change { previous, changes, gateway, crls, .. } =
             Change::new(self, with_path_rules(self, source.into()), CrlRemoval::Allowed).await?;
-        let api::ConfigPreview { impact, mut conflicts, notices } =
+        let api::ConfigPreview { impact, mut conflicts, mut notices } =
             self.config_preview(gateway.clone()).await?;
-        conflicts.extend(crl_conflicts);
+        conflicts.extend(crls.conflicts);
+        notices.extend(crls.notices);
         let access = self.access_changes(gateway).await?;
         Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts, notices })
     }
@@ -189,8 +192,7 @@ struct Change {
     current: Arc<GatewaySource>,
     changes: Vec<api::ConfigChange>,
     gateway: Arc<Gateway>,
-    /// Describes the revocations that the change would undo.
-    crl_conflicts: Vec<String>,
+    crls: CrlReview,
 }
 
 impl Change {
@@ -227,8 +229,9 @@ impl Change {
         }
         let gateway = Arc::new(gateway);
         let (old, new) = (current.clone(), gateway.clone());
-        let crl_conflicts = blocking(move || crl_files::conflicts(&old, &new, removal)).await?;
-        Ok(Change { previous, current, changes, gateway, crl_conflicts })
+        let kept = backend.other_revocations(&gateway)?;
+        let crls = blocking(move || crl_files::review(&old, &new, kept, removal)).await?;
+        Ok(Change { previous, current, changes, gateway, crls })
     }
 
     /// Returns true if `source` is the current revision or its export. The comparison includes the marks that decide
@@ -247,7 +250,7 @@ impl Change {
         backend: &B,
         commit: impl FnOnce(Option<Gateway>) -> F,
     ) -> ControlResult<api::ConfigApplied> {
-        let Change { previous, current, changes, gateway, crl_conflicts } = self;
+        let Change { previous, current, changes, gateway, crls } = self;
         let is_new_dialect = previous > 0 && current.dialect() < gateway.dialect;
         let mut notices = radius_restrictions::review(backend, current, &gateway).await?;
         if is_new_dialect {
@@ -266,7 +269,8 @@ impl Change {
         let api::ConfigPreview { impact, mut conflicts, notices: of_paths } =
             backend.config_preview(gateway.clone()).await?;
         notices.extend(of_paths);
-        conflicts.extend(crl_conflicts);
+        conflicts.extend(crls.conflicts);
+        notices.extend(crls.notices);
         if !conflicts.is_empty() {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));

@@ -7,6 +7,8 @@
 //! A wrong date that has passed on arrival looks like a CA that has restarted its numbering. So where dates and numbers
 //! disagree, both CRLs are kept too.
 
+use std::sync::Arc;
+
 use super::delta::value;
 use super::{IssuerId, RevocationList, Revocations};
 use crate::certificate::CLOCK_SKEW_S;
@@ -68,6 +70,12 @@ impl RevocationList {
         self.signer.subject_id == other.signer.subject_id && self.shares_scope(other)
     }
 
+    /// `blocks` alone does not decide this, because an early CRL blocks no regular one, however old.
+    fn succeeds(&self, old: &RevocationList) -> bool {
+        let is_later = self.is_newer_than(old) || self.has_higher_number(old);
+        is_later && old.is_same_series(self) && !old.blocks(self)
+    }
+
     /// Returns whether this CRL may have revoked a certificate after `other` was issued, whatever their dates say.
     fn may_follow(&self, other: &RevocationList, now: i64) -> bool {
         self.has_higher_number(other) && !self.is_expired(now) && !other.includes(self)
@@ -83,13 +91,15 @@ impl RevocationList {
 }
 
 impl Revocations {
-    /// Returns whether `next` lacks a revocation of `ca` and has no later CRL that explains it. A later CRL may omit
-    /// certificates that have expired or were on hold.
-    pub fn is_undone_by(&self, next: &Revocations, ca: IssuerId) -> bool {
+    /// Returns the CRLs of `ca` with a revocation that `next` lacks, unless a later CRL explains that. A later CRL may
+    /// omit certificates that have expired or were on hold.
+    pub fn undone_by(&self, next: &Revocations, ca: IssuerId) -> Vec<Arc<RevocationList>> {
         let offered = next.lists_of(ca);
-        self.lists_of(ca).iter().any(|old| {
-            let has_successor = offered.iter().any(|new| old.is_same_series(new) && !old.blocks(new));
+        let mut lists = self.lists_of(ca);
+        lists.retain(|old| {
+            let has_successor = offered.iter().any(|new| new.succeeds(old));
             !has_successor && old.serials.iter().any(|it| self.is_revoked(ca, it) && !next.is_revoked(ca, it))
-        })
+        });
+        lists
     }
 }

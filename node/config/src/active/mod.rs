@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
 use conflicts::Advertised;
-use crypto::certificate::IssuerId;
+use crypto::certificate::{IssuerId, Revocations};
 use host::Host;
 use ipsec::policy::Gateway;
 use offer::{Offer, OfferSlot};
@@ -136,8 +136,21 @@ impl CurrentGateway {
     /// Applies the replicated revocations to the active and the selected configuration. Returns whether any was new.
     pub fn apply_revocations(&self, state: &State) -> bool {
         // The selected one first, because it may become the active one meanwhile.
-        let selected = revoke(&self.selected(), state);
-        revoke(&self.load(), state) || selected
+        let selected = revoke(&self.selected().revocations, state);
+        revoke(&self.load().revocations, state) || selected
+    }
+
+    /// Returns the replicated revocations and the cached CRLs that `next` would get. Unlike `CrlCache::fill`, this leaves
+    /// the cache unchanged, because `next` may never be committed.
+    pub fn other_revocations(&self, next: &Gateway, state: &State) -> Revocations {
+        let known = Revocations::default();
+        revoke(&known, state);
+        for source in self.0.crl_cache.sources(next) {
+            for cached in source.urls.iter().flat_map(|url| self.0.crl_cache.lists_at(url)) {
+                known.put(cached.list);
+            }
+        }
+        known
     }
 
     /// Returns the newest configuration that this node can enforce, which may not be active yet.
@@ -183,7 +196,7 @@ impl CurrentGateway {
                 // Load the CRLs before any peer is authenticated under this revision.
                 self.0.crl_cache.restore_points(&enforceable);
                 self.0.crl_cache.fill(&enforceable);
-                revoke(&enforceable, state);
+                revoke(&enforceable.revocations, state);
                 config::path_rules::inherit_tolerated(&enforceable, &gateway);
                 enforceable.inherit_addresses(&gateway);
                 gateway = Arc::new(enforceable);
@@ -282,10 +295,10 @@ impl CurrentGateway {
     }
 }
 
-/// Passes the revocations of `pontoon pki` to `gateway`. Returns whether any was new to it.
-fn revoke(gateway: &Gateway, state: &State) -> bool {
+/// Passes the revocations of `pontoon pki` to `known`. Returns whether any was new to it.
+fn revoke(known: &Revocations, state: &State) -> bool {
     let revoked = state.certificates().iter().filter(|it| it.revoked_at.is_some());
-    revoked.filter(|it| gateway.revocations.revoke(IssuerId(it.issuer), &it.serial)).count() > 0
+    revoked.filter(|it| known.revoke(IssuerId(it.issuer), &it.serial)).count() > 0
 }
 
 pub fn source_of(configuration: &Configuration) -> GatewaySource {

@@ -129,6 +129,13 @@ impl ConfigStore for Fake {
         found.cloned().ok_or_else(|| UserError::not_found("there is no such revision"))
     }
 
+    fn other_revocations(
+        &self,
+        _: &ipsec::policy::Gateway,
+    ) -> ControlResult<crypto::certificate::Revocations> {
+        Ok(Default::default())
+    }
+
     async fn config_preview(&self, _: Arc<ipsec::policy::Gateway>) -> ControlResult<api::ConfigPreview> {
         Ok(api::ConfigPreview::default())
     }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crypto::certificate::Revocations;
 use futures_util::StreamExt;
 use ipsec::admission::{self, Deletion};
 use ipsec::policy::Gateway;
@@ -85,6 +86,10 @@ impl ConfigStore for Daemon {
                 .hint("pontoon config history"),
         })?;
         Ok(ConfigSource { about: revision_info(&state, configuration), source: source_of(configuration) })
+    }
+
+    fn other_revocations(&self, new: &Gateway) -> ControlResult<Revocations> {
+        Ok(self.gateway.other_revocations(new, &self.member()?.state()))
     }
 
     async fn config_preview(&self, new: Arc<Gateway>) -> ControlResult<ConfigPreview> {
@@ -241,7 +246,9 @@ impl Daemon {
         let error = error.why(problems.join("\n")).hint("pontoon status   (on the nodes named above)");
         Err(match revision - 1 {
             0 => error,
-            previous => error.hint(format!("pontoon config rollback {previous}")),
+            previous => {
+                error.hint(format!("pontoon config rollback {previous}   (unless that undoes a revocation)"))
+            }
         })
     }
 

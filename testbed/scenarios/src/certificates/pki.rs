@@ -77,7 +77,9 @@ fn life_cycle(env: &TestEnv) -> Result {
     }
     let with_crl = gateway_toml(&dir, &format!("{key}\ncrl = \"{dir}/ca.crl\""), "relaxed");
     cluster.node(third).apply(&with_crl)?;
-    expect_exit(cluster.node(third), &["config", "rollback", "1"], USAGE, "would undo a revocation")?;
+    cluster.node(third).cli_ok(&["config", "rollback", "1"]).context("the records also revoke bob")?;
+    let offline = cluster.path("offline").display().to_string();
+    check_offline_ca(cluster.node(third), &gateway_toml(&dir, &key, "relaxed"), &offline)?;
     let listed = cluster.node(third).json(&["pki", "list"])?;
     let all = listed["certificates"].as_array().context("a list")?;
     let revoked = all.iter().filter(|it| it["state"] == "revoked").count();
@@ -97,6 +99,21 @@ fn life_cycle(env: &TestEnv) -> Result {
     expect_login_refused(&client, node, REFUSED).context("after the restore")?;
     node.cli_ok(&["pki", "issue", ALICE, "--out", &out])?;
     connect(&cluster, &files(&out, ALICE)?).context("issued after the restore")
+}
+
+/// Adds a CA without `key` to `base`. Only its CRL file has its revocations, so a rollback must not drop that file.
+fn check_offline_ca(node: &Pontoon, base: &str, dir: &str) -> Result {
+    for command in ["init", "issue dave", "revoke dave"] {
+        let words: Vec<&str> = ["pki", "--dir", dir].into_iter().chain(command.split(' ')).collect();
+        node.cli_ok(&words)?;
+    }
+    let trusting = format!("{base}[authorities.offline]\nfile = \"{dir}/ca.pem\"\n");
+    node.apply(&trusting)?;
+    let revision = node.json(&["config", "history"])?["revisions"][0]["revision"].to_string();
+    node.apply(&format!("{trusting}crl = \"{dir}/ca.crl\"\n"))?;
+    expect_exit(node, &["config", "rollback", &revision], USAGE, "would undo a revocation")?;
+    node.apply(base)?;
+    Ok(())
 }
 
 fn gateway_toml(dir: &str, key: &str, revocation: &str) -> String {
