@@ -237,6 +237,7 @@ pub async fn run(
         cluster_clock,
         fetch_order: Box::new(fetch_order),
         failures: updater.ocsp_failures.clone(),
+        answered: ocsp_failures::AnsweredCas::default(),
         updated: updated.clone(),
         reapplied: updater.reapplied.clone(),
     };

@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{CLOCK_SKEW_S, Certificate, IssuerId, MissingCrl, OcspStatus, PathLink, name_text};
+use crypto::certificate::{
+    CLOCK_SKEW_S, Certificate, Coverage, IssuerId, MissingCrl, OcspStatus, PathLink, name_text,
+};
 use futures_util::StreamExt as _;
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
@@ -24,7 +26,7 @@ use raft::task::SpawnBoxed;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::ocsp_failures::{Failures, PAUSE, Scope};
+use super::ocsp_failures::{AnsweredCas, Failures, PAUSE, Scope};
 use super::ocsp_query::query;
 use super::{FetchOrder, TICK};
 use crate::cluster::method;
@@ -45,6 +47,7 @@ pub(super) struct OcspClient {
     pub cluster_clock: ClusterClock,
     pub fetch_order: Box<dyn Fn() -> FetchOrder + Send + Sync>,
     pub failures: Failures,
+    pub answered: AnsweredCas,
     /// Notified when a certificate turns out to be revoked.
     pub updated: Arc<Notify>,
 }
@@ -93,6 +96,8 @@ impl OcspClient {
 
     /// Makes all statuses due. Forgets the failures, and the learned responders that fail, unless a tunnel needs them.
     fn reconfigured(&self) {
+        // The configuration may name other responders.
+        self.answered.clear();
         let gateway = self.gateway.load().clone();
         let works = |url: &String, ca: &Certificate| self.failures.failed_at(url, IssuerId::of(ca)).is_none();
         let mut served = self.served(&gateway);
@@ -137,7 +142,9 @@ impl OcspClient {
         let learn_all = || missing.responders.iter().for_each(|url| self.learn(url, missing));
         if request.settled.is_closed() {
             learn_all();
-        } else if let Some((url, status)) = self.ask(&missing.responders, &missing.issuer, &link).await {
+        } else if let Some((url, status)) =
+            self.ask(&missing.responders, &missing.issuer, &link, Some(&missing.certificate)).await
+        {
             self.learn(url, missing);
             self.record(&link, Some(status));
         } else {
@@ -164,7 +171,7 @@ impl OcspClient {
 
     async fn refresh_one(&self, served: &Served, link: PathLink) {
         if let Some((ca, urls)) = served.get(&link.issuer) {
-            let answer = self.ask(urls, ca, &link).await;
+            let answer = self.ask(urls, ca, &link, None).await;
             self.record(&link, answer.map(|(_, status)| status));
         }
     }
@@ -180,15 +187,19 @@ impl OcspClient {
     }
 
     /// Returns the first verified status and the URL that gave it. URLs that have failed are tried last.
+    /// `certificate` is that of `link`; only an authentication has it.
     async fn ask<'u>(
         &self,
         urls: &'u [String],
         issuer: &Certificate,
         link: &PathLink,
+        certificate: Option<&Certificate>,
     ) -> Option<(&'u String, OcspStatus)> {
         let mut urls: Vec<&String> = urls.iter().collect();
         urls.sort_by_cached_key(|url| self.failures.failed_at(url, link.issuer));
-        for url in urls {
+        let mut answer = None;
+        let mut unknown = Vec::new();
+        for &url in &urls {
             if self.failures.is_paused(url) {
                 continue;
             }
@@ -200,15 +211,46 @@ impl OcspClient {
                         "ocsp-good"
                     });
                     self.failures.on_status(url, link.issuer);
-                    return Some((url, status));
+                    self.answered.insert(link.issuer);
+                    answer = Some((url, status));
+                    break;
                 }
                 Err((why, scope)) => {
                     self.observe.metrics().revocations_fetched("ocsp-failed");
-                    self.failed(url, issuer, why, scope);
+                    if scope == Scope::Certificate {
+                        unknown.push((url, why));
+                    } else {
+                        self.failed(url, issuer, why, scope);
+                    }
                 }
             }
         }
-        None
+        // A responder that has failed in another way may be the one that serves this certificate.
+        let concerns_ca = unknown.len() == urls.len() && self.suggests_missing_data(link, certificate);
+        let scope = if concerns_ca { Scope::Issuer(link.issuer) } else { Scope::Certificate };
+        for (url, why) in unknown {
+            self.failed(url, issuer, why, scope);
+        }
+        answer
+    }
+
+    /// Returns whether a certificate that no responder knows is a fault of the responders: it once had a status, or
+    /// nothing gives a status for its CA.
+    fn suggests_missing_data(&self, link: &PathLink, certificate: Option<&Certificate>) -> bool {
+        let statuses = self.cache().statuses();
+        let has_lost_status = statuses.get(link).is_some() && !statuses.is_answered(link);
+        has_lost_status || !(self.answered.contains(link.issuer) || self.has_crl(link.issuer, certificate))
+    }
+
+    /// Returns whether a current CRL of `ca` covers `certificate`. Without a certificate, any scope counts.
+    fn has_crl(&self, ca: IssuerId, certificate: Option<&Certificate>) -> bool {
+        let revocations = self.gateway.load().revocations.clone();
+        let now_s = self.cluster_clock.certificate_time_s();
+        if let Some(certificate) = certificate {
+            return revocations.coverage(ca, certificate, now_s) == Coverage::Complete;
+        }
+        let lists = revocations.lists_of(ca);
+        lists.iter().any(|list| list.coverage(&lists, now_s) == Coverage::Complete)
     }
 
     async fn post(
@@ -222,11 +264,7 @@ impl OcspClient {
             (self.gateway.load().revocations.clone(), self.cluster_clock.certificate_time_s());
         let response = query(&address, (issuer, &link.serial[..]), &revocations, now_s).await;
         let response = response.map_err(|error| (error.to_string(), Scope::of_fetch(&error, link.issuer)))?;
-        let statuses = self.cache().statuses();
-        let has_lost_status = statuses.get(link).is_some() && !statuses.is_answered(link);
-        response.map_err(|error| {
-            (error.text().to_owned(), Scope::of_response(&error, link.issuer, has_lost_status))
-        })
+        response.map_err(|error| (error.text().to_owned(), Scope::of_response(&error, link.issuer)))
     }
 
     fn failed(&self, url: &str, issuer: &Certificate, why: String, scope: Scope) {
@@ -263,5 +301,65 @@ fn respond(cache: &CrlCache, StatusRequest { issuer, serial }: StatusRequest) ->
             StatusResponse { is_known: true, is_revoked, this_update, next_update, has_configured_signer }
         }
         None => StatusResponse::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crypto::certificate::RevocationList;
+    use raft::state::NodeId;
+
+    use super::*;
+    use crate::cluster::rpc::tests::TestNetwork;
+    use crate::revocation::fetch::tests::{ok_response, server};
+    use crate::revocation::tests::{Ca, VALID_PERIOD, certificates};
+
+    const UNAUTHORIZED: &[u8] = &[0x30, 3, 0x0a, 1, 6];
+
+    /// Asks `urls` about a certificate, and returns for each whether health then names it.
+    async fn reported(client: &OcspClient, urls: &[String], ca: &Certificate, link: &PathLink) -> Vec<bool> {
+        client.failures.reconsider(|_, _| false);
+        assert!(client.ask(urls, ca, link, None).await.is_none());
+        let text = client.failures.messages().concat();
+        urls.iter().map(|url| text.contains(url.as_str())).collect()
+    }
+
+    #[tokio::test]
+    async fn unknown_certificate_is_reported_only_if_the_responders_lack_data() {
+        let root = Ca::root("corp");
+        let ca = certificates(&root).remove(0);
+        let link = PathLink { issuer: IssuerId::of(&ca), serial: vec![7] };
+        let (refusing, _) = server(ok_response(UNAUTHORIZED), false).await;
+        let (broken, _) = server(ok_response(b"<html>"), false).await;
+        let both = [refusing, broken];
+        let one = &both[..1];
+        let client = OcspClient {
+            reapplied: watch::channel(()).1,
+            rpc: TestNetwork::default().connect(NodeId(1)),
+            gateway: CurrentGateway::default(),
+            observe: Observe::new(),
+            cluster_clock: ClusterClock::default(),
+            fetch_order: Box::new(FetchOrder::default),
+            failures: Failures::default(),
+            answered: AnsweredCas::default(),
+            updated: Arc::default(),
+        };
+        assert_eq!(reported(&client, one, &ca, &link).await, [true], "after a restart");
+        client.answered.insert(link.issuer);
+        assert_eq!(reported(&client, one, &ca, &link).await, [false], "another certificate has a status");
+        client.reconfigured();
+        assert_eq!(reported(&client, one, &ca, &link).await, [true], "a new configuration");
+
+        let crl = root.revoke(&[], (1_000, VALID_PERIOD.1));
+        let list = RevocationList::parse_all(&crl, &certificates(&root)).unwrap().remove(0);
+        client.gateway.load().revocations.put(Arc::new(list));
+        assert_eq!(reported(&client, one, &ca, &link).await, [false], "a CRL stands in");
+
+        let good =
+            OcspStatus { is_revoked: false, this_update: 0, next_update: 1, has_configured_signer: false };
+        client.record(&link, Some(good));
+        client.record(&link, None);
+        assert_eq!(reported(&client, one, &ca, &link).await, [true], "a lost status");
+        assert_eq!(reported(&client, &both, &ca, &link).await, [false, true], "the other responder fails");
     }
 }

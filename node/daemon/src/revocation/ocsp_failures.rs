@@ -18,6 +18,8 @@ use super::fetch::FetchError;
 pub(super) const PAUSE: Duration = Duration::from_secs(10);
 /// The time for which a failure counts for the health of the node, unless the URL answers.
 const MEMORY: Duration = Duration::from_secs(600);
+/// The time for which a status shows that its CA is served. It outlasts the hourly question about a tunnel.
+const STATUS_MEMORY: Duration = Duration::from_secs(3_900);
 /// Maximum number of remembered failures: one of each scope for each learned URL.
 const FAILURES_MAX: usize = 3 * POINTS_MAX;
 
@@ -43,11 +45,9 @@ impl Scope {
         }
     }
 
-    /// `has_lost_status` says that the certificate once got a status, but from no responder at the last question. It
-    /// tells a responder that has lost its data from one that has never served this certificate.
-    pub fn of_response(error: &OcspError, issuer: IssuerId, has_lost_status: bool) -> Scope {
+    pub fn of_response(error: &OcspError, issuer: IssuerId) -> Scope {
         match error {
-            OcspError::Unknown | OcspError::Refused(6) if !has_lost_status => Scope::Certificate,
+            OcspError::Unknown | OcspError::Refused(6) => Scope::Certificate,
             _ => Scope::Issuer(issuer),
         }
     }
@@ -115,6 +115,28 @@ impl Failures {
     }
 }
 
+/// When any responder last gave a status for each CA.
+#[derive(Debug, Default)]
+pub(super) struct AnsweredCas(Mutex<BTreeMap<IssuerId, Instant>>);
+
+impl AnsweredCas {
+    pub fn insert(&self, ca: IssuerId) {
+        let mut all = self.0.lock();
+        if all.insert(ca, Instant::now()).is_none() {
+            all.retain(|_, at| at.elapsed() < STATUS_MEMORY);
+        }
+    }
+
+    /// Returns whether a certificate of `ca` got a status within `STATUS_MEMORY`.
+    pub fn contains(&self, ca: IssuerId) -> bool {
+        self.0.lock().get(&ca).is_some_and(|at| at.elapsed() < STATUS_MEMORY)
+    }
+
+    pub fn clear(&self) {
+        self.0.lock().clear();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use hyper::StatusCode;
@@ -131,11 +153,9 @@ mod tests {
         for (scope, expected) in [
             (Scope::of_fetch(&FetchError::TimedOut(PAUSE), ROOT), (true, true, true)),
             (Scope::of_fetch(&FetchError::Status(StatusCode::NOT_FOUND), ROOT), (false, true, false)),
-            (Scope::of_response(&OcspError::Signature, ROOT, false), (false, true, false)),
-            (Scope::of_response(&OcspError::Unknown, ROOT, false), (false, false, false)),
-            (Scope::of_response(&OcspError::Unknown, ROOT, true), (false, true, false)),
-            (Scope::of_response(&OcspError::Refused(6), ROOT, true), (false, true, false)),
-            (Scope::of_response(&OcspError::Validity, ROOT, false), (false, true, false)),
+            (Scope::of_response(&OcspError::Signature, ROOT), (false, true, false)),
+            (Scope::of_response(&OcspError::Unknown, ROOT), (false, false, false)),
+            (Scope::of_response(&OcspError::Validity, ROOT), (false, true, false)),
         ] {
             let failures = Failures::default();
             assert!(failures.add(URL, scope, "why") && !failures.add(URL, scope, "why"));
