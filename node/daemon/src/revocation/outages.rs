@@ -38,10 +38,14 @@ impl CrlUpdater {
 
     fn has_working_url(&self, list: &RevocationList) -> bool {
         let working = self.fetches.iter().filter(|(_, state)| state.failing_since.is_none());
-        working.filter_map(|(url, _)| self.cache().get(url)).any(|it| {
-            it.list.issuer() == list.issuer()
-                && it.list.is_same_series(list)
-                && it.list.is_delta() == list.is_delta()
-        })
+        working.filter_map(|(url, _)| self.cache().get(url)).any(|it| is_substitute(&it.list, list))
     }
+}
+
+/// Returns whether `other` is of the same key, series and kind as `list`, and at least as new.
+fn is_substitute(other: &RevocationList, list: &RevocationList) -> bool {
+    other.issuer() == list.issuer()
+        && other.is_same_series(list)
+        && other.is_delta() == list.is_delta()
+        && !list.is_newer_than(other)
 }

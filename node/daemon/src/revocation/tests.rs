@@ -153,6 +153,9 @@ async fn lasting_outage_is_reported_until_any_node_reaches_a_mirror() {
     assert!(!is_reported(&mut updater), "another node has reached the mirror");
     updater.make_all_due();
     assert!(!is_reported(&mut updater), "an ended outage does not return");
+    let newer = root.revoke(&[7], (VALID_PERIOD.0 + 1, VALID_PERIOD.1));
+    updater.cache().store(urls[0], &newer, &certificates(&root)).unwrap();
+    assert!(is_reported(&mut updater), "the mirror has an older CRL");
 }
 
 /// A download is verified before it is cached or shared.
