@@ -1,6 +1,7 @@
 //! Finds the URLs that have supplied a CRL and now fail. The cached CRL may be valid for weeks, but it lacks all later
 //! revocations.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::certificate::RevocationList;
@@ -22,18 +23,34 @@ impl CrlUpdater {
         }
     }
 
-    /// Returns a message for each URL that has failed for a whole refresh interval and has no working mirror.
+    /// Returns a message for each URL that has failed for a whole refresh interval and has no substitute.
     pub(super) fn outages(&self, now: Instant) -> Vec<String> {
         let mut messages = Vec::new();
         for (url, state) in &self.fetches {
             let Some(since) = state.failing_since else { continue };
             let Some(cached) = self.cache().get(url) else { continue };
             let is_lasting = now.duration_since(since) >= refresh_interval(&cached.list).max(OUTAGE_MIN);
-            if is_lasting && !self.has_working_url(&cached.list) {
+            if is_lasting
+                && !self.has_working_url(&cached.list)
+                && !self.is_replaced_by_file(url, &cached.list)
+            {
                 messages.push(format!("the CRL of {} cannot be refreshed from {url}", self.ca_name(url)));
             }
         }
         messages
+    }
+
+    /// Returns whether a CRL file stands in for a learned URL, which the operator cannot remove like a configured one.
+    fn is_replaced_by_file(&self, url: &str, list: &RevocationList) -> bool {
+        let gateway = self.gateway.load();
+        if gateway.crl_sources.iter().flat_map(|source| &source.urls).any(|it| it == url) {
+            return false;
+        }
+        // Files are loaded first, so a download of the same CRL does not take their place.
+        let downloads = self.cache().all();
+        let mut files = gateway.revocations.lists_of(list.issuer());
+        files.retain(|it| downloads.iter().all(|(_, cached)| !Arc::ptr_eq(it, &cached.list)));
+        files.iter().any(|file| is_substitute(file, list))
     }
 
     fn has_working_url(&self, list: &RevocationList) -> bool {

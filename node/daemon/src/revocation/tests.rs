@@ -158,6 +158,30 @@ async fn lasting_outage_is_reported_until_any_node_reaches_a_mirror() {
     assert!(is_reported(&mut updater), "the mirror has an older CRL");
 }
 
+#[tokio::test]
+async fn crl_file_ends_the_outage_of_a_learned_url() {
+    const URL: &str = "http://pki.example.org/corp.crl";
+    let root = Ca::root("corp");
+    let cas = certificates(&root);
+    let crl = |this_update: u64| root.revoke(&[], (this_update, VALID_PERIOD.1));
+    for (what, configuration, file_date, outages) in [
+        ("an older file", following(&root), 999, 1),
+        ("the same CRL", following(&root), 1_000, 0),
+        ("a newer file", following(&root), 1_001, 0),
+        ("a configured URL", gateway(&root, &[URL]), 1_001, 1),
+    ] {
+        let rpc = TestNetwork::default().connect(NodeId(1));
+        let mut updater = new_updater(&rpc, &configuration, FetchOrder::default());
+        let file = RevocationList::parse_all(&crl(file_date), &cas).unwrap().remove(0);
+        updater.gateway.load().revocations.put(Arc::new(file));
+        updater.cache().learned().learn(URL, &cas[0], IssuerId::of(&cas[0]));
+        updater.cache().store(URL, &crl(1_000), &cas).unwrap();
+        updater.reconfigured();
+        updater.on_task_finished(TaskResult::Fetched { url: URL.into(), result: Err("timed out".into()) });
+        assert_eq!(updater.outages(Instant::now() + REFRESH_INTERVAL_MAX).len(), outages, "{what}");
+    }
+}
+
 /// A download is verified before it is cached or shared.
 #[tokio::test]
 async fn invalid_download_leaves_cache_unchanged() {
