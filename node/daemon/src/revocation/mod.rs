@@ -109,7 +109,7 @@ struct FetchState {
     since: Instant,
     /// When this node learned of the URL. Unlike `since`, it outlasts a new configuration, and so does the warning.
     known_since: Instant,
-    /// The first failed fetch since any node confirmed the CRL. It also outlasts a new configuration.
+    /// The start of the first failed fetch since any node confirmed the CRL. It also outlasts a new configuration.
     failing_since: Option<Instant>,
     /// The earliest time for the next attempt.
     next: Instant,
@@ -455,7 +455,8 @@ impl CrlUpdater {
                 let metrics = self.observe.metrics();
                 // The URL may have been removed from the configuration meanwhile.
                 let Some(state) = self.fetches.get_mut(&url) else { return };
-                (state.started_at, state.finished_at) = (None, Some(now));
+                let started_at = state.started_at.take().unwrap_or(now);
+                state.finished_at = Some(now);
                 match result {
                     Ok((outcome, version)) => {
                         (state.version, state.backoff, state.next) = (version, BACKOFF_MIN, now);
@@ -471,7 +472,7 @@ impl CrlUpdater {
                     }
                     Err(why) => {
                         metrics.revocations_fetched("failed");
-                        state.failing_since.get_or_insert(now);
+                        state.failing_since.get_or_insert(started_at);
                         let again_s = state.backoff.as_secs();
                         state.next = now + state.backoff;
                         state.backoff = (2 * state.backoff).min(BACKOFF_MAX);

@@ -156,6 +156,14 @@ async fn lasting_outage_is_reported_until_any_node_reaches_a_mirror() {
     let newer = root.revoke(&[7], (VALID_PERIOD.0 + 1, VALID_PERIOD.1));
     updater.cache().store(urls[0], &newer, &certificates(&root)).unwrap();
     assert!(is_reported(&mut updater), "the mirror has an older CRL");
+
+    let started_at = Instant::now() - LIMITS.time;
+    let state = FetchState { started_at: Some(started_at), ..FetchState::new(started_at) };
+    updater.fetches.insert(urls[0].to_owned(), state);
+    updater.cache().confirm(urls[0], started_at + RANK_DELAY);
+    updater.on_task_finished(TaskResult::Fetched { url: urls[0].into(), result: Err("timed out".into()) });
+    updater.end_outages();
+    assert_eq!(updater.fetches[urls[0]].failing_since, None, "another node has succeeded during the fetch");
 }
 
 #[tokio::test]
