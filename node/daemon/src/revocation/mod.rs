@@ -156,14 +156,19 @@ fn sync_source(turn: usize, others: usize) -> usize {
 }
 
 /// Returns when a confirmed CRL is due again. `now_s` is `now` in Unix seconds.
-///
-/// A CA may publish only minutes before `nextUpdate`, or late, and peers may be refused from then on. The interval is
-/// therefore at most half of the distance to that time, on either side of it.
 fn refresh_at(cached: &CachedCrl, now: Instant, now_s: i64) -> Option<Instant> {
     let confirmed_at = cached.confirmed_at?;
     let confirmed_s = now_s.saturating_sub_unsigned(now.duration_since(confirmed_at).as_secs());
-    let distance = Duration::from_secs(cached.list.next_update.abs_diff(confirmed_s));
-    Some(confirmed_at + (distance / 2).clamp(REFRESH_INTERVAL_MIN, refresh_interval(&cached.list)))
+    Some(confirmed_at + refresh_interval(&cached.list).min(longest_pause(&cached.list, confirmed_s)))
+}
+
+/// Returns the longest pause after a fetch at `fetched_s`, whether it has succeeded or failed.
+///
+/// A CA may publish only minutes before `nextUpdate`, or late, and peers may be refused from then on. The pause is
+/// therefore at most half of the distance to that time, on either side of it.
+fn longest_pause(list: &RevocationList, fetched_s: i64) -> Duration {
+    let distance = Duration::from_secs(list.next_update.abs_diff(fetched_s));
+    (distance / 2).max(REFRESH_INTERVAL_MIN)
 }
 
 fn refresh_interval(list: &RevocationList) -> Duration {
@@ -473,8 +478,12 @@ impl CrlUpdater {
                     Err(why) => {
                         metrics.revocations_fetched("failed");
                         state.failing_since.get_or_insert(started_at);
-                        let again_s = state.backoff.as_secs();
-                        state.next = now + state.backoff;
+                        let cached = self.gateway.crl_cache().get(&url);
+                        let now_s = self.cluster_clock.certificate_time_s();
+                        let longest = cached.map_or(BACKOFF_MAX, |it| longest_pause(&it.list, now_s));
+                        let pause = state.backoff.min(longest);
+                        let again_s = pause.as_secs();
+                        state.next = now + pause;
                         state.backoff = (2 * state.backoff).min(BACKOFF_MAX);
                         let authority = self.ca_name(&url);
                         self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s });

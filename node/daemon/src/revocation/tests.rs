@@ -120,6 +120,13 @@ async fn failed_fetches_back_off_exponentially() {
         emitted[0],
         r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server returned 404" again_s=10"#
     );
+
+    let expiry = updater.cluster_clock.certificate_time_s() as u64 + 300;
+    updater.cache().store(url, &root.revoke(&[], (1_000, expiry)), &certificates(&root)).unwrap();
+    updater.on_task_finished(TaskResult::Fetched { url: url.into(), result: Err("timed out".into()) });
+    let wait_s = updater.fetches[url].next.duration_since(Instant::now()).as_secs();
+    assert!((100..=150).contains(&wait_s), "{wait_s} s, five minutes before the CRL expires");
+
     let version = Validators::default();
     updater
         .on_task_finished(TaskResult::Fetched { url: url.into(), result: Ok((StoreOutcome::Same, version)) });
