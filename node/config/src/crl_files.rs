@@ -190,6 +190,27 @@ mod tests {
     }
 
     #[test]
+    fn delta_crl_excuses_only_what_it_releases() {
+        let ca = Ca::root("corp");
+        let valid = |day: u8| (u64::from(day) * 86_400, 4_000_000_000);
+        let with_base =
+            |number, serials| source(&ca, Some(ca.base_crl(number, serials, valid(number), URL)), &[]);
+        let current = with_base(20, &[7]);
+        let older = with_base(10, &[]);
+        for (next, released, expected) in [(&older, 8, REFUSED), (&current, 8, SILENT), (&current, 7, SILENT)]
+        {
+            let delta = ca.delta_crl((21, 20), &[], &[released], valid(21));
+            let downloaded = |next: &Gateway| {
+                let kept = Revocations::default();
+                let mut lists = RevocationList::parse_all(&delta, &next.crl_sources[0].certificates).unwrap();
+                kept.put(std::sync::Arc::new(lists.remove(0)));
+                kept
+            };
+            assert_eq!(outcomes(&current, next, downloaded), [expected; 2], "{released}");
+        }
+    }
+
+    #[test]
     fn records_and_downloaded_crls_keep_a_revocation() {
         let ca = Ca::root("corp");
         let current = source(&ca, Some(crl(&ca, &[7], 2)), &[URL]);

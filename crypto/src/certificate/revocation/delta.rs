@@ -159,7 +159,7 @@ pub(super) fn is_listed(lists: &[Arc<RevocationList>], serial: &[u8]) -> bool {
         !later.is_early
             && later.shares_scope(list)
             && later.is_later_than(list)
-            && (!later.is_delta() || later.released.binary_search_by(|known| (**known).cmp(serial)).is_ok())
+            && (!later.is_delta() || later.releases(serial))
     };
     lists.iter().any(|list| list.contains(serial) && !lists.iter().any(|later| cancels(later, list)))
 }

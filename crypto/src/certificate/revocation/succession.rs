@@ -71,9 +71,24 @@ impl RevocationList {
     }
 
     /// `blocks` alone does not decide this, because an early CRL blocks no regular one, however old.
-    fn succeeds(&self, old: &RevocationList) -> bool {
+    fn follows(&self, old: &RevocationList) -> bool {
         let is_later = self.is_newer_than(old) || self.has_higher_number(old);
         is_later && old.is_same_series(self) && !old.blocks(self)
+    }
+
+    /// Returns whether this CRL lists all revocations of `old` that still hold. A delta omits those of its base.
+    fn succeeds(&self, old: &RevocationList) -> bool {
+        let is_complete = match (&self.base_number, &old.base_number) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(base), Some(old_base)) => value(base) <= value(old_base),
+        };
+        is_complete && self.follows(old)
+    }
+
+    /// Returns whether this delta CRL takes a certificate off hold.
+    pub(super) fn releases(&self, serial: &[u8]) -> bool {
+        self.released.binary_search_by(|known| (**known).cmp(serial)).is_ok()
     }
 
     /// Returns whether this CRL may have revoked a certificate after `other` was issued, whatever their dates say.
@@ -98,7 +113,12 @@ impl Revocations {
         let mut lists = self.lists_of(ca);
         lists.retain(|old| {
             let has_successor = offered.iter().any(|new| new.succeeds(old));
-            !has_successor && old.serials.iter().any(|it| self.is_revoked(ca, it) && !next.is_revoked(ca, it))
+            let is_lost = |serial: &[u8]| {
+                self.is_revoked(ca, serial)
+                    && !next.is_revoked(ca, serial)
+                    && !offered.iter().any(|new| new.releases(serial) && new.follows(old))
+            };
+            !has_successor && old.serials.iter().any(|it| is_lost(it))
         });
         lists
     }
