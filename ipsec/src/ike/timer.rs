@@ -75,6 +75,8 @@ pub(super) struct Retransmit {
 pub(super) struct Lifetime {
     /// The rekey interval from which the deadlines were computed; zero for none.
     after_ms: u64,
+    /// Whether a longer interval has postponed the expiry.
+    is_lengthened: bool,
     pub rekey: Option<Millis>,
     /// A Child SA has one for as long as it receives packets.
     pub expiry: Option<Millis>,
@@ -146,9 +148,10 @@ impl Lifetime {
         }
         self.expiry = later(self.expiry, new.expiry);
         self.after_ms = new.after_ms;
+        self.is_lengthened = true;
     }
 
-    /// Advances the rekey to that of a shorter interval. An existing expiry stays.
+    /// Advances the rekey to that of a shorter interval. An existing expiry stays, unless `lengthen` has set it.
     fn shorten(&mut self, after_ms: u64, age_ms: u64, defer_to_peer: bool, ctx: &mut Context<'_>) {
         let was_unlimited = self.after_ms == 0;
         let new = Lifetime::new(after_ms, age_ms, defer_to_peer, ctx).with_grace(age_ms, 0, ctx);
@@ -156,7 +159,9 @@ impl Lifetime {
         if was_unlimited || self.rekey.is_some() {
             self.rekey = self.rekey.into_iter().chain(new.rekey).min();
         }
-        self.expiry = self.expiry.or(new.expiry);
+        if self.expiry.is_none() || self.is_lengthened {
+            self.expiry = self.expiry.into_iter().chain(new.expiry).min();
+        }
         self.after_ms = after_ms;
     }
 

@@ -206,6 +206,22 @@ fn rollback_undoes_a_shorter_interval() {
 }
 
 #[test]
+fn rollback_undoes_a_longer_interval() {
+    let mut gateway = policy();
+    gateway.connections[0].children[0].rekey_after_ms = 3_600_000;
+    let mut lab = Lab::of(gateway, Segment(0), 0);
+    lab.connect(client_config("anna"));
+    let spi = lab.only().spi;
+    let later = Millis(lab.now + 2 * 3_600_000);
+    for (hours, expired) in [(1_000, 0), (1, 1)] {
+        lab.gateway.connections[0].children[0].rekey_after_ms = hours * 3_600_000;
+        lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
+        assert!(lab.sleep(0).is_empty());
+        assert_eq!(lab.engine(|endpoint, _| endpoint.expired_children(spi, later)).len(), expired);
+    }
+}
+
+#[test]
 fn takeover_after_unrelated_change_rekeys_within_the_interval() {
     for seed in 0..8 {
         let mut gateway = policy();
