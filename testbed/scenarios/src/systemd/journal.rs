@@ -41,7 +41,7 @@ fn journal(env: &TestEnv) -> Result {
     crate::host::guard::remove_protection(&world.gateway)?;
     systemd.shell(start)?;
     eventually(TIMEOUT, || world.ping(SERVER.into(), 1))?;
-    expect_text(&read("info..info")?, &["raft initialized", "config/apply", "ike recovered"])?;
+    expect_text(&read("info..info")?, &["raft initialized", "config_apply", "ike recovered"])?;
     let warnings = read("warning")?;
     ensure!(warnings.lines().all(|line| line.contains(TEST_BUILD)), "a healthy node logged:\n{warnings}");
 
