@@ -26,7 +26,7 @@ tar --extract --keep-directory-symlink --file package.tar --directory /; systemd
 pontoon version | grep aarch64'
 
 form gw2 "$SHARED"
-run gw1 'journalctl --unit pontoon | grep "confined with Landlock and seccomp"'
+run gw1 'journalctl --unit pontoon | grep "confined with Landlock (partly: older kernel) and seccomp"'
 expect_forwarding client $SERVER outside inside
 expect_serving client $SERVER
 # gw1 makes the keys with which another node then continues.
