@@ -4,8 +4,7 @@
 //! alternating order. Only one case exists at a time, because idle nodes would count towards the machine's CPU time.
 //! That figure includes forwarding by the kernel, which is charged to no gateway process.
 
-use testbed_net::client::ESP;
-use testbed_net::fixtures::peered::{Peered, PeeredSpec};
+use testbed_net::fixtures::peered::{ESP, Peered, PeeredSpec};
 use testbed_net::world::{SERVER, TestEnv};
 use testbed_support::ensure;
 use testbed_support::exec;

@@ -11,8 +11,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use testbed_net::client::ESP;
-use testbed_net::fixtures::peered::{Peered, PeeredSpec};
+use testbed_net::fixtures::peered::{ESP, Peered, PeeredSpec};
 use testbed_net::streams::Streams;
 use testbed_net::world::cluster::Cluster;
 use testbed_net::world::{TestEnv, pontoon};
