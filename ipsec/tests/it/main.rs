@@ -37,6 +37,7 @@ mod mobike;
 mod peer_address;
 mod ppk;
 mod radius;
+mod radius_authorization;
 mod radius_policy;
 mod radius_server;
 mod reauth;
