@@ -470,3 +470,59 @@ async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
     assert_eq!((metrics.history_backlog.get(), metrics.history_dropped.get()), (0, 0));
     assert_eq!(running.history.search(any()).await.gaps, []);
 }
+
+/// Releases 91ce7d2 (version 3) and 1b94dbf (version 4) each ran a cluster of one node, served two strongSwan clients
+/// for a few pings, and were stopped. `conf`, `db` and `key` are from `data_dir/history`, `node-key` is the key that
+/// `Cluster::derive_keys` derives for the history, and `sessions.json` is the release's `pontoon sessions -o json`.
+#[test]
+fn golden_histories_of_releases_list_the_same_sessions() {
+    for name in ["history.v3", "history.v4"] {
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+        let read = |file: &str| std::fs::read(golden.join(file)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let history = dir.path().join("history");
+        std::fs::create_dir(&history).unwrap();
+        for file in ["conf", "db", "key"] {
+            std::fs::write(history.join(file), read(file)).unwrap();
+        }
+        let store = files::open(dir.path(), &[Secret::from(read("node-key"))]).unwrap();
+        let records = all(&store);
+        let [bob, anna] = &records[..] else { panic!("{name}: {records:?}") };
+        let listing: serde_json::Value = serde_json::from_slice(&read("sessions.json")).unwrap();
+        assert_listed_as(bob, &listing["sessions"][0]);
+        assert_listed_as(anna, &listing["sessions"][1]);
+
+        let by_peer = SessionsRequest { peer: Some("anna".into()), ..any() };
+        assert_eq!(ids(&store, &by_peer), [anna.id()], "{name}");
+        let by_address = SessionsRequest { address: Some("192.0.2.7".into()), ..any() };
+        assert_eq!(ids(&store, &by_address), [bob.id(), anna.id()], "{name}");
+    }
+}
+
+/// Compares an ended session with its entry in the output of `pontoon sessions -o json`.
+fn assert_listed_as(record: &SessionRecord, listed: &serde_json::Value) {
+    let time = |ms: u64| {
+        humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+    };
+    let end = record.end.as_ref().unwrap();
+    let (bytes_in, bytes_out) = record.total_bytes().unwrap();
+    let outer: Vec<_> = record.outer.iter().map(|it| format!("{}:{}", it.ip, it.port)).collect();
+    let nodes: Vec<_> = record.owners.iter().map(|it| it.node.as_str()).collect();
+    let found = serde_json::json!({
+        "id": format!("{:016x}", record.id()),
+        "peer_id": record.peer_id,
+        "connection": record.connection,
+        "outer_addresses": outer,
+        "inner_addresses": record.inner,
+        "start": time(record.start),
+        "end": time(end.at),
+        "reason": end.reason,
+        "bytes_in": bytes_in,
+        "bytes_out": bytes_out,
+        "bytes_exact": record.has_exact_bytes(),
+        "nodes": nodes,
+    });
+    for (field, value) in found.as_object().unwrap() {
+        assert_eq!(value, &listed[field], "{field}");
+    }
+}

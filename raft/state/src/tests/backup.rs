@@ -49,6 +49,47 @@ fn golden_backup_restores_history_and_leases_but_no_sa() {
     assert_eq!(lease("fd00:99::1"), Some(("alice".into(), LeaseStatus::Released(3))));
 }
 
+/// Releases 91ce7d2 (version 3) and 1b94dbf (version 4) wrote these files with `pontoon backup`, on a cluster of one
+/// node. It had received the calls in the audit trail, and two strongSwan clients had connected and disconnected. The
+/// files are stored decrypted, because scrypt takes a second and 256 MiB for each.
+#[test]
+fn golden_backups_of_releases_restore() {
+    let v3: &[u8] = include_bytes!("../../tests/golden/backup-release.v3.bin");
+    let v4: &[u8] = include_bytes!("../../tests/golden/backup-release.v4.bin");
+    for (version, bytes, anna, bob) in
+        [(3, v3, "10.99.0.226", "10.99.0.166"), (4, v4, "10.99.0.106", "10.99.0.50")]
+    {
+        let backup = Backup::decode(bytes).unwrap();
+        assert_eq!((backup.cluster_name.as_str(), backup.cluster_version), ("golden", version));
+        let state = State::from_backup(&backup, &new_cluster(NodeId(1), "z")).unwrap();
+        assert_eq!(state.check(), Ok(()));
+
+        let revisions: Vec<_> = state.history().map(|it| (it.revision, it.comment.as_str())).collect();
+        assert_eq!(revisions, [(1, "first"), (2, "second")]);
+        let current = state.history().next_back().unwrap();
+        assert!(current.toml.contains("[authorities.vpn]"));
+        let files: Vec<_> = current.files.keys().map(String::as_str).collect();
+        let dialect = format!("pontoon:dialect-{version}");
+        assert_eq!(files, ["pki/ca.key", "pki/ca.pem", dialect.as_str(), "staff.psk"]);
+        assert_eq!(current.files["staff.psk"].as_bytes(), b"golden-pre-shared-key-0123456789\n");
+
+        let users: Vec<_> =
+            state.users().after(None).map(|it| format!("{} in {}", it.name, it.groups.join(","))).collect();
+        assert_eq!(users, ["carol in sales"]);
+        let certificates: Vec<_> = state.certificates().iter().map(|it| it.name.as_str()).collect();
+        assert_eq!(certificates, ["dave@example.org"]);
+        let peer = |address: &str| state.lease(address.parse().unwrap()).unwrap().peer.to_string();
+        assert_eq!([peer(anna), peer(bob)], ["anna", "bob"]);
+
+        let calls: Vec<_> = state.audit().iter().map(|it| it.call.as_str()).collect();
+        assert_eq!(
+            calls.join(" "),
+            "init config_apply config_apply user/change create_api_token pki/issue terminate_all backup"
+        );
+        assert!(state.api_tokens().is_empty(), "a restore revokes all tokens");
+    }
+}
+
 #[test]
 fn backup_has_no_key_of_an_sa_or_of_the_ca() {
     let world = world();
