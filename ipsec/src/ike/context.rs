@@ -1,6 +1,6 @@
 //! What the engine reads from its caller: the time, the configuration and the replicated state.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crypto::rng::Rng;
@@ -23,6 +23,12 @@ pub trait View {
     /// Returns the IKE SAs of this connection and peer identity, in all segments and phases. It includes every
     /// identity that `is_same`; `Context::sas_of_peer` keeps those with the same credential.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
+    /// Like `of_peer`, for the IKE SAs whose IKE messages or ESP packets go to `endpoint`.
+    fn of_peer_at(&self, connection: &str, peer: &Identity, endpoint: SocketAddr) -> Vec<Arc<IkeRecord>> {
+        let mut sas = self.of_peer(connection, peer);
+        sas.retain(|sa| sa.has_peer_at(endpoint));
+        sas
+    }
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
     /// Returns true if a live or recently deleted IKE SA has this SPI. Late messages must not reach a different SA.
@@ -129,8 +135,13 @@ impl Context<'_> {
     /// Returns the IKE SAs of one peer on the named connection, in all segments and phases.
     pub(super) fn sas_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         let mut sas = self.view.of_peer(connection, peer);
-        sas.retain(|sa| sa.peer_id == *peer || self.has_credential_of(sa, peer));
+        sas.retain(|sa| self.is_of_peer(sa, peer));
         sas
+    }
+
+    /// Returns true if the peer of `sa` is `peer`, or another spelling of it with the same credential.
+    pub(super) fn is_of_peer(&self, sa: &IkeRecord, peer: &Identity) -> bool {
+        sa.peer_id == *peer || (sa.peer_id.is_same(peer) && self.has_credential_of(sa, peer))
     }
 
     /// Returns true if the credential of the peer of `sa` also proves `spelling`, which `is_same` as its identity.

@@ -441,6 +441,11 @@ impl IkeRecord {
         self.mobility.map_or(self.path, |mobility| mobility.path)
     }
 
+    /// Returns true if IKE messages or ESP packets go to `endpoint`.
+    pub fn has_peer_at(&self, endpoint: SocketAddr) -> bool {
+        [self.path.peer, self.ike_path().peer].contains(&endpoint)
+    }
+
     /// Returns true if a Child SA has exactly the peer's outer address as a remote selector.
     pub fn selects_outer_address(&self) -> bool {
         let peer = self.path.peer.ip().to_canonical();

@@ -8,7 +8,7 @@
 //! `granted` and inbound claims never decrease; a record's inner addresses match the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -39,6 +39,8 @@ pub struct Sas {
     children: OrdMap<ChildSpi, Spi>,
     /// By the canonical identity.
     by_peer: Index<Spi>,
+    /// One index for each of `endpoint_keys`, with the canonical identity.
+    by_endpoint: [Index<Spi>; 2],
     by_connection: Index<Spi>,
     by_peer_address: Index<Spi>,
     by_certificate: Index<Spi>,
@@ -103,6 +105,15 @@ impl Sas {
         let candidates: Vec<Spi> = self.by_peer.candidates(&peer.canonical(), ALL_SPIS).collect();
         let candidates = candidates.into_iter().filter_map(|spi| self.get(spi));
         candidates.filter(move |record| record.peer_id.is_same(peer))
+    }
+
+    /// Like `of_peer`, for the records whose IKE messages or ESP packets go to `endpoint`. Visits no others.
+    pub fn of_peer_at(&self, peer: &Identity, endpoint: SocketAddr) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let key = (peer.canonical(), endpoint);
+        let candidates: BTreeSet<Spi> =
+            self.by_endpoint.iter().flat_map(|index| index.candidates(&key, ALL_SPIS)).collect();
+        let candidates = candidates.into_iter().filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| record.peer_id.is_same(peer) && record.has_peer_at(endpoint))
     }
 
     pub fn of_connection(&self, name: &str) -> impl Iterator<Item = &Arc<IkeRecord>> {
@@ -380,6 +391,14 @@ impl Sas {
         if old_peer != new_peer {
             self.by_peer.update(spi, old_peer.map(Identity::canonical), new_peer.map(Identity::canonical));
         }
+        let changes = endpoint_keys(old).into_iter().zip(endpoint_keys(new));
+        for (index, (before, after)) in self.by_endpoint.iter_mut().zip(changes) {
+            if before != after {
+                let [before, after] =
+                    [before, after].map(|key| key.map(|(peer, endpoint)| (peer.canonical(), endpoint)));
+                index.update(spi, before, after);
+            }
+        }
         self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
         self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
         self.by_certificate.update(spi, old.and_then(presented), new.and_then(presented));
@@ -447,6 +466,9 @@ impl Sas {
             ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
             ensure(record.revision > Revision(0), "a record without a revision")?;
             let listed = self.by_peer.contains(&record.peer_id.canonical(), spi)
+                && self.by_endpoint.iter().zip(endpoint_keys(Some(record))).all(|(index, key)| {
+                    key.is_none_or(|(peer, endpoint)| index.contains(&(peer.canonical(), endpoint), spi))
+                })
                 && self.by_connection.contains(&record.connection, spi)
                 && self.by_peer_address.contains(&record.path.peer.ip(), spi)
                 && presented(record).is_none_or(|key| self.by_certificate.contains(&key, spi))
@@ -468,8 +490,9 @@ impl Sas {
             children += record.children.len();
             held += record.inner_addresses.len();
         }
-        let lengths = [&self.by_peer, &self.by_connection, &self.by_peer_address].map(Index::len);
-        ensure(lengths == [self.records.len(); 3], "an index entry without a record")?;
+        let lengths =
+            [&self.by_peer, &self.by_endpoint[0], &self.by_connection, &self.by_peer_address].map(Index::len);
+        ensure(lengths == [self.records.len(); 4], "an index entry without a record")?;
         ensure(self.children.len() == children, "an index entry without a Child SA")?;
         let counted = self.count(self.counts.keys().copied());
         let actual = SaCount { ike: self.records.len() as u64, children: children as u64 };
@@ -505,4 +528,11 @@ fn check_child_spis(writes: &Writes) -> Result<(), Refusal> {
 
 fn path_links(record: Option<&IkeRecord>) -> &[PathLink] {
     record.and_then(|it| it.certified.as_ref()).map_or(&[], |path| &path.links)
+}
+
+/// Returns the peer's identity with its endpoint for ESP, and with that for IKE if the two differ.
+fn endpoint_keys(record: Option<&IkeRecord>) -> [Option<(&Identity, SocketAddr)>; 2] {
+    let esp = record.map(|it| (&it.peer_id, it.path.peer));
+    let moving = record.filter(|it| it.ike_path().peer != it.path.peer);
+    [esp, moving.map(|it| (&it.peer_id, it.ike_path().peer))]
 }

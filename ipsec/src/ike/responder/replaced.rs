@@ -159,16 +159,23 @@ fn of_same_device(
     if requested.is_empty() || connection.is_unverified(peer) {
         return Vec::new();
     }
+    // Thousands of devices can share an identity, so this must not visit all of its IKE SAs.
+    let mut sas = ctx.view.of_peer_at(&connection.name, peer, datagram.peer);
+    // A NAT may choose another port towards another node. Only the requested address identifies the device then.
     let nodes = Nodes::of(ctx);
-    let mut sas = ctx.sas_of_peer(&connection.name, peer);
-    sas.retain(|old| {
-        // A NAT may choose another port towards another node. Only the requested address identifies the device then.
-        let has_left_node = old.path.peer.ip() == datagram.peer.ip()
+    let has_left_node = |old: &Arc<IkeRecord>| {
+        old.connection == connection.name
+            && old.path.peer.ip() == datagram.peer.ip()
             && nodes.state(old.path.local.ip()) != NodeState::Serving
-            && old.inner_addresses.iter().any(|ip| requested.contains(&Some(*ip)));
+    };
+    let holders = requested.into_iter().flatten().filter_map(|address| ctx.view.holder(address));
+    sas.extend(holders.filter(has_left_node));
+    sas.sort_by_key(|old| old.spi);
+    sas.dedup_by_key(|old| old.spi);
+    sas.retain(|old| {
         old.phase == Phase::Established
             && (!old.inner_addresses.is_empty() || old.children.is_empty())
-            && (has_left_node || [old.path.peer, old.ike_path().peer].contains(&datagram.peer))
+            && ctx.is_of_peer(old, peer)
     });
     sas
 }

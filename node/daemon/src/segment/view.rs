@@ -1,7 +1,7 @@
 //! The IKE engine's view of one segment: the replicated state, plus datapath statistics.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -124,6 +124,11 @@ impl View for SegmentView<'_> {
 
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         sas_of(&self.state, connection, Some(peer)).cloned().collect()
+    }
+
+    fn of_peer_at(&self, connection: &str, peer: &Identity, endpoint: SocketAddr) -> Vec<Arc<IkeRecord>> {
+        let sas = self.state.sas().of_peer_at(peer, endpoint);
+        sas.filter(|record| record.connection == connection).cloned().collect()
     }
 
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {

@@ -1,7 +1,6 @@
 //! Tests of SA changes that span several records.
 
-use ipsec::record::Outstanding;
-use ipsec::record::{CloseReason, Purpose, Refusal as R, Reply};
+use ipsec::record::{CloseReason, Mobility, Outstanding, Purpose, Refusal as R, Reply};
 
 use super::*;
 
@@ -321,5 +320,28 @@ fn block_size_is_fixed_by_the_granting_entry() {
         assert_eq!([granted(&unread, ALICE), granted(&world.state, ALICE)], [expected; 2]);
         world.establish(spi(SEG, 9), child_spi(SEG, 9), "carol", &[]);
         assert_eq!(granted(&world.state, spi(SEG, 9)), FIRST_BLOCK);
+    }
+}
+
+#[test]
+fn peer_is_found_at_both_endpoints_while_it_moves() {
+    let mut world = World::new();
+    world.establish(BOB, child_spi(SEG, 2), "bob", &[]);
+    let mut alice = record(ALICE, "alice", &[]);
+    let peer = alice.peer_id.clone();
+    let old = alice.path;
+    let new = Path { peer: "203.0.113.9:4501".parse().unwrap(), ..old };
+    let mobility = |path| Mobility { path, unverified: None, announced: 0 };
+    alice.mobility = Some(mobility(old));
+    for (step, expected) in [
+        (establish(alice), [1, 0]),
+        (Step::SetMobility(mobility(new)), [1, 1]),
+        (Step::Moved(new), [0, 1]),
+        (Step::Remove { why: CloseReason::PeerDeleted }, [0, 0]),
+    ] {
+        world.apply_ok(world.sa(ALICE, vec![step]));
+        for state in [&world.state, &through_snapshot(&world.state)] {
+            assert_eq!([old, new].map(|path| state.sas().of_peer_at(&peer, path.peer).count()), expected);
+        }
     }
 }
