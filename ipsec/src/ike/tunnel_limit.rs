@@ -6,6 +6,7 @@
 //!
 //! The count follows the commit, because logins in different segments do not see each other before. The last of them
 //! sees all. Only the owner of an IKE SA knows when its peer was last heard, so the caller asks the owners.
+//! Logins that have neither a Child SA nor an address are superseded first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +123,9 @@ impl Endpoint {
         let silence_ms = |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
         let is_live = |it: &IkeRecord| it.phase == Phase::Established;
         let is_tunnel = |it: &IkeRecord| is_live(it) && !may_have_lost_collision(it);
-        others.sort_by_key(|other| (is_tunnel(other), Reverse(silence_ms(other)), other.established_at));
+        // A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
+        let rank = |it: &IkeRecord| (is_tunnel(it), !is_empty(it), Reverse(silence_ms(it)));
+        others.sort_by_key(|other| (rank(other), other.established_at));
         others.truncate(excess);
         let reason =
             Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
@@ -171,7 +174,12 @@ pub(super) fn limited_identity<'a>(
 
 /// Returns true for an IKE SA from a rekey that has inherited nothing. A takeover can leave the loser of a collision so.
 fn may_have_lost_collision(record: &IkeRecord) -> bool {
-    record.expected == MessageId(0) && record.children.is_empty() && record.inner_addresses.is_empty()
+    record.expected == MessageId(0) && is_empty(record)
+}
+
+/// Returns true for an IKE SA with neither a Child SA nor an inner address.
+fn is_empty(record: &IkeRecord) -> bool {
+    record.children.is_empty() && record.inner_addresses.is_empty()
 }
 
 fn logins_max(connection: &Connection, peer: &Identity) -> Option<usize> {

@@ -388,6 +388,24 @@ fn login_beyond_max_tunnels_replaces_the_longest_silent() {
 }
 
 #[test]
+fn logins_without_a_child_are_replaced_before_an_idle_tunnel() {
+    let mut lab = lab_with_max_tunnels(3);
+    let idle = spi_of(&lab.connect(next_device(&lab)));
+    for _ in 0..5 {
+        lab.now += 1_000;
+        let mut config = next_device(&lab);
+        config.remote_ts = vec![Selector::network(net("172.16.0.0/24"))];
+        let (_, request) = lab.complete_init(config);
+        lab.deliver_all(&request);
+        lab.sleep(0);
+    }
+    let mut kept = established(&lab);
+    assert_eq!(kept.len(), 3);
+    kept.retain(|spi| !lab.records[spi].children.is_empty());
+    assert_eq!(kept, [idle]);
+}
+
+#[test]
 fn spellings_count_as_one_identity_if_one_key_proves_them() {
     use ipsec::policy::{IdKind, IdPattern, Identity, Matching};
     const OWN_KEY: &[u8] = b"the key of another device";
