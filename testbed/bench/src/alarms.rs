@@ -95,7 +95,7 @@ fn fill_links(cluster: &Cluster, seconds: u32) -> Result {
         cluster.fabric.throttle(&port, LINK_RATE, LINK_QUEUE)?;
     }
     for download in [true, false] {
-        let iperf = Iperf { seconds: seconds.div_ceil(2), streams: 8, download };
+        let iperf = Iperf { seconds: seconds.div_ceil(2), streams: 8, download, ..Iperf::default() };
         iperf.run(&cluster.client, &cluster.server, SERVER.into(), cluster.dir())?;
     }
     Ok(())

@@ -22,11 +22,13 @@ pub struct Iperf {
     pub streams: u32,
     /// From server to client.
     pub download: bool,
+    /// The client's address, which selects one of its tunnels. Otherwise its routes do.
+    pub client_address: Option<IpAddr>,
 }
 
 impl Default for Iperf {
     fn default() -> Self {
-        Iperf { seconds: 5, streams: 1, download: false }
+        Iperf { seconds: 5, streams: 1, download: false, client_address: None }
     }
 }
 
@@ -56,6 +58,9 @@ impl Iperf {
         let mut line = format!("-c {to} -p {PORT} -t {} -P {} -J", self.seconds, self.streams);
         if self.download {
             line.push_str(" -R");
+        }
+        if let Some(address) = self.client_address {
+            line.push_str(&format!(" -B {address}"));
         }
         line.split(' ').map(str::to_owned).collect()
     }

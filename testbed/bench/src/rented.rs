@@ -148,8 +148,11 @@ fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) ->
         Condition::CpuPercent(percent) => {
             let _quota =
                 CpuQuota::impose(cluster.node(owner).pid().context("the node is not running")?, percent)?;
+            // Through another tunnel, the download could bypass the throttled node.
+            let client_address = Some(first.inner()?);
             let download = |cluster: &Cluster, time: Duration| {
-                let iperf = Iperf { seconds: time.as_secs() as u32, streams: 1, download: true };
+                let iperf =
+                    Iperf { seconds: time.as_secs() as u32, streams: 1, download: true, client_address };
                 iperf
                     .run(&cluster.client, &cluster.server, SERVER.into(), cluster.dir())
                     .map(|_| Duration::ZERO)
