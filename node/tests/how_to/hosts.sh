@@ -62,17 +62,7 @@ set_up() {
     pontoon -q setup --outside eth0 --address 192.0.2.1 --inside eth1 --inside-address 10.10.0.1 \
         --advertise "198.18.0.1${HOST#edge-}:7400" --timing ci --start "$@"
 }
-
-# Waits until the node is ready, and its health codes, which it updates twice a second, no longer describe its start.
-settle() {
-    pontoon -q wait --for ready
-    for _ in {1..50}; do
-        [[ $(pontoon status -o json) =~ \"(starting|segments-unowned)\" ]] || return 0
-        sleep 0.1
-    done
-    pontoon status && return 1
-}
-export -f pontoon connect set_up settle
+export -f pontoon connect set_up
 
 declare -A input status
 
@@ -136,7 +126,7 @@ pontoon -q init
 pontoon -q config apply /etc/pontoon/gateway.toml
 pontoon token create --uses 9 > token"
     for name; do run "$name" "set_up --join; pontoon -q join 198.18.0.1${first#edge-}:7400 --token TOKEN"; done
-    for name in "$first" "$@"; do run "$name" settle; done
+    for name in "$first" "$@"; do run "$name" 'pontoon -q wait --for ready'; done
 }
 
 for switch in outside inside cluster; do ip link add $switch up type bridge; done

@@ -50,6 +50,10 @@ fn cold_start(env: &TestEnv) -> Result {
     reports_waiting(cluster.node(alone))?;
 
     cluster.restart(second)?;
+    cluster.node(alone).wait_ready()?;
+    // Scripts run `doctor` or `status --check` now, before the next periodic health check.
+    let health = cluster.node(alone).health()?;
+    ensure!(!health.contains_key("starting"), "{alone} is ready, but reports {health:?}");
     cluster.restart_and_wait(third)?;
     wait_spare(cluster, 1)?;
     fixture.ping()?;

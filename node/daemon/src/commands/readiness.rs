@@ -10,6 +10,7 @@ use super::POLL_INTERVAL;
 use crate::cluster::stats::StatsRequest;
 use crate::cluster::{drain, stranded};
 use crate::daemon::Daemon;
+use crate::tasks::health;
 
 impl Daemon {
     pub(super) async fn wait_until(&self, condition: api::Condition) {
@@ -95,7 +96,10 @@ impl Daemon {
         }
         // Checked last, because it queries the other nodes: an isolated leader still considers itself the leader.
         match self.overview(StatsRequest::default()).await {
-            Ok(overview) if overview.leader().is_some() => Ready::Yes,
+            Ok(overview) if overview.leader().is_some() => {
+                health::on_ready(&self.observe, &cluster, &raft, &overview);
+                Ready::Yes
+            }
             _ => Ready::No("no response from a majority".into()),
         }
     }

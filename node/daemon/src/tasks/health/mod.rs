@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipsec::types::Segment;
+use node_api::Severity;
 use node_api::output::{agreeing, counted};
 use node_config::active::CurrentGateway;
 use node_control::radius_restrictions;
@@ -73,6 +74,16 @@ pub struct HealthContext {
 /// Runs until dropped.
 pub async fn run(context: HealthContext, data_dir: PathBuf) {
     tokio::join!(disk::watch(context.observe.clone(), context.member.clone(), data_dir), watch(&context));
+}
+
+/// Updates the cluster's health codes if a warning or a critical code is raised, so that the command after
+/// `pontoon wait --for ready` does not fail on those of a start. `before` is the status from before `overview` was gathered.
+pub fn on_ready(observe: &Observe, cluster: &Cluster, before: &RaftStatus, overview: &Overview) {
+    let is_unhealthy = observe.health().iter().any(|raised| raised.severity != Severity::Info);
+    let has_asked_all_voters = overview.raft.voters == before.voters;
+    if is_unhealthy && has_asked_all_voters {
+        cluster_health(observe, overview, is_joining(cluster, before));
+    }
 }
 
 async fn watch(context: &HealthContext) {
