@@ -112,7 +112,7 @@ fn check_as_next_version() {
 fn data_directories_of_releases_yield_the_same_state() {
     use std::{fs, path::Path};
     let _alone = serial();
-    for version in [3, 4] {
+    for version in [3, 4, 5] {
         let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/data.v{version}"));
         let dir = tempfile::tempdir().unwrap();
         for file in crate::common::files(&golden) {

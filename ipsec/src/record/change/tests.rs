@@ -188,3 +188,13 @@ fn set_mobility_requires_mobike() {
     let written = writes[&mobile.spi].as_ref().unwrap();
     assert_eq!((written.path, written.ike_path()), (mobile.path, mobility.path), "the ESP path is unchanged");
 }
+
+/// Snapshots contain the record that `Step::RecordCoa` leaves.
+#[test]
+fn golden_record_with_coas() {
+    let latest_coas = vec![Coa { at: Millis(5), id: 6 }, Coa { at: Millis(5), id: 7 }];
+    let session = Some(Box::new(Session { latest_coas, ..samples::session() }));
+    let record = IkeRecord { session, ..samples::record(7) };
+    let old = crate::golden::same("session-latest-coas.v5.bin", &record.encode());
+    assert_eq!(IkeRecord::decode(&old), Ok(record));
+}

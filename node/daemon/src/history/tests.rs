@@ -471,12 +471,13 @@ async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
     assert_eq!(running.history.search(any()).await.gaps, []);
 }
 
-/// Releases 91ce7d2 (version 3) and 1b94dbf (version 4) each ran a cluster of one node, served two strongSwan clients
-/// for a few pings, and were stopped. `conf`, `db` and `key` are from `data_dir/history`, `node-key` is the key that
-/// `Cluster::derive_keys` derives for the history, and `sessions.json` is the release's `pontoon sessions -o json`.
+/// Releases 91ce7d2 (version 3), 1b94dbf (version 4) and f09ae3d4 (version 5) each ran a cluster of one node, served two
+/// strongSwan clients for a few packets, and were stopped. `conf`, `db` and `key` are from `data_dir/history`, `node-key`
+/// is the key that `Cluster::derive_keys` derives for the history, and `sessions.json` is the release's
+/// `pontoon sessions -o json`.
 #[test]
 fn golden_histories_of_releases_list_the_same_sessions() {
-    for name in ["history.v3", "history.v4"] {
+    for name in ["history.v3", "history.v4", "history.v5"] {
         let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
         let read = |file: &str| std::fs::read(golden.join(file)).unwrap();
         let dir = tempfile::tempdir().unwrap();

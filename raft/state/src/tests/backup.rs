@@ -49,16 +49,19 @@ fn golden_backup_restores_history_and_leases_but_no_sa() {
     assert_eq!(lease("fd00:99::1"), Some(("alice".into(), LeaseStatus::Released(3))));
 }
 
-/// Releases 91ce7d2 (version 3) and 1b94dbf (version 4) wrote these files with `pontoon backup`, on a cluster of one
-/// node. It had received the calls in the audit trail, and two strongSwan clients had connected and disconnected. The
-/// files are stored decrypted, because scrypt takes a second and 256 MiB for each.
+/// Releases 91ce7d2 (version 3), 1b94dbf (version 4) and f09ae3d4 (version 5) wrote these files with `pontoon backup`,
+/// on a cluster of one node. It had received the calls in the audit trail, and two strongSwan clients had connected and
+/// disconnected. The files are stored decrypted, because scrypt takes a second and 256 MiB for each.
 #[test]
 fn golden_backups_of_releases_restore() {
     let v3: &[u8] = include_bytes!("../../tests/golden/backup-release.v3.bin");
     let v4: &[u8] = include_bytes!("../../tests/golden/backup-release.v4.bin");
-    for (version, bytes, anna, bob) in
-        [(3, v3, "10.99.0.226", "10.99.0.166"), (4, v4, "10.99.0.106", "10.99.0.50")]
-    {
+    let v5: &[u8] = include_bytes!("../../tests/golden/backup-release.v5.bin");
+    for (version, bytes, anna, bob) in [
+        (3, v3, "10.99.0.226", "10.99.0.166"),
+        (4, v4, "10.99.0.106", "10.99.0.50"),
+        (5, v5, "10.99.0.80", "10.99.0.142"),
+    ] {
         let backup = Backup::decode(bytes).unwrap();
         assert_eq!((backup.cluster_name.as_str(), backup.cluster_version), ("golden", version));
         let state = State::from_backup(&backup, &new_cluster(NodeId(1), "z")).unwrap();
