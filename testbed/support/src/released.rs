@@ -19,8 +19,11 @@ impl Release {
     /// 0.2.0, with cluster version 3.
     pub const THIRD: Release = Release("91ce7d2");
     /// 0.3.0, with cluster version 4.
-    pub const LAST: Release = Release("1b94dbf");
-    pub const ALL: [Release; 4] = [Release::FIRST, Release::SECOND, Release::THIRD, Release::LAST];
+    pub const FOURTH: Release = Release("1b94dbf");
+    /// 0.4.0, with cluster version 5.
+    pub const LAST: Release = Release("f09ae3d4");
+    pub const ALL: [Release; 5] =
+        [Release::FIRST, Release::SECOND, Release::THIRD, Release::FOURTH, Release::LAST];
 
     /// Returns the `pontoon` that `build` made, or for the last release the one that `PONTOON_RELEASED` names. Skips the
     /// scenario if there is none.

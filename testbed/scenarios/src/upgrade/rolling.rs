@@ -18,14 +18,20 @@ scenarios! {
     /// nodes of the second release run beside current ones under load, and open their data again: 0 lost
     "upgrade::from_second_release" => from_second_release,
     /// the same for 0.2.0
-    "upgrade::from_third_release" => |env| from_recent_release(env, Release::THIRD),
+    "upgrade::from_third_release" => |env| from_before_version_5(env, Release::THIRD),
+    /// the same for 0.3.0
+    "upgrade::from_fourth_release" => |env| from_before_version_5(env, Release::FOURTH),
     /// the same for the last release
-    "upgrade::from_last_release" => |env| from_recent_release(env, Release::LAST),
+    "upgrade::from_last_release" => from_last_release,
     /// the leader is killed in each mix of the last release and this build: the tunnel stays, and no number repeats
-    "upgrade::killed_leader" => killed_leader,
+    "upgrade::killed_leader" => |env| killed_leader(env, Release::LAST),
+    /// the same for 0.3.0, whose leases have a fixed length
+    "upgrade::killed_leader_fourth_release" => |env| killed_leader(env, Release::FOURTH),
 }
 
 const CURRENT: u64 = LATEST_VERSION as u64;
+/// The cluster version of `Release::LAST`. It equals `CURRENT` until a change needs a new version.
+const RELEASED: u64 = 5;
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Log message of the next version's new command.
 const NEW_FEATURE_LOG: &str = "removing expired join tokens";
@@ -119,8 +125,8 @@ fn from_second_release(env: &TestEnv) -> Result {
     })
 }
 
-fn from_recent_release(env: &TestEnv, release: Release) -> Result {
-    let new_key = Gateway::default().toml().replacen("\nunique", "\nmax_tunnels = 10\nunique", 1);
+fn from_before_version_5(env: &TestEnv, release: Release) -> Result {
+    let new_key = config_of_version_5();
     from_release(
         env,
         release,
@@ -139,10 +145,35 @@ fn from_recent_release(env: &TestEnv, release: Release) -> Result {
     )
 }
 
+fn from_last_release(env: &TestEnv) -> Result {
+    let check_mixed = |cluster: &Cluster| {
+        let [first, _, _] = edges(cluster)?;
+        cluster.node(first).apply(&config_of_version_5())?;
+        if version(cluster)? < CURRENT {
+            expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        } else {
+            expect_text(&cluster.node(first).cli_ok(&["upgrade"])?, &["nothing was done"])?;
+        }
+        Ok(())
+    };
+    from_release(env, Release::LAST, check_mixed, |cluster| {
+        ensure!(version(cluster)? == RELEASED, "the cluster version changed without `upgrade`");
+        cluster.any()?.cli_ok(&["upgrade"])?;
+        cluster.any()?.apply(&config_of_version_5())?;
+        ensure!(version(cluster)? == CURRENT, "the current version is not active");
+        Ok(())
+    })
+}
+
+/// Returns a configuration with a key that needs cluster version 5.
+fn config_of_version_5() -> String {
+    Gateway::default().toml().replacen("\nunique", "\nmax_tunnels = 10\nunique", 1)
+}
+
 /// strongSwan drops repeated sequence numbers, so the replies would stop if two builds computed different blocks.
-fn killed_leader(env: &TestEnv) -> Result {
-    Release::LAST.program()?;
-    let spec = ClusterSpec { build: Build::Released(Release::LAST), ..ClusterSpec::relaxed() };
+fn killed_leader(env: &TestEnv, release: Release) -> Result {
+    release.program()?;
+    let spec = ClusterSpec { build: Build::Released(release), ..ClusterSpec::relaxed() };
     let mut fixture = ClusterFixture::connected(env, spec)?;
     let (before, segment) = (fixture.client.only_sa(ALICE)?, fixture.segment()?);
     let (probes, cluster) = ([fixture.probe(Duration::from_millis(5))?], &mut fixture.cluster);
