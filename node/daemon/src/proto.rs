@@ -4,3 +4,6 @@ pub use node_config::proto::*;
 pub use node_observe::proto::*;
 
 include!("../generated/pontoon.rpc.rs");
+
+#[cfg(test)]
+mod golden;

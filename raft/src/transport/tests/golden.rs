@@ -70,10 +70,9 @@ fn replies() -> Vec<(&'static str, Reply)> {
     ]
 }
 
-/// Returns the messages that are neither a `Request` nor a `Reply`.
-fn others() -> Vec<(&'static str, Body)> {
+fn hello() -> Hello {
     let cluster = CLUSTER.0.to_vec();
-    let hello = Hello {
+    Hello {
         version_min: 1,
         version_max: 2,
         cluster,
@@ -83,11 +82,15 @@ fn others() -> Vec<(&'static str, Body)> {
         max_cluster_version: 1,
         addresses: String::new(),
         leads: false,
-    };
+    }
+}
+
+/// Returns the messages that are neither a `Request` nor a `Reply`.
+fn others() -> Vec<(&'static str, Body)> {
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LAST) };
     let piece = SnapshotPiece { begin: Some(SnapshotBegin::new(VOTE, &meta)), octets: vec![3; 20] };
     vec![
-        ("hello", Body::Hello(hello)),
+        ("hello", Body::Hello(hello())),
         ("welcome", Body::Welcome(Welcome { version: 1 })),
         ("refused", Body::Refused("why".into())),
         ("ping", Body::Ping(Empty {})),
@@ -103,8 +106,12 @@ fn others() -> Vec<(&'static str, Body)> {
 
 /// Checks `body` against its golden frame and returns the decoded message.
 async fn check_golden(name: &str, body: Body) -> Body {
+    check_golden_file(&format!("{name}.v1.bin"), body).await
+}
+
+async fn check_golden_file(name: &str, body: Body) -> Body {
     let bytes = frame::encode(Frame::new(7, body.clone()), GREETING_LEN_MAX).expect("the frame fits");
-    let bytes = golden::same(&format!("links/{name}.v1.bin"), bytes.as_bytes());
+    let bytes = golden::same(&format!("links/{name}"), bytes.as_bytes());
     let (id, old) = frame::read(&mut bytes.as_slice(), GREETING_LEN_MAX).await.expect("an old frame decodes");
     assert_eq!((id, &old), (7, &body), "{name}");
     old
@@ -121,4 +128,5 @@ async fn golden_messages() {
     for (name, body) in others() {
         check_golden(name, body).await;
     }
+    check_golden_file("hello-leads.v5.bin", Body::Hello(Hello { leads: true, ..hello() })).await;
 }
