@@ -19,7 +19,7 @@ groups:
         expr: |
           pontoon_health{code=~"no-quorum|no-leader|no-lease|digest-mismatch|log-stopped|hung|disk-full|steering"} == 1
           or pontoon_health{code=~"steering-filter|steering-reception|tun-down|cut-off|segments-unowned"} == 1
-          or pontoon_health{code=~"config-unusable|certificate-expired|removed|evacuated|hook-failed"} == 1
+          or pontoon_health{code=~"config-unusable|certificate-expired|removed|evacuated|taken-out|hook-failed"} == 1
         for: 10s
         labels: { severity: critical }
         annotations: { summary: "pontoon on {{ $labels.instance }}: {{ $labels.code }}" }
@@ -32,7 +32,7 @@ groups:
           or pontoon_health{code=~"not-a-member|no-spare-node|even-voters|tunnel-down|node-down|catching-up"} == 1
           or pontoon_health{code=~"log-unverified|stale-sas|rotating|voter-lagging|starting|disk-slow|block-waits"} == 1
           or pontoon_health{code=~"history-damaged|history-stopped|snapshot-damaged|node-reverted|segment-failing"} == 1
-          or pontoon_health{code=~"path-down|unreachable|check-failed|node-cut-off"} == 1
+          or pontoon_health{code=~"path-down|unreachable|check-failed|node-cut-off|node-faulty|link-faulty"} == 1
           or pontoon_health{code=~"queue-drops|half-open-flood|actor-restarted|capability-missing|clocks-differ"} == 1
           or pontoon_health{code=~"certificate-expiring|ca-expired|ca-expiring|pool-full|pool-nearly-full"} == 1
           or pontoon_health{code=~"radius-rejections|radius-unenforced|radius-names-trusted"} == 1

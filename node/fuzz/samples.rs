@@ -52,6 +52,8 @@ fn mesh() -> Vec<Vec<u8>> {
         restarts: false,
         slow: false,
         flapping: false,
+        takes_reports: false,
+        report: None,
     }
     .encode();
     let marks = mirrored::encode(&[(ChildSpi(0x0700_0001), EspSeq(9)), (ChildSpi(0x0700_0002), EspSeq(1))]);

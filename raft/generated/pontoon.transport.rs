@@ -17,7 +17,7 @@ pub mod frame {
         #[prost(string, tag = "4")]
         Refused(::prost::alloc::string::String),
         #[prost(message, tag = "5")]
-        Ping(super::Empty),
+        Ping(super::Ping),
         #[prost(message, tag = "6")]
         Pong(super::Empty),
         #[prost(string, tag = "7")]
@@ -60,6 +60,11 @@ pub mod frame {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Empty {
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ping {
+    #[prost(bytes = "vec", tag = "1")]
+    pub padding: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {

@@ -55,4 +55,4 @@ pub use cluster::{
 pub use progress::SnapshotProgress;
 pub use raft_base::{blocking, file, task, timing};
 pub use raft_state as state;
-pub use types::{ProposeError, RaftStatus, Role};
+pub use types::{LogActivity, ProposeError, RaftStatus, Role};

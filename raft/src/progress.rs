@@ -1,4 +1,4 @@
-//! Tracks whether this node has started, and the snapshot that it is receiving.
+//! Tracks whether this node has started, the snapshot that it is receiving, and the operations for which it waits.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -19,6 +19,48 @@ pub(crate) struct Progress {
     started: AtomicBool,
     /// The newest incoming snapshot. The receiver owns it, so it disappears however the transfer ends.
     snapshot: Mutex<Weak<Transfer>>,
+    /// The proposals that were forwarded to the leader: those of ordinary length, and the long ones.
+    pub proposals: Operations,
+    pub long_proposals: Operations,
+}
+
+/// Counts operations of one kind, so that an observer can tell when none of them completes. Clones share the counts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Operations(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    pending: AtomicU64,
+    completed: AtomicU64,
+}
+
+/// An operation that is pending until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Pending(Arc<Counts>);
+
+impl Operations {
+    pub fn begin(&self) -> Pending {
+        self.0.pending.fetch_add(1, Ordering::Relaxed);
+        Pending(self.0.clone())
+    }
+
+    /// Returns the number of completed operations, or `None` if none is pending.
+    pub fn waiting(&self) -> Option<u64> {
+        (self.0.pending.load(Ordering::Relaxed) > 0).then(|| self.0.completed.load(Ordering::Relaxed))
+    }
+}
+
+impl Pending {
+    /// Ends the operation with its result. One that times out or is cancelled is no progress.
+    pub fn complete(self) {
+        self.0.completed.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.0.pending.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The byte counter of one incoming snapshot.

@@ -64,6 +64,24 @@ pub struct RaftStatus {
     pub quorum_acked: Option<Duration>,
 }
 
+/// This node's position in the log, and what it waits for. An observer compares successive values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogActivity {
+    pub term: u64,
+    pub leader: Option<NodeId>,
+    /// The node's log is verified, so it may be elected.
+    pub may_campaign: bool,
+    pub last_log: u64,
+    pub committed: u64,
+    pub applied: u64,
+    /// Changes while entries or a snapshot arrive, even within a long frame.
+    pub received_bytes: u64,
+    /// While a write is not flushed, the number of those that are.
+    pub writes: Option<u64>,
+    /// While a forwarded proposal is not answered, the number of those that are. `None` during a long transfer.
+    pub proposals: Option<u64>,
+}
+
 /// Raft's own membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftMembership {

@@ -42,6 +42,9 @@ pub struct JoinProgress {
     pub behind: Option<u64>,
     /// Progress of the snapshot that the node is receiving.
     pub snapshot: Option<SnapshotProgress>,
+    /// The link that keeps the node from completing the join, with its protocol, port and direction.
+    #[serde(default)]
+    pub blocked: Option<String>,
 }
 
 /// The result of `members promote`.

@@ -26,6 +26,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time without progress, if `--deadline` is not given.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The same while a link is blocked. Links that work are proven within a few round trips.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The daemon answers a join only after the catch-up, so the call itself has no effective limit.
 const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -56,7 +59,7 @@ pub struct JoinArgs {
     #[arg(long)]
     pub token: String,
     /// Time to wait for the node to catch up; afterwards the join continues in the background [default: until it makes
-    /// no progress for 120s]
+    /// no progress for 120s, or a link is blocked for 10s]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub deadline: Option<Duration>,
 }
@@ -97,7 +100,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
     let call = call::Join { address: with_port(args.address), token: args.token };
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || sender.send(client.call(call, UNLIMITED)));
-    let mut joined = None;
+    let (mut joined, mut connected_at) = (None, started);
     loop {
         match joined {
             None => joined = answer.recv_timeout(POLL_INTERVAL).ok().transpose()?,
@@ -115,14 +118,23 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         if best.update(&progress) {
             advanced_at = Instant::now();
         }
+        if progress.blocked.is_none() {
+            connected_at = Instant::now();
+        }
         if report && reported_at.elapsed() >= REPORT_INTERVAL {
             eprintln!("this node {}", progress_text(&progress));
             reported_at = Instant::now();
         }
         let expired = match args.deadline {
             Some(deadline) => started.elapsed() >= deadline,
-            None => advanced_at.elapsed() >= STALL_TIMEOUT,
+            None => advanced_at.elapsed() >= STALL_TIMEOUT || connected_at.elapsed() >= BLOCKED_TIMEOUT,
         };
+        if let Some(blocked) = progress.blocked.as_ref().filter(|_| expired) {
+            return Err(UserError::timed_out("this node cannot complete its join")
+                .why(blocked.clone())
+                .hint("let TCP and UDP pass between all nodes on the port of `advertise`; the daemon then continues")
+                .hint("run the same command again to keep waiting"));
+        }
         if expired {
             return Err(UserError::timed_out("this node has not caught up with the cluster yet")
                 .why(format!("it {}; the daemon continues the join", progress_text(&progress)))
@@ -152,6 +164,9 @@ impl BestProgress {
 
 /// Completes a sentence whose subject is the node.
 fn progress_text(progress: &JoinProgress) -> String {
+    if let Some(blocked) = &progress.blocked {
+        return format!("is waiting for its links: {blocked}");
+    }
     match (progress.snapshot, progress.behind) {
         (Some(snapshot), _) => Lag::Snapshot(snapshot).to_string(),
         (None, Some(0)) => "has the log and is waiting for its start and promotion to commit".to_owned(),

@@ -234,6 +234,10 @@ pub struct NodeStats {
     pub failed_paths: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "38")]
     pub lease: ::core::option::Option<LeaseStats>,
+    #[prost(uint64, repeated, tag = "46")]
+    pub faulty: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "47")]
+    pub suspects: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseStats {
@@ -767,6 +771,23 @@ pub struct StatusResponse {
     pub next_update: i64,
     #[prost(bool, tag = "5")]
     pub has_configured_signer: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeReport {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, tag = "2")]
+    pub leader: u64,
+    #[prost(uint64, tag = "3")]
+    pub last_log: u64,
+    #[prost(uint64, tag = "7")]
+    pub applied: u64,
+    #[prost(bool, tag = "4")]
+    pub may_lead: bool,
+    #[prost(uint32, tag = "5")]
+    pub symptoms: u32,
+    #[prost(btree_map = "uint64, uint32", tag = "6")]
+    pub peers: ::prost::alloc::collections::BTreeMap<u64, u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

@@ -246,7 +246,7 @@ impl Overview {
     fn snapshot(&self, node: NodeId) -> Option<api::SnapshotProgress> {
         match self.lagging.get(&node)? {
             Lag::Snapshot(snapshot) => Some(*snapshot),
-            Lag::Behind(_) | Lag::Unverified | Lag::Starting | Lag::Unreachable => None,
+            Lag::Behind(_) | Lag::Unverified | Lag::Starting | Lag::Unreachable | Lag::Faulty => None,
         }
     }
 

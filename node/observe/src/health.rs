@@ -49,6 +49,7 @@ health_codes! {
     TunDown, "tun-down", Critical, "run `pontoon doctor`; if the device stays down, restart the node";
     CutOff, "cut-off", Critical, "correct the reported problem; without a carrier, check the cable and the switch port; other nodes serve meanwhile";
     Evacuated, "evacuated", Critical, "repair what `check-failed` reports; other nodes serve meanwhile";
+    TakenOut, "taken-out", Critical, "repair the reported disk or link; other nodes serve meanwhile, and this one returns by itself";
     SegmentsUnowned, "segments-unowned", Critical, "start a node that is down, or run `pontoon undrain` on a drained one";
     ConfigUnusable, "config-unusable", Critical, "correct the reported problem on the host or in gateway.toml; other nodes take over its segments meanwhile";
     ConfigNotEnforced, "config-not-enforced", Warning, "correct the reported problem on the host, or apply a corrected gateway.toml";
@@ -73,6 +74,8 @@ health_codes! {
     TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon connections`; check the peer and the route to it";
     NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
     NodeCutOff, "node-cut-off", Warning, "run `pontoon status` on that node, and correct what it reports";
+    NodeFaulty, "node-faulty", Warning, "repair the reported disk or link, and stop no other node until then";
+    LinkFaulty, "link-faulty", Warning, "repair the reported link; until then relayed packets may take a detour or be lost, and segments cannot move over it";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
     CheckFailed, "check-failed", Warning, "restore a missing route; for lost probes, check the switch port and its MTU; after a deliberate change, delete the file `checks` in data_dir and restart the node";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";

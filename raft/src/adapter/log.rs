@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::tolerance::VoteFlush;
 use super::{OrEntry, OrLogId, OrVote, TypeConfig, entry, log_id, or_entry, or_log_id, or_vote, vote};
+use crate::progress::Operations;
 use crate::store::{Completion, LogStore, StoreError};
 use crate::transport::APPEND_LEN_MAX;
 
@@ -26,11 +27,13 @@ const READ_STEP: u64 = 64;
 pub struct Log {
     pub(super) store: Arc<dyn LogStore>,
     pub(super) vote_flush: VoteFlush,
+    /// The writes for whose flush openraft waits.
+    pub(super) writes: Operations,
 }
 
 impl Log {
     pub fn new(store: Arc<dyn LogStore>) -> Log {
-        Log { store, vote_flush: VoteFlush::default() }
+        Log { store, vote_flush: VoteFlush::default(), writes: Operations::default() }
     }
 }
 
@@ -116,8 +119,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(entry).collect();
-        let done =
-            move |outcome: Result<(), StoreError>| callback.io_completed(outcome.map_err(io::Error::from));
+        let write = self.writes.begin();
+        let done = move |outcome: Result<(), StoreError>| {
+            write.complete();
+            callback.io_completed(outcome.map_err(io::Error::from));
+        };
         self.store.append(entries, Box::new(done));
         Ok(())
     }
@@ -148,10 +154,14 @@ impl Log {
 
     async fn durable(&self, operation: impl FnOnce(&dyn LogStore, Completion)) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
+        let write = self.writes.begin();
         operation(
             &*self.store,
-            // The receiver is gone if the node is shutting down.
-            Box::new(move |outcome| drop(done.send(outcome))),
+            Box::new(move |outcome| {
+                write.complete();
+                // The receiver is gone if the node is shutting down.
+                drop(done.send(outcome));
+            }),
         );
         match outcome.await {
             Ok(outcome) => outcome.map_err(io::Error::from),

@@ -136,7 +136,9 @@ impl PeerClient {
         fixed: Duration,
     ) -> Result<RequestVoteReply, RPCError<TypeConfig>> {
         let (is_binding, sent) = (matches!(request, Request::Vote(_)), Instant::now());
-        let timeout = self.network.tolerance.response_timeout(fixed);
+        let tolerance = &self.network.tolerance;
+        let timeout =
+            if is_binding { tolerance.vote_timeout(fixed) } else { tolerance.response_timeout(fixed) };
         let Reply::Vote(answer) = self.call(Lane::Urgent, request, timeout).await? else {
             return Err(wrong_response());
         };

@@ -25,6 +25,7 @@ use super::{
     or_membership, or_meta, or_vote, vote,
 };
 use crate::continuity::Continuity;
+use crate::progress::Operations;
 use crate::state::NodeId;
 use crate::store::identity::Identity;
 use crate::store::snapshot::SnapshotFile;
@@ -38,6 +39,7 @@ pub struct RaftNode {
     holdoff: CampaignHoldoff,
     guard: Arc<ContinuityGuard>,
     tolerance: Arc<Tolerance>,
+    pub(crate) writes: Operations,
     _heartbeats: HeartbeatTicker,
 }
 
@@ -54,6 +56,7 @@ impl RaftNode {
             (identity.node.0, config(&identity.cluster_name, timing, continuity.may_campaign()));
         let guard = ContinuityGuard::new(continuity);
         let log = Log::new(log);
+        let writes = log.writes.clone();
         let tolerance = Arc::new(Tolerance {
             timing: *timing,
             published: machine.published.clone(),
@@ -67,7 +70,7 @@ impl RaftNode {
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
             let _heartbeats = HeartbeatTicker::start(&raft, timing.heartbeat);
-            Ok(RaftNode { raft, holdoff, guard, tolerance, _heartbeats })
+            Ok(RaftNode { raft, holdoff, guard, tolerance, writes, _heartbeats })
         })
     }
 
@@ -77,6 +80,11 @@ impl RaftNode {
 
     pub fn follow_probes(&self, probes: Box<dyn Probes>) {
         self.tolerance.probes.get_or_init(|| probes);
+    }
+
+    /// Returns whether the probes allow this node's promotion to voter.
+    pub fn is_connected(&self) -> bool {
+        self.tolerance.probes.get().is_none_or(|probes| probes.is_connected())
     }
 
     /// Returns the timeout for a request to another node, which is `fixed` before cluster version 5.
@@ -203,13 +211,15 @@ impl RaftNode {
         replication.map(|(id, log)| (NodeId(*id), log.as_ref().map(|log| log.index))).collect()
     }
 
-    /// On the leader, returns this node and the members that have accepted a recent request.
+    /// On the leader, returns this node and the members that have accepted a recent request, and that the probes find
+    /// working.
     pub fn live_members(&self) -> BTreeSet<NodeId> {
         let Some(leader) = self.guard.vote() else { return BTreeSet::new() };
         let is_live = |node: &NodeId| {
             let peer = self.guard.acknowledgements.of(*node, leader);
             let age_max = 2 * peer.round_trip + self.tolerance.timing.election_max;
-            node.0 == leader.node || peer.accepted.is_some_and(|sent| sent.elapsed() <= age_max)
+            let works = self.tolerance.probes.get().is_none_or(|probes| probes.is_working(*node));
+            node.0 == leader.node || works && peer.accepted.is_some_and(|sent| sent.elapsed() <= age_max)
         };
         self.membership().nodes.into_keys().filter(is_live).collect()
     }

@@ -22,14 +22,11 @@ use crate::state::NodeId;
 use crate::store::Vote;
 use crate::timing::Timing;
 
-/// The time for which a response to a heartbeat or a vote request is awaited.
+/// The time for which a response to a heartbeat or a pre-vote is awaited.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time for which a follower waits for a leader that answers probes, but shows no new acceptance by a majority.
 const LIVE_LEADER_WAIT: Duration = Duration::from_secs(1);
-
-/// The longest time for which a vote counts as under way.
-const VOTE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// What the probes between the nodes show.
 pub trait Probes: Send + Sync {
@@ -39,6 +36,12 @@ pub trait Probes: Send + Sync {
 
     /// Returns the round trip to the most distant member that responds.
     fn longest_round_trip(&self) -> Duration;
+
+    /// Returns false if the disk of `node` or this node's link to it fails, so that it would not back a commit or a lease.
+    fn is_working(&self, node: NodeId) -> bool;
+
+    /// Returns whether TCP and UDP are proven to work in both directions between this node and the working voters.
+    fn is_connected(&self) -> bool;
 }
 
 /// The start and the end of the last flush of this node's vote.
@@ -60,6 +63,11 @@ impl Tolerance {
     /// Returns the timeout for a request that openraft limits to `fixed`.
     pub fn response_timeout(&self, fixed: Duration) -> Duration {
         if self.is_enabled() { fixed.max(RESPONSE_TIMEOUT) } else { fixed }
+    }
+
+    /// The same for a vote, which waits for the voter's disk as entries do.
+    pub fn vote_timeout(&self, fixed: Duration) -> Duration {
+        if self.is_enabled() { self.timing.proposal } else { fixed }
     }
 
     /// Returns whether a heartbeat that `follower` has not answered yet counts as accepted.
@@ -94,6 +102,6 @@ impl Tolerance {
             None => responses.longest_round_trip(),
         };
         let expected = flush.end - flush.start + round_trip;
-        flush.end.elapsed() < VOTE_WAIT_MAX.min(2 * expected)
+        flush.end.elapsed() < self.timing.proposal.min(2 * expected)
     }
 }

@@ -21,7 +21,7 @@ use crate::adapter::{MembershipWatch, Proposal};
 use crate::cluster::{Cluster, Inner};
 use crate::state::{NodeId, Outcome};
 use crate::store::Peer;
-use crate::transport::{Lane, LinkError, ProposalFailure, Reply, Request};
+use crate::transport::{Lane, LinkError, ProposalFailure, Reply, Request, TRANSFER_LEN_MIN};
 use crate::types::ProposeError;
 
 /// The number of election timeouts for which a proposal waits for a leader. A successful election takes two.
@@ -75,7 +75,19 @@ async fn forward(inner: &Inner, (leader, peer): &Leader, request: Request) -> Re
     let deadline = Instant::now() + inner.timing.proposal;
     let not_leader = || ProposeError::NotLeader(Some((*leader, peer.clone())));
     let link = inner.links.link(*leader, peer, Lane::Append).ok_or_else(not_leader)?;
-    let index = match link.call(request, inner.timing.proposal).await {
+    let is_long = matches!(&request, Request::Propose(command) if command.len() >= TRANSFER_LEN_MIN);
+    let pending = if is_long { &inner.progress.long_proposals } else { &inner.progress.proposals }.begin();
+    let reply = tokio::select! {
+        biased;
+        reply = link.call(request, inner.timing.proposal) => reply,
+        () = until_replaced(inner, *leader) => Err(LinkError::TimedOut),
+    };
+    if reply.is_ok() {
+        pending.complete()
+    } else {
+        drop(pending)
+    }
+    let index = match reply {
         Ok(Reply::Proposed(Ok(index))) => index,
         Ok(Reply::Proposed(Err(ProposalFailure::NotLeader(other)))) => {
             return Err(ProposeError::NotLeader(other));
@@ -85,6 +97,18 @@ async fn forward(inner: &Inner, (leader, peer): &Leader, request: Request) -> Re
     };
     let applied = tokio::time::timeout_at(deadline, inner.published.reached(index)).await;
     applied.map(|()| index).map_err(|_| ProposeError::Unknown)
+}
+
+/// Resolves when another node has led for a while. A former leader answers at once, unless the link to it has failed.
+async fn until_replaced(inner: &Inner, leader: NodeId) {
+    let mut was_replaced = false;
+    loop {
+        tokio::time::sleep(inner.timing.election_max).await;
+        let is_replaced = inner.raft.status().leader.is_some_and(|current| current != leader);
+        if std::mem::replace(&mut was_replaced, is_replaced) && is_replaced {
+            return;
+        }
+    }
 }
 
 /// The retry state of a proposal that has not been appended.

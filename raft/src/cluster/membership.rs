@@ -12,8 +12,9 @@
 //! leader's at an index that the leader chose (I10). It reports a digest only while its actors run, because a voter
 //! without actors could win an election and then never assign segments.
 //!
-//! New voters must have a live majority, because a joint configuration with them would stop the log and all leases. The
-//! commands check that too, but two of them can pass their checks at once.
+//! New voters must have a live majority, because a joint configuration with them would stop the log and all leases.
+//! For the same reason, a node reports no digest until TCP and UDP work between it and the voters. The commands check the
+//! majority too, but two of them can pass their checks at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -411,6 +411,9 @@ impl Cluster {
             Request::Digest(_) if !self.is_started() => {
                 return Err("the node has not finished starting".into());
             }
+            Request::Digest(_) if !self.inner.raft.is_connected() => {
+                return Err("the node's links to the voters are not proven".into());
+            }
             Request::Digest(index) => return Ok(Reply::Digest(self.digest_at(index).await)),
             request => return self.inner.raft.serve(request).await,
         };

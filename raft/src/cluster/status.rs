@@ -1,11 +1,14 @@
-//! Reports this node's progress in starting and catching up.
+//! Reports this node's progress in starting and catching up, and the state of its links.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::Cluster;
 use crate::progress::SnapshotProgress;
 use crate::state::NodeId;
 use crate::timing::Timing;
+use crate::transport::{Lane, LinkError};
+use crate::types::LogActivity;
 
 impl Cluster {
     /// Returns whether the node's actors are running; see `follow_members`.
@@ -16,6 +19,33 @@ impl Cluster {
     /// Returns the progress of the snapshot that this node is receiving or installing.
     pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
         self.inner.progress.snapshot()
+    }
+
+    pub fn log_activity(&self) -> LogActivity {
+        let (inner, status) = (&self.inner, self.status());
+        let is_transferring = inner.progress.long_proposals.waiting().is_some();
+        LogActivity {
+            term: status.term,
+            leader: status.leader,
+            may_campaign: inner.raft.continuity().may_campaign(),
+            last_log: status.last_log.unwrap_or(0),
+            committed: status.committed.unwrap_or(0),
+            applied: status.applied.unwrap_or(0),
+            received_bytes: inner.links.appended_bytes()
+                + self.snapshot_progress().map_or(0, |it| it.received),
+            writes: inner.raft.writes.waiting(),
+            proposals: inner.progress.proposals.waiting().filter(|_| !is_transferring),
+        }
+    }
+
+    /// Sends `len` bytes to `node` over TCP, and waits for the response. It uses the lane of the snapshots, so that lost
+    /// segments delay no other message.
+    pub async fn echo(&self, node: NodeId, len: usize, timeout: Duration) -> Result<(), LinkError> {
+        let peer = self.inner.membership.borrow().get(&node).cloned();
+        let link = peer.and_then(|peer| self.inner.links.link(node, &peer, Lane::Snapshot));
+        link.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?
+            .echo(len, timeout)
+            .await
     }
 
     /// On the leader, returns the last log index that each member has acknowledged as durable. Empty on other nodes.

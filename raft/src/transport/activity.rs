@@ -4,6 +4,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,6 +19,14 @@ pub struct Activity(Mutex<Instant>);
 pub struct Tracked<'a, R> {
     reader: R,
     activity: &'a Activity,
+    bytes: Option<&'a AtomicU64>,
+}
+
+impl<'a, R> Tracked<'a, R> {
+    /// Also adds the bytes that are read to this counter.
+    pub fn counted(self, bytes: Option<&'a AtomicU64>) -> Tracked<'a, R> {
+        Tracked { bytes, ..self }
+    }
 }
 
 impl Activity {
@@ -26,7 +35,7 @@ impl Activity {
     }
 
     pub fn track<R>(&self, reader: R) -> Tracked<'_, R> {
-        Tracked { reader, activity: self }
+        Tracked { reader, activity: self, bytes: None }
     }
 
     /// Restarts the idle time.
@@ -56,6 +65,9 @@ impl<R: AsyncRead + Unpin> AsyncRead for Tracked<'_, R> {
         let read = Pin::new(&mut self.reader).poll_read(context, buffer);
         if buffer.filled().len() > before {
             self.activity.touch();
+            if let Some(bytes) = self.bytes {
+                bytes.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
+            }
         }
         read
     }

@@ -95,7 +95,7 @@ fn read_error(error: io::Error) -> FrameError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::Empty;
+    use super::super::message::Ping;
     use super::*;
 
     fn read_all(mut bytes: &[u8], max: usize) -> Result<(u64, Body), FrameError> {
@@ -105,8 +105,8 @@ mod tests {
 
     #[test]
     fn frame_round_trips() {
-        let bytes = encode(Frame::new(7, Body::Ping(Empty {})), 100).unwrap();
-        assert_eq!(read_all(bytes.as_bytes(), 100).unwrap(), (7, Body::Ping(Empty {})));
+        let bytes = encode(Frame::new(7, Body::Ping(Ping::default())), 100).unwrap();
+        assert_eq!(read_all(bytes.as_bytes(), 100).unwrap(), (7, Body::Ping(Ping::default())));
         assert!(encode(Frame::new(7, Body::RpcRequest(vec![0; 100])), 100).is_none());
     }
 

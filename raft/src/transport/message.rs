@@ -15,7 +15,9 @@ use crate::proto::transport::appended::Kind as AppendedKind;
 pub use crate::proto::transport::frame::Body;
 use crate::proto::transport::proposed::Kind as ProposedKind;
 use crate::proto::transport::transferred::Kind as TransferredKind;
-pub use crate::proto::transport::{Empty, Frame, Hello, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome};
+pub use crate::proto::transport::{
+    Empty, Frame, Hello, Ping, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome,
+};
 use crate::proto::{store as pb_store, transport as pb};
 use crate::state::NodeId;
 use crate::store::snapshot::Meta;

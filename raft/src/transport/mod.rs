@@ -51,6 +51,7 @@ pub use paths::PathState;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
 pub use tls::{ALPN_JOIN, PeerRpcHandler, StallAllowance, TlsLinks};
+pub(crate) use wire::TRANSFER_LEN_MIN;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -84,6 +85,11 @@ pub trait Links: Send + Sync + 'static {
     /// Sets the credentials that this node has replaced. Nodes of their CAs get a notice when they connect.
     fn set_former_credentials(&self, _: &[Credentials]) -> Result<(), PkiError> {
         Ok(())
+    }
+
+    /// Returns the bytes that have arrived on the lanes for entries, including those of incomplete frames.
+    fn appended_bytes(&self) -> u64 {
+        0
     }
 
     /// Starts making and serving connections, once this node is a member.
@@ -201,6 +207,11 @@ impl Lane {
 
 pub trait Link: Send + Sync + 'static {
     fn call(&self, request: Request, within: Duration) -> BoxFuture<'_, Result<Reply, LinkError>>;
+
+    /// Sends a ping with `len` bytes of padding, and waits for its response.
+    fn echo(&self, _len: usize, _within: Duration) -> BoxFuture<'_, Result<(), LinkError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Sends a snapshot as the leader with `vote`. Returns the receiver's vote once it has installed or refused it.
     fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> BoxFuture<'_, Result<Vote, LinkError>>;

@@ -107,7 +107,9 @@ struct ConnectionServer {
 impl ConnectionServer {
     async fn read_all(&mut self, stream: impl AsyncRead + Unpin) -> CloseReason {
         let activity = Activity::start();
-        let mut stream = activity.track(stream);
+        let shared = self.shared.clone();
+        let mut stream =
+            activity.track(stream).counted((self.lane == Lane::Append).then_some(&shared.appended_bytes));
         loop {
             // Time spent handling the previous frame does not count as idle time.
             activity.touch();
@@ -128,7 +130,7 @@ impl ConnectionServer {
 
     async fn handle_frame(&mut self, id: u64, body: Body) -> Result<(), CloseReason> {
         match body {
-            Body::Ping(Empty {}) => {
+            Body::Ping(_) => {
                 self.respond(id, Body::Pong(Empty {})).await;
                 self.discard_abandoned_snapshot().await;
                 Ok(())

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, io};
@@ -139,6 +140,8 @@ struct Accepted {
 
 /// The state shared by all tasks of the links.
 pub struct LinksContext {
+    /// See `Links::appended_bytes`.
+    pub appended_bytes: AtomicU64,
     /// Never empty.
     listening: Vec<SocketAddr>,
     /// The addresses that this node announces.
@@ -175,6 +178,7 @@ impl TlsLinks {
         let listeners = listener::open_all(&[&[first], further].concat())?;
         let listening: io::Result<_> = listeners.iter().map(TcpListener::local_addr).collect();
         let shared = Arc::new(LinksContext {
+            appended_bytes: AtomicU64::new(0),
             listening: listening.map_err(|error| (first, error))?,
             announced: OnceLock::new(),
             paths: PathTable::default(),
@@ -290,6 +294,10 @@ impl Links for TlsLinks {
         self.shared.member_state().former =
             former.iter().map(FormerIdentity::new).collect::<Result<_, _>>()?;
         Ok(())
+    }
+
+    fn appended_bytes(&self) -> u64 {
+        self.shared.appended_bytes.load(Ordering::Relaxed)
     }
 
     fn attach(&self, attachment: Attachment) {

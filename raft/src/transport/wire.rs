@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::activity::Activity;
 use super::frame::{self, FrameError};
-use super::message::{Body, Empty, Frame};
+use super::message::{Body, Frame, Ping};
 use super::pacing::Pacer;
 use super::{Append, BoxFuture, Lane, Link, LinkError, Reply, Request};
 use crate::store::Vote;
@@ -32,7 +32,7 @@ use crate::store::snapshot::SnapshotFile;
 const QUEUE_LEN: usize = 256;
 
 /// A request of at least this many bytes is a long transfer.
-const TRANSFER_LEN_MIN: usize = 32 * 1024;
+pub const TRANSFER_LEN_MIN: usize = 32 * 1024;
 
 /// Small frames are coalesced up to about this many bytes.
 const WRITE_LEN: usize = 64 * 1024;
@@ -171,7 +171,8 @@ impl Wire {
             if self.lane == Lane::Urgent && silence < liveness.ping_interval / 2 {
                 continue;
             }
-            if let Some(ping) = frame::encode(Frame::new(NO_REQUEST, Body::Ping(Empty {})), WRITE_LEN) {
+            if let Some(ping) = frame::encode(Frame::new(NO_REQUEST, Body::Ping(Ping::default())), WRITE_LEN)
+            {
                 // A ping can be dropped or delayed behind long frames; `serve` sends keepalives for that case.
                 let _ = self.outgoing.try_send(ping);
             }
@@ -197,7 +198,7 @@ impl Wire {
     /// Waits until the peer has read everything queued so far, or the connection ends.
     pub async fn round_trip(&self) -> Result<(), LinkError> {
         let (id, pong) = self.register_request()?;
-        self.send(id, Body::Ping(Empty {})).await?;
+        self.send(id, Body::Ping(Ping::default())).await?;
         pong.await.map(drop).map_err(|_| LinkError::Failed(self.close_reason()))
     }
 
@@ -242,6 +243,16 @@ impl Link for Wire {
             self.is_catching_up.store(is_catching_up, Ordering::Relaxed);
             let response = self.request(Body::from(&request), timeout).await?;
             Reply::try_from(response).map_err(|error| LinkError::Failed(error.to_string()))
+        })
+    }
+
+    fn echo(&self, len: usize, timeout: Duration) -> BoxFuture<'_, Result<(), LinkError>> {
+        Box::pin(async move {
+            // The ping would wait behind the transfer, which has its own timeout.
+            if self.is_transferring() {
+                return Ok(());
+            }
+            self.request(Body::Ping(Ping { padding: vec![0; len] }), timeout).await.map(drop)
         })
     }
 

@@ -167,8 +167,10 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
     // The leader moves no segment to a node with a worse fault than its owner's.
     let faults = |member: &Member| (member.cut_off, up.get(&member.id).is_some_and(|stats| stats.unfit));
     let own_faults = state.members().get(node).map(faults).unwrap_or_default();
+    let faulty = up.get(&cluster.node()).map_or(&[][..], |stats| &stats.faulty);
     let is_eligible = |member: &Member| {
         member.id != node
+            && !faulty.contains(&member.id.0)
             && faults(member) <= own_faults
             && member.draining == Draining::No
             && voters.contains(&member.id)
@@ -178,13 +180,13 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
         return Ok(());
     }
     Err(UserError::failed(format!("no node can take the segments of {}", name(cluster, node)))
-        .why("all other voters are down, draining or witnesses, cannot carry traffic, or are too distant for their fixed leases")
+        .why("all other voters are down, faulty, draining or witnesses, cannot carry traffic, or are too distant for their fixed leases")
         .hint("pontoon status   (shows which)")
         .hint("add a node:  pontoon token create, then pontoon join on it"))
 }
 
 /// If this node leads, transfers leadership to the reachable voter with the highest applied index, and to a witness
-/// only if no gateway is reachable. Returns the transfer target, which is not yet elected.
+/// or a suspect only if no other is reachable. Returns the transfer target, which is not yet elected.
 pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId> {
     let node = cluster.node();
     if cluster.status().role != Role::Leader {
@@ -196,8 +198,10 @@ pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId>
         *other != node && voters.contains(other) && !node_stats.isolated
     };
     let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
-    let (&transfer_target, _) = others
-        .max_by_key(|(other, node_stats)| (!state.members().is_witness(**other), node_stats.applied))?;
+    let suspects = responses.get(&node).map_or(&[][..], |own| &own.suspects);
+    let (&transfer_target, _) = others.max_by_key(|(other, node_stats)| {
+        (!suspects.contains(&other.0), !state.members().is_witness(**other), node_stats.applied)
+    })?;
     let requested = cluster.transfer_leader(transfer_target).await;
     requested
         .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer failed"))

@@ -18,6 +18,7 @@ use raft::Cluster;
 use raft::join::{Applicant, JoinError, JoinToken, RefusalKind};
 use raft::state::{Command, CreateToken, Member, NodeId, State, Suffrage};
 use raft::store::Peer;
+use raft::transport::LinkState;
 
 use super::timestamp;
 use crate::cluster::drain::owned;
@@ -26,6 +27,8 @@ use crate::cluster::stats::StatsRequest;
 use crate::commands::leave::lose_quorum_hint;
 use crate::commands::recover::with_majority_hints;
 use crate::daemon::{Daemon, open_error};
+use crate::failover::judgement::Symptoms;
+use crate::tasks::health::faults;
 
 /// Maximum lifetime of a token, which limits the exposure of a forgotten one.
 pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -154,6 +157,7 @@ impl Handle<call::JoinProgress> for Daemon {
             snapshot: cluster
                 .snapshot_progress()
                 .map(|it| api::SnapshotProgress { received_bytes: it.received, total_bytes: it.total }),
+            blocked: self.blocked_link(&cluster).filter(|_| !caught_up),
         })
     }
 }
@@ -280,6 +284,27 @@ impl Daemon {
                 .hint("start or remove the voters that are down, and repeat the command")
                 .hint(format!("pontoon members promote {name}   (to keep it)"))
         })
+    }
+
+    /// Describes the link that keeps this node from completing its join, if there is one.
+    fn blocked_link(&self, cluster: &Cluster) -> Option<String> {
+        let (me, state, raft) = (cluster.node(), cluster.state(), cluster.status());
+        if raft.leader.is_none() && raft.last_log.is_none() {
+            let address = self.config.advertise.first();
+            return Some(format!(
+                "the leader does not connect to TCP port {} of {}",
+                address.port(),
+                address.ip()
+            ));
+        }
+        // The probes begin only when the node has committed its start, for which it needs TCP to the leader.
+        let is_linked = |node: NodeId| {
+            self.peer_links.peers().borrow().get(&node).is_none_or(|it| it.state == LinkState::Up)
+        };
+        let unlinked =
+            raft.leader.filter(|leader| !is_linked(*leader)).map(|leader| (leader, Symptoms::TCP_OUT));
+        let (peer, symptoms) = self.peer_monitor.judgement().blocked.or(unlinked)?;
+        state.members().get(me).map(|_| faults::describe(&state, me, peer, symptoms))
     }
 
     fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {

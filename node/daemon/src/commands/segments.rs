@@ -73,6 +73,11 @@ impl Handle<call::MoveSegment> for Daemon {
                 .why("it is cut off or evacuated")
                 .hint(format!("pontoon status   (on {})", to.name)));
         }
+        if owner.node != to.id && self.peer_monitor.judgement().faulty.contains_key(&to.id) {
+            return Err(UserError::failed(format!("{} cannot serve segments", to.name))
+                .why("its disk or its links are faulty")
+                .hint("pontoon status"));
+        }
         if owner.node != to.id {
             let moved = migration::request_move(
                 &self.rpc,

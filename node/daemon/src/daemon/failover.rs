@@ -27,13 +27,15 @@ use crate::failover::checks::{self, CheckContext};
 use crate::failover::fencing::FenceTable;
 use crate::failover::hang::HangDetector;
 use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
+use crate::failover::judgement::{Symptoms, echo};
 use crate::failover::lease_length::CEILING_MS;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::failover::takeover::Takeovers;
-use crate::failover::{election, takeover, witness};
+use crate::failover::{election, leadership, takeover, witness};
 use crate::segment::NodeContext;
+use crate::tasks::health::faults;
 
 /// Interval between metric updates.
 const METRICS_INTERVAL: Duration = Duration::from_millis(250);
@@ -138,6 +140,12 @@ pub async fn start(
         settings: node.settings.clone(),
     };
     node.spawn("takeover", takeovers.run());
+    node.spawn(
+        "echo",
+        echo::run(cluster.clone(), peer_monitor.clone(), Duration::from_millis(timing.probe_ms)),
+    );
+    node.spawn("leadership", leadership::run(cluster.clone(), peer_monitor.clone()));
+    node.spawn("fault-health", faults::watch(cluster.clone(), peer_monitor.clone(), ctx.observe.clone()));
     node.spawn("election", election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()));
     node.spawn("links-watch", peer_monitor.clone().follow_links(links.peers()));
     node.spawn("detour", maintain_relay(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()));
@@ -181,20 +189,24 @@ async fn refresh_sessions(mesh: Mesh, links: Arc<dyn PeerLinks>) {
     }
 }
 
-/// Routes packets for a silent owner through the leader, which assigns segments only to nodes that it hears. In a
-/// partial partition, the holder of the service addresses may not reach every owner. A silent node is assumed to be
-/// unreachable. The detour uses one of a packet's two hops, so a migration in such a network may lose packets.
+/// Routes packets for an owner through the leader if that owner is silent, or if probes to it are lost. The leader leaves
+/// segments only with the nodes that it reaches. The detour uses one of a packet's two hops, so a migration in such a
+/// network may lose packets.
 ///
 /// It also enables the resending of relayed IKE messages when the cluster version allows it.
 async fn maintain_relay(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
     let mut changes = peer_monitor.subscribe();
     loop {
         let (me, state, leader) = (cluster.node(), cluster.state(), cluster.status().leader);
-        let is_heard = |node: NodeId| peer_monitor.state(node) == Some(PeerState::Alive);
+        let judgement = peer_monitor.judgement();
+        let is_reached = |node: NodeId| {
+            peer_monitor.state(node) == Some(PeerState::Alive)
+                && judgement.peers.get(&node).is_none_or(|symptoms| !symptoms.any(Symptoms::RELAY))
+        };
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
         let detour = Detour {
-            unreachable: others.filter(|node| !is_heard(*node)).collect(),
-            via: leader.filter(|leader| is_heard(*leader) && !state.members().is_witness(*leader)),
+            unreachable: others.filter(|node| !is_reached(*node)).collect(),
+            via: leader.filter(|leader| is_reached(*leader) && !state.members().is_witness(*leader)),
         };
         let interval = if detour.unreachable.is_empty() { DETOUR_IDLE_INTERVAL } else { DETOUR_INTERVAL };
         mesh.set_detour(detour);

@@ -24,7 +24,6 @@ use crate::cluster::mesh::MeshPort;
 use crate::cluster::time::ClusterClock;
 use crate::daemon::node::Node;
 use crate::daemon::{failover, witness};
-use crate::failover::liveness::Liveness;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
 use crate::failover::placement::{LeaderView, Plan};
@@ -263,7 +262,8 @@ async fn run_placement(
             continue;
         }
         let voters = cluster.status().voters;
-        let liveness = Liveness { failed_moves: scheduler.failed_moves(), ..peer_monitor.liveness(&cluster) };
+        let mut liveness = peer_monitor.liveness(&cluster);
+        liveness.failed_moves.extend(scheduler.failed_moves());
         let seen = LeaderView { voters: &voters, liveness: &liveness };
         let now = clock.utc();
         let inputs = Some((state.applied(), voters.clone(), liveness.clone()));

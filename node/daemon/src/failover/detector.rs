@@ -217,6 +217,11 @@ impl Detector {
         }
     }
 
+    /// Returns the peers that are not alive.
+    pub fn down(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter(|(_, peer)| peer.state != PeerState::Alive).map(|(&node, _)| node)
+    }
+
     /// Returns the `growth_ms` of a live peer.
     pub fn growth_ms(&self, node: NodeId) -> Option<u64> {
         self.nodes.get(&node).filter(|peer| peer.state == PeerState::Alive).map(|peer| peer.growth_ms)

@@ -6,6 +6,8 @@
 //!                      the next voter follows 15 ms and a round trip later, and so on; no gateway waits for a distant voter
 //! ```
 //!
+//! A leader counts as silent too if the `judgement` finds it faulty, and this node's link to it is one of those that fail.
+//!
 //! Without the confirmation, two nodes with a broken link between them would depose each other in turn. Before cluster
 //! version 5, only witnesses give it. Witnesses campaign after all gateways.
 //!
@@ -25,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
+use crate::failover::judgement::Symptoms;
 use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, PeerState};
 use crate::failover::monitor::PeerMonitor;
@@ -66,7 +69,7 @@ fn register_handler(cluster: Cluster, rpc: &Rpc, monitor: PeerMonitor, candidate
 
 async fn until_silent(monitor: PeerMonitor, node: NodeId) {
     let mut changes = monitor.subscribe();
-    while monitor.is_isolated() || monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
+    while monitor.is_isolated() || failure_of(&monitor, node).is_none() {
         // The sender lives as long as `monitor`.
         let _ = changes.changed().await;
     }
@@ -146,8 +149,17 @@ async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, monitor: &PeerMonitor, le
 fn dead_leader(cluster: &Cluster, monitor: &PeerMonitor) -> Option<(NodeId, PeerState)> {
     let status = cluster.status();
     let leader = status.leader.filter(|_| status.role == Role::Follower && !monitor.is_isolated())?;
-    let peer_state = monitor.state(leader)?;
-    (peer_state != PeerState::Alive).then_some((leader, peer_state))
+    Some((leader, failure_of(monitor, leader)?))
+}
+
+/// Returns the state of a leader that this node would replace.
+fn failure_of(monitor: &PeerMonitor, leader: NodeId) -> Option<PeerState> {
+    let judgement = monitor.judgement();
+    let is_cut = judgement.peers.get(&leader).is_some_and(|symptoms| symptoms.any(Symptoms::LINK));
+    match monitor.state(leader)? {
+        PeerState::Alive => (is_cut && judgement.faulty.contains_key(&leader)).then_some(PeerState::Silent),
+        state => Some(state),
+    }
 }
 
 /// Removes the voters that are much farther away than the nearest majority, and returns the longest round trip to the rest. A

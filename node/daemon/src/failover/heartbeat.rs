@@ -18,14 +18,15 @@ use ipsec::mutants::Mutant;
 use ipsec::types::{Incarnation, Millis};
 use node_config::Timing;
 use node_datapath::lease::{Lease, Renewals, Segments};
-use raft::state::{NodeId, State, VotersAt};
-use raft::{Cluster, WeakCluster};
+use raft::state::{Draining, NodeId, State, VotersAt};
+use raft::{Cluster, LogActivity, WeakCluster};
 
 use crate::cluster::mesh;
 use crate::failover::detector::PeerReport;
 use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
-use crate::failover::flapping::Flapping;
 use crate::failover::hang::{Condition, HangDetector};
+use crate::failover::hold_down::{self, HoldDown};
+use crate::failover::judgement::{Judge, Observations};
 use crate::failover::lease_length::LeaseLength;
 use crate::failover::monitor::{OwnStatus, PeerMonitor};
 use crate::failover::probe::Probe;
@@ -44,6 +45,7 @@ const RESPONSE_LEN: usize = 9;
 pub trait ClusterSource: Send {
     fn state(&self) -> Arc<State>;
     fn voters(&self) -> Voters;
+    fn log_activity(&self) -> LogActivity;
 }
 
 /// This node's effective voter configuration, committed or not.
@@ -81,6 +83,10 @@ impl ClusterSource for WeakCluster {
     fn voters(&self) -> Voters {
         self.upgrade().map(|cluster| voters(&cluster)).unwrap_or_default()
     }
+
+    fn log_activity(&self) -> LogActivity {
+        self.upgrade().map(|cluster| cluster.log_activity()).unwrap_or_default()
+    }
 }
 
 /// Returns the current voter configuration.
@@ -114,7 +120,8 @@ pub struct Heartbeat<G> {
     lapses: u64,
     /// This member's `deposed_at` when the lease was last extended.
     deposed_at: Option<u64>,
-    flapping: Flapping,
+    judge: Judge,
+    hold: HoldDown,
     condition: Condition,
     withdrawal: Withdrawal,
 }
@@ -149,6 +156,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             condition: Condition::Working,
             withdrawal: Withdrawal::new(parts.hangs.limit_ms()),
             length: LeaseLength::new(parts.timing),
+            judge: Judge::new(parts.me, parts.timing.probe_ms),
             source,
             parts,
             renewals: Renewals::default(),
@@ -161,7 +169,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             regained: None,
             lapses: 0,
             deposed_at: None,
-            flapping: Flapping::default(),
+            hold: HoldDown::default(),
         }
     }
 
@@ -187,8 +195,36 @@ impl<G: ClusterSource> Heartbeat<G> {
         now.since(since) > self.length.report().lease_ms || self.withdrawal.is_withdrawn()
     }
 
+    /// The first probes after a repeated takeover precede the lease, and so the start of the hold-down.
     fn declines_segments(&self, state: &State, now: Millis) -> bool {
-        state.has_adaptive_timing() && self.flapping.declines_segments(self.parts.lease.until(), now)
+        let lease_end = self.parts.lease.until();
+        let may_relapse = lease_end <= now && self.hold.is_relapse(lease_end);
+        state.has_adaptive_timing() && (self.hold.is_held(now) || may_relapse)
+    }
+
+    /// Judges the members, and holds this node down while it is taken out.
+    fn judge(&mut self, now: Millis, state: &State) {
+        let HeartbeatParts { me, monitor, lease, .. } = &self.parts;
+        let is_stopping = state.members().get(*me).is_none_or(|it| it.draining == Draining::UntilStart);
+        let judgement = self.judge.on_round(Observations {
+            members: state.members(),
+            voters: &self.voters.sets,
+            log: self.source.log_activity(),
+            echoes: &monitor.echoes(),
+            down: &monitor.down(),
+            is_available: !is_stopping && !self.is_isolated(now),
+            serves: lease.holds(now) && takeover::serves(state, *me),
+            growth_ms: self.length.report().growth_ms,
+        });
+        if judgement.is_taken_out {
+            self.hold.fail(now, now, hold_down::SHORTEST_MS);
+        }
+        monitor.set_judgement(judgement);
+    }
+
+    /// Returns whether this node and `peer` may relay packets to each other.
+    fn relays_to(&self, peer: NodeId, state: &State) -> bool {
+        ![self.parts.me, peer].into_iter().any(|node| state.members().is_witness(node))
     }
 
     /// Extends the lease as far as the acknowledgements allow.
@@ -216,7 +252,10 @@ impl<G: ClusterSource> Heartbeat<G> {
             return;
         }
         self.lapses += 1;
-        self.flapping.on_return(before, !has_kept_all, now);
+        // A single takeover holds the node down for no time.
+        if !has_kept_all || self.hold.is_held(before) {
+            self.hold.fail(before, now, 0);
+        }
         // A lapse is not logged while the process starts or stops without segments.
         if std::mem::take(&mut self.lapse_logged) || takeover::serves(&state, self.parts.me) {
             self.regained = Some((now.since(before), segments));
@@ -236,11 +275,12 @@ impl<G: ClusterSource> Heartbeat<G> {
             false
         });
         let declines_segments = self.declines_segments(state, now);
+        let is_taken_out = self.parts.monitor.judgement().is_taken_out;
         let status = OwnStatus {
             lease: lease.clone(),
             lapses: self.lapses,
             declines_segments,
-            flapping_ms: if declines_segments { self.flapping.wait_ms(now) } else { 0 },
+            flapping_ms: if declines_segments && !is_taken_out { self.hold.left_ms(now) } else { 0 },
             is_withdrawn: self.withdrawal.is_withdrawn(),
         };
         self.parts.monitor.record_round(is_isolated, status);
@@ -310,18 +350,39 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         if self.parts.lease.holds(now) {
             (self.parts.on_leased_round)();
         }
+        self.judge(now, &state);
     }
 
-    fn probe(&mut self, _: NodeId, now: Millis) -> Vec<u8> {
+    fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8> {
         let state = self.source.state();
         let claim = self.claim(&state);
         let (fenced, isolated) = (!self.fenced_by.is_empty(), self.is_isolated(now));
         let slow = self.condition != Condition::Working;
         let flapping = self.declines_segments(&state, now);
-        Probe { claim, sequence: self.sequence, fenced, isolated, restarts: true, slow, flapping }.encode()
+        let (sequence, report) = (self.sequence, self.judge.report_for(to));
+        Probe {
+            claim,
+            sequence,
+            fenced,
+            isolated,
+            restarts: true,
+            slow,
+            flapping,
+            takes_reports: true,
+            report,
+        }
+        .encode()
     }
 
-    fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>> {
+    fn wants_large_probes(&self, to: NodeId) -> bool {
+        self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
+    }
+
+    fn on_large_probe(&mut self, from: NodeId) {
+        self.judge.on_large_probe(from);
+    }
+
+    fn on_probe(&mut self, from: NodeId, path: usize, probe: &[u8], now: Millis) -> Option<Vec<u8>> {
         let probe = Probe::decode(probe)?;
         let state = self.source.state();
         let view = VoterView { members: state.members(), voters_at: self.voters.at };
@@ -343,6 +404,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.parts.monitor.update(|detector| detector.on_heartbeat(from, report));
         let mut response = probe.sequence.to_be_bytes().to_vec();
         response.push(status as u8);
+        self.judge.on_probe(from, path, probe, self.relays_to(from, &state), growth_ms);
         Some(response)
     }
 
@@ -358,6 +420,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
             self.parts.timing.lease_ms,
         );
         self.responses.record_ack(from, start);
+        self.judge.on_response(from);
         self.length.on_response(from, round.sent..now);
         if let Some(answered) = self.answered(now) {
             self.length.on_majority(answered, now);

@@ -14,11 +14,13 @@ pub struct Liveness {
     pub nodes: BTreeMap<NodeId, MemberStatus>,
     /// The gateways that lack a service address or steering mode of the cluster (`cluster::settings`).
     pub unfit: BTreeSet<NodeId>,
-    /// The nodes that wait before they get segments again (`flapping`).
+    /// The nodes that wait before they get segments again (`hold_down`).
     pub flapping: BTreeSet<NodeId>,
+    /// The nodes whose disk or links are worse than the others' (`judgement`).
+    pub suspects: BTreeSet<NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.
     pub pinned: BTreeSet<Segment>,
-    /// The owners and targets of recent planned moves that failed. The leader may reach two nodes that do not reach each other.
+    /// The owners and targets between which planned moves fail. The leader may reach two nodes that do not reach each other.
     pub failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -42,12 +44,13 @@ pub enum PeerState {
 }
 
 impl Liveness {
-    /// Returns whether the current incarnation of `node` is alive and at most `behind` entries behind this node's
-    /// state.
+    /// Returns whether the current incarnation of `node` is alive, not suspect, and at most `behind` entries behind
+    /// this node's state.
     pub fn is_available(&self, state: &State, node: NodeId, behind: u64) -> bool {
         let status = self.nodes.get(&node);
         status.is_some_and(|status| {
             status.state == PeerState::Alive
+                && !self.suspects.contains(&node)
                 && state.members().is_running(node, status.incarnation)
                 && status.applied.saturating_add(behind) >= state.applied()
         })

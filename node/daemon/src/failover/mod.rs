@@ -1,11 +1,12 @@
 //! Detects a failed node and moves its segments to others, without ever having two owners (I6).
 //!
 //! ```text
-//!   heartbeat ─> detector ─> monitor ─┬─> election                            the leader failed: elect one at once
-//!                                     └─> takeover ─> fencing ─> placement    an owner failed: fence it, then reassign
+//!   heartbeat ─┬─> detector ──┬─> monitor ─┬─> election, leadership                the leader failed: replace it
+//!              └─> judgement ─┘            └─> takeover ─> fencing ─> placement    an owner failed: fence it, reassign
 //! ```
 //!
-//! `probe` is the heartbeat's message. `lease_length` adapts the lease to the machine, and `flapping` delays a node's return.
+//! `detector` finds a node that is silent, within its lease. `judgement` finds one that works only in part.
+//! `probe` is the heartbeat's message. `lease_length` adapts the lease to the machine, and `hold_down` delays a node's return.
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 //! `checks` finds a live node that cannot carry traffic, and `stalled_moves` one that then keeps its segments.
@@ -18,9 +19,11 @@ pub mod checks;
 pub mod detector;
 pub mod election;
 pub mod fencing;
-pub mod flapping;
 pub mod hang;
 pub mod heartbeat;
+pub mod hold_down;
+pub mod judgement;
+pub mod leadership;
 pub mod lease_length;
 pub mod liveness;
 pub mod load;

@@ -1,4 +1,4 @@
-//! Shares the failure detector between threads, and notifies subscribers when a peer's state changes.
+//! Shares the failure detector and the judgement between threads, and notifies subscribers when a peer's state changes.
 //!
 //! ```text
 //!   mesh thread ── datagrams, heartbeats, poll ──┐                   ┌──> takeover (leader), election (followers)
@@ -7,7 +7,7 @@
 //!
 //! Readers get the copy of the last change or round. With a lock, a preempted reader would delay the probes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -15,13 +15,14 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
-use raft::state::NodeId;
+use raft::state::{NodeId, State};
 use raft::transport::{LinkState, Peers};
 use raft::{Cluster, Probes};
 use tokio::sync::watch;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::failover::detector::Detector;
+use crate::failover::judgement::{Judgement, Symptoms};
 use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 use crate::failover::reachability::{REPORT_AFTER, Reachability};
@@ -47,6 +48,9 @@ struct Inner {
     detector: Mutex<Detector>,
     published: ArcSwap<Detector>,
     own: ArcSwap<OwnStatus>,
+    judgement: ArcSwap<Judgement>,
+    /// The result of the last TCP probe to each member.
+    echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -81,8 +85,8 @@ impl PeerMonitor {
         self.0.pinned.send_replace(segments);
     }
 
-    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting, restarting or
-    /// declining segments.
+    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, a peer reconnecting, restarting or
+    /// declining segments, or the judgement.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.0.changes.subscribe()
     }
@@ -95,6 +99,9 @@ impl PeerMonitor {
         let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
         liveness.nodes.insert(me, here);
         liveness.flapping.extend(self.0.own.load().declines_segments.then_some(me));
+        let judgement = self.judgement();
+        liveness.suspects.clone_from(&judgement.suspects);
+        liveness.failed_moves.clone_from(&judgement.failed_links);
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
         liveness.pinned = self.0.pinned.borrow().clone();
         // Traffic stops while a provider moves the service addresses.
@@ -102,6 +109,56 @@ impl PeerMonitor {
             liveness.pinned.insert(Segment(0));
         }
         liveness
+    }
+
+    /// Returns the judgement of the last heartbeat round.
+    pub fn judgement(&self) -> Arc<Judgement> {
+        self.0.judgement.load_full()
+    }
+
+    /// Called by the mesh thread.
+    pub fn set_judgement(&self, judgement: Judgement) {
+        if **self.0.judgement.load() != judgement {
+            self.0.judgement.store(Arc::new(judgement));
+            self.0.changes.send_replace(());
+        }
+    }
+
+    /// Returns whether the leader should take over from `node` although it responds. If that would end the node's tunnels
+    /// or their connections, the node has time to recover while it may still carry them.
+    pub fn must_replace(&self, state: &State, node: NodeId) -> bool {
+        let has_bound_tunnels = || {
+            let mut owned = state.segments().owned_by(node).map(|(segment, _)| segment);
+            if state.members().has_own_addresses(node) {
+                state.sas().count(owned).ike > 0
+            } else {
+                owned.any(|segment| self.0.pinned.borrow().contains(&segment))
+            }
+        };
+        let fault = self.judgement().faulty.get(&node).copied();
+        fault.is_some_and(|it| {
+            it.is_due && (it.is_overdue || it.symptoms.any(Symptoms::UDP) || !has_bound_tunnels())
+        })
+    }
+
+    pub fn echoes(&self) -> Arc<BTreeMap<NodeId, Symptoms>> {
+        self.0.echoes.load_full()
+    }
+
+    /// Records the result of a TCP probe, or forgets a former member.
+    pub fn set_echo(&self, node: NodeId, result: Option<Symptoms>) {
+        if self.echoes().get(&node) != result.as_ref() {
+            self.0.echoes.rcu(|echoes| {
+                let others =
+                    echoes.iter().filter(|(other, _)| **other != node).map(|(other, it)| (*other, *it));
+                BTreeMap::from_iter(others.chain(result.map(|it| (node, it))))
+            });
+        }
+    }
+
+    /// Returns the peers that are not alive.
+    pub fn down(&self) -> BTreeSet<NodeId> {
+        self.detector().down().collect()
     }
 
     /// Returns a peer's state, or `None` for this node and for non-members.
@@ -162,9 +219,12 @@ impl PeerMonitor {
         self.0.isolated.load(Ordering::Relaxed)
     }
 
-    /// Returns whether all peers are alive and no node is fenced or isolated. Subscribers are notified when this ends.
+    /// Returns whether all peers are alive and no node is fenced, isolated or faulty. Subscribers are notified when this ends.
     pub fn is_healthy(&self) -> bool {
-        !self.is_fenced() && !self.is_isolated() && self.detector().is_healthy()
+        !self.is_fenced()
+            && !self.is_isolated()
+            && self.detector().is_healthy()
+            && self.judgement().faulty.is_empty()
     }
 
     /// Returns the number of heartbeat rounds so far, which shows that the mesh thread is running.
@@ -252,5 +312,15 @@ impl Probes for PeerMonitor {
 
     fn longest_round_trip(&self) -> Duration {
         Duration::from_millis(self.0.own.load().lease.round_trips.values().copied().max().unwrap_or(0))
+    }
+
+    fn is_working(&self, node: NodeId) -> bool {
+        // A node that is only isolated may need this change to get a lease.
+        let faults = Symptoms::OWN | Symptoms::BROKEN;
+        self.judgement().peers.get(&node).is_none_or(|symptoms| !symptoms.any(faults))
+    }
+
+    fn is_connected(&self) -> bool {
+        self.judgement().is_connected
     }
 }

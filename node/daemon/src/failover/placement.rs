@@ -120,8 +120,8 @@ fn wants_segments(member: &Member) -> bool {
 struct Nodes {
     /// Nodes that are running and not silent. A non-voter may still own segments from when it was a voter.
     alive: BTreeSet<NodeId>,
-    /// Live voting gateways that get a share of the segments. Flapping nodes without segments, then draining ones, unfit
-    /// ones, and those that are cut off are included only if no others remain.
+    /// Live voting gateways that get a share of the segments. Flapping nodes without segments, then draining ones, suspects
+    /// without segments, unfit ones, and those that are cut off are included only if no others remain.
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
@@ -134,9 +134,19 @@ impl Nodes {
         let alive: Vec<&Member> = state.members().iter().filter(is_alive).collect();
         let voters = || alive.iter().filter(|member| view.voters.contains(&member.id) && !member.witness);
         let rank = |member: &Member| {
-            let waits = view.liveness.flapping.contains(&member.id)
-                && state.segments().owned_by(member.id).next().is_none();
-            (member.cut_off, view.liveness.unfit.contains(&member.id), member.draining != Draining::No, waits)
+            // Such a node keeps the segments that it has until a takeover.
+            let is_without_segments = |among: &BTreeSet<NodeId>| {
+                among.contains(&member.id) && state.segments().owned_by(member.id).next().is_none()
+            };
+            let Liveness { unfit, suspects, flapping, .. } = view.liveness;
+            let is_draining = member.draining != Draining::No;
+            (
+                member.cut_off,
+                unfit.contains(&member.id),
+                is_without_segments(suspects),
+                is_draining,
+                is_without_segments(flapping),
+            )
         };
         let best = voters().map(|member| rank(member)).min();
         let eligible: BTreeSet<NodeId> =
@@ -147,10 +157,14 @@ impl Nodes {
         Nodes { alive, eligible, ready, failed_moves: view.liveness.failed_moves.clone() }
     }
 
-    /// Returns the ready nodes to which no move from `owner` has failed recently, or else all of them.
+    /// Returns the ready nodes to which moves from `owner` do not fail.
+    fn reachable_from(&self, owner: NodeId) -> impl Iterator<Item = NodeId> {
+        self.ready.iter().copied().filter(move |to| !self.failed_moves.contains(&(owner, *to)))
+    }
+
+    /// Returns the same, or else all ready nodes.
     fn targets_of(&self, owner: NodeId) -> BTreeSet<NodeId> {
-        let mut targets = self.ready.clone();
-        targets.retain(|to| !self.failed_moves.contains(&(owner, *to)));
+        let targets: BTreeSet<NodeId> = self.reachable_from(owner).collect();
         if targets.is_empty() { self.ready.clone() } else { targets }
     }
 }
@@ -273,7 +287,7 @@ impl Planner {
             if self.load.get(&owner).is_none_or(|load| *load <= quota[&owner]) {
                 continue;
             }
-            let short = nodes.ready.iter().copied().filter(|node| self.load[node] < quota[node]);
+            let short = nodes.reachable_from(owner).filter(|node| self.load[node] < quota[node]);
             // On a tie, prefer the standby, which has the segment's mirrored state.
             let standby = self.entries[at].grant.standby;
             let to = short.max_by_key(|node| {

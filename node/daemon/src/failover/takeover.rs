@@ -1,4 +1,4 @@
-//! Takeover, run by the leader: reassigns a silent owner's segments without ever allowing two owners.
+//! Takeover, run by the leader: reassigns a silent or faulty owner's segments without ever allowing two owners.
 //!
 //! ```text
 //!   silent ──> fence grants from a majority ──> any remaining lease has expired ──> Assign ──> new owners serve
@@ -101,6 +101,8 @@ enum Reason {
     SilentAtElection,
     /// The owner responds, but see `stalled_moves`.
     Stalled,
+    /// The owner responds, but see `judgement`.
+    Faulty,
 }
 
 /// A fence grant as the leader records it.
@@ -158,27 +160,23 @@ impl Takeovers {
             resign_at = None;
             let state = self.cluster.state();
             let reason = if has_led { Reason::Silent } else { Reason::SilentAtElection };
-            for node in self
-                .dead_owners(&state)
-                .into_iter()
-                .filter(|&node| in_progress.insert(node))
-                .collect::<Vec<_>>()
-            {
+            let silent = self.dead_owners(&state).into_iter().map(|node| (node, reason));
+            let stalled = self.with_view(|view| {
+                stalled.poll(&state, view, SystemClock.now(), self.settings.longest_lease_ms())
+            });
+            let stalled = stalled.into_iter().map(|node| (node, Reason::Stalled));
+            let faulty = self.faulty_owners(&state).into_iter().map(|node| (node, Reason::Faulty));
+            for (node, reason) in silent.chain(stalled).chain(faulty) {
+                if !in_progress.insert(node) {
+                    continue;
+                }
+                if reason == Reason::Stalled {
+                    tracing::warn!(%node, "the planned move from a node that is cut off has stalled: fencing it");
+                }
                 let takeovers = self.clone();
                 tasks.spawn_boxed(attempt(node, async move {
                     takeovers.take_over(node, reason, voters_since).await
                 }));
-            }
-            for node in self.with_view(|view| {
-                stalled.poll(&state, view, SystemClock.now(), self.settings.longest_lease_ms())
-            }) {
-                if in_progress.insert(node) {
-                    tracing::warn!(%node, "the planned move from a node that is cut off has stalled: fencing it");
-                    let takeovers = self.clone();
-                    tasks.spawn_boxed(attempt(node, async move {
-                        takeovers.take_over(node, Reason::Stalled, voters_since).await
-                    }));
-                }
             }
             // Include this node: the previous leader may have fenced it.
             let here = self.monitor.is_fenced().then(|| self.cluster.node());
@@ -198,6 +196,15 @@ impl Takeovers {
                 && serves(state, node)
         };
         state.members().iter().map(|member| member.id).filter(|&node| is_silent(node)).collect()
+    }
+
+    /// Returns the nodes that respond, but must lose their segments.
+    fn faulty_owners(&self, state: &State) -> Vec<NodeId> {
+        let faulty = self.monitor.judgement().faulty.keys().copied().collect::<Vec<_>>();
+        faulty
+            .into_iter()
+            .filter(|node| serves(state, *node) && self.monitor.must_replace(state, *node))
+            .collect()
     }
 
     /// Takes over the segments of `node`, unless it responds again or this node loses leadership.
@@ -245,6 +252,10 @@ impl Takeovers {
                 _ if lost => return None,
                 _ if reason == Reason::Stalled
                     && self.with_view(|view| may_fence(&self.cluster.state(), view, target.node)) => {}
+                // A symptom that flickers does not undo the fence.
+                Some(PeerState::Alive)
+                    if reason == Reason::Faulty
+                        && self.monitor.judgement().faulty.contains_key(&target.node) => {}
                 None | Some(PeerState::Alive) => return None,
                 Some(PeerState::Gone) => return Some(FenceEvidence::default()),
                 Some(PeerState::Silent) => {}
@@ -348,12 +359,19 @@ impl Takeovers {
     fn planned_takeovers(&self, state: &State, from: NodeId, reason: Reason) -> Vec<SegmentMove> {
         let voters = self.cluster.status().voters;
         let mut liveness = self.monitor.liveness(&self.cluster);
-        if reason == Reason::Stalled {
+        let responds = matches!(reason, Reason::Stalled | Reason::Faulty);
+        if responds {
             liveness.nodes.remove(&from);
         }
         let leader_view = LeaderView { voters: &voters, liveness: &liveness };
         let plan = placement::plan(state, leader_view, self.cluster_clock.utc());
-        plan.takeovers.into_iter().filter(|shift| shift.from == from).collect()
+        // A node that still does part of its work is replaced only by better ones.
+        let is_better = |to: NodeId| {
+            let is_cut_off = state.members().get(to).is_none_or(|member| member.cut_off);
+            !is_cut_off && !liveness.unfit.contains(&to) && !liveness.suspects.contains(&to)
+        };
+        let is_wanted = |shift: &SegmentMove| reason != Reason::Faulty || is_better(shift.to);
+        plan.takeovers.into_iter().filter(|shift| shift.from == from && is_wanted(shift)).collect()
     }
 
     /// Unfences a live node that some voter has fenced.

@@ -51,6 +51,9 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
             figures.enforced_revision = Some(gateway.load().revision);
             figures.config_problem = gateway.problem();
             figures.unfit = peer_monitor.liveness(&cluster).unfit.contains(&cluster.node());
+            let judgement = peer_monitor.judgement();
+            figures.faulty = judgement.faulty.keys().map(|node| node.0).collect();
+            figures.suspects = judgement.suspects.iter().map(|node| node.0).collect();
             let reachability = peer_monitor.reachability();
             figures.unlinked = reachability.unlinked().iter().map(|node| node.0).collect();
             figures.unheard = peer_monitor.unheard().iter().map(|node| node.0).collect();

@@ -1,7 +1,9 @@
 //! Golden files for the wire format: one for each message and each kind of response.
 
 use super::super::frame::{self, GREETING_LEN_MAX};
-use super::super::message::{Body, Empty, Frame, Hello, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome};
+use super::super::message::{
+    Body, Empty, Frame, Hello, Ping, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome,
+};
 use super::super::{
     Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
     Transferred,
@@ -93,7 +95,7 @@ fn others() -> Vec<(&'static str, Body)> {
         ("hello", Body::Hello(hello())),
         ("welcome", Body::Welcome(Welcome { version: 1 })),
         ("refused", Body::Refused("why".into())),
-        ("ping", Body::Ping(Empty {})),
+        ("ping", Body::Ping(Ping::default())),
         ("pong", Body::Pong(Empty {})),
         ("failed", Body::Failed("why".into())),
         ("ask", Body::RpcRequest(vec![1, 2, 3])),

@@ -6,7 +6,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::super::frame::{self, GREETING_LEN_MAX};
-use super::super::message::{Body, Empty, Frame, Hello, Welcome};
+use super::super::message::{Body, Frame, Hello, Ping, Welcome};
 use super::super::tls::{ALPN_MEMBER, EXPORTER_LABEL, VERSION};
 use super::super::{Lane, Session};
 use super::*;
@@ -49,7 +49,7 @@ async fn counted(links: &TlsLinks, reason: LinkRefusal, holds: impl Fn(u64) -> b
 
 /// Returns whether an admitted connection still responds to pings.
 pub(super) async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
-    let ping = frame::encode(Frame::new(1, Body::Ping(Empty {})), GREETING_LEN_MAX).unwrap();
+    let ping = frame::encode(Frame::new(1, Body::Ping(Ping::default())), GREETING_LEN_MAX).unwrap();
     stream.write_all(ping.as_bytes()).await.is_ok()
         && matches!(frame::read(stream, GREETING_LEN_MAX).await, Ok((_, Body::Pong(_))))
 }

@@ -2,7 +2,7 @@
 //!
 //! Each heartbeat goes to all addresses, and its response returns on the same path. A path is judged only by rounds in
 //! which the peer responded on some path, so a slow, stopped or dead peer causes no switch. All other datagrams use the
-//! *current* path.
+//! *current* path. Large probes are judged in the same way, in rounds of their own.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,6 +32,9 @@ struct Path {
     responded: bool,
     /// Consecutive rounds without a response.
     missed: u64,
+    /// The same two for large probes.
+    large_responded: bool,
+    large_missed: u64,
     /// Rounds since the path was last not `Up`.
     good: u64,
 }
@@ -44,6 +47,8 @@ impl PathSelector {
             state: PathState::Up,
             responded: false,
             missed: 0,
+            large_responded: false,
+            large_missed: 0,
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
@@ -63,13 +68,35 @@ impl PathSelector {
         self.paths.iter_mut().filter(|path| path.address == from).for_each(|path| path.responded = true);
     }
 
+    pub fn on_large_response(&mut self, from: SocketAddr) {
+        self.paths
+            .iter_mut()
+            .filter(|path| path.address == from)
+            .for_each(|path| path.large_responded = true);
+    }
+
+    /// Evaluates the responses to the last large probes.
+    pub fn end_large_round(&mut self) {
+        if self.paths.iter().any(|path| path.large_responded) {
+            for path in &mut self.paths {
+                path.large_missed =
+                    if std::mem::take(&mut path.large_responded) { 0 } else { path.large_missed + 1 };
+            }
+        }
+    }
+
     /// Ends a round and chooses the current path. Calls `on_change` for each path whose state changes, with the old and
     /// the new state.
     pub fn end_round(&mut self, mut on_change: impl FnMut(SocketAddr, PathState, PathState)) {
-        let Some(responding) = self.paths.iter().position(|path| path.responded) else { return };
+        let responding = self.paths.iter().enumerate().filter(|(_, path)| path.responded);
+        let best = responding.min_by_key(|(_, path)| path.large_missed >= SUSPECT_ROUNDS);
+        let Some((responding, best)) = best else { return };
+        // A path without large frames is better than none.
+        let needs_large = best.large_missed < SUSPECT_ROUNDS;
         for path in &mut self.paths {
             path.missed = if std::mem::take(&mut path.responded) { 0 } else { path.missed + 1 };
             let state = match path.missed {
+                _ if needs_large && path.large_missed >= SUSPECT_ROUNDS => PathState::Down,
                 ..SUSPECT_ROUNDS => PathState::Up,
                 missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
                 _ => PathState::Down,
@@ -137,6 +164,25 @@ mod tests {
             let expected: Vec<_> = addresses.into_iter().zip(states).collect();
             assert_eq!((selector.states(), selector.current()), (expected.clone(), current), "{what}");
             assert_eq!(reported, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn path_without_large_frames_is_left_unless_no_other_responds() {
+        let addresses: [SocketAddr; 2] = [1, 2].map(|net| ([10, net, 0, 1], 7400).into());
+        let mut selector = PathSelector::new(&addresses, 100);
+        for (what, small, large, current) in [
+            ("no path carries large frames", &[0, 1][..], &[][..], 0),
+            ("only the second does", &[0, 1], &[1], 1),
+            ("the second fails", &[0], &[], 0),
+        ] {
+            for _ in 0..10 {
+                large.iter().for_each(|&path: &usize| selector.on_large_response(addresses[path]));
+                selector.end_large_round();
+                small.iter().for_each(|&path: &usize| selector.on_response(addresses[path]));
+                selector.end_round(|_, _, _| {});
+            }
+            assert_eq!(selector.current(), current, "{what}");
         }
     }
 

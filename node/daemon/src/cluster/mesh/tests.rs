@@ -89,7 +89,7 @@ impl HeartbeatHandler for Echo {
         to.0.to_be_bytes().to_vec()
     }
 
-    fn on_probe(&mut self, _: NodeId, probe: &[u8], _: Millis) -> Option<Vec<u8>> {
+    fn on_probe(&mut self, _: NodeId, _: usize, probe: &[u8], _: Millis) -> Option<Vec<u8>> {
         Some(probe.to_vec())
     }
 

@@ -5,6 +5,9 @@
 //!
 //! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
 //! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
+//!
+//! Now and then it sends a probe of the size of a bundle's datagrams on each path. A node with several paths returns it, so
+//! that `paths` can leave one with a wrong MTU.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -20,7 +23,7 @@ use node_io::{Outside, Poller, RecvBatch, Route, SendBatch, UdpSocket, socket};
 use raft::state::NodeId;
 use raft::transport::PathState;
 
-use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
+use super::frame::{HEADROOM, Incoming, Kind, OVERHEAD, TAILROOM, session_of};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
 use super::relay::slot;
@@ -47,6 +50,17 @@ const SOCKET: u32 = 0;
 const OFFER: &[u8] = b"B?";
 const ACCEPT: &[u8] = b"B!";
 
+/// The first octets of a large probe: one that needs no response, one that does, and that response. Zeros follow.
+const LARGE: &[u8] = b"L.";
+const LARGE_REQUEST: &[u8] = b"L?";
+const LARGE_RESPONSE: &[u8] = b"L!";
+
+/// The rounds between two large probes.
+const LARGE_ROUNDS: u64 = 16;
+
+/// The size of a large probe if the route's MTU is not known: what every IPv6 path carries.
+const LARGE_LEN_DEFAULT: usize = 1_232;
+
 const OFFER_INTERVAL_MS: u64 = 250;
 
 /// The time for which an acceptance is valid.
@@ -64,10 +78,17 @@ pub trait HeartbeatHandler: Send {
     /// Returns the probe to send to `to`.
     fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8>;
 
-    /// Returns the response to a probe, or `None` if the probe is malformed.
-    fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
+    /// Returns the response to a probe, or `None` if the probe is malformed. `path` tells the copies of a probe apart.
+    fn on_probe(&mut self, from: NodeId, path: usize, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
 
     fn on_response(&mut self, from: NodeId, answer: &[u8], now: Millis);
+
+    /// Returns whether `to` understands large probes, and needs them.
+    fn wants_large_probes(&self, _to: NodeId) -> bool {
+        false
+    }
+
+    fn on_large_probe(&mut self, _from: NodeId) {}
 
     /// Records that a valid frame of any kind arrived from `from`.
     fn on_frame(&mut self, from: NodeId, now: Millis);
@@ -107,6 +128,7 @@ pub struct MeshLoop {
     frames: [Vec<Frame>; Kind::ALL.len()],
     next_round: Millis,
     next_offer: Millis,
+    rounds: u64,
 }
 
 /// The mesh thread's sockets on one local address.
@@ -143,6 +165,7 @@ impl MeshLoop {
             frames: Default::default(),
             next_round: SystemClock.now(),
             next_offer: Millis(0),
+            rounds: 0,
         }
     }
 
@@ -286,6 +309,10 @@ impl MeshLoop {
             }
         }
         self.flush();
+        self.rounds += 1;
+        if self.rounds.is_multiple_of(LARGE_ROUNDS) {
+            peers.iter().for_each(|(&node, peer)| self.send_large_probes(node, peer));
+        }
         self.resend(now, &peers);
         // After the probes, because it may log.
         peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
@@ -300,6 +327,22 @@ impl MeshLoop {
             for Endpoint { offers, sending, .. } in &mut self.endpoints {
                 offers.iter_mut().for_each(|socket| _ = socket.send(sending));
             }
+        }
+    }
+
+    fn send_large_probes(&mut self, node: NodeId, peer: &Peer) {
+        if !self.heartbeat.wants_large_probes(node) {
+            return;
+        }
+        let tag = if peer.addresses.len() > 1 { LARGE_REQUEST } else { LARGE };
+        self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_large_round);
+        for path in (0..peer.addresses.len()).filter_map(|index| peer.path_at(index)) {
+            let local = self.endpoints[path.source].local;
+            let len = self.takes_bundles().then(|| bundle_len(local, path.address).ok()).flatten();
+            let probe = padded(tag, len.unwrap_or(LARGE_LEN_DEFAULT) - OVERHEAD);
+            self.seal(node, Some(path), Kind::Answer, &probe);
+            // Segmentation offload would join it with the next datagram, which would then share its fate.
+            self.flush();
         }
     }
 
@@ -346,7 +389,7 @@ impl MeshLoop {
         let peers = self.shared.peers.load_full();
         let now = SystemClock.now();
         let (datagrams, arena) = self.received.parts();
-        let mut answers = Vec::new();
+        let (mut answers, mut large_answers) = (Vec::new(), Vec::new());
         let mut has_valid = false;
         for datagram in datagrams {
             let range = datagram.range();
@@ -360,9 +403,12 @@ impl MeshLoop {
             };
             let text = range.start + text.start..range.start + text.end;
             has_valid = true;
+            let addresses = peers.get(&from).map_or(&[][..], |peer| &peer.addresses);
+            let path =
+                addresses.iter().position(|address| *address == datagram.peer).unwrap_or(0).max(source);
             self.heartbeat.on_frame(from, now);
             match kind {
-                Kind::Probe => match self.heartbeat.on_probe(from, &arena[text], now) {
+                Kind::Probe => match self.heartbeat.on_probe(from, path, &arena[text], now) {
                     Some(answer) => answers.push((from, datagram.peer, answer)),
                     None => self.shared.count(MeshDrop::Malformed, 1),
                 },
@@ -375,6 +421,16 @@ impl MeshLoop {
                         && let Ok(len) = bundle_len(self.endpoints[path.source].local, path.address)
                     {
                         peer.allow_bundles(len, now.after(ACCEPTED_MS));
+                    }
+                }
+                Kind::Answer if let Some(tag) = large_tag(&arena[text.clone()]) => {
+                    self.heartbeat.on_large_probe(from);
+                    if tag == LARGE_REQUEST {
+                        large_answers.push((from, datagram.peer, padded(LARGE_RESPONSE, text.len())));
+                    } else if let Some(selector) =
+                        self.selectors.get_mut(&from).filter(|_| tag == LARGE_RESPONSE)
+                    {
+                        selector.on_large_response(datagram.peer);
                     }
                 }
                 Kind::Answer if let Some(id) = resend::acknowledged(&arena[text.clone()]) => {
@@ -393,7 +449,8 @@ impl MeshLoop {
                 _ => self.frames[kind as usize].push(Frame { from, text }),
             }
         }
-        for (to, address, answer) in answers {
+        // A large answer follows the small ones, so that offload does not append one of those to it.
+        for (to, address, answer) in answers.into_iter().chain(large_answers) {
             let Some(peer) = peers.get(&to) else { continue };
             // Answer on the path of the request. Its source is not authenticated, so it must be a known address.
             let is_known = peer.addresses.contains(&address);
@@ -459,6 +516,18 @@ impl std::fmt::Debug for MeshLoop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "MeshLoop(every {} ms)", self.probe_ms)
     }
+}
+
+fn padded(tag: &[u8], len: usize) -> Vec<u8> {
+    let mut probe = tag.to_vec();
+    probe.resize(len, 0);
+    probe
+}
+
+/// Returns the tag of a large probe. No other answer is as long.
+fn large_tag(answer: &[u8]) -> Option<&'static [u8]> {
+    let is_large = answer.len() >= MTU_MIN / 2;
+    [LARGE, LARGE_REQUEST, LARGE_RESPONSE].into_iter().find(|tag| is_large && answer.starts_with(tag))
 }
 
 /// Returns the largest UDP payload that reaches `to` from `from` without fragmentation.

@@ -38,6 +38,8 @@ pub enum Lag {
     Starting,
     /// The leader has no link to it.
     Unreachable,
+    /// Its disk or its links are worse than the others' (`failover::judgement`).
+    Faulty,
 }
 
 /// Remembers each member's target between observations. Clones share their state.
@@ -113,6 +115,7 @@ impl ReplicationMonitor {
         let committed = stats.values().filter_map(|it| it.committed).fold(known, u64::max);
         history.committed = committed;
         let unlinked = leader.map_or(&[][..], |leader| &leader.unlinked);
+        let faulty = leader.map_or(&[][..], |leader| &leader.faulty);
         let leader = leader.and_then(|leader| leader.replica.as_ref());
         let head = Position { logged: leader.map_or(committed, |it| it.last_log), applied: committed };
 
@@ -134,6 +137,7 @@ impl ReplicationMonitor {
                 None if target.lagging => Some(Lag::Behind(position.behind(head))),
                 None if replica.is_some_and(|it| it.unverified) => Some(Lag::Unverified),
                 None if replica.is_some_and(|it| it.starting) => Some(Lag::Starting),
+                None if faulty.contains(&node.0) => Some(Lag::Faulty),
                 None => unlinked.contains(&node.0).then_some(Lag::Unreachable),
             };
             lagging.extend(lag.map(|lag| (node, lag)));
@@ -175,6 +179,7 @@ impl fmt::Display for Lag {
             }
             Lag::Unverified => f.write_str("has an unverified log"),
             Lag::Unreachable => f.write_str("is unreachable for the leader"),
+            Lag::Faulty => f.write_str("has a faulty disk or link"),
             Lag::Starting => f.write_str("has not finished starting"),
         }
     }

@@ -9,7 +9,6 @@
 
 mod compare;
 mod congestion;
-mod hold_down;
 mod memory;
 mod probes;
 mod side;

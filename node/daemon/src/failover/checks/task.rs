@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use ipsec::types::Incarnation;
+use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
 use raft::Cluster;
 use raft::state::{Member, NodeId, State};
@@ -15,11 +16,11 @@ use tokio::sync::watch;
 
 use super::Network;
 use super::compare::Results;
-use super::hold_down::HoldDown;
 use super::memory::Memory;
 use super::side::Side;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
+use crate::failover::hold_down::{self, HoldDown};
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{self, LeaderView};
@@ -38,6 +39,8 @@ const ADDRESS_ROUNDS: u64 = 5;
 const ALARM_ROUNDS: u64 = 10;
 /// Rounds for which a node waits for one with a lower ID that is also worse than the others.
 const TURN_ROUNDS: u64 = 5;
+/// The time without the fault after which a node that is needed ends its hold-down.
+const NEEDED_AFTER_MS: u64 = 1_000;
 
 /// The handles that the checks use.
 #[derive(Debug)]
@@ -56,7 +59,7 @@ pub struct CheckContext {
 pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output = ()> + Send {
     let (memory, mut hold) = (Memory::read(&ctx.data_dir), HoldDown::default());
     if memory.evacuated {
-        hold.fail();
+        hold.fail(SystemClock.now(), SystemClock.now(), hold_down::SHORTEST_MS);
     }
     ctx.evacuated.send_replace(memory.evacuated);
     let interval = ROUND_MIN.max(Duration::from_millis(ctx.lease_ms));
@@ -128,6 +131,15 @@ struct Checks {
 }
 
 impl Checks {
+    fn is_held(&self) -> bool {
+        self.hold.is_held(SystemClock.now())
+    }
+
+    fn fail(&mut self) {
+        let now = SystemClock.now();
+        self.hold.fail(now, now, hold_down::SHORTEST_MS);
+    }
+
     async fn round(&mut self) {
         self.round += 1;
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
@@ -141,26 +153,27 @@ impl Checks {
         }
         let problems: Vec<String> =
             own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
-        let must_compare = !problems.is_empty() || self.hold.is_held();
+        let must_compare = !problems.is_empty() || self.is_held();
         let is_due = |node| !self.addresses.contains_key(node) && self.round.is_multiple_of(ADDRESS_ROUNDS);
         let asked: Vec<&Member> =
             others.iter().copied().filter(|it| must_compare || is_due(&it.id)).collect();
         let mut results = self.gather(&asked).await;
         results.0.insert(me, own);
-        if !must_compare {
-            self.hold.pass(false);
-        } else if self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated() {
+        let can_compare = self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated();
+        if must_compare && can_compare {
             self.decide(&results, &others);
+        } else if self.is_held() {
+            self.fail();
         }
         self.publish(problems);
     }
 
     fn check(&mut self, others: &[&Member]) -> Vec<CheckResult> {
-        let mut report = CheckReport::default();
+        let (mut report, is_held) = (CheckReport::default(), self.is_held());
         for (at, (side, proven)) in self.sides.iter_mut().zip(&mut self.memory.sides).enumerate() {
             let nodes = others.iter().filter_map(|it| Some((it.id, self.addresses.get(&it.id)?.1[at]?)));
             report.results.extend(side.probe(&*self.network, at, nodes, proven));
-            report.results.extend(side.check_routes(at, proven, self.hold.is_held()));
+            report.results.extend(side.check_routes(at, proven, is_held));
             report.addresses.push(side.own_address().map(|ip| ip.to_string()).unwrap_or_default());
         }
         self.report.send_replace((Instant::now(), report.clone()));
@@ -193,11 +206,15 @@ impl Checks {
             true => serves(&state, other.id),
             false => other.id < me && results.is_worse(other.id) && self.waited <= TURN_ROUNDS,
         };
-        let has_fault = match self.hold.is_held() {
+        let has_fault = match self.is_held() {
             true => results.is_still_failing(me),
             false => self.waited > 0 && !is_needed && !others.iter().any(|other| goes_first(other)),
         };
-        if has_fault { self.hold.fail() } else { self.hold.pass(is_needed) }
+        if has_fault {
+            self.fail();
+        } else if is_needed {
+            self.hold.shorten(NEEDED_AFTER_MS, SystemClock.now());
+        }
     }
 
     /// Returns the other nodes that accept segments.
@@ -211,7 +228,7 @@ impl Checks {
     }
 
     fn publish(&mut self, problems: Vec<String>) {
-        let (observe, is_held) = (&self.ctx.observe, self.hold.is_held());
+        let (observe, is_held) = (&self.ctx.observe, self.is_held());
         if !problems.is_empty() {
             observe.raise(HealthCode::CheckFailed, node_api::text::findings(&problems));
             self.alarm_until = self.round + ALARM_ROUNDS;
@@ -224,7 +241,7 @@ impl Checks {
         let must_serve =
             || self.replacements().is_empty() && serves(&self.ctx.cluster.state(), self.ctx.cluster.node());
         observe.check(HealthCode::Evacuated, is_held && !must_serve(), || {
-            let left = (self.interval * self.hold.rounds_left()).as_secs_f32().ceil();
+            let left = self.hold.left_ms(SystemClock.now()).div_ceil(1_000);
             match problems.is_empty() {
                 true => format!("this node failed network checks, and takes segments again in {left} s"),
                 false => format!(

@@ -21,6 +21,10 @@ impl ClusterSource for FixedSource {
         self.0.clone()
     }
 
+    fn log_activity(&self) -> LogActivity {
+        LogActivity::default()
+    }
+
     fn voters(&self) -> Voters {
         Voters {
             sets: vec![(1..=3).map(NodeId).collect::<BTreeSet<_>>()],

@@ -34,8 +34,8 @@ impl Planner {
         order.sort_unstable();
         for (tunnels, _, Reverse(at)) in order {
             let Some(owner) = self.entries[at].owner else { continue };
-            let short = nodes.ready.iter().copied().filter(|node| self.load[node] < quota[node]);
-            let Some(to) = short.min_by_key(|node| self.load[node]) else { return };
+            let short = nodes.reachable_from(owner).filter(|node| self.load[node] < quota[node]);
+            let Some(to) = short.min_by_key(|node| self.load[node]) else { continue };
             let may_move = tunnels == 0 || self.load[&to] < SEGMENTS_MIN;
             if may_move && self.load.get(&owner).is_some_and(|load| *load > quota[&owner]) {
                 self.put(at, to, MoveReason::Planned, Cause::Rebalanced);

@@ -81,5 +81,5 @@ fn describe_growth(member: &Member, lease: &LeaseStats) -> Option<String> {
 fn describe_wait(member: &Member, lease: &LeaseStats) -> Option<String> {
     let left_s = lease.flapping_ms.div_ceil(1_000);
     (left_s > 0)
-        .then(|| format!("{} has failed repeatedly, and declines segments for {left_s} s", member.name))
+        .then(|| format!("{} has recovered from a fault, and declines segments for {left_s} s", member.name))
 }

@@ -3,6 +3,7 @@
 mod certificates;
 pub mod connections;
 mod disk;
+pub mod faults;
 pub mod firewall;
 mod lease;
 mod load;

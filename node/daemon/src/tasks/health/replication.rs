@@ -67,7 +67,7 @@ fn check_this_node(observe: &Observe, overview: &Overview) {
     let newest = overview.stats.values().map(|stats| stats.applied).max().unwrap_or(0);
     let behind = newest.saturating_sub(overview.state.applied());
     let lag = match overview.lagging.get(&overview.raft.node) {
-        Some(Lag::Unverified | Lag::Starting | Lag::Unreachable) | None => {
+        Some(Lag::Unverified | Lag::Starting | Lag::Unreachable | Lag::Faulty) | None => {
             (behind > LAG_ENTRIES_MAX).then_some(Lag::Behind(behind))
         }
         Some(lag) => Some(*lag),

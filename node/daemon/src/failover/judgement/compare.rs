@@ -1,0 +1,116 @@
+//! Decides from the nodes' reports which node should lead, and which nodes cannot serve under it.
+//!
+//! ```text
+//!        A ─── B        A gateway needs only its link to the leader: the log comes from there, and packets
+//!         \   /         for a peer that it does not reach take a detour through it. If the link between A
+//!           C           and C fails, B should lead. If both links of A fail, A is at fault, even if it leads.
+//! ```
+//!
+//! The *followers* of a node are those without a symptom in its report. A node can lead if it has a majority with them, and
+//! the one whose followers have the most gateways should. Without such a node the fault is shared, and no node is blamed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft::state::{Draining, Member, Members, NodeId};
+
+use super::Symptoms;
+use crate::proto::NodeReport;
+
+/// The symptoms that count against a follower, and those that count against a voter of the majority. If the links of no
+/// majority are flawless, the nodes are compared by their severe symptoms, so that a poor network does not hide a stalled disk.
+const STANDARDS: [(Symptoms, Symptoms); 2] =
+    [(Symptoms::FAULTS, Symptoms::ALL), (Symptoms::SEVERE, Symptoms::SEVERE)];
+
+/// What one node knows of the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Evidence<'a> {
+    /// The recent reports, including this node's.
+    pub reports: &'a BTreeMap<NodeId, &'a NodeReport>,
+    pub leader: Option<NodeId>,
+    pub members: &'a Members,
+    pub voters: &'a [BTreeSet<NodeId>],
+    /// The nodes that did not become the leader when they should have.
+    pub passed_over: &'a BTreeMap<NodeId, u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Comparison {
+    /// The node that should lead.
+    pub best: NodeId,
+    /// It leads, or the leader can transfer its log to it.
+    pub is_in_reach: bool,
+    /// The members that are not its followers, with what it reports of them.
+    pub accused: BTreeMap<NodeId, Symptoms>,
+    /// The symptoms that count as faults.
+    pub standard: Symptoms,
+}
+
+impl Evidence<'_> {
+    /// Returns `None` if no node could lead a working majority.
+    pub fn compare(self) -> Option<Comparison> {
+        STANDARDS.into_iter().find_map(|(standard, for_majority)| {
+            let candidates = self.voters.iter().flatten().copied();
+            let candidates = candidates.filter(|node| self.can_lead(*node, for_majority));
+            // Each transfer goes to a strictly better node, so the leadership does not circle.
+            let is_in_reach = |node| {
+                self.leader.is_none_or(|leader| !self.of(leader, node).any(standard) || leader == node)
+            };
+            let best = candidates.max_by_key(|&node| {
+                (is_in_reach(node), self.capacity(node, standard), Some(node) == self.leader, Reverse(node))
+            })?;
+            let others = self.members.iter().map(|member| member.id).filter(|node| *node != best);
+            let mut accused: BTreeMap<NodeId, Symptoms> =
+                others.map(|node| (node, self.of(best, node).only(standard))).collect();
+            let has_replacement = self.capacity(best, standard) > 0;
+            accused.retain(|_, symptoms| has_replacement && *symptoms != Symptoms::NONE);
+            Some(Comparison { best, is_in_reach: is_in_reach(best), accused, standard })
+        })
+    }
+
+    /// Returns what `observer` finds wrong with `peer`. Without its report, the other end of the link tells.
+    pub fn of(self, observer: NodeId, peer: NodeId) -> Symptoms {
+        let entry =
+            |report: &NodeReport, node: NodeId| Symptoms(report.peers.get(&node.0).copied().unwrap_or(0));
+        match (self.reports.get(&observer), self.reports.get(&peer)) {
+            (Some(report), _) if observer == peer => Symptoms(report.symptoms),
+            (Some(report), _) => entry(report, peer),
+            (None, Some(report)) => {
+                let link = entry(report, observer);
+                link.reversed() | link.only(Symptoms::DOWN) | Symptoms(report.symptoms)
+            }
+            (None, None) => Symptoms::DOWN.when(observer != peer),
+        }
+    }
+
+    fn can_lead(self, node: NodeId, for_majority: Symptoms) -> bool {
+        let own = self.of(node, node);
+        // A leader commits on its followers' disks, but another node would first have to flush its vote.
+        let is_able = if Some(node) == self.leader {
+            own == own.only(Symptoms::DISK)
+        } else {
+            let is_willing = self.reports.get(&node).is_some_and(|report| report.may_lead);
+            is_willing && own == Symptoms::NONE && !self.passed_over.contains_key(&node)
+        };
+        let has_majority = |set: &BTreeSet<NodeId>| {
+            set.iter().filter(|voter| !self.of(node, **voter).any(for_majority)).count() > set.len() / 2
+        };
+        is_able && self.voters.iter().all(has_majority)
+    }
+
+    /// Returns how much of the cluster would serve if `node` led. A witness relays no packets, and so connects no gateways.
+    fn capacity(self, node: NodeId, standard: Symptoms) -> u64 {
+        let serves = |member: &&Member| {
+            self.voters.iter().any(|set| set.contains(&member.id))
+                && !member.cut_off
+                && (member.id == node || !self.of(node, member.id).any(standard))
+        };
+        // A drained gateway serves only if no other can.
+        let weight = |member: &Member| if member.draining == Draining::No { 2 } else { 1 };
+        if self.members.is_witness(node) {
+            0
+        } else {
+            self.members.gateways().filter(serves).map(weight).sum()
+        }
+    }
+}

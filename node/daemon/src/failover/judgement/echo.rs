@@ -1,0 +1,63 @@
+//! Probes TCP: sends each member a ping that fills a segment. Raft's heartbeats are small, and only the leader sends them.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
+
+use raft::state::NodeId;
+use raft::transport::LinkError;
+use raft::{Cluster, Probes};
+use tokio::task::JoinSet;
+
+use super::{SYMPTOM_ROUNDS, Symptoms};
+use crate::failover::monitor::PeerMonitor;
+
+/// More than Ethernet carries, so that a segment is as large as the MTU of both ends allows.
+const ECHO_LEN: usize = 2_000;
+
+/// The interval after a success and after a failure, in rounds.
+const INTERVAL_ROUNDS: (u32, u32) = (32, 4);
+
+/// The rounds beyond a round trip after which a response is overdue.
+const OVERDUE_ROUNDS: u32 = SYMPTOM_ROUNDS as u32 / 2;
+
+/// Reports the results to `monitor` until Raft stops. A heartbeat round lasts `round`.
+pub async fn run(cluster: Cluster, monitor: PeerMonitor, round: Duration) {
+    let (mut membership, mut probed) = (cluster.membership(), BTreeSet::new());
+    let mut tasks = JoinSet::new();
+    loop {
+        let members = membership.borrow_and_update().clone();
+        probed.retain(|node| members.contains_key(node));
+        for &node in members.keys().filter(|node| **node != cluster.node() && probed.insert(**node)) {
+            tasks.spawn(probe(cluster.clone(), monitor.clone(), node, round));
+        }
+        while tasks.try_join_next().is_some() {}
+        if membership.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Probes `node` while it is a member.
+async fn probe(cluster: Cluster, monitor: PeerMonitor, node: NodeId, round: Duration) {
+    while cluster.membership().borrow().contains_key(&node) {
+        let mut echo = pin!(cluster.echo(node, ECHO_LEN, cluster.timing().proposal));
+        let overdue = round * OVERDUE_ROUNDS + monitor.longest_round_trip();
+        let result = match tokio::time::timeout(overdue, &mut echo).await {
+            Ok(result) => result,
+            Err(_) => {
+                monitor.set_echo(node, Some(Symptoms::LARGE_TCP_OUT));
+                echo.await
+            }
+        };
+        let symptoms = match result {
+            Ok(()) => Symptoms::NONE,
+            Err(LinkError::TimedOut) => Symptoms::LARGE_TCP_OUT,
+            Err(LinkError::Unreachable(_) | LinkError::Failed(_)) => Symptoms::TCP_OUT,
+        };
+        monitor.set_echo(node, Some(symptoms));
+        raft::timing::next_tick(round * if result.is_ok() { INTERVAL_ROUNDS.0 } else { INTERVAL_ROUNDS.1 })
+            .await;
+    }
+    monitor.set_echo(node, None);
+}

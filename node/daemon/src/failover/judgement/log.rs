@@ -1,0 +1,92 @@
+//! Finds what keeps this node from following the log. Each symptom is a wait without any progress, so a node that is only
+//! busy, distant or catching up has none.
+
+use raft::LogActivity;
+
+use super::{SYMPTOM_ROUNDS, Symptoms};
+use crate::proto::NodeReport;
+
+/// One entry, such as a large import, can take seconds to apply.
+const APPLY_ROUNDS: u64 = 16 * SYMPTOM_ROUNDS;
+
+/// The pings of an idle connection add up to this only after many seconds.
+const PROGRESS_BYTES: u64 = 1_024;
+
+#[derive(Debug, Default)]
+pub struct LogWatch {
+    writes: Wait<u64>,
+    entries: Wait<[u64; 3]>,
+    proposals: Wait<u64>,
+    apply: Wait<u64>,
+}
+
+/// The rounds for which something has been waiting at one position.
+#[derive(Debug, Default)]
+struct Wait<P> {
+    position: Option<P>,
+    rounds: u64,
+}
+
+impl LogWatch {
+    /// Counts a round. `leader` is the leader's report, unless the link to it has a symptom, which would explain the wait.
+    pub fn on_round(&mut self, own: &LogActivity, leader: Option<&NodeReport>) -> Symptoms {
+        let is_applying = own.applied < own.committed;
+        let is_behind = leader.is_some_and(|it| own.last_log < it.last_log || own.applied < it.applied);
+        let awaits_entries = is_behind && !is_applying && own.writes.is_none();
+        let received = [own.last_log, own.applied, own.received_bytes / PROGRESS_BYTES];
+        // A proposal may be in the log of a leader that waits too.
+        let is_leader_idle = leader.is_some_and(|it| it.applied >= it.last_log);
+        let proposals = self.proposals.update(leader.and(own.proposals), is_leader_idle);
+        let entries = self.entries.update(awaits_entries.then_some(received), true);
+        Symptoms::DISK.when(self.writes.update(own.writes, true) >= SYMPTOM_ROUNDS)
+            | Symptoms::ENTRIES.when(entries >= SYMPTOM_ROUNDS)
+            | Symptoms::PROPOSALS.when(proposals >= SYMPTOM_ROUNDS)
+            | Symptoms::APPLY
+                .when(self.apply.update(is_applying.then_some(own.applied), true) >= APPLY_ROUNDS)
+    }
+}
+
+impl<P: PartialEq> Wait<P> {
+    /// Returns the length of the wait. `position` is `None` if nothing waits.
+    fn update(&mut self, position: Option<P>, counts: bool) -> u64 {
+        let is_stuck = position.is_some() && position == self.position;
+        self.rounds = if is_stuck { self.rounds + u64::from(counts) } else { 0 };
+        self.position = position;
+        self.rounds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn symptom_is_a_wait_without_progress() {
+        type Change = fn(&mut LogActivity, &mut NodeReport, u64);
+        let cases: [(&str, Change, Symptoms); 10] = [
+            ("idle", |_, _, _| {}, Symptoms::NONE),
+            ("busy disk", |own, _, round| own.writes = Some(round / 20), Symptoms::NONE),
+            ("stalled disk", |own, it, _| (own.writes, it.last_log) = (Some(0), 9), Symptoms::DISK),
+            ("no entries", |_, leader, _| leader.last_log = 9, Symptoms::ENTRIES),
+            ("a long frame", |own, it, at| (own.received_bytes, it.last_log) = (at * 100, 9), Symptoms::NONE),
+            ("catch-up", |own, it, at| (own.last_log, it.last_log) = (at / 20, 999), Symptoms::NONE),
+            ("no answer", |own, _, _| own.proposals = Some(0), Symptoms::PROPOSALS),
+            (
+                "no commit",
+                |own, it, _| (own.proposals, own.last_log, it.last_log) = (Some(0), 9, 9),
+                Symptoms::NONE,
+            ),
+            ("a long apply", |own, _, at| (own.committed, own.applied) = (99, at / 300), Symptoms::NONE),
+            ("no apply", |own, _, _| own.committed = 9, Symptoms::APPLY),
+        ];
+        for (what, change, expected) in cases {
+            let (mut watch, mut seen) = (LogWatch::default(), Symptoms::NONE);
+            for round in 0..=APPLY_ROUNDS {
+                let (mut own, mut leader) = Default::default();
+                change(&mut own, &mut leader, round);
+                seen |= watch.on_round(&own, Some(&leader));
+            }
+            assert_eq!(seen, expected, "{what}");
+        }
+    }
+}

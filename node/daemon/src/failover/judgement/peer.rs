@@ -1,0 +1,82 @@
+//! What this node knows of one peer: its own measurements of the link, and the peer's last report.
+
+use raft::state::NodeId;
+
+use super::link::Link;
+use super::{Finding, Symptoms};
+use crate::failover::probe::Probe;
+use crate::proto::NodeReport;
+
+/// The symptoms that a node measures itself. Those of the other direction are in the peer's report.
+const MEASURED: [Symptoms; 5] = [
+    Symptoms::TCP_OUT,
+    Symptoms::LARGE_TCP_OUT,
+    Symptoms::LARGE_UDP_IN,
+    Symptoms::LOSS_IN,
+    Symptoms::SOME_LOSS_IN,
+];
+
+#[derive(Debug, Default)]
+pub struct Peer {
+    pub link: Link,
+    /// What its last probe says of its release, if there was one.
+    takes_reports: Option<bool>,
+    report: Option<NodeReport>,
+    growth_ms: u64,
+    /// The result of the last round.
+    symptoms: Symptoms,
+    /// The finding that the link fails, and its last symptoms.
+    failure: (Finding, Symptoms),
+}
+
+impl Peer {
+    pub fn on_probe(&mut self, path: usize, probe: Probe, relays: bool, growth_ms: u64, round: u64) {
+        // A peer sends large probes once it sends reports.
+        let expects_large = relays && probe.report.is_some();
+        self.link.on_probe(path, (probe.claim.incarnation, probe.sequence), expects_large, round);
+        self.takes_reports = Some(probe.takes_reports);
+        self.report = probe.report;
+        self.growth_ms = growth_ms;
+    }
+
+    /// Combines the measurements of both ends. TCP counts as failed until the first `echo` has succeeded.
+    pub fn on_round(&mut self, me: NodeId, echo: Option<Symptoms>, is_down: bool, round: u64) {
+        let mut symptoms = self.link.symptoms(round) | echo.unwrap_or(Symptoms::TCP_OUT);
+        if let Some(report) = self.report(round) {
+            let theirs = Symptoms(report.peers.get(&me.0).copied().unwrap_or(0));
+            MEASURED.into_iter().for_each(|kind| symptoms |= theirs.only(kind).reversed());
+            symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN);
+        }
+        self.symptoms = symptoms | Symptoms::DOWN.when(is_down);
+    }
+
+    /// Returns the symptoms by which the peer is judged.
+    pub fn symptoms(&self) -> Symptoms {
+        if self.takes_reports == Some(false) { self.symptoms.only(Symptoms::DOWN) } else { self.symptoms }
+    }
+
+    /// Returns all symptoms, even of a peer that runs an older release.
+    pub fn measured(&self) -> Symptoms {
+        self.symptoms
+    }
+
+    /// Counts a round in which the link has the symptoms `found`. Returns the last ones while the failure is proven.
+    pub fn lasting(&mut self, found: Option<Symptoms>, limit: u64, round: u64) -> Option<Symptoms> {
+        let (finding, last) = &mut self.failure;
+        finding.update(found.is_some(), limit, round);
+        *last = found.unwrap_or(*last);
+        finding.proven_at.map(|_| *last)
+    }
+
+    pub fn report(&self, round: u64) -> Option<&NodeReport> {
+        self.report.as_ref().filter(|_| self.link.is_heard(round))
+    }
+
+    pub fn takes_reports(&self) -> bool {
+        self.takes_reports == Some(true)
+    }
+
+    pub fn growth_ms(&self) -> u64 {
+        self.growth_ms
+    }
+}

@@ -1,0 +1,185 @@
+//! Runs the judges of a cluster against each other, on links that a table describes.
+
+use ipsec::types::Incarnation;
+use raft::state::{Command, State, VotersAt};
+
+use super::*;
+use crate::failover::fencing::ProbeClaim;
+use crate::test_support::commands::{applicant, apply, create_cluster, create_token};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(5);
+const C: NodeId = NodeId(6);
+const ALL: [NodeId; 3] = [A, B, C];
+
+/// Enough for any lasting fault to be proven.
+const ROUNDS: u64 = SYMPTOM_ROUNDS + PROOF_ROUNDS + 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Defect {
+    Udp(NodeId, NodeId),
+    Tcp(NodeId, NodeId),
+    Large(NodeId, NodeId),
+    Disk(NodeId),
+    /// The node runs an older release.
+    Old(NodeId),
+}
+
+use Defect::{Disk, Large, Old, Tcp, Udp};
+
+/// Three voters, of which `A` leads.
+struct Judges {
+    state: State,
+    judges: BTreeMap<NodeId, Judge>,
+    round: u64,
+}
+
+impl Judges {
+    fn new(is_c_a_witness: bool) -> Judges {
+        let mut state = State::default();
+        let add_c = if is_c_a_witness { Command::AddWitness } else { Command::AddMember };
+        let add_b = Command::AddMember(applicant(B.0));
+        for command in
+            [create_cluster(), Command::SetClusterVersion(2), create_token(), add_b, add_c(applicant(C.0))]
+        {
+            apply(&mut state, command);
+        }
+        let mut judges =
+            Judges { state, judges: ALL.map(|node| (node, Judge::new(node, 15))).into(), round: 0 };
+        judges.run(10, &[]);
+        judges
+    }
+
+    /// Returns each node's last judgement.
+    fn run(&mut self, rounds: u64, defects: &[Defect]) -> BTreeMap<NodeId, Judgement> {
+        (1..rounds).for_each(|_| drop(self.step(defects)));
+        self.step(defects)
+    }
+
+    fn step(&mut self, defects: &[Defect]) -> BTreeMap<NodeId, Judgement> {
+        self.round += 1;
+        let has = |defect| defects.contains(&defect);
+        for (from, to) in ALL.into_iter().flat_map(|from| ALL.map(|to| (from, to))) {
+            if from == to || has(Udp(from, to)) {
+                continue;
+            }
+            let claim = ProbeClaim {
+                incarnation: Incarnation(1),
+                applied: 0,
+                voters_at: VotersAt::default(),
+                lease_ms: None,
+            };
+            let probe = Probe {
+                claim,
+                sequence: self.round,
+                fenced: false,
+                isolated: false,
+                restarts: true,
+                slow: false,
+                flapping: false,
+                takes_reports: !has(Old(from)),
+                report: self.judges[&from].report_for(to).filter(|_| !has(Old(from))),
+            };
+            let receiver = self.judges.get_mut(&to).unwrap();
+            receiver.on_probe(from, 0, probe, true, 0);
+            if !has(Large(from, to)) {
+                receiver.on_large_probe(from);
+            }
+            if !has(Udp(to, from)) {
+                self.judges.get_mut(&from).unwrap().on_response(to);
+            }
+        }
+        let judge = |(&me, judge): (&NodeId, &mut Judge)| {
+            let echoes = ALL.map(|to| (to, Symptoms::TCP_OUT.when(has(Tcp(me, to))))).into();
+            let writes = has(Disk(me)).then_some(0);
+            let seen = Observations {
+                members: self.state.members(),
+                voters: &[ALL.into()],
+                log: LogActivity {
+                    term: 1,
+                    leader: Some(A),
+                    may_campaign: true,
+                    writes,
+                    ..LogActivity::default()
+                },
+                echoes: &echoes,
+                down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
+                is_available: true,
+                serves: false,
+                growth_ms: 0,
+            };
+            (me, judge.on_round(seen))
+        };
+        self.judges.iter_mut().map(judge).collect()
+    }
+}
+
+#[test]
+fn only_the_node_that_explains_all_failures_is_faulty() {
+    let all_large = [Large(A, B), Large(B, C), Large(C, A)];
+    type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
+    let cases: [Case<'_>; 13] = [
+        ("no fault", false, &[], &[], None),
+        ("a follower's disk", false, &[Disk(B)], &[B], None),
+        ("the leader's disk", false, &[Disk(A)], &[], None),
+        ("the disks of a majority", false, &[Disk(A), Disk(B)], &[], None),
+        ("TCP to a follower", false, &[Tcp(A, C), Tcp(B, C)], &[C], None),
+        ("large frames from the leader", false, &[Large(A, B), Large(A, C)], &[A], None),
+        ("a link of the leader", false, &[Udp(A, C)], &[], Some(B)),
+        ("a link between followers", false, &[Tcp(B, C)], &[], None),
+        ("a link between two gateways", true, &[Udp(A, B)], &[B], None),
+        ("a link to the witness", true, &[Tcp(A, C)], &[C], None),
+        ("large frames on all links", false, &all_large, &[], None),
+        ("that, and a disk", false, &[&all_large[..], &[Disk(C)]].concat(), &[C], None),
+        ("an older release", false, &[Old(C), Disk(C), Tcp(A, C), Tcp(B, C)], &[], None),
+    ];
+    for (what, has_witness, defects, faulty, next_leader) in cases {
+        let judgements = Judges::new(has_witness).run(ROUNDS, defects);
+        for (node, judgement) in judgements.iter().filter(|(node, _)| !defects.contains(&Old(**node))) {
+            let found = Vec::from_iter(judgement.faulty.keys().copied());
+            assert_eq!(
+                (&found[..], judgement.next_leader),
+                (faulty, next_leader),
+                "{what}, judged by {node}"
+            );
+            let is_gateway = !has_witness || *node != C;
+            assert_eq!(
+                judgement.is_taken_out,
+                is_gateway && faulty.contains(node),
+                "{what}, judged by {node}"
+            );
+        }
+    }
+}
+
+#[test]
+fn shared_stall_blames_no_node_although_the_disks_return_one_after_another() {
+    let mut judges = Judges::new(false);
+    for (rounds, stalled) in [(60, &[C][..]), (2_000, &ALL), (60, &[C]), (60, &[])] {
+        let defects: Vec<Defect> = stalled.iter().copied().map(Disk).collect();
+        for _ in 0..rounds {
+            assert!(judges.step(&defects).values().all(|judgement| judgement.faulty.is_empty()));
+        }
+    }
+}
+
+#[test]
+fn node_that_does_not_become_the_leader_is_passed_over() {
+    let mut judges = Judges::new(false);
+    let leader = judges.run(ROUNDS + TRANSFER_ROUNDS + PROOF_ROUNDS, &[Tcp(A, C)]).remove(&A).unwrap();
+    assert_eq!((leader.next_leader, leader.faulty[&C].is_due), (None, true));
+}
+
+#[test]
+fn promotion_needs_links_to_the_leader_and_its_working_voters() {
+    for (defects, blocked) in [
+        (&[][..], None),
+        (&[Udp(C, A)], Some((A, Symptoms::UDP_OUT))),
+        (&[Tcp(B, C)], Some((B, Symptoms::TCP_IN))),
+        (&[Tcp(B, C), Tcp(B, A)], None),
+        (&[Old(A), Udp(C, A)], Some((A, Symptoms::UDP_OUT))),
+    ] {
+        let judgement = Judges::new(false).run(ROUNDS, defects).remove(&C).unwrap();
+        assert_eq!((judgement.blocked, judgement.is_connected), (blocked, blocked.is_none()), "{defects:?}");
+    }
+}

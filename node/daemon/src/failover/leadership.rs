@@ -1,0 +1,22 @@
+//! Transfers the leadership when the `judgement` finds that another node would serve more of the cluster.
+//!
+//! If the leader has no working link to such a node, its followers replace it (`election`).
+
+use raft::{Cluster, Role};
+
+use crate::failover::monitor::PeerMonitor;
+
+/// Runs until the peer monitor stops.
+pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
+    let mut changes = monitor.subscribe();
+    while changes.changed().await.is_ok() {
+        let Some(to) = monitor.judgement().next_leader else { continue };
+        if cluster.status().role != Role::Leader {
+            continue;
+        }
+        tracing::warn!(%to, "transferring the leadership to a node whose links reach more gateways");
+        if let Err(error) = cluster.transfer_leader(to).await {
+            tracing::warn!(%to, %error, "leadership transfer failed");
+        }
+    }
+}
