@@ -142,6 +142,25 @@ impl SimClient {
         self.client.as_ref().is_some_and(Client::is_up)
     }
 
+    /// Abandons the connection without a Delete, and logs in again.
+    pub fn start_over(&mut self, now: u64) {
+        self.forget_connection();
+        self.next_action = now;
+    }
+
+    pub fn is_rekeying(&self) -> bool {
+        self.rekeying
+    }
+
+    /// Starts to rekey the newest child, if there is one.
+    pub fn rekey(&mut self, now: u64, checker: &SharedChecker, out: &mut Vec<ToGateway>) {
+        let Some(client) = self.client.as_mut().filter(|client| client.is_up()) else { return };
+        let Some(child) = client.children().last().map(|child| child.spi_in) else { return };
+        let (accepted, output) = client.command(ClientCommand::RekeyChild(child), Millis(now), &mut OsRng);
+        self.rekeying |= accepted;
+        self.handle_output(now, output, checker, out);
+    }
+
     /// Returns the gateway's SPIs of the IKE SA that must still exist, and of its replacements.
     pub fn required_spis(&self) -> Vec<Spi> {
         if self.leaving || self.damaged_at.is_some() { Vec::new() } else { self.spis().collect() }
@@ -168,8 +187,7 @@ impl SimClient {
         let watched_since =
             self.damaged_at.or((self.is_filtered() && self.is_up()).then_some(self.started_at));
         if watched_since.is_some_and(|at| now >= at.max(self.answered_at) + scaled(DEAD_PEER_MS)) {
-            self.forget_connection();
-            self.next_action = now;
+            self.start_over(now);
         }
         if now >= self.next_action {
             self.act(now, settled, checker, out);
@@ -209,8 +227,7 @@ impl SimClient {
         };
         if !client.is_up() {
             if now >= self.started_at + scaled(CONNECT_TIMEOUT_MS) {
-                self.forget_connection();
-                self.next_action = now;
+                self.start_over(now);
             }
             return;
         }

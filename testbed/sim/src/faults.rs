@@ -232,7 +232,7 @@ impl World {
             && self.network.lock().nodes[host].is_some()
     }
 
-    fn start_fault(&mut self, fault: Fault) {
+    pub fn start_fault(&mut self, fault: Fault) {
         let (now, hosts) = (self.now, self.hosts.len());
         match fault {
             Fault::Crash(host) => self.hosts[host].kill(now),
@@ -305,7 +305,7 @@ impl World {
         }
     }
 
-    fn end_fault(&mut self, fault: Fault) {
+    pub fn end_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Crash(host) | Fault::PowerCut(host) | Fault::LostDisk(host) => self.start(host),
             Fault::Blackout => (0..self.hosts.len()).for_each(|host| self.start(host)),

@@ -395,8 +395,8 @@ impl Parts {
                     self.inside.deliver(&octets);
                     packets = true;
                 }
-                Delivery::Request { from, node, call, request } => {
-                    self.links.on_request(from, node, call, request)
+                Delivery::Request { from, node, call, lane, request } => {
+                    self.links.on_request(from, node, call, lane, request)
                 }
                 Delivery::Response { call, response } => self.links.on_response(call, response),
                 Delivery::LinkChange { to, state, why } => self.links.on_state_change(to, state, why),

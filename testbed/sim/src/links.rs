@@ -29,6 +29,8 @@ pub enum SimRequest {
     Raft(Request),
     Snapshot(Vote, SnapshotFile),
     Node(Vec<u8>),
+    /// A ping of this many bytes.
+    Echo(usize),
 }
 
 /// The response to a request. `Err` holds the reason for a refusal.
@@ -36,6 +38,7 @@ pub enum SimResponse {
     Raft(Result<Reply, String>),
     Snapshot(Result<Vote, String>),
     Node(Vec<u8>),
+    Echo,
 }
 
 #[derive(Clone)]
@@ -61,6 +64,7 @@ struct Calls {
 struct SimLink {
     links: SimLinks,
     to: Host,
+    lane: Lane,
 }
 
 impl SimLinks {
@@ -85,6 +89,7 @@ impl SimLinks {
     async fn send_request(
         &self,
         to: Host,
+        lane: Lane,
         request: SimRequest,
         timeout: Duration,
     ) -> Result<SimResponse, LinkError> {
@@ -97,7 +102,7 @@ impl SimLinks {
             calls.last += 1;
             let (from, call) = (self.0.here, calls.last);
             calls.waiting.insert(call, (to, sender));
-            network.message(from, to, to, Delivery::Request { from, node, call, request });
+            network.message(from, to, lane, to, Delivery::Request { from, node, call, lane, request });
             answer
         };
         match tokio::time::timeout(timeout, answer).await {
@@ -108,7 +113,7 @@ impl SimLinks {
     }
 
     /// Handles an incoming request. Call it in the context of this process's runtime.
-    pub fn on_request(&self, from: Host, node: NodeId, call: u64, question: SimRequest) {
+    pub fn on_request(&self, from: Host, node: NodeId, call: u64, lane: Lane, question: SimRequest) {
         let links = self.clone();
         let cluster = self.attachment().as_ref().and_then(|attachment| attachment.cluster.upgrade());
         tokio::spawn(async move {
@@ -122,6 +127,7 @@ impl SimLinks {
                     Some(cluster) => cluster.install_snapshot(vote, file).await,
                     None => Err(none()),
                 }),
+                SimRequest::Echo(_) => SimResponse::Echo,
                 SimRequest::Node(payload) => {
                     drop(cluster);
                     let rpc_handler = links.0.rpc_handler.get().cloned();
@@ -130,7 +136,7 @@ impl SimLinks {
                 }
             };
             let here = links.0.here;
-            links.0.network.lock().message(from, here, from, Delivery::Response { call, response });
+            links.0.network.lock().message(from, here, lane, from, Delivery::Response { call, response });
         });
     }
 
@@ -190,11 +196,11 @@ impl SimLinks {
 }
 
 impl Links for SimLinks {
-    fn link(&self, node: NodeId, peer: &Peer, _: Lane) -> Option<Arc<dyn Link>> {
+    fn link(&self, node: NodeId, peer: &Peer, lane: Lane) -> Option<Arc<dyn Link>> {
         let network = self.0.network.lock();
         let to = network.host_at(addresses::first(&peer.address))?;
         let is_connected = network.nodes[to] == Some(node) && network.is_up(self.0.here, to);
-        is_connected.then(|| Arc::new(SimLink { links: self.clone(), to }) as Arc<dyn Link>)
+        is_connected.then(|| Arc::new(SimLink { links: self.clone(), to, lane }) as Arc<dyn Link>)
     }
 
     fn set_credentials(&self, credentials: &Credentials, _: &Trust) -> Result<(), PkiError> {
@@ -225,17 +231,27 @@ impl Links for SimLinks {
 impl Link for SimLink {
     fn call(&self, request: Request, timeout: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
-            match self.links.send_request(self.to, SimRequest::Raft(request), timeout).await? {
+            match self.links.send_request(self.to, self.lane, SimRequest::Raft(request), timeout).await? {
                 SimResponse::Raft(reply) => reply.map_err(LinkError::Failed),
                 _ => Err(LinkError::Failed("unexpected response type".into())),
             }
         })
     }
 
+    fn echo(&self, len: usize, timeout: Duration) -> BoxFuture<'_, Result<(), LinkError>> {
+        Box::pin(async move {
+            self.links.send_request(self.to, self.lane, SimRequest::Echo(len), timeout).await.map(drop)
+        })
+    }
+
     fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> BoxFuture<'_, Result<Vote, LinkError>> {
         Box::pin(async move {
             let timeout = Duration::from_secs(60);
-            match self.links.send_request(self.to, SimRequest::Snapshot(vote, snapshot), timeout).await? {
+            match self
+                .links
+                .send_request(self.to, self.lane, SimRequest::Snapshot(vote, snapshot), timeout)
+                .await?
+            {
                 SimResponse::Snapshot(vote) => vote.map_err(LinkError::Failed),
                 _ => Err(LinkError::Failed("unexpected response type".into())),
             }
@@ -253,7 +269,10 @@ impl RpcTransport for SimLinks {
         Box::pin(async move {
             let host = self.0.network.lock().nodes.iter().position(|node| *node == Some(to));
             let unknown = || LinkError::Unreachable(format!("no link to node {to}"));
-            match self.send_request(host.ok_or_else(unknown)?, SimRequest::Node(question), timeout).await? {
+            match self
+                .send_request(host.ok_or_else(unknown)?, Lane::Rpc, SimRequest::Node(question), timeout)
+                .await?
+            {
                 SimResponse::Node(payload) => Ok(payload),
                 _ => Err(LinkError::Failed("unexpected response type".into())),
             }

@@ -11,6 +11,7 @@
 //!   series     many runs, and their totals      checker    the invariants, checked at every step
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //!   recover    the loss of the majority         own        nodes with their own addresses
+//!   filter     partial faults of a path         liveness   service while faults last
 //!   witness_timing   takeover times with a distant witness
 //!   operators        commands that run at once and are interrupted
 //!   rented           loss and takeover times on distant, pausing and lossy machines
@@ -25,10 +26,12 @@ mod client;
 mod costs;
 mod disk;
 mod faults;
+mod filter;
 mod host;
 mod joins;
 mod libc;
 mod links;
+mod liveness;
 mod network;
 mod operators;
 mod own;
@@ -86,6 +89,12 @@ struct Arguments {
     /// Instead of random faults, run operators' commands two at a time, and interrupt them
     #[arg(long, conflicts_with_all = ["planted", "mutants", "fault"])]
     operators: bool,
+    /// Instead of random faults, inject one lasting fault of one node, and require service within 3 s
+    #[arg(long, conflicts_with_all = ["planted", "mutants", "fault", "operators"])]
+    single_fault: bool,
+    /// After the random faults, heal only a majority, and require service from it
+    #[arg(long, conflicts_with_all = ["planted", "mutants", "fault", "operators", "single_fault"])]
+    liveness: bool,
     /// Instead of a series, compare takeover times with and without a witness 25 ms away
     #[arg(long, conflicts_with_all = ["seed", "profile"])]
     witness: bool,
@@ -127,7 +136,13 @@ fn main() -> ExitCode {
     if let Some(filter) = arguments.log {
         log_nodes(filter);
     }
-    let fault = if arguments.operators { vec![series::OPERATORS.to_owned()] } else { fault };
+    let modes = [
+        (arguments.operators, series::OPERATORS),
+        (arguments.single_fault, series::SINGLE),
+        (arguments.liveness, series::PERMANENT),
+    ];
+    let mode = modes.into_iter().find_map(|(is_chosen, mode)| is_chosen.then_some(mode));
+    let fault = mode.map_or(fault, |mode| vec![mode.to_owned()]);
     let passed = match seed {
         Some(seed) if alone => {
             println!("{}", Run::in_process(seed, storm, plant, fault, false).to_json());
@@ -143,7 +158,7 @@ fn main() -> ExitCode {
         None if let Some(filter) = arguments.rented => rented::check(from, &filter),
         None if witness => witness_timing::check(from),
         None => {
-            Plan { from, seeds, twice, storm, operators: arguments.operators }.execute()
+            Plan { from, seeds, twice, storm, mode }.execute()
                 && (!planted || self_test::check_injected(from))
                 && (!mutants || self_test::check_mutants())
         }

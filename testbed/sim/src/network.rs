@@ -16,8 +16,9 @@ use crypto::Secret;
 use parking_lot::{Mutex, MutexGuard};
 use raft::pki::Subject;
 use raft::state::{ClusterId, NodeId, addresses};
-use raft::transport::{Attachment, LinkState, PathState, Session, recovery_notice};
+use raft::transport::{Attachment, Lane, LinkState, PathState, Session, recovery_notice};
 
+use super::filter::{self, Drops, Filters, StalledLane};
 use super::links::{SimRequest, SimResponse};
 use super::paths::{self, PathLoss};
 use super::profile::scaled;
@@ -28,6 +29,9 @@ pub type Host = usize;
 
 /// Idle timeout of a connection, as `raft::transport` uses for its urgent lane.
 const DEAD_AFTER_MS: u64 = 500;
+
+/// The same for the other lanes.
+const BULK_DEAD_AFTER_MS: u64 = 5_000;
 
 /// Delay before a failed connection is retried.
 const REDIAL_MS: u64 = 20;
@@ -93,6 +97,7 @@ pub enum Delivery {
         from: Host,
         node: NodeId,
         call: u64,
+        lane: Lane,
         request: SimRequest,
     },
     Response {
@@ -120,6 +125,8 @@ struct Connection {
     /// Due time of the last message, which keeps delivery in order.
     busy_until: u64,
     held: VecDeque<(Host, Delivery)>,
+    /// By lane. In all other respects, the lanes share their fate.
+    stalled: [Option<StalledLane>; 4],
 }
 
 pub struct Network {
@@ -136,6 +143,7 @@ pub struct Network {
     /// The number of networks between the machines: one or two.
     pub networks: usize,
     pub path_loss: Option<PathLoss>,
+    pub filters: Filters,
     /// The machine and the side, 0 for the outside, whose switch port drops all frames.
     pub dead_port: Option<(Host, usize)>,
     /// The witness, if there is one. Its paths have `WITNESS_DELAY_MS` in addition to their quality.
@@ -164,6 +172,7 @@ impl SharedNetwork {
             redial_at: 0,
             busy_until: 0,
             held: VecDeque::new(),
+            stalled: Default::default(),
         };
         SharedNetwork(Arc::new(Mutex::new(Network {
             now: 0,
@@ -175,6 +184,7 @@ impl SharedNetwork {
             addresses: (0..hosts).map(|host| paths::address(host, 0)).collect(),
             networks,
             path_loss: None,
+            filters: Filters::default(),
             dead_port: None,
             witness: None,
             connections: (0..hosts).map(|_| (0..hosts).map(|_| connection()).collect()).collect(),
@@ -213,6 +223,11 @@ impl Network {
         self.path_loss.is_some_and(|loss| loss.separates(network, from, to))
     }
 
+    /// Returns whether `network` carries no connection from `dialler` to `accepter`.
+    fn is_blocked(&self, network: usize, dialler: Host, accepter: Host) -> bool {
+        self.is_lost(network, dialler, accepter) || self.filters.block_connection(network, dialler, accepter)
+    }
+
     /// Records what the heartbeats of `from` say about `address`. A connection on a path that gets worse is redialled.
     pub fn set_path_state(&mut self, from: Host, address: SocketAddr, state: PathState) {
         let Some((to, network)) = self.locate(address) else { return };
@@ -231,6 +246,7 @@ impl Network {
     /// Resets all paths between machines.
     pub fn heal(&mut self) {
         self.paths.iter_mut().flatten().for_each(|path| *path = PathQuality::GOOD);
+        self.filters.0.clear();
     }
 
     /// Returns whether all nodes are running and all paths are good.
@@ -239,6 +255,7 @@ impl Network {
             && self.nodes.iter().all(Option::is_some)
             && self.path_loss.is_none()
             && self.dead_port.is_none()
+            && self.filters.0.is_empty()
             && self.paths.iter().flatten().all(|path| *path == PathQuality::GOOD)
     }
 
@@ -247,6 +264,7 @@ impl Network {
         self.is_up(from, to)
             && self.paths[from][to] == PathQuality::GOOD
             && !self.is_lost(self.connections[from][to].network, from, to)
+            && !self.filters.drop_any(self.connections[from][to].network, from, to, &Drops::ALL)
     }
 
     /// Returns which machines have a process, running or suspended, and so still have their volatile state.
@@ -270,8 +288,11 @@ impl Network {
     }
 
     /// Returns the quality of a path, including the distance of the witness.
-    fn path(&self, from: Host, to: Host) -> PathQuality {
-        let path = self.paths[from][to];
+    fn path(&self, network: usize, from: Host, to: Host) -> PathQuality {
+        let mut path = self.paths[from][to];
+        if self.filters.drop_any(network, from, to, &[Drops::Some]) {
+            path.loss_per_mille = filter::LOSS_PER_MILLE;
+        }
         let distance = if [Some(from), Some(to)].contains(&self.witness) { WITNESS_DELAY_MS } else { 0 };
         PathQuality { delay_ms: (path.delay_ms.0 + distance, path.delay_ms.1 + distance), ..path }
     }
@@ -279,8 +300,9 @@ impl Network {
     /// Sends a datagram from one node to another.
     pub fn frame(&mut self, from: Host, to: SocketAddr, octets: Vec<u8>) {
         let Some((host, network)) = self.locate(to) else { return };
-        let mut path = self.path(from, host);
+        let mut path = self.path(network, from, host);
         path.severed |= self.is_lost(network, from, host);
+        path.severed |= self.filters.drop_datagram(network, from, host, octets.len());
         let from = paths::address(from, network);
         self.datagram(path, host, || Delivery::Frame { from, octets: octets.clone() });
         self.tapped.push(octets);
@@ -305,10 +327,22 @@ impl Network {
     }
 
     /// Sends a message, in either direction, on the connection from `dialler` to `accepter`.
-    pub fn message(&mut self, dialler: Host, accepter: Host, to: Host, delivery: Delivery) {
+    pub fn message(&mut self, dialler: Host, accepter: Host, lane: Lane, to: Host, delivery: Delivery) {
         let from = if to == dialler { accepter } else { dialler };
-        let path = self.path(from, to);
-        if path.severed || self.is_lost(self.connections[dialler][accepter].network, from, to) {
+        let network = self.connections[dialler][accepter].network;
+        let stalled = &mut self.connections[dialler][accepter].stalled[lane as usize];
+        if self.filters.drop_large_segments(network, from, to) && filter::is_large(&delivery) {
+            stalled.get_or_insert(StalledLane {
+                since: self.now,
+                ends: (from, to),
+                waiting: VecDeque::new(),
+            });
+        }
+        if let Some(stalled) = stalled {
+            return stalled.waiting.push_back((to, delivery));
+        }
+        let path = self.path(network, from, to);
+        if path.severed || self.is_blocked(network, dialler, accepter) {
             self.connections[dialler][accepter].held.push_back((to, delivery));
             return;
         }
@@ -356,6 +390,7 @@ impl Network {
                 (connection.state, connection.session, connection.silent_since) =
                     (LinkState::Down, None, None);
                 connection.held.clear();
+                connection.stalled = Default::default();
             }
         }
         if status == HostState::Running && matches!(self.states[host], HostState::NoProcess | HostState::Off)
@@ -382,7 +417,11 @@ impl Network {
     }
 
     fn update_connection(&mut self, from: Host, to: Host) {
-        let working = (0..self.networks).filter(|network| !self.is_lost(*network, from, to));
+        self.update_stalled_lanes(from, to);
+        let can_dial = |network: &usize| {
+            !self.is_blocked(*network, from, to) && !self.filters.block_handshake(*network, from, to)
+        };
+        let working = (0..self.networks).filter(can_dial);
         let (all_work, dialled) = {
             let reported = self.connections[from][to].reported;
             (working.clone().count() == self.networks, working.min_by_key(|network| reported[*network]))
@@ -392,7 +431,7 @@ impl Network {
         }
         let reached = !self.paths[from][to].severed
             && !self.paths[to][from].severed
-            && !self.is_lost(self.connections[from][to].network, from, to);
+            && !self.is_blocked(self.connections[from][to].network, from, to);
         let (now, status) = (self.now, self.states[to]);
         let responds = reached && status == HostState::Running;
         if self.is_up(from, to) && responds && now.is_multiple_of(MEMBERSHIP_CHECK_MS) {
@@ -420,7 +459,7 @@ impl Network {
             connection.redial_at = now + REDIAL_MS;
             let is_known = connection.state == LinkState::Refused;
             match status {
-                HostState::Running if reached && self.considers_member(from, to) => {
+                HostState::Running if reached && dialled.is_some() && self.considers_member(from, to) => {
                     match self.rejection(to, from) {
                         None => self.connect(from, to),
                         why => {
@@ -433,6 +472,23 @@ impl Network {
                     self.change(from, to, LinkState::Refused, None);
                 }
                 _ => {}
+            }
+        }
+    }
+
+    /// Resumes the lanes whose filter has ended. A lane that has timed out is dialled again, if a handshake passes.
+    fn update_stalled_lanes(&mut self, dialler: Host, accepter: Host) {
+        let (connection, filters) = (&mut self.connections[dialler][accepter], &self.filters);
+        for slot in &mut connection.stalled {
+            let Some(StalledLane { since, ends: (from, to), waiting }) = slot else { continue };
+            let has_timed_out = self.now - *since >= scaled(BULK_DEAD_AFTER_MS);
+            if has_timed_out {
+                waiting.clear();
+            }
+            let is_dialled = has_timed_out && !filters.block_handshake(connection.network, dialler, accepter);
+            if is_dialled || !filters.drop_large_segments(connection.network, *from, *to) {
+                connection.held.append(waiting);
+                *slot = None;
             }
         }
     }
@@ -482,6 +538,7 @@ impl Network {
         connection.state = state;
         connection.redial_at = self.now + REDIAL_MS;
         connection.held.clear();
+        connection.stalled = Default::default();
         self.put(self.now, from, Delivery::LinkChange { to, state, why });
     }
 }

@@ -4,9 +4,10 @@
 //! its start. The checkers of the invariants run throughout.
 
 use raft::Role;
-use raft::state::Draining;
+use raft::state::{Command, Draining};
 
 use super::disk::Health;
+use super::filter::{Drops, Filter};
 use super::libc;
 use super::network::{Host, HostState};
 use super::world::World;
@@ -70,6 +71,12 @@ pub fn check(seed: u64, filter: &str) -> bool {
     case("a drain of a distant node".into(), &|| in_cluster(seed, Run::distant_drain));
     case("a quiet LAN".into(), &|| quiet_lan(seed));
     case("a flapping node".into(), &|| in_cluster(seed, Run::flapping));
+    case("flushes of 1.2 s on a survivor, and the leader is killed".into(), &|| {
+        in_cluster(seed, Run::slow_voter)
+    });
+    case("a stall of all disks".into(), &|| in_cluster(seed, Run::shared_stall));
+    case("large frames are lost on all links".into(), &|| in_cluster(seed, Run::shared_mtu));
+    case("TCP that comes and goes".into(), &|| in_cluster(seed, Run::intermittent_tcp));
     passed
 }
 
@@ -143,9 +150,9 @@ impl Run {
         let lapses = |run: &Run| run.0.hosts[far].member().map(|it| it.node.peer_monitor.own_status().lapses);
         let before = lapses(self);
         self.0.drain(far, Draining::UntilUndrain);
-        let drain_ms = self.until("the drain does not end", |run| run.owned_by(far) == 0)?;
+        let drain_ms = self.until("the drain does not end", |run| run.0.owned_by(far) == 0)?;
         self.0.drain(far, Draining::No);
-        self.until("the node gets no segments", |run| run.owned_by(far) > 0)?;
+        self.until("the node gets no segments", |run| run.0.owned_by(far) > 0)?;
         if lapses(self) != before {
             return Err(format!("the number of lapses rose from {before:?} to {:?}", lapses(self)));
         }
@@ -160,7 +167,7 @@ impl Run {
         // The wait of a flapping node ends meanwhile.
         self.inject(host, event);
         self.pass(DRAIN_MS);
-        if self.owned_by(host) == 0 {
+        if self.0.owned_by(host) == 0 {
             return Err("the node has no segments again".into());
         }
         self.expect_undisturbed(|run| (0..EVENTS).for_each(|_| run.inject(host, event)))?;
@@ -192,10 +199,10 @@ impl Run {
         };
         (0..100).for_each(|_| throttle(self));
         let candidates = (0..MACHINES).filter(|host| *host != leader);
-        let victim = candidates.max_by_key(|host| self.owned_by(*host)).ok_or("no other node")?;
+        let victim = candidates.max_by_key(|host| self.0.owned_by(*host)).ok_or("no other node")?;
         self.sever(victim, true);
         let started = self.0.now;
-        while self.owned_by(victim) > 0 && self.0.now < started + TIMEOUT_MS {
+        while self.0.owned_by(victim) > 0 && self.0.now < started + TIMEOUT_MS {
             throttle(self);
         }
         at_most(self.0.now - started, 1_500, "ms for the takeover")
@@ -209,7 +216,7 @@ impl Run {
             at_most(self.cut_off(host)?, 100, "ms for a takeover")?;
             self.pass(2_500);
             self.sever(host, false);
-            let wait_ms = self.until("the node gets no segments", |run| run.owned_by(host) > 0)?;
+            let wait_ms = self.until("the node gets no segments", |run| run.0.owned_by(host) > 0)?;
             if !(at_least_ms..at_least_ms + 1_000).contains(&wait_ms) {
                 return Err(format!("its segments return after {wait_ms} ms, not {at_least_ms}"));
             }
@@ -217,6 +224,78 @@ impl Run {
             self.pass(DRAIN_MS);
         }
         Ok(format!("its segments return after {waits:?} ms"))
+    }
+
+    /// The survivors need each other, so they must serve within ten of the slow flushes.
+    fn slow_voter(&mut self) -> Outcome {
+        const FLUSH_MS: u64 = 1_200;
+        let mut outages = Vec::new();
+        // The slow node campaigns first, and then second.
+        for slow_is_first in [true, false] {
+            let leader = self.find(Victim::Leader)?;
+            let mut survivors = (0..MACHINES).filter(|host| *host != leader);
+            let slow = if slow_is_first { survivors.next() } else { survivors.next_back() };
+            let disk = self.0.hosts[slow.ok_or("no other node")?].disk.clone();
+            disk.set_health(Health { flush_ms: (FLUSH_MS, FLUSH_MS), broken: false });
+            self.0.hosts[leader].kill(self.0.now);
+            outages.push(at_most(self.recover()?, 10 * FLUSH_MS, "ms")?);
+            disk.set_health(Health::GOOD);
+            self.0.start(leader);
+            self.until("the node gets no segments", |run| run.0.owned_by(leader) > 80)?;
+            self.pass(2 * FLUSH_MS);
+        }
+        Ok(outages.join(" and "))
+    }
+
+    /// The disks stall one after another, and return in the same order.
+    fn shared_stall(&mut self) -> Outcome {
+        self.expect_undisturbed(|run| {
+            for (is_stalled, then_ms) in [(true, 5_000), (false, 0)] {
+                for host in (0..MACHINES).rev() {
+                    run.0.hosts[host].disk.set_stalled(is_stalled);
+                    run.write();
+                    run.pass(400);
+                }
+                run.pass(then_ms);
+            }
+        })?;
+        Ok("no change".into())
+    }
+
+    fn shared_mtu(&mut self) -> Outcome {
+        self.expect_undisturbed(|run| {
+            (0..MACHINES).for_each(|host| run.filter_from(host, Drops::Large));
+            run.pass(2 * OBSERVED_MS);
+        })?;
+        Ok("no change".into())
+    }
+
+    /// The node loses its segments once, and gets them back only after the last relapse.
+    fn intermittent_tcp(&mut self) -> Outcome {
+        let host = self.find(Victim::Follower)?;
+        for round in 0..4 {
+            self.filter_from(host, Drops::Tcp);
+            self.pass(PERIOD_MS);
+            self.0.network.lock().heal();
+            self.pass(PERIOD_MS);
+            if self.0.owned_by(host) > 0 {
+                return Err(format!("the node has segments after fault {round}"));
+            }
+        }
+        let wait_ms = self.until("the node gets no segments", |run| run.0.owned_by(host) > 0)?;
+        Ok(format!("its segments return {} ms after the last fault", PERIOD_MS + wait_ms))
+    }
+
+    fn write(&mut self) {
+        if let Some((_, member)) = self.0.members().next() {
+            self.0.propose(Command::SetDraining { node: member.cluster.node(), draining: Draining::No });
+        }
+    }
+
+    fn filter_from(&mut self, from: Host, drops: Drops) {
+        let filters =
+            (0..MACHINES).filter(|to| *to != from).map(|to| Filter { from, to, network: None, drops });
+        self.0.network.lock().filters.0.extend(filters);
     }
 
     /// Injects `event`, and waits for the rest of its period.
@@ -294,11 +373,6 @@ impl Run {
         let role = if victim == Victim::Leader { Role::Leader } else { Role::Follower };
         let found = self.0.members().find(|(_, member)| member.cluster.status().role == role);
         found.map(|(host, _)| host).ok_or_else(|| format!("there is no {role:?}"))
-    }
-
-    fn owned_by(&self, host: Host) -> usize {
-        let node = self.0.network.lock().nodes[host];
-        node.map_or(0, |node| self.0.checker.lock().state().segments().owned_by(node).count())
     }
 
     fn lease_ms(&self, host: Host) -> Result<u64, String> {

@@ -10,6 +10,7 @@ use testbed_support::parallel::{parallel_map, processors};
 use super::checker::{Invariant, listen_for_panics};
 use super::faults::Fault;
 use super::libc;
+use super::liveness::Case;
 use super::profile::{scaled, timing};
 use super::self_test::Defect;
 use super::world::World;
@@ -28,8 +29,11 @@ const RECOVERY_EVERY: u64 = 3;
 /// One of this many seeds has `steering = "own"`.
 const OWN_EVERY: u64 = 5;
 
-/// In place of the kinds of faults, this selects the walk of `operators`.
+/// In place of the kinds of faults, these select the walk of `operators` and the two runs of `liveness`. Each is also the
+/// name of its flag.
 pub const OPERATORS: &str = "operators";
+pub const SINGLE: &str = "single-fault";
+pub const PERMANENT: &str = "liveness";
 
 /// The results of one run.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -54,6 +58,8 @@ pub struct Run {
     pub recoveries: u64,
     /// Connections that clients had to re-establish after a restore.
     pub forfeited: u64,
+    /// In the runs of `liveness`, the time until the service was back, and the seed of the longest.
+    pub outage_ms: Option<(u64, u64)>,
     pub faults: BTreeMap<String, u64>,
     /// The invariant and description of each violation.
     pub violations: Vec<(String, String)>,
@@ -65,7 +71,8 @@ pub struct Plan {
     pub seeds: u64,
     pub twice: u64,
     pub storm: u64,
-    pub operators: bool,
+    /// `OPERATORS`, `SINGLE` or `PERMANENT`, instead of an ordinary run.
+    pub mode: Option<&'static str>,
 }
 
 impl Run {
@@ -83,20 +90,27 @@ impl Run {
         }
         listen_for_panics();
         libc::enter_simulation(seed);
-        let is_walk = only_faults == [OPERATORS];
-        let machines = is_walk.then_some((if seed.is_multiple_of(3) { 5 } else { 4 }, false));
+        let mode = [OPERATORS, SINGLE, PERMANENT].into_iter().find(|mode| only_faults == [*mode]);
+        let machines = match mode {
+            Some(OPERATORS) => Some((if seed.is_multiple_of(3) { 5 } else { 4 }, false)),
+            Some(SINGLE) => Some(Case::of(seed).machines()),
+            _ => None,
+        };
         let mut world = World::with_machines(seed, machines, dir.path(), verbose);
-        if (seed + 1).is_multiple_of(OWN_EVERY) && inject.is_none() && only_faults.is_empty() {
+        let has_any_steering = only_faults.is_empty() || mode == Some(PERMANENT);
+        if (seed + 1).is_multiple_of(OWN_EVERY) && inject.is_none() && has_any_steering {
             world.use_own_addresses();
         }
         world.only_faults = only_faults;
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);
         }
-        if is_walk {
-            world.walk_operations();
-        } else {
-            world.run(1_000 * storm, seed.is_multiple_of(RECOVERY_EVERY));
+        let mut outage_ms = None;
+        match mode {
+            Some(OPERATORS) => world.walk_operations(),
+            Some(SINGLE) => outage_ms = Some((world.run_single_fault(Case::of(seed)), seed)),
+            Some(_) => outage_ms = Some((world.run_permanent_faults(1_000 * storm), seed)),
+            None => world.run(1_000 * storm, seed.is_multiple_of(RECOVERY_EVERY)),
         }
         let checker = world.checker.lock();
         let sum = |of: fn(&super::client::SimClient) -> u64| world.clients.iter().map(of).sum();
@@ -119,6 +133,7 @@ impl Run {
             lost_entries: checker.lost_entries,
             recoveries: checker.replaced.len() as u64,
             forfeited: sum(|client| client.forfeited),
+            outage_ms,
             faults: world.counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
             violations: checker
                 .violations
@@ -176,6 +191,7 @@ impl Run {
         self.lost_entries += other.lost_entries;
         self.recoveries += other.recoveries;
         self.forfeited += other.forfeited;
+        self.outage_ms = self.outage_ms.max(other.outage_ms);
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
         }
@@ -208,14 +224,15 @@ impl Run {
 impl Plan {
     /// Runs all seeds, and prints the totals and the violations of failing seeds. Returns whether all passed.
     pub fn execute(self) -> bool {
-        let Plan { from, seeds, twice, storm, operators } = self;
+        let Plan { from, seeds, twice, storm, mode } = self;
         let runs = parallel_map(processors(), from..from + seeds, |seed| self.run(seed));
         let failed = runs.iter().filter(|run| !run.violations.is_empty()).count();
         let mut total = Run::default();
         runs.into_iter().for_each(|run| total.add(run));
         println!("{seeds} seeds, {twice} of them twice, {failed} failed");
         println!("{total}");
-        let missed = if !operators && seeds * storm >= scaled(LONG_S) { total.missed() } else { Vec::new() };
+        let missed =
+            if mode.is_none() && seeds * storm >= scaled(LONG_S) { total.missed() } else { Vec::new() };
         if !missed.is_empty() {
             println!("never seen: {}", missed.join(", "));
         }
@@ -224,14 +241,15 @@ impl Plan {
 
     /// Runs one seed. Reports a failure immediately, because a series may take hours.
     fn run(self, seed: u64) -> Run {
-        let Plan { from, twice, storm, operators, .. } = self;
-        let only: &[&str] = if operators { &[OPERATORS] } else { &[] };
+        let Plan { from, twice, storm, mode, .. } = self;
+        let only = mode.as_slice();
         let mut run = Run::in_subprocess(seed, storm, None, only);
         if seed - from < twice && Run::in_subprocess(seed, storm, None, only).digest != run.digest {
             run.violations.push(("Replay".into(), "the second run of this seed differed".into()));
         }
         if !run.violations.is_empty() {
-            let faults = if operators { "--operators".to_owned() } else { format!("--storm {storm}") };
+            let faults =
+                mode.map(|mode| format!("--{mode} ")).unwrap_or_default() + &format!("--storm {storm}");
             let replay = format!("cargo sim {seed} {faults} --profile {}", timing().raft.profile);
             let violations: Vec<&str> = run.violations.iter().map(|(_, what)| what.as_str()).collect();
             println!("seed {seed} fails; `{replay}` shows the events\n  {}", violations.join("\n  "));
@@ -266,6 +284,9 @@ impl fmt::Display for Run {
             f,
             "{discontinuities} discontinuities, {recoveries} of them recoveries, lost {lost_entries} entries and {forfeited} connections"
         )?;
+        if let Some((ms, seed)) = self.outage_ms {
+            writeln!(f, "longest outage without own addresses: {ms} ms (seed {seed})")?;
+        }
         write!(
             f,
             "{simulated:.3} simulated hours, {:.1} per CPU hour; {} violations",

@@ -74,9 +74,11 @@ pub struct World {
     to_clients: BTreeMap<(u64, u64), ClientDatagram>,
     sent_to_clients: u64,
     /// The machine that neighbours resolve the service addresses to.
-    holder: usize,
+    pub holder: usize,
     /// A router spreads the clients over all nodes. Otherwise the holder receives all packets.
-    sprays: bool,
+    pub sprays: bool,
+    /// The machines that fail that router's health check.
+    pub unready: Vec<usize>,
     /// ESP packets and their replies go to the owner of their segment, instead of either.
     pub delivers_to_owner: bool,
     pub has_dpd: bool,
@@ -139,6 +141,7 @@ impl World {
             sent_to_clients: 0,
             holder: 0,
             sprays: rng.chance(300),
+            unready: Vec::new(),
             delivers_to_owner: false,
             has_dpd: seed.is_multiple_of(DPD_EVERY),
             recorded: VecDeque::new(),
@@ -186,8 +189,12 @@ impl World {
 
     /// Forms a cluster of all machines and configures it.
     pub fn form(&mut self) -> bool {
-        (0..self.hosts.len()).for_each(|host| self.start(host));
-        let all = self.hosts.len();
+        self.form_first(self.hosts.len())
+    }
+
+    /// The same with the first `all` machines.
+    pub fn form_first(&mut self, all: usize) -> bool {
+        (0..all).for_each(|host| self.start(host));
         let formed = self.run_until(FORM_TIMEOUT_MS, |world| {
             world.members().filter(|(_, member)| member.cluster.status().voters.len() == all).count() == all
         });
@@ -406,7 +413,7 @@ impl World {
         }
     }
 
-    fn send_from_client(&mut self, client: usize, out: &mut Vec<ToGateway>) {
+    pub fn send_from_client(&mut self, client: usize, out: &mut Vec<ToGateway>) {
         for (gateway, octets) in out.drain(..) {
             let port = gateway.port();
             let from = SocketAddr::new(self.clients[client].address.ip(), port);
@@ -437,6 +444,7 @@ impl World {
                     network.states[*host] == HostState::Running
                         && network.nodes[*host].is_some()
                         && !self.hosts[*host].witness
+                        && !self.unready.contains(host)
                 };
                 let up: Vec<usize> = (0..self.hosts.len()).filter(is_up).collect();
                 up.get(client % up.len().max(1)).copied().unwrap_or(self.holder)
@@ -475,10 +483,15 @@ impl World {
             .check_isolated_terms(isolated.map(|(_, it)| (it.cluster.node(), it.cluster.status().term)));
         let holds = |(_, member): &&(usize, Member)| member.node.mailboxes.get(Segment(0)).is_some();
         let holders: Vec<usize> = members.iter().filter(holds).map(|(host, _)| *host).collect();
-        if let Some(&next) = holders.iter().find(|host| **host != self.holder)
-            && (!holders.contains(&self.holder)
-                || self.network.lock().states[self.holder] != HostState::Running)
-        {
+        // A deposed holder that has not learned of it has no lease, and answers no neighbour.
+        let answers = |host: &usize| {
+            self.network.lock().states[*host] == HostState::Running
+                && self.hosts[*host]
+                    .node()
+                    .is_some_and(|node| node.worker.lease().holds(self.hosts[*host].monotonic(self.now)))
+        };
+        let holders: Vec<usize> = holders.into_iter().filter(answers).collect();
+        if let Some(&next) = holders.first().filter(|_| !holders.contains(&self.holder)) {
             self.log_event("the service address moves to", self.hosts[next].name());
             self.holder = next;
         }

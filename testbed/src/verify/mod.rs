@@ -190,6 +190,8 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
     } else {
         run.step("simulated witness", || simulate("--witness"));
         run.step("simulated operators", || simulate("--operators --twice 0 --seeds 6"));
+        run.step("simulated single faults", || simulate("--single-fault --twice 0 --seeds 43"));
+        run.step("simulated lasting faults", || simulate("--liveness --storm 4 --twice 0 --seeds 12"));
         run.step("simulated hosts", || simulate("--rented"));
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
     }
