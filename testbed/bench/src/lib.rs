@@ -9,6 +9,7 @@
 //!   memory      resident memory by the number of tunnels; `idle` adds the cost of an idle cluster
 //!   handover    three nodes: the outage at a client and its phases, for every kind of failure
 //!   silent      three nodes: the time until a live node that carries no traffic has lost its segments
+//!   partial     three nodes: the outage when the disk or the links of one fail in part
 //!   bgp         three nodes: the outage of redundant tunnels with learned routes
 //!   snat        three nodes: the translated connections that survive a handover
 //!   own         three nodes with own addresses: the outage of strongSwan, with and without a filtering NAT
@@ -65,6 +66,7 @@ mod options;
 mod own;
 mod packets;
 mod paper;
+mod partial;
 mod plot;
 mod rented;
 mod replication;
@@ -161,6 +163,13 @@ pub const ALL: &[Benchmark] = &[
         flags: &["--rounds"],
         cases: silent::cases,
         run: silent::run,
+    },
+    Benchmark {
+        name: "partial",
+        what: "the outage when the disk or the links of one node fail in part",
+        flags: &["--rounds"],
+        cases: partial::cases,
+        run: partial::run,
     },
     Benchmark {
         name: "bgp",

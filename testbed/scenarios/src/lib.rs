@@ -68,6 +68,7 @@ mod nat;
 mod ocsp;
 mod operations;
 mod own;
+mod partial;
 mod paths;
 mod peer_address;
 mod post_quantum;
@@ -196,6 +197,7 @@ pub fn all() -> Vec<Scenario> {
         ocsp::LIST,
         operations::LIST,
         own::LIST,
+        partial::LIST,
         paths::LIST,
         peer_address::LIST,
         post_quantum::LIST,

@@ -18,7 +18,6 @@ scenarios! {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const TIMED_OUT: i32 = 7;
 
 fn under_traffic(env: &TestEnv) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;

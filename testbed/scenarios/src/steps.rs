@@ -13,6 +13,7 @@ pub const USAGE: i32 = 2;
 pub const NO_QUORUM: i32 = 4;
 pub const NOT_FOUND: i32 = 5;
 pub const DANGEROUS: i32 = 6;
+pub const TIMED_OUT: i32 = 7;
 
 /// Returns a gateway that has a certificate from `root` and accepts the certificates that `root` issues.
 pub fn certified_gateway(env: &TestEnv, root: &Ca, key: Key) -> Result<Gateway> {

@@ -1,0 +1,77 @@
+//! The outage when the disk or the links of one node fail in part and stay so, for every resource, direction, extent and role.
+//!
+//! Each run has a new cluster of three nodes that relay. A tunnel on each node sends a datagram every 10 ms, and a further client
+//! keeps logging in and rekeying. A row has the worst run of a resource.
+
+use testbed_net::fixtures::partial::{Direction, Extent, PartialFault, PartialFixture, Resource, Role};
+use testbed_net::world::TestEnv;
+use testbed_net::world::cluster::ClusterSpec;
+use testbed_support::outcome::{Context, Result};
+
+use super::options::{Options, names_of};
+use super::table::{Cell, Table};
+
+const RESOURCES: [(&str, Resource); 7] = [
+    ("disk", Resource::Disk),
+    ("udp", Resource::Udp),
+    ("tcp", Resource::Tcp),
+    ("tcp-port", Resource::TcpPort),
+    ("large-frames", Resource::Large),
+    ("loss", Resource::Loss),
+    ("all-frames", Resource::All),
+];
+const DIRECTIONS: [(&str, Direction); 3] =
+    [("both", Direction::Both), ("inbound", Direction::Inbound), ("outbound", Direction::Outbound)];
+const EXTENTS: [(&str, Extent); 2] = [("all-peers", Extent::AllPeers), ("one-peer", Extent::OnePeer)];
+const ROLES: [(&str, Role); 4] = [
+    ("follower", Role::Follower),
+    ("holder", Role::Holder),
+    ("leader", Role::Leader),
+    ("leader-and-holder", Role::LeaderAndHolder),
+];
+
+pub fn cases() -> Vec<&'static str> {
+    [names_of(&RESOURCES), names_of(&DIRECTIONS), names_of(&EXTENTS), names_of(&ROLES)].concat()
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let columns = ["resource", "runs", "silence max ms", "logins max ms", "worst run"];
+    let mut table = Table::new("three nodes that relay, one lasting fault".to_owned(), &columns).note(
+        "silence: the longest time without a reply in a tunnel; logins: until every login and rekey succeeds",
+    );
+    for (name, resource) in options.select(&RESOURCES).into_iter().take(options.choose(1, usize::MAX)) {
+        let mut runs = Vec::new();
+        for fault in product(options, resource).into_iter().take(options.choose(1, usize::MAX)) {
+            for _ in 0..options.rounds(1, 1) {
+                let times =
+                    PartialFixture::start(env, ClusterSpec::default(), fault)?.inject().context(fault)?;
+                env.note(format_args!("{fault}: {times:.0?}"));
+                runs.push((times, fault));
+            }
+        }
+        let longest = |figure: usize| runs.iter().map(|(times, _)| times[figure]).max().unwrap_or_default();
+        let (_, worst) = runs.iter().max_by_key(|(times, _)| times[0].max(times[1])).context("no run")?;
+        let [silence, logins] = [0, 1].map(|figure| Cell::from(longest(figure).as_secs_f64() * 1e3));
+        table.row(vec![
+            name.into(),
+            runs.len().to_string().into(),
+            silence,
+            logins,
+            worst.to_string().into(),
+        ]);
+    }
+    Ok(vec![table])
+}
+
+/// Returns the selected faults of `resource`. A disk has neither a direction nor an extent.
+fn product(options: &Options, resource: Resource) -> Vec<PartialFault> {
+    let ways = if resource == Resource::Disk { 1 } else { usize::MAX };
+    let mut faults = Vec::new();
+    for (_, direction) in options.select(&DIRECTIONS).into_iter().take(ways) {
+        for (_, extent) in options.select(&EXTENTS).into_iter().take(ways) {
+            let roles = options.select(&ROLES).into_iter();
+            faults.extend(roles.map(|(_, role)| PartialFault { resource, direction, extent, role }));
+        }
+    }
+    faults
+}

@@ -1,0 +1,96 @@
+//! A node that works only in part loses its segments, says why, and returns. `cargo figures partial` runs all such faults.
+
+use testbed_net::fixtures::partial::Direction::{self, Both, Inbound, Outbound};
+use testbed_net::fixtures::partial::Extent::{AllPeers, OnePeer};
+use testbed_net::fixtures::partial::{PartialFault, PartialFixture, Resource, Role};
+use testbed_net::world::cluster::CLUSTER_PORT;
+
+use crate::prelude::*;
+
+scenarios! {
+    /// a follower's disk stalls
+    "partial::disk" => |env| taken_out(env, Resource::Disk, Both, Role::Follower, "cannot flush its log"),
+    /// the holder can no longer be dialled over TCP
+    "partial::tcp" => |env| taken_out(env, Resource::TcpPort, Inbound, Role::Holder, "TCP port 7400 is blocked from"),
+    /// the leader's large frames are lost
+    "partial::large_frames" => |env| taken_out(env, Resource::Large, Outbound, Role::LeaderAndHolder, "large frames"),
+    /// the leader's links lose 30 % of the frames
+    "partial::loss" => |env| taken_out(env, Resource::Loss, Both, Role::Leader, "many frames"),
+    /// datagrams from the leader and holder no longer reach one owner: the third node leads, and all keep their segments
+    "partial::one_link" => one_link,
+    /// a node whose UDP or TCP port is blocked does not become a voter, and `join` names the port
+    "partial::blocked_join" => blocked_join,
+}
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn start(env: &TestEnv, fault: PartialFault) -> Result<PartialFixture> {
+    let mut partial = PartialFixture::start(env, ClusterSpec::relaxed(), fault)?;
+    let [silence, logins] = partial.inject()?;
+    env.note(format_args!("{fault}: longest silence {silence:.0?}, logins succeed after {logins:.0?}"));
+    Ok(partial)
+}
+
+fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role, cause: &str) -> Result {
+    let mut partial = start(env, PartialFault { resource, direction, extent: AllPeers, role })?;
+    let (cluster, victim) = (&partial.fixture.cluster, partial.victim);
+    cluster.node(victim).wait_health("taken-out", Some(cause), TIMEOUT)?;
+    env.note(format_args!("{}", cluster.node(victim).health_text("taken-out").unwrap_or_default()));
+    ensure!(cluster.node(victim).get("/readyz")?.0 == 503, "{victim} is still ready");
+    for node in cluster.others(victim).into_iter().map(|edge| cluster.node(edge)) {
+        node.wait_health("node-faulty", Some(&format!("{victim} is faulty")), TIMEOUT)?;
+        node.wait_raised("no-spare-node", "warning")?;
+        node.wait_ready()?;
+    }
+    partial.repair()?;
+    expect_recovery(&partial.fixture.cluster)
+}
+
+fn one_link(env: &TestEnv) -> Result {
+    let fault = PartialFault {
+        resource: Resource::Udp,
+        direction: Outbound,
+        extent: OnePeer,
+        role: Role::LeaderAndHolder,
+    };
+    let mut partial = start(env, fault)?;
+    let (cluster, from, to) = (&partial.fixture.cluster, partial.victim, partial.peer);
+    let text = format!("UDP port {CLUSTER_PORT} is blocked from {from} to {to}");
+    [from, to]
+        .into_iter()
+        .try_for_each(|end| cluster.node(end).wait_health("link-faulty", Some(&text), TIMEOUT))?;
+    ensure!(cluster.leader()? == cluster.other_than(&[from, to])?, "the third node does not lead");
+    cluster.wait_balanced()?;
+    partial.repair()?;
+    expect_recovery(&partial.fixture.cluster)
+}
+
+fn expect_recovery(cluster: &Cluster) -> Result {
+    for code in ["taken-out", "node-faulty", "link-faulty"] {
+        cluster.edges().try_for_each(|edge| cluster.node(edge).wait_health(code, None, TIMEOUT))?;
+    }
+    cluster.wait_no_flapping()?;
+    cluster.wait_balanced()
+}
+
+fn blocked_join(env: &TestEnv) -> Result {
+    let mut fixture =
+        ClusterFixture::connected(env, ClusterSpec { members: Some(1), ..ClusterSpec::relaxed() })?;
+    let first = fixture.cluster.leader()?;
+    for (edge, protocol) in fixture.cluster.others(first).into_iter().zip(["udp", "tcp"]) {
+        let cluster = &fixture.cluster;
+        cluster
+            .fabric
+            .add_rule(&format!("oifname {} {protocol} dport {CLUSTER_PORT} drop", edge.port(Net::Link)))?;
+        let token = cluster.node(first).cli_ok(&["token", "create"])?;
+        let join = ["join", &first.advertised(), "--token", token.trim()];
+        let port = format!("{} port {CLUSTER_PORT}", protocol.to_uppercase());
+        expect_exit(cluster.node(edge), &join, TIMED_OUT, &port)?;
+        fixture.ping()?;
+        cluster.fabric.heal()?;
+        cluster.node(edge).cli_ok(&join)?;
+        fixture.cluster.mark_present(edge);
+    }
+    fixture.cluster.wait_balanced()?;
+    fixture.ping()
+}
