@@ -19,8 +19,14 @@ use crate::proto::NodeReport;
 
 /// The symptoms that count against a follower, and those that count against a voter of the majority. If the links of no
 /// majority are flawless, the nodes are compared by their severe symptoms, so that a poor network does not hide a stalled disk.
-const STANDARDS: [(Symptoms, Symptoms); 2] =
-    [(Symptoms::FAULTS, Symptoms::ALL), (Symptoms::SEVERE, Symptoms::SEVERE)];
+///
+/// The last standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
+/// committed, so the majority that this needs may not show otherwise.
+const STANDARDS: [(Symptoms, Symptoms); 3] = [
+    (Symptoms::FAULTS, Symptoms::ALL),
+    (Symptoms::SEVERE, Symptoms::SEVERE),
+    (Symptoms::NONE, Symptoms::NO_LOG),
+];
 
 /// What one node knows of the cluster.
 #[derive(Clone, Copy, Debug)]

@@ -40,9 +40,12 @@ impl Symptoms {
     /// What a node reports of itself.
     pub const OWN: Symptoms = Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY]);
     pub const UDP: Symptoms = Self::union(&[Self::UDP_IN, Self::UDP_OUT]);
+    const TCP: Symptoms =
+        Self::union(&[Self::TCP_IN, Self::TCP_OUT, Self::LARGE_TCP_IN, Self::LARGE_TCP_OUT]);
     /// The link carries no log or backs no lease.
-    pub const BROKEN: Symptoms =
-        Self::union(&[Self::UDP, Self::TCP_IN, Self::TCP_OUT, Self::LARGE_TCP_IN, Self::LARGE_TCP_OUT]);
+    pub const BROKEN: Symptoms = Self::union(&[Self::UDP, Self::TCP]);
+    /// The peer adds nothing to a commit.
+    pub const NO_LOG: Symptoms = Self::union(&[Self::OWN, Self::TCP]);
     /// The link loses relayed packets.
     pub const DEGRADED: Symptoms =
         Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT, Self::LOSS_IN, Self::LOSS_OUT]);

@@ -171,6 +171,15 @@ fn node_that_does_not_become_the_leader_is_passed_over() {
 }
 
 #[test]
+fn leader_that_cannot_commit_gives_way_to_a_node_that_reaches_a_starting_voter() {
+    let starting = [Udp(C, A), Udp(C, B), Disk(A)];
+    for (cut, next_leader) in [(&[][..], None), (&[Tcp(A, C)], Some(B))] {
+        let leader = Judges::new(false).run(ROUNDS, &[&starting, cut].concat()).remove(&A).unwrap();
+        assert_eq!((leader.next_leader, leader.faulty.len()), (next_leader, 0), "{cut:?}");
+    }
+}
+
+#[test]
 fn promotion_needs_links_to_the_leader_and_its_working_voters() {
     for (defects, blocked) in [
         (&[][..], None),
