@@ -51,13 +51,13 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         }
         let longest = |figure: usize| runs.iter().map(|(times, _)| times[figure]).max().unwrap_or_default();
         let (_, worst) = runs.iter().max_by_key(|(times, _)| times[0].max(times[1])).context("no run")?;
-        let [silence, logins] = [0, 1].map(|figure| Cell::from(longest(figure).as_secs_f64() * 1e3));
+        let [silence, logins] = [0, 1].map(|figure| Cell::Number(longest(figure).as_secs_f64() * 1e3));
         table.row(vec![
             name.into(),
-            runs.len().to_string().into(),
+            Cell::Number(runs.len() as f64),
             silence,
             logins,
-            worst.to_string().into(),
+            Cell::Text(worst.to_string()),
         ]);
     }
     Ok(vec![table])
