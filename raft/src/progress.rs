@@ -84,6 +84,12 @@ impl Progress {
         Some(SnapshotProgress { received: transfer.received.load(Ordering::Relaxed), total: transfer.total })
     }
 
+    /// Returns the bytes of the incoming snapshot, or zero instead of waiting.
+    pub fn snapshot_bytes(&self) -> u64 {
+        let transfer = self.snapshot.try_lock().and_then(|transfer| transfer.upgrade());
+        transfer.map_or(0, |transfer| transfer.received.load(Ordering::Relaxed))
+    }
+
     /// Reports a snapshot of `total` bytes as incoming until the result is dropped.
     pub fn begin_snapshot(&self, total: Option<u64>) -> Arc<Transfer> {
         let transfer = Arc::new(Transfer { received: AtomicU64::new(0), total });

@@ -16,6 +16,13 @@ pub fn headline(status: &Status) -> String {
     if quorum.voters == 0 {
         return format!("joining: {} has not received the cluster state yet", status.node);
     }
+    // Without TCP, such a node sees no quorum although the others have one.
+    if status.health.iter().any(|raised| raised.code == "taken-out") {
+        return format!(
+            "TAKEN OUT: the disk or the links of {} are faulty. Other nodes serve its segments.",
+            status.node
+        );
+    }
     if !quorum.has_quorum {
         return format!(
             "NO QUORUM: this node sees {} of {} voters. It owns no segments and sends no traffic.",

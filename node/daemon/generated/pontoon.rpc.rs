@@ -238,6 +238,8 @@ pub struct NodeStats {
     pub faulty: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "47")]
     pub suspects: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "48")]
+    pub broken_links: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseStats {
@@ -788,6 +790,8 @@ pub struct NodeReport {
     pub symptoms: u32,
     #[prost(btree_map = "uint64, uint32", tag = "6")]
     pub peers: ::prost::alloc::collections::BTreeMap<u64, u32>,
+    #[prost(bool, tag = "8")]
+    pub sends_at_capacity: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

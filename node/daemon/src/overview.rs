@@ -79,7 +79,25 @@ impl Overview {
                 .with_lagging(lagging as u32)
                 .with_gateways(self.gateways(up()))
         });
-        api::Quorum { spare: quorum.spare.min(self.spare_within_reach().unwrap_or(u32::MAX)), ..quorum }
+        let connected = weakest(&self.raft.voter_sets, |set| {
+            api::Quorum::of(set.len() as u32, self.connected(set.iter().copied()))
+        });
+        let spare = quorum.spare.min(connected.spare).min(self.spare_within_reach().unwrap_or(u32::MAX));
+        api::Quorum { spare, ..quorum }
+    }
+
+    /// Returns how many of `voters` replicate and all reach each other.
+    pub fn connected(&self, voters: impl Iterator<Item = NodeId>) -> u32 {
+        let replicating = voters.filter(|voter| self.replicates(*voter)).collect();
+        count_connected(replicating, &self.broken_links().collect::<Vec<_>>())
+    }
+
+    /// Returns the pairs of replicating members whose link carries no log or backs no lease.
+    pub fn broken_links(&self) -> impl Iterator<Item = [NodeId; 2]> {
+        let links = self.stats.iter().flat_map(|(node, stats)| {
+            stats.broken_links.iter().chain(&stats.unheard).map(|peer| [*node, NodeId(*peer)])
+        });
+        links.filter(|ends| ends.iter().all(|end| self.replicates(*end)))
     }
 
     /// Returns how many voters may fail before a gateway that has a lease is too far from the rest to keep it. Returns `None`
@@ -131,7 +149,7 @@ impl Overview {
         let near = self.voters_within_reach(Some(node)).unwrap_or(u32::MAX);
         weakest(&self.raft.voter_sets, |set| {
             let up = || set.iter().filter(|voter| **voter != node && self.replicates(**voter));
-            api::Quorum::of(set.len() as u32, near.min(up().count() as u32))
+            api::Quorum::of(set.len() as u32, near.min(self.connected(up().copied())))
                 .with_gateways(self.gateways(up()))
         })
     }
@@ -326,6 +344,18 @@ impl Overview {
     }
 }
 
+/// Returns the number of `nodes` that remain if those with the most `broken` links are left out, until no such link remains.
+fn count_connected(mut nodes: BTreeSet<NodeId>, broken: &[[NodeId; 2]]) -> u32 {
+    loop {
+        let remaining = broken.iter().filter(|ends| ends.iter().all(|end| nodes.contains(end)));
+        let ends: Vec<NodeId> = remaining.flatten().copied().collect();
+        match ends.iter().max_by_key(|node| ends.iter().filter(|end| end == node).count()) {
+            Some(worst) => nodes.remove(worst),
+            None => return nodes.len() as u32,
+        };
+    }
+}
+
 /// Returns the quorum of the set that tolerates the fewest failures. A joint configuration needs a majority of both.
 fn weakest(sets: &[BTreeSet<NodeId>], quorum_of: impl Fn(&BTreeSet<NodeId>) -> api::Quorum) -> api::Quorum {
     // On a tie, the new voters are reported.
@@ -339,6 +369,24 @@ fn weakest(sets: &[BTreeSet<NodeId>], quorum_of: impl Fn(&BTreeSet<NodeId>) -> a
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_broken_link_leaves_out_one_of_its_ends() {
+        for (nodes, broken, expected) in [
+            (&[1, 2, 3][..], &[][..], 3),
+            (&[1, 2, 3], &[[2, 3], [3, 2]], 2),
+            (&[1, 2], &[[2, 3]], 2),
+            (&[2, 3], &[[2, 3]], 1),
+            (&[1, 2, 3, 4, 5], &[[2, 1], [3, 1], [4, 1]], 4),
+        ] {
+            let broken: Vec<_> = broken.iter().map(|ends: &[u64; 2]| ends.map(NodeId)).collect();
+            assert_eq!(
+                count_connected(nodes.iter().copied().map(NodeId).collect(), &broken),
+                expected,
+                "{broken:?}"
+            );
+        }
+    }
 
     #[test]
     fn joint_configuration_needs_a_majority_of_each_set() {

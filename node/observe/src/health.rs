@@ -35,6 +35,7 @@ macro_rules! health_codes {
 }
 
 health_codes! {
+    TakenOut, "taken-out", Critical, "repair the reported disk or link; other nodes serve meanwhile, and this one returns by itself";
     NoQuorum, "no-quorum", Critical, "if the voters respond, check their disks; otherwise repair the network or start the nodes that are down; only if the majority is lost for good, run `pontoon recover`";
     NoLeader, "no-leader", Critical, "wait for the election; if no leader appears, run `pontoon members` on every node";
     NoLease, "no-lease", Critical, "for unanswered probes, let UDP pass on the port of `advertise`; if fenced, check the voters' disks; for distance or pauses, remove `timing.adapt = false`";
@@ -49,7 +50,6 @@ health_codes! {
     TunDown, "tun-down", Critical, "run `pontoon doctor`; if the device stays down, restart the node";
     CutOff, "cut-off", Critical, "correct the reported problem; without a carrier, check the cable and the switch port; other nodes serve meanwhile";
     Evacuated, "evacuated", Critical, "repair what `check-failed` reports; other nodes serve meanwhile";
-    TakenOut, "taken-out", Critical, "repair the reported disk or link; other nodes serve meanwhile, and this one returns by itself";
     SegmentsUnowned, "segments-unowned", Critical, "start a node that is down, or run `pontoon undrain` on a drained one";
     ConfigUnusable, "config-unusable", Critical, "correct the reported problem on the host or in gateway.toml; other nodes take over its segments meanwhile";
     ConfigNotEnforced, "config-not-enforced", Warning, "correct the reported problem on the host, or apply a corrected gateway.toml";

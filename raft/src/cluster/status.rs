@@ -21,18 +21,18 @@ impl Cluster {
         self.inner.progress.snapshot()
     }
 
+    /// Waits for no lock of the log or of a transfer, because the thread of the probes calls it.
     pub fn log_activity(&self) -> LogActivity {
         let (inner, status) = (&self.inner, self.status());
         let is_transferring = inner.progress.long_proposals.waiting().is_some();
         LogActivity {
             term: status.term,
             leader: status.leader,
-            may_campaign: inner.raft.continuity().may_campaign(),
+            may_campaign: inner.raft.continuity().may_campaign_now(),
             last_log: status.last_log.unwrap_or(0),
             committed: status.committed.unwrap_or(0),
             applied: status.applied.unwrap_or(0),
-            received_bytes: inner.links.appended_bytes()
-                + self.snapshot_progress().map_or(0, |it| it.received),
+            received_bytes: inner.links.appended_bytes() + inner.progress.snapshot_bytes(),
             writes: inner.raft.writes.waiting(),
             proposals: inner.progress.proposals.waiting().filter(|_| !is_transferring),
         }

@@ -22,6 +22,7 @@ pub use rules::era;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use ipsec::mutants::Mutant;
@@ -56,6 +57,7 @@ pub(crate) struct Continuity {
     /// The last entry of the snapshot that the node started with.
     snapshot: Option<LogId>,
     acks: Mutex<AckState>,
+    could_campaign: AtomicBool,
     /// Set once a verified leader proves that this node's log belongs to a lost history.
     diverged: watch::Sender<bool>,
 }
@@ -132,6 +134,7 @@ impl Continuity {
             log: Arc::downgrade(&log),
             snapshot,
             acks: Mutex::new(acks),
+            could_campaign: AtomicBool::new(false),
             diverged: watch::Sender::new(false),
         });
         Ok((continuity.clone(), Arc::new(MarkedLog { log, continuity })))
@@ -145,6 +148,14 @@ impl Continuity {
     pub fn may_campaign(&self) -> bool {
         let acks = self.acks();
         acks.integrity().may_elect(acks.last)
+    }
+
+    /// The same without waiting. While the mark is being written, it returns the previous answer.
+    pub fn may_campaign_now(&self) -> bool {
+        if let Some(acks) = self.acks.try_lock() {
+            self.could_campaign.store(acks.integrity().may_elect(acks.last), Ordering::Relaxed);
+        }
+        self.could_campaign.load(Ordering::Relaxed)
     }
 
     /// Returns whether this node may send `request`, which either starts a new era (`recovery`) or is an ordinary vote

@@ -104,7 +104,9 @@ async fn connect_once(address: &str, token: &JoinToken) -> Result<TlsStream<TcpS
     let handshake = TlsConnector::from(Arc::new(config)).connect(pin::any_member(), tcp);
     match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(stream) => stream.map_err(|error| handshake_error(address, &error)),
-        Err(_) => Err(unreachable(format!("no handshake within {CONNECT_TIMEOUT:?}"))),
+        Err(_) => Err(unreachable(format!(
+            "no handshake within {CONNECT_TIMEOUT:?} (another service, or a wrong MTU)"
+        ))),
     }
 }
 

@@ -11,13 +11,15 @@ use testbed_support::outcome::{Context, Result};
 use super::options::{Options, names_of};
 use super::table::{Cell, Table};
 
-const RESOURCES: [(&str, Resource); 7] = [
+const RESOURCES: [(&str, Resource); 9] = [
     ("disk", Resource::Disk),
     ("udp", Resource::Udp),
     ("tcp", Resource::Tcp),
     ("tcp-port", Resource::TcpPort),
     ("large-frames", Resource::Large),
     ("loss", Resource::Loss),
+    ("large-loss", Resource::LargeLoss),
+    ("heavy-loss", Resource::HeavyLoss),
     ("all-frames", Resource::All),
 ];
 const DIRECTIONS: [(&str, Direction); 3] =
@@ -35,10 +37,9 @@ pub fn cases() -> Vec<&'static str> {
 }
 
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
-    let columns = ["resource", "runs", "silence max ms", "logins max ms", "worst run"];
-    let mut table = Table::new("three nodes that relay, one lasting fault".to_owned(), &columns).note(
-        "silence: the longest time without a reply in a tunnel; logins: until every login and rekey succeeds",
-    );
+    let columns = ["resource", "runs", "tunnels max ms", "logins max ms", "worst run"];
+    let mut table = Table::new("three nodes that relay, one lasting fault".to_owned(), &columns)
+        .note("from the fault until no tunnel loses over 10 %, and until every login and rekey succeeds");
     for (name, resource) in options.select(&RESOURCES).into_iter().take(options.choose(1, usize::MAX)) {
         let mut runs = Vec::new();
         for fault in product(options, resource).into_iter().take(options.choose(1, usize::MAX)) {
@@ -51,11 +52,11 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         }
         let longest = |figure: usize| runs.iter().map(|(times, _)| times[figure]).max().unwrap_or_default();
         let (_, worst) = runs.iter().max_by_key(|(times, _)| times[0].max(times[1])).context("no run")?;
-        let [silence, logins] = [0, 1].map(|figure| Cell::Number(longest(figure).as_secs_f64() * 1e3));
+        let [tunnels, logins] = [0, 1].map(|figure| Cell::Number(longest(figure).as_secs_f64() * 1e3));
         table.row(vec![
             name.into(),
             Cell::Number(runs.len() as f64),
-            silence,
+            tunnels,
             logins,
             Cell::Text(worst.to_string()),
         ]);

@@ -1,9 +1,11 @@
 //! A node that works only in part loses its segments, says why, and returns. `cargo figures partial` runs all such faults.
 
+use std::net::UdpSocket;
+
 use testbed_net::fixtures::partial::Direction::{self, Both, Inbound, Outbound};
 use testbed_net::fixtures::partial::Extent::{AllPeers, OnePeer};
 use testbed_net::fixtures::partial::{PartialFault, PartialFixture, Resource, Role};
-use testbed_net::world::cluster::CLUSTER_PORT;
+use testbed_net::world::cluster::{CLUSTER_PORT, LINK_DEVICE};
 
 use crate::prelude::*;
 
@@ -18,16 +20,20 @@ scenarios! {
     "partial::loss" => |env| taken_out(env, Resource::Loss, Both, Role::Leader, "many frames"),
     /// datagrams from the leader and holder no longer reach one owner: the third node leads, and all keep their segments
     "partial::one_link" => one_link,
+    /// nothing moves for a jumbo MTU on one node, or for a saturated port
+    "partial::no_false_moves" => no_false_moves,
     /// a node whose UDP or TCP port is blocked does not become a voter, and `join` names the port
     "partial::blocked_join" => blocked_join,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than a fault takes to be proven.
+const OBSERVATION: Duration = Duration::from_secs(6);
 
 fn start(env: &TestEnv, fault: PartialFault) -> Result<PartialFixture> {
     let mut partial = PartialFixture::start(env, ClusterSpec::relaxed(), fault)?;
-    let [silence, logins] = partial.inject()?;
-    env.note(format_args!("{fault}: longest silence {silence:.0?}, logins succeed after {logins:.0?}"));
+    let [traffic, logins] = partial.inject()?;
+    env.note(format_args!("{fault}: tunnels work after {traffic:.0?}, and logins after {logins:.0?}"));
     Ok(partial)
 }
 
@@ -61,8 +67,35 @@ fn one_link(env: &TestEnv) -> Result {
         .try_for_each(|end| cluster.node(end).wait_health("link-faulty", Some(&text), TIMEOUT))?;
     ensure!(cluster.leader()? == cluster.other_than(&[from, to])?, "the third node does not lead");
     cluster.wait_balanced()?;
+    let third = cluster.node(cluster.leader()?);
+    third.wait_health("no-spare-node", Some("the link between"), TIMEOUT)?;
+    expect_exit(third, &["leave"], DANGEROUS, "repair the link")?;
     partial.repair()?;
     expect_recovery(&partial.fixture.cluster)
+}
+
+fn no_false_moves(env: &TestEnv) -> Result {
+    let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let cluster = &fixture.cluster;
+    cluster.wait_rebalanced()?;
+    cluster.block_forwarding()?;
+    let (holder, owner) = (cluster.leader()?, cluster.follower()?);
+    cluster.move_segment(0, holder)?;
+    cluster.move_segment(fixture.segment()?, owner)?;
+    cluster.machine(holder).ip(&format!("link set {LINK_DEVICE} mtu 9000"))?;
+    std::thread::sleep(OBSERVATION);
+    http::download(&cluster.client, Job::new(server(false), MIB, 4))?;
+
+    // 12 Mbit/s meet a limit of 10.
+    cluster.fabric.throttle(&owner.port(Net::Link), "10mbit", Duration::from_millis(20))?;
+    let (socket, began) = (cluster.machine(holder).within(|| UdpSocket::bind("0.0.0.0:0"))??, Instant::now());
+    for sent_ms in 0..2 * OBSERVATION.as_millis() as u64 {
+        std::thread::sleep(Duration::from_millis(sent_ms).saturating_sub(began.elapsed()));
+        (0..10).try_for_each(|_| socket.send_to(&[0; 108], (owner.link(), 9)).map(drop))?;
+    }
+    let found = cluster.events()?.into_iter().find(|(_, event)| event["code"] == "node-faulty");
+    ensure!(found.is_none(), "{found:?}");
+    Ok(())
 }
 
 fn expect_recovery(cluster: &Cluster) -> Result {

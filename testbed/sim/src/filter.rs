@@ -11,8 +11,9 @@ use super::network::{Delivery, Host};
 /// Frames with more payload than this are large. A TLS handshake has such frames in both directions.
 pub const SMALL_LEN_MAX: usize = 600;
 
-/// The share of the frames that `Drops::Some` drops.
+/// The shares of the frames that `Drops::Some` and `Drops::MostUdp` drop.
 pub const LOSS_PER_MILLE: u64 = 300;
+const MOST_PER_MILLE: u64 = 950;
 
 /// The bytes of an entry besides its command.
 const ENTRY_OVERHEAD: usize = 24;
@@ -30,11 +31,24 @@ pub enum Drops {
     /// Large segments after the handshake, as a router does that fragments datagrams and sends no ICMP.
     LargeTcp,
     Some,
+    /// The same share, of large datagrams only, as a bad cable does.
+    SomeLarge,
+    /// Almost all datagrams.
+    MostUdp,
 }
 
 impl Drops {
-    pub const ALL: [Drops; 7] =
-        [Drops::All, Drops::Udp, Drops::Tcp, Drops::Dials, Drops::Large, Drops::LargeTcp, Drops::Some];
+    pub const ALL: [Drops; 9] = [
+        Drops::All,
+        Drops::Udp,
+        Drops::Tcp,
+        Drops::Dials,
+        Drops::Large,
+        Drops::LargeTcp,
+        Drops::Some,
+        Drops::SomeLarge,
+        Drops::MostUdp,
+    ];
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,9 +74,18 @@ impl Filters {
         })
     }
 
-    pub fn drop_datagram(&self, network: usize, from: Host, to: Host, len: usize) -> bool {
-        self.drop_any(network, from, to, &[Drops::All, Drops::Udp])
-            || len > SMALL_LEN_MAX && self.drop_any(network, from, to, &[Drops::Large])
+    /// Returns the share of such datagrams that is dropped.
+    pub fn datagram_loss(&self, network: usize, from: Host, to: Host, len: usize) -> u64 {
+        let (has, is_large) = (|kind| self.drop_any(network, from, to, &[kind]), len > SMALL_LEN_MAX);
+        if has(Drops::All) || has(Drops::Udp) || is_large && has(Drops::Large) {
+            1_000
+        } else if has(Drops::MostUdp) {
+            MOST_PER_MILLE
+        } else if is_large && has(Drops::SomeLarge) {
+            LOSS_PER_MILLE
+        } else {
+            0
+        }
     }
 
     /// Returns whether no segment passes on the connection from `dialler` to `accepter`.

@@ -302,7 +302,8 @@ impl Network {
         let Some((host, network)) = self.locate(to) else { return };
         let mut path = self.path(network, from, host);
         path.severed |= self.is_lost(network, from, host);
-        path.severed |= self.filters.drop_datagram(network, from, host, octets.len());
+        path.loss_per_mille =
+            path.loss_per_mille.max(self.filters.datagram_loss(network, from, host, octets.len()));
         let from = paths::address(from, network);
         self.datagram(path, host, || Delivery::Frame { from, octets: octets.clone() });
         self.tapped.push(octets);

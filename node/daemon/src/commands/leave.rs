@@ -235,10 +235,10 @@ pub(super) fn lose_quorum_hint(overview: &Overview, node: NodeId, command: &str)
     format!("{command} --accept-risk {LOSE_QUORUM}")
 }
 
-/// Computes the quorum of the remaining voters. Only replicating voters within reach count as up.
+/// Computes the quorum of the remaining voters. Only replicating, connected voters within reach count as up.
 fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
     let others = remaining_voters(overview, node);
-    let up = others.iter().filter(|voter| overview.replicates(**voter)).count() as u32;
+    let up = overview.connected(others.iter().copied());
     let usable = up.min(overview.voters_within_reach(Some(node)).unwrap_or(up));
     api::Quorum::of(others.len() as u32, usable).with_gateways(overview.gateways(others.iter()))
 }
@@ -273,13 +273,16 @@ fn check_safe_to_leave(
     let down = overview.nodes().into_iter().find(|other| other.state == api::NodeState::Down);
     let fault =
         UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains")).why(format!(
-            "other voters that are up, replicating and near enough for a lease: {} of {}",
+            "other voters that are up, replicating, connected and near enough for a lease: {} of {}",
             quorum.up, quorum.voters
         ));
     if !overview.quorum().has_quorum {
         return Err(with_majority_hints(fault));
     }
     let fault = match down {
+        None if overview.broken_links().next().is_some() => {
+            fault.hint("repair the link between the other nodes:  pontoon status   (on one of them)")
+        }
         None if !overview.lagging.is_empty() => {
             fault.hint("wait until the others have caught up:  pontoon members")
         }

@@ -201,7 +201,10 @@ async fn maintain_relay(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor)
         let judgement = peer_monitor.judgement();
         let is_reached = |node: NodeId| {
             peer_monitor.state(node) == Some(PeerState::Alive)
-                && judgement.peers.get(&node).is_none_or(|symptoms| !symptoms.any(Symptoms::RELAY))
+                && ![&judgement.peers, &judgement.lasting]
+                    .iter()
+                    .filter_map(|it| it.get(&node))
+                    .any(|it| it.any(Symptoms::RELAY))
         };
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
         let detour = Detour {

@@ -299,8 +299,12 @@ impl Daemon {
             .map_err(|error| UserError::failed("cannot monitor network devices").why(error))?;
         let host = host::HostMonitor::new(reconciler, links);
         if let Some(interfaces) = self.config.interfaces.clone() {
-            let (network, follow) = tasks::check_network::HostNetwork::open(interfaces, host.conflicts())
-                .map_err(|error| UserError::failed("cannot monitor the routes").why(error))?;
+            let (network, follow) = tasks::check_network::HostNetwork::open(
+                interfaces,
+                self.config.advertise.all(),
+                host.conflicts(),
+            )
+            .map_err(|error| UserError::failed("cannot monitor the routes").why(error))?;
             self.spawn("check-network", follow);
             self.watch_network(Box::new(network), host.impaired());
         }

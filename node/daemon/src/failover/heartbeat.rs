@@ -25,8 +25,8 @@ use crate::cluster::mesh;
 use crate::failover::detector::PeerReport;
 use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
 use crate::failover::hang::{Condition, HangDetector};
-use crate::failover::hold_down::{self, HoldDown};
-use crate::failover::judgement::{Judge, Observations};
+use crate::failover::hold_down::{HoldDown, Loss};
+use crate::failover::judgement::{Judge, LARGE_INTERVAL, Observations};
 use crate::failover::lease_length::LeaseLength;
 use crate::failover::monitor::{OwnStatus, PeerMonitor};
 use crate::failover::probe::Probe;
@@ -214,10 +214,11 @@ impl<G: ClusterSource> Heartbeat<G> {
             down: &monitor.down(),
             is_available: !is_stopping && !self.is_isolated(now),
             serves: lease.holds(now) && takeover::serves(state, *me),
+            is_saturated: monitor.is_saturated(),
             growth_ms: self.length.report().growth_ms,
         });
         if judgement.is_taken_out {
-            self.hold.fail(now, now, hold_down::SHORTEST_MS);
+            self.hold.fail(now, now, Loss::TakenOut);
         }
         monitor.set_judgement(judgement);
     }
@@ -254,7 +255,7 @@ impl<G: ClusterSource> Heartbeat<G> {
         self.lapses += 1;
         // A single takeover holds the node down for no time.
         if !has_kept_all || self.hold.is_held(before) {
-            self.hold.fail(before, now, 0);
+            self.hold.fail(before, now, Loss::TakenOver);
         }
         // A lapse is not logged while the process starts or stops without segments.
         if std::mem::take(&mut self.lapse_logged) || takeover::serves(&state, self.parts.me) {
@@ -378,8 +379,12 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
     }
 
-    fn on_large_probe(&mut self, from: NodeId) {
-        self.judge.on_large_probe(from);
+    fn large_probe(&self) -> Option<u64> {
+        self.sequence.is_multiple_of(LARGE_INTERVAL).then_some(self.sequence)
+    }
+
+    fn on_large_probe(&mut self, from: NodeId, sequence: u64) {
+        self.judge.on_large_probe(from, sequence);
     }
 
     fn on_probe(&mut self, from: NodeId, path: usize, probe: &[u8], now: Millis) -> Option<Vec<u8>> {

@@ -51,6 +51,8 @@ struct Inner {
     judgement: ArcSwap<Judgement>,
     /// The result of the last TCP probe to each member.
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
+    /// See `Observations::is_saturated`.
+    saturated: [AtomicBool; 2],
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -135,10 +137,22 @@ impl PeerMonitor {
                 owned.any(|segment| self.0.pinned.borrow().contains(&segment))
             }
         };
+        let needs_relay = !state.members().has_own_addresses(node)
+            && state.segment(Segment(0)).owner.is_none_or(|holder| holder.node != node);
         let fault = self.judgement().faulty.get(&node).copied();
         fault.is_some_and(|it| {
-            it.is_due && (it.is_overdue || it.symptoms.any(Symptoms::UDP) || !has_bound_tunnels())
+            let may_carry_traffic = !(needs_relay && it.symptoms.any(Symptoms::UDP));
+            it.is_due && (it.is_overdue || !may_carry_traffic || !has_bound_tunnels())
         })
+    }
+
+    pub fn is_saturated(&self) -> [bool; 2] {
+        self.0.saturated.each_ref().map(|it| it.load(Ordering::Relaxed))
+    }
+
+    /// Called by the network checks.
+    pub fn set_saturated(&self, directions: [bool; 2]) {
+        self.0.saturated.iter().zip(directions).for_each(|(it, value)| it.store(value, Ordering::Relaxed));
     }
 
     pub fn echoes(&self) -> Arc<BTreeMap<NodeId, Symptoms>> {

@@ -1,7 +1,7 @@
 //! Supplies the network checks (`failover::checks`) with this host's devices, routes and echo sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use node_config::Interfaces;
 use node_io::LinkWatch;
 use node_io::echo::EchoSocket;
 use node_io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, RouteEntry, Via};
+use node_io::nftables::ruleset::device_with_subnet;
 use tokio::sync::watch;
 
 use crate::failover::checks::{Echo, Link, Network, Size};
@@ -36,6 +37,7 @@ const PAUSE_FACTOR: u32 = 4;
 #[derive(Debug)]
 pub struct HostNetwork {
     devices: [String; 2],
+    cluster_devices: BTreeSet<String>,
     links: watch::Receiver<[Link; 2]>,
     next_identifier: AtomicU16,
 }
@@ -45,8 +47,9 @@ impl HostNetwork {
     /// administrator is told to remove them.
     pub fn open(
         interfaces: Interfaces,
+        advertise: &[SocketAddr],
         mut conflicts: watch::Receiver<BTreeSet<Prefix>>,
-    ) -> std::io::Result<(HostNetwork, impl Future<Output = ()>)> {
+    ) -> std::io::Result<(HostNetwork, impl Future<Output = ()> + use<>)> {
         let (netlink, mut changes) = (Netlink::open().map_err(|error| error.source)?, LinkWatch::open()?);
         let (publish, links) = watch::channel(Default::default());
         let devices = [&interfaces.outside, &interfaces.inside].map(|side| side.device.clone());
@@ -68,7 +71,10 @@ impl HostNetwork {
                 }
             }
         };
-        Ok((HostNetwork { devices, links, next_identifier: AtomicU16::new(OsRng.u32() as u16) }, follow))
+        let cluster_devices =
+            advertise.iter().filter_map(|address| device_with_subnet(address.ip())).collect();
+        let next_identifier = AtomicU16::new(OsRng.u32() as u16);
+        Ok((HostNetwork { devices, cluster_devices, links, next_identifier }, follow))
     }
 }
 
@@ -89,13 +95,20 @@ impl Network for HostNetwork {
     }
 
     fn traffic(&self, side: usize) -> Option<[u64; 2]> {
-        let text = std::fs::read_to_string("/proc/self/net/dev").ok()?;
-        let row = text
-            .lines()
-            .find_map(|line| line.trim_start().strip_prefix(&self.devices[side])?.strip_prefix(':'))?;
-        let column = |at| row.split_whitespace().nth(at)?.parse().ok();
-        Some([column(0)?, column(8)?])
+        traffic_of(&self.devices[side])
     }
+
+    fn cluster_traffic(&self) -> Option<[u64; 2]> {
+        let each = self.cluster_devices.iter().filter_map(|device| traffic_of(device));
+        each.reduce(|sum, bytes| [sum[0] + bytes[0], sum[1] + bytes[1]])
+    }
+}
+
+fn traffic_of(device: &str) -> Option<[u64; 2]> {
+    let text = std::fs::read_to_string("/proc/self/net/dev").ok()?;
+    let row = text.lines().find_map(|line| line.trim_start().strip_prefix(device)?.strip_prefix(':'))?;
+    let column = |at| row.split_whitespace().nth(at)?.parse().ok();
+    Some([column(0)?, column(8)?])
 }
 
 #[derive(Debug)]

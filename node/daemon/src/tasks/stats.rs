@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::cluster::method;
 use crate::cluster::replication::ReplicaStats;
 use crate::cluster::stats::{ChildCounters, LeaseStats, NodeStats, StatsRequest, bitmap, role_number};
+use crate::failover::judgement::Symptoms;
 use crate::failover::monitor::OwnStatus;
 use crate::segment::NodeContext;
 use crate::segment::mailboxes::Mailboxes;
@@ -54,6 +55,8 @@ pub fn register_handler(ctx: &NodeContext, mailboxes: Mailboxes) {
             let judgement = peer_monitor.judgement();
             figures.faulty = judgement.faulty.keys().map(|node| node.0).collect();
             figures.suspects = judgement.suspects.iter().map(|node| node.0).collect();
+            let broken = judgement.lasting.iter().filter(|(_, symptoms)| symptoms.any(Symptoms::BROKEN));
+            figures.broken_links = broken.map(|(node, _)| node.0).collect();
             let reachability = peer_monitor.reachability();
             figures.unlinked = reachability.unlinked().iter().map(|node| node.0).collect();
             figures.unheard = peer_monitor.unheard().iter().map(|node| node.0).collect();

@@ -143,6 +143,11 @@ impl EchoProbe {
         counted
     }
 
+    /// Returns the number of the next datagram.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
+    }
+
     /// Returns the sequence numbers without a reply, as ranges.
     pub fn lost(&self) -> Vec<(u64, u64)> {
         let sent = self.sent.load(Ordering::Relaxed);

@@ -27,6 +27,7 @@
 
 pub(crate) mod bundle;
 mod frame;
+mod padded;
 mod paths;
 mod peers;
 mod relay;

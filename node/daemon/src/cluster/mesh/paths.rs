@@ -2,7 +2,7 @@
 //!
 //! Each heartbeat goes to all addresses, and its response returns on the same path. A path is judged only by rounds in
 //! which the peer responded on some path, so a slow, stopped or dead peer causes no switch. All other datagrams use the
-//! *current* path. Large probes are judged in the same way, in rounds of their own.
+//! *current* path. Probes of the route's MTU are judged in the same way, in rounds of their own.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,6 +10,9 @@ use raft::transport::PathState;
 
 /// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
 const SUSPECT_ROUNDS: u64 = 2;
+
+/// About a second, so that a few lost probes do not shrink the bundles.
+const LARGE_VALID_ROUNDS: u64 = 4;
 
 /// The time without a response after which a path is reported as down.
 const DOWN_MS: u64 = 500;
@@ -35,6 +38,8 @@ struct Path {
     /// The same two for large probes.
     large_responded: bool,
     large_missed: u64,
+    /// The rounds of large probes for which the last response to one remains valid.
+    large_valid_for: u64,
     /// Rounds since the path was last not `Up`.
     good: u64,
 }
@@ -49,6 +54,7 @@ impl PathSelector {
             missed: 0,
             large_responded: false,
             large_missed: 0,
+            large_valid_for: 0,
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
@@ -69,14 +75,19 @@ impl PathSelector {
     }
 
     pub fn on_large_response(&mut self, from: SocketAddr) {
-        self.paths
-            .iter_mut()
-            .filter(|path| path.address == from)
-            .for_each(|path| path.large_responded = true);
+        for path in self.paths.iter_mut().filter(|path| path.address == from) {
+            (path.large_responded, path.large_valid_for) = (true, LARGE_VALID_ROUNDS);
+        }
+    }
+
+    /// Returns whether the current path has recently carried a probe of its route's MTU.
+    pub fn carries_large(&self) -> bool {
+        self.paths.get(self.current).is_some_and(|path| path.large_valid_for > 0)
     }
 
     /// Evaluates the responses to the last large probes.
     pub fn end_large_round(&mut self) {
+        self.paths.iter_mut().for_each(|path| path.large_valid_for = path.large_valid_for.saturating_sub(1));
         if self.paths.iter().any(|path| path.large_responded) {
             for path in &mut self.paths {
                 path.large_missed =
@@ -182,7 +193,11 @@ mod tests {
                 small.iter().for_each(|&path: &usize| selector.on_response(addresses[path]));
                 selector.end_round(|_, _, _| {});
             }
-            assert_eq!(selector.current(), current, "{what}");
+            assert_eq!(
+                (selector.current(), selector.carries_large()),
+                (current, !large.is_empty()),
+                "{what}"
+            );
         }
     }
 

@@ -6,8 +6,7 @@
 //! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
 //! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
 //!
-//! Now and then it sends a probe of the size of a bundle's datagrams on each path. A node with several paths returns it, so
-//! that `paths` can leave one with a wrong MTU.
+//! Bundles fill the route's MTU only while the peer returns probes of that size (`padded`).
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +23,7 @@ use raft::state::NodeId;
 use raft::transport::PathState;
 
 use super::frame::{HEADROOM, Incoming, Kind, OVERHEAD, TAILROOM, session_of};
+use super::padded::{self, Padded};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
 use super::relay::slot;
@@ -50,16 +50,8 @@ const SOCKET: u32 = 0;
 const OFFER: &[u8] = b"B?";
 const ACCEPT: &[u8] = b"B!";
 
-/// The first octets of a large probe: one that needs no response, one that does, and that response. Zeros follow.
-const LARGE: &[u8] = b"L.";
-const LARGE_REQUEST: &[u8] = b"L?";
-const LARGE_RESPONSE: &[u8] = b"L!";
-
-/// The rounds between two large probes.
-const LARGE_ROUNDS: u64 = 16;
-
-/// The size of a large probe if the route's MTU is not known: what every IPv6 path carries.
-const LARGE_LEN_DEFAULT: usize = 1_232;
+/// The rounds between two probes of the route's MTU.
+const FULL_SIZE_ROUNDS: u64 = 16;
 
 const OFFER_INTERVAL_MS: u64 = 250;
 
@@ -88,7 +80,12 @@ pub trait HeartbeatHandler: Send {
         false
     }
 
-    fn on_large_probe(&mut self, _from: NodeId) {}
+    /// Returns the number of this round's large probe, if it has one.
+    fn large_probe(&self) -> Option<u64> {
+        None
+    }
+
+    fn on_large_probe(&mut self, _from: NodeId, _number: u64) {}
 
     /// Records that a valid frame of any kind arrived from `from`.
     fn on_frame(&mut self, from: NodeId, now: Millis);
@@ -310,9 +307,7 @@ impl MeshLoop {
         }
         self.flush();
         self.rounds += 1;
-        if self.rounds.is_multiple_of(LARGE_ROUNDS) {
-            peers.iter().for_each(|(&node, peer)| self.send_large_probes(node, peer));
-        }
+        peers.iter().for_each(|(&node, peer)| self.send_padded_probes(node, peer));
         self.resend(now, &peers);
         // After the probes, because it may log.
         peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
@@ -330,19 +325,27 @@ impl MeshLoop {
         }
     }
 
-    fn send_large_probes(&mut self, node: NodeId, peer: &Peer) {
-        if !self.heartbeat.wants_large_probes(node) {
+    fn send_padded_probes(&mut self, node: NodeId, peer: &Peer) {
+        let (large, is_full_size_due) =
+            (self.heartbeat.large_probe(), self.rounds.is_multiple_of(FULL_SIZE_ROUNDS));
+        if large.is_none() && !is_full_size_due || !self.heartbeat.wants_large_probes(node) {
             return;
         }
-        let tag = if peer.addresses.len() > 1 { LARGE_REQUEST } else { LARGE };
-        self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_large_round);
+        if is_full_size_due {
+            self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_large_round);
+        }
         for path in (0..peer.addresses.len()).filter_map(|index| peer.path_at(index)) {
-            let local = self.endpoints[path.source].local;
-            let len = self.takes_bundles().then(|| bundle_len(local, path.address).ok()).flatten();
-            let probe = padded(tag, len.unwrap_or(LARGE_LEN_DEFAULT) - OVERHEAD);
-            self.seal(node, Some(path), Kind::Answer, &probe);
-            // Segmentation offload would join it with the next datagram, which would then share its fate.
-            self.flush();
+            let large = large.map(|number| Padded::Large(number).encode(padded::LARGE_LEN - OVERHEAD));
+            let full_size = is_full_size_due.then(|| {
+                let local = self.endpoints[path.source].local;
+                let len = self.takes_bundles().then(|| bundle_len(local, path.address).ok()).flatten();
+                Padded::Request.encode(len.unwrap_or(padded::LARGE_LEN) - OVERHEAD)
+            });
+            for probe in large.into_iter().chain(full_size) {
+                self.seal(node, Some(path.clone()), Kind::Answer, &probe);
+                // Segmentation offload would join it with the next datagram, which would then share its fate.
+                self.flush();
+            }
         }
     }
 
@@ -420,19 +423,23 @@ impl MeshLoop {
                         && let Some(path) = peer.path()
                         && let Ok(len) = bundle_len(self.endpoints[path.source].local, path.address)
                     {
+                        // An older release returns no probes of that size.
+                        let fits = !self.heartbeat.wants_large_probes(from)
+                            || self.selectors.get(&from).is_some_and(PathSelector::carries_large);
+                        let len = if fits { len } else { len.min(padded::LARGE_LEN) };
                         peer.allow_bundles(len, now.after(ACCEPTED_MS));
                     }
                 }
-                Kind::Answer if let Some(tag) = large_tag(&arena[text.clone()]) => {
-                    self.heartbeat.on_large_probe(from);
-                    if tag == LARGE_REQUEST {
-                        large_answers.push((from, datagram.peer, padded(LARGE_RESPONSE, text.len())));
-                    } else if let Some(selector) =
-                        self.selectors.get_mut(&from).filter(|_| tag == LARGE_RESPONSE)
-                    {
-                        selector.on_large_response(datagram.peer);
+                Kind::Answer if let Some(padded) = Padded::decode(&arena[text.clone()]) => match padded {
+                    Padded::Large(number) => self.heartbeat.on_large_probe(from, number),
+                    Padded::Request => {
+                        large_answers.push((from, datagram.peer, Padded::Response.encode(text.len())));
                     }
-                }
+                    Padded::Response => {
+                        let selector = self.selectors.get_mut(&from);
+                        selector.into_iter().for_each(|it| it.on_large_response(datagram.peer));
+                    }
+                },
                 Kind::Answer if let Some(id) = resend::acknowledged(&arena[text.clone()]) => {
                     self.resender.on_acknowledged(id);
                 }
@@ -516,18 +523,6 @@ impl std::fmt::Debug for MeshLoop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "MeshLoop(every {} ms)", self.probe_ms)
     }
-}
-
-fn padded(tag: &[u8], len: usize) -> Vec<u8> {
-    let mut probe = tag.to_vec();
-    probe.resize(len, 0);
-    probe
-}
-
-/// Returns the tag of a large probe. No other answer is as long.
-fn large_tag(answer: &[u8]) -> Option<&'static [u8]> {
-    let is_large = answer.len() >= MTU_MIN / 2;
-    [LARGE, LARGE_REQUEST, LARGE_RESPONSE].into_iter().find(|tag| is_large && answer.starts_with(tag))
 }
 
 /// Returns the largest UDP payload that reaches `to` from `from` without fragmentation.

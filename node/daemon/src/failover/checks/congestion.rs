@@ -53,9 +53,36 @@ impl Congestion {
     }
 }
 
+/// The same for the device between the nodes, whose probes show the direction of a loss: inbound, and outbound.
+#[derive(Debug, Default)]
+pub struct ClusterCongestion {
+    directions: [Congestion; 2],
+    had_loss: [bool; 2],
+}
+
+impl ClusterCongestion {
+    pub fn round(&mut self, has_loss: [bool; 2], traffic: impl Fn() -> Option<[u64; 2]>) -> [bool; 2] {
+        let had_loss = std::mem::replace(&mut self.had_loss, has_loss);
+        [0, 1].map(|at| {
+            let one_way =
+                || traffic().map(|bytes| [0, 1].map(|other| if other == at { bytes[at] } else { 0 }));
+            self.directions[at].round(has_loss[at], had_loss[at], one_way)
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn traffic_in_one_direction_explains_no_loss_in_the_other() {
+        for (has_loss, expected) in [([true, true], [true, false]), ([false, true], [false, false])] {
+            let mut congestion = ClusterCongestion::default();
+            let rounds = (0..5).map(|round| congestion.round(has_loss, || Some([round * RATE_MIN, 0])));
+            assert_eq!(Vec::from_iter(rounds)[4], expected);
+        }
+    }
 
     #[test]
     fn steady_traffic_that_varies_a_little_does_not_hide_loss() {

@@ -32,6 +32,11 @@ pub trait Network: Send + Sync {
 
     /// Returns the bytes that the device has received and sent.
     fn traffic(&self, side: usize) -> Option<[u64; 2]>;
+
+    /// Returns the same for the devices of `advertise`.
+    fn cluster_traffic(&self) -> Option<[u64; 2]> {
+        None
+    }
 }
 
 /// Probes to one address. Neither method waits.

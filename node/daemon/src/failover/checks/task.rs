@@ -16,11 +16,12 @@ use tokio::sync::watch;
 
 use super::Network;
 use super::compare::Results;
+use super::congestion::ClusterCongestion;
 use super::memory::Memory;
 use super::side::Side;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
-use crate::failover::hold_down::{self, HoldDown};
+use crate::failover::hold_down::{HoldDown, Loss};
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{self, LeaderView};
@@ -59,7 +60,7 @@ pub struct CheckContext {
 pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output = ()> + Send {
     let (memory, mut hold) = (Memory::read(&ctx.data_dir), HoldDown::default());
     if memory.evacuated {
-        hold.fail(SystemClock.now(), SystemClock.now(), hold_down::SHORTEST_MS);
+        hold.fail(SystemClock.now(), SystemClock.now(), Loss::Evacuated);
     }
     ctx.evacuated.send_replace(memory.evacuated);
     let interval = ROUND_MIN.max(Duration::from_millis(ctx.lease_ms));
@@ -82,6 +83,7 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
         sides,
         memory,
         hold,
+        congestion: ClusterCongestion::default(),
         addresses,
         report,
         round: 0,
@@ -121,6 +123,7 @@ struct Checks {
     sides: [Side; 2],
     memory: Memory,
     hold: HoldDown,
+    congestion: ClusterCongestion,
     /// The other gateways' addresses on each side, and the process that reported them.
     addresses: BTreeMap<NodeId, (Incarnation, [Option<IpAddr>; 2])>,
     report: watch::Sender<(Instant, CheckReport)>,
@@ -137,11 +140,13 @@ impl Checks {
 
     fn fail(&mut self) {
         let now = SystemClock.now();
-        self.hold.fail(now, now, hold_down::SHORTEST_MS);
+        self.hold.fail(now, now, Loss::Evacuated);
     }
 
     async fn round(&mut self) {
         self.round += 1;
+        let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
+        self.ctx.monitor.set_saturated(self.congestion.round(has_loss, || self.network.cluster_traffic()));
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();

@@ -1,6 +1,6 @@
 //! Measures the datagrams between this node and one peer: which directions work, their loss, and whether large ones pass.
 //!
-//! Only probes count, never relayed packets, so no sender of user traffic can make a link look faulty (I13). Time is counted in
+//! Only probes count, never relayed packets, and probes that a saturated device drops are no fault (I13). Time is counted in
 //! this node's rounds or in the peer's probes, so a pause of either is no symptom.
 
 use ipsec::types::Incarnation;
@@ -8,11 +8,18 @@ use raft::state::addresses::PATHS_MAX;
 
 use super::{SYMPTOM_ROUNDS, Symptoms};
 
+/// A large probe follows each probe whose number is a multiple of this.
+pub const LARGE_INTERVAL: u64 = 4;
+
 /// The newest probes are not judged, because they may still arrive out of order.
 const REORDERED: u32 = 8;
 
 /// A link with this many losses among its last probes is lossy. That is one in seven.
 const LOSSY: (u32, u32) = (8, 56);
+
+/// So is one that has lost this many of the remembered probes besides its longest burst: small ones, and large ones.
+const MOSTLY_LOST: u32 = 30;
+const LARGE_LOST: u32 = 3;
 
 /// A link with more losses than one burst counts for, among all the probes that are remembered, is not clean.
 const BURST_LOSSES: u32 = 2;
@@ -23,6 +30,11 @@ pub struct Link {
     newest: Option<(Incarnation, u64)>,
     /// For each path, a bit for each probe up to the newest, which is the lowest one. It is set if the probe is missing.
     missing: [u128; PATHS_MAX],
+    /// The same for the probes that have arrived without their large one, and for those that met a saturated device.
+    large_missing: u128,
+    excused: u128,
+    /// The number of the last large probe.
+    last_large: u64,
     /// The rounds in which the last probe and the last response arrived.
     heard_at: Option<u64>,
     answered_at: Option<u64>,
@@ -36,13 +48,18 @@ impl Link {
         self.heard_at = Some(round);
         let (incarnation, sequence) = probe;
         let Some((_, newest)) = self.newest.filter(|(known, _)| *known == incarnation) else {
-            (self.newest, self.missing) = (Some(probe), Default::default());
+            let Link { heard_at, answered_at, .. } = *self;
+            *self = Link { newest: Some(probe), heard_at, answered_at, ..Link::default() };
             return;
         };
         let distance = u32::try_from(sequence.abs_diff(newest)).unwrap_or(u32::MAX);
         if sequence > newest {
             let skipped = !u128::MAX.unbounded_shl(distance);
+            let awaits_large =
+                expects_large && sequence.is_multiple_of(LARGE_INTERVAL) && sequence != self.last_large;
             self.missing = self.missing.map(|missing| missing.unbounded_shl(distance) | skipped);
+            self.large_missing = self.large_missing.unbounded_shl(distance) | u128::from(awaits_large);
+            self.excused = self.excused.unbounded_shl(distance);
             self.newest = Some(probe);
             self.probes_without_large = if expects_large { self.probes_without_large + 1 } else { 0 };
         }
@@ -50,12 +67,20 @@ impl Link {
         self.missing[path % PATHS_MAX] &= !1u128.unbounded_shl(age);
     }
 
-    pub fn on_large_probe(&mut self) {
-        self.probes_without_large = 0;
+    pub fn on_large_probe(&mut self, sequence: u64) {
+        (self.last_large, self.probes_without_large) = (sequence, 0);
+        if let Some(age) = self.newest.and_then(|(_, newest)| newest.checked_sub(sequence)) {
+            self.large_missing &= !1u128.unbounded_shl(u32::try_from(age).unwrap_or(u32::MAX));
+        }
     }
 
     pub fn on_response(&mut self, round: u64) {
         self.answered_at = Some(round);
+    }
+
+    /// Records that a device at one end is saturated, so that the losses until now are no fault.
+    pub fn on_saturation(&mut self) {
+        self.excused = u128::MAX;
     }
 
     pub fn is_heard(&self, round: u64) -> bool {
@@ -68,19 +93,30 @@ impl Link {
             return Symptoms::UDP_IN;
         }
         // Everything but the probes takes one path, so the best one counts.
-        let missing = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0) >> REORDERED;
+        let small = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0) >> REORDERED;
+        let (large, counted) = (self.large_missing >> REORDERED, !self.excused >> REORDERED);
         // A run of missing probes counts twice at most: a burst is the lease's concern.
-        let losses = missing & !(missing >> 1 & missing >> 2);
-        let recent_losses = (losses & !(u128::MAX << LOSSY.1)).count_ones();
+        let losses = small & !(small >> 1 & small >> 2);
+        let recent_losses = (losses & counted & !(u128::MAX << LOSSY.1)).count_ones();
+        let is_lossy = recent_losses >= LOSSY.0 || besides_longest_run(small & counted, 1) >= MOSTLY_LOST;
+        // A link that loses small probes loses large ones too.
+        let loses_large =
+            besides_longest_run(large & counted, LARGE_INTERVAL) >= LARGE_LOST + losses.count_ones() / 2;
         Symptoms::UDP_OUT.when(!is_recent(self.answered_at, round))
-            | Symptoms::LARGE_UDP_IN.when(self.probes_without_large >= SYMPTOM_ROUNDS)
-            | Symptoms::LOSS_IN.when(recent_losses >= LOSSY.0)
-            | Symptoms::SOME_LOSS_IN.when(losses.count_ones() > BURST_LOSSES)
+            | Symptoms::LARGE_UDP_IN.when(loses_large || self.probes_without_large >= SYMPTOM_ROUNDS)
+            | Symptoms::LOSS_IN.when(is_lossy)
+            | Symptoms::SOME_LOSS_IN.when(losses.count_ones() > BURST_LOSSES || large != 0)
     }
 }
 
 fn is_recent(at: Option<u64>, round: u64) -> bool {
     at.is_some_and(|at| round - at < SYMPTOM_ROUNDS)
+}
+
+/// Counts the bits that are set, without the longest run of bits that are `stride` apart.
+fn besides_longest_run(bits: u128, stride: u64) -> u32 {
+    let shortened = std::iter::successors(Some(bits), |runs| Some(runs & runs << stride));
+    bits.count_ones() - shortened.take_while(|runs| *runs != 0).count() as u32
 }
 
 #[cfg(test)]
@@ -89,29 +125,37 @@ mod tests {
 
     #[test]
     fn only_scattered_loss_and_missing_large_probes_are_symptoms() {
+        use Symptoms as S;
         type Arrives = fn(u64) -> Option<u64>;
-        let lossy = Symptoms::LOSS_IN | Symptoms::SOME_LOSS_IN;
-        let cases: [(&str, Arrives, bool, Symptoms); 7] = [
-            ("all arrive", Some, true, Symptoms::NONE),
-            ("out of order", |round| Some(round ^ 3), true, Symptoms::NONE),
-            ("a burst", |round| (!(160..185).contains(&round)).then_some(round), true, Symptoms::NONE),
-            ("one in 20", |round| (round % 20 != 0).then_some(round), true, Symptoms::SOME_LOSS_IN),
-            ("one in 4", |round| (round % 4 != 0).then_some(round), true, lossy),
-            ("no large ones", Some, false, Symptoms::LARGE_UDP_IN),
-            ("none any more", |round| (round < 150).then_some(round), true, Symptoms::UDP_IN),
+        let (lossy, large) = (S::LOSS_IN | S::SOME_LOSS_IN, S::LARGE_UDP_IN | S::SOME_LOSS_IN);
+        let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
+        // The small probes, the large ones, and the symptoms without and with saturation.
+        let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 10] = [
+            ("all arrive", Some, Some, [S::NONE; 2]),
+            ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
+            ("a burst", burst, burst, [S::NONE; 2]),
+            ("a burst of large ones", Some, burst, [S::SOME_LOSS_IN; 2]),
+            ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [S::SOME_LOSS_IN; 2]),
+            ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, S::SOME_LOSS_IN]),
+            ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, S::SOME_LOSS_IN]),
+            ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, S::SOME_LOSS_IN]),
+            ("no large ones", Some, |_| None, [large; 2]),
+            ("none any more", |round| (round < 150).then_some(round), Some, [S::UDP_IN; 2]),
         ];
-        for (what, arrives, has_large, expected) in cases {
+        for (what, small, large, expected) in cases {
             let mut link = Link::default();
             for round in 0..200 {
-                if let Some(sequence) = arrives(round) {
+                if let Some(sequence) = small(round) {
                     link.on_probe(0, (Incarnation(1), sequence), true, round);
                     link.on_response(round);
                 }
-                if has_large && round % 16 == 0 {
-                    link.on_large_probe();
+                if let Some(sequence) = large(round).filter(|it| it.is_multiple_of(LARGE_INTERVAL)) {
+                    link.on_large_probe(sequence);
                 }
             }
-            assert_eq!(link.symptoms(200), expected, "{what}");
+            assert_eq!(link.symptoms(200), expected[0], "{what}");
+            link.on_saturation();
+            assert_eq!(link.symptoms(200), expected[1], "{what}, saturated");
         }
     }
 

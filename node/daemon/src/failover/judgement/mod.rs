@@ -26,6 +26,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use compare::{Comparison, Evidence};
+pub use link::LARGE_INTERVAL;
 use log::LogWatch;
 use peer::Peer;
 use raft::LogActivity;
@@ -65,7 +66,11 @@ pub struct Judgement {
     pub failed_links: BTreeSet<(NodeId, NodeId)>,
     /// What this node finds wrong with its peers now.
     pub peers: BTreeMap<NodeId, Symptoms>,
-    /// The same for the links to running peers, once it has lasted.
+    /// What it finds wrong with itself.
+    pub own: Symptoms,
+    /// All of its links lose probes: inbound, and outbound. So they do if its device is saturated.
+    pub loses_on_all_links: [bool; 2],
+    /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
     /// The links to the leader and to its working voters are proven.
     pub is_connected: bool,
@@ -100,6 +105,8 @@ pub struct Observations<'a> {
     pub is_available: bool,
     /// This node owns segments, and holds its lease.
     pub serves: bool,
+    /// This node's device is saturated: inbound, and outbound.
+    pub is_saturated: [bool; 2],
     /// The time by which this node's lease exceeds the profile's.
     pub growth_ms: u64,
 }
@@ -155,8 +162,8 @@ impl Judge {
         self.peers.entry(from).or_default().on_probe(path, probe, relays, growth_ms, self.round);
     }
 
-    pub fn on_large_probe(&mut self, from: NodeId) {
-        self.peers.entry(from).or_default().link.on_large_probe();
+    pub fn on_large_probe(&mut self, from: NodeId, sequence: u64) {
+        self.peers.entry(from).or_default().link.on_large_probe(sequence);
     }
 
     pub fn on_response(&mut self, from: NodeId) {
@@ -196,10 +203,14 @@ impl Judge {
     /// Measures this node and its links. Returns the leader of the highest term that has one.
     fn update_report(&mut self, seen: Observations<'_>) -> Option<NodeId> {
         let (me, round, log) = (self.me, self.round, seen.log);
+        let [receives_at_capacity, sends_at_capacity] = seen.is_saturated;
         self.peers.retain(|node, _| seen.members.get(*node).is_some());
         let mut entries = BTreeMap::new();
         for node in seen.members.iter().map(|member| member.id).filter(|node| *node != me) {
             let peer = self.peers.entry(node).or_default();
+            if receives_at_capacity {
+                peer.link.on_saturation();
+            }
             peer.on_round(me, seen.echoes.get(&node).copied(), seen.down.contains(&node), round);
             entries.extend(Some((node.0, peer.symptoms().0)).filter(|(_, bits)| *bits != 0));
         }
@@ -219,6 +230,7 @@ impl Judge {
             may_lead: log.may_campaign && seen.is_available,
             symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
             peers: entries,
+            sends_at_capacity,
         };
         leader
     }
@@ -287,13 +299,20 @@ impl Judge {
             let (node, symptoms) = (NodeId(*node), Symptoms(*bits).only(Symptoms::FAULTS));
             judgement.peers.extend(Some((node, symptoms)).filter(|_| symptoms != Symptoms::NONE));
         }
+        judgement.own = Symptoms(self.report.symptoms);
+        let heard = || self.peers.values().filter(|peer| peer.report(self.round).is_some());
+        judgement.loses_on_all_links = [Symptoms::SOME_LOSS_IN, Symptoms::SOME_LOSS_OUT]
+            .map(|loss| heard().next().is_some() && heard().all(|peer| peer.symptoms().any(loss)));
+
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();
         let is_running = |node: &NodeId, symptoms: Symptoms| {
             let hears = |it: &&NodeReport| {
                 it.peers.get(&node.0).is_none_or(|it| !Symptoms(*it).any(Symptoms::UDP_IN))
             };
-            !symptoms.any(Symptoms::UDP_IN) || reports.iter().any(hears)
+            !symptoms.any(Symptoms::UDP_IN)
+                || reports.iter().any(hears)
+                || self.peers.get(node).is_some_and(Peer::is_connected_since_probe)
         };
         let failing =
             judgement.peers.iter().filter(|(node, it)| it.any(Symptoms::LINK) && is_running(node, **it));

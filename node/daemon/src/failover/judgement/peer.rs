@@ -3,7 +3,7 @@
 use raft::state::NodeId;
 
 use super::link::Link;
-use super::{Finding, Symptoms};
+use super::{Finding, SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
@@ -25,8 +25,18 @@ pub struct Peer {
     growth_ms: u64,
     /// The result of the last round.
     symptoms: Symptoms,
-    /// The finding that the link fails, and its last symptoms.
-    failure: (Finding, Symptoms),
+    /// TCP has worked since the last probe, so the process that sent it still runs.
+    is_connected_since_probe: bool,
+    failure: Failure,
+}
+
+/// The finding that the link fails.
+#[derive(Debug, Default)]
+struct Failure {
+    finding: Finding,
+    symptoms: Symptoms,
+    /// The rounds for which other symptoms are found.
+    changed_rounds: u64,
 }
 
 impl Peer {
@@ -37,10 +47,15 @@ impl Peer {
         self.takes_reports = Some(probe.takes_reports);
         self.report = probe.report;
         self.growth_ms = growth_ms;
+        self.is_connected_since_probe = true;
     }
 
     /// Combines the measurements of both ends. TCP counts as failed until the first `echo` has succeeded.
     pub fn on_round(&mut self, me: NodeId, echo: Option<Symptoms>, is_down: bool, round: u64) {
+        if self.report(round).is_some_and(|report| report.sends_at_capacity) {
+            self.link.on_saturation();
+        }
+        self.is_connected_since_probe &= echo == Some(Symptoms::NONE);
         let mut symptoms = self.link.symptoms(round) | echo.unwrap_or(Symptoms::TCP_OUT);
         if let Some(report) = self.report(round) {
             let theirs = Symptoms(report.peers.get(&me.0).copied().unwrap_or(0));
@@ -60,12 +75,19 @@ impl Peer {
         self.symptoms
     }
 
-    /// Counts a round in which the link has the symptoms `found`. Returns the last ones while the failure is proven.
+    pub fn is_connected_since_probe(&self) -> bool {
+        self.is_connected_since_probe
+    }
+
+    /// Counts a round in which the link has the symptoms `found`. Returns those that have lasted while the failure is proven.
     pub fn lasting(&mut self, found: Option<Symptoms>, limit: u64, round: u64) -> Option<Symptoms> {
-        let (finding, last) = &mut self.failure;
+        let Failure { finding, symptoms, changed_rounds } = &mut self.failure;
+        *changed_rounds = if found.is_some_and(|it| it != *symptoms) { *changed_rounds + 1 } else { 0 };
+        if finding.proven_at.is_none() || *changed_rounds >= SYMPTOM_ROUNDS {
+            *symptoms = found.unwrap_or(*symptoms);
+        }
         finding.update(found.is_some(), limit, round);
-        *last = found.unwrap_or(*last);
-        finding.proven_at.map(|_| *last)
+        finding.proven_at.map(|_| *symptoms)
     }
 
     pub fn report(&self, round: u64) -> Option<&NodeReport> {

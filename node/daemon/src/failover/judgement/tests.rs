@@ -83,7 +83,7 @@ impl Judges {
             let receiver = self.judges.get_mut(&to).unwrap();
             receiver.on_probe(from, 0, probe, true, 0);
             if !has(Large(from, to)) {
-                receiver.on_large_probe(from);
+                receiver.on_large_probe(from, self.round);
             }
             if !has(Udp(to, from)) {
                 self.judges.get_mut(&from).unwrap().on_response(to);
@@ -106,6 +106,7 @@ impl Judges {
                 down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
                 is_available: true,
                 serves: false,
+                is_saturated: [false; 2],
                 growth_ms: 0,
             };
             (me, judge.on_round(seen))
@@ -176,6 +177,15 @@ fn leader_that_cannot_commit_gives_way_to_a_node_that_reaches_a_starting_voter()
     for (cut, next_leader) in [(&[][..], None), (&[Tcp(A, C)], Some(B))] {
         let leader = Judges::new(false).run(ROUNDS, &[&starting, cut].concat()).remove(&A).unwrap();
         assert_eq!((leader.next_leader, leader.faulty.len()), (next_leader, 0), "{cut:?}");
+    }
+}
+
+#[test]
+fn node_that_is_connected_but_not_heard_has_faulty_links() {
+    for (defects, expected) in [(&[][..], Some(&Symptoms::UDP_IN)), (&[Tcp(A, C)], None)] {
+        let leader =
+            Judges::new(false).run(ROUNDS, &[&[Udp(C, A), Udp(C, B)], defects].concat()).remove(&A).unwrap();
+        assert_eq!(leader.lasting.get(&C), expected, "{defects:?}");
     }
 }
 

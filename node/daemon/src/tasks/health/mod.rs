@@ -36,6 +36,7 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::cluster::time::ClusterClock;
+use crate::failover::judgement::Symptoms;
 use crate::failover::monitor::PeerMonitor;
 use crate::overview::Overview;
 use crate::radius::RadiusClient;
@@ -281,11 +282,13 @@ fn is_change_planned(overview: &Overview) -> bool {
 fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
     replication::check_health(observe, overview, joining);
     paths::check_health(observe, overview);
+    // `node-faulty` reports a node that still answers probes.
+    let faulty = overview.stats.get(&overview.raft.node).map_or(&[][..], |own| &own.faulty);
     let down: Vec<&str> = overview
         .state
         .members()
         .iter()
-        .filter(|member| !overview.is_up(member.id))
+        .filter(|member| !overview.is_up(member.id) && !faulty.contains(&member.id.0))
         .map(|member| member.name.as_str())
         .collect();
     observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no response from {}", down.join(", ")));
@@ -379,8 +382,12 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
         _ => format!("there are {voters} voters, which tolerate no more failures than {}", voters - 1),
     });
     let slow = disk::slow_flush_time(&cluster.timings().fsync);
-    observe.check(HealthCode::DiskSlow, slow.is_some(), || {
-        format!("a flush takes {} ms at the 99th percentile", slow.unwrap_or_default().as_millis())
+    let is_stalled = context.monitor.judgement().own.any(Symptoms::DISK);
+    observe.check(HealthCode::DiskSlow, is_stalled || slow.is_some(), || {
+        match slow.filter(|_| !is_stalled) {
+            Some(time) => format!("a flush takes {} ms at the 99th percentile", time.as_millis()),
+            None => "this node cannot flush its log (a stalled disk or storage network)".to_owned(),
+        }
     });
 }
 

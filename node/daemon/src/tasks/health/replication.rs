@@ -45,6 +45,10 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
             _ if overview.spare_within_reach() == Some(0) => {
                 "no voter is spare: the distant ones cannot back a lease of fixed length".to_owned()
             }
+            _ if let Some(ends) = overview.broken_links().next() => {
+                let [one, other] = ends.map(|end| overview.name(end).unwrap_or_default());
+                format!("no voter is spare: the link between {one} and {other} fails")
+            }
             _ if voters == 2 => format!("{}: the cluster tolerates no failure", count()),
             _ => format!("{}: the cluster tolerates no further failure", count()),
         }
