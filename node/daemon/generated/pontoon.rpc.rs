@@ -791,7 +791,7 @@ pub struct NodeReport {
     #[prost(btree_map = "uint64, uint32", tag = "6")]
     pub peers: ::prost::alloc::collections::BTreeMap<u64, u32>,
     #[prost(bool, tag = "8")]
-    pub sends_at_capacity: bool,
+    pub is_saturated: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

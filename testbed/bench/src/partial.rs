@@ -46,7 +46,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
             for _ in 0..options.rounds(1, 1) {
                 let times =
                     PartialFixture::start(env, ClusterSpec::default(), fault)?.inject().context(fault)?;
-                env.note(format_args!("{fault}: {times:.0?}"));
+                env.note(format_args!("{fault}: {times:.2?}"));
                 runs.push((times, fault));
             }
         }

@@ -33,7 +33,7 @@ const OBSERVATION: Duration = Duration::from_secs(6);
 fn start(env: &TestEnv, fault: PartialFault) -> Result<PartialFixture> {
     let mut partial = PartialFixture::start(env, ClusterSpec::relaxed(), fault)?;
     let [traffic, logins] = partial.inject()?;
-    env.note(format_args!("{fault}: tunnels work after {traffic:.0?}, and logins after {logins:.0?}"));
+    env.note(format_args!("{fault}: tunnels work after {traffic:.1?}, and logins after {logins:.1?}"));
     Ok(partial)
 }
 
@@ -91,7 +91,7 @@ fn no_false_moves(env: &TestEnv) -> Result {
     let (socket, began) = (cluster.machine(holder).within(|| UdpSocket::bind("0.0.0.0:0"))??, Instant::now());
     for sent_ms in 0..2 * OBSERVATION.as_millis() as u64 {
         std::thread::sleep(Duration::from_millis(sent_ms).saturating_sub(began.elapsed()));
-        (0..10).try_for_each(|_| socket.send_to(&[0; 108], (owner.link(), 9)).map(drop))?;
+        socket.send_to(&[0; 1_450], (owner.link(), 9))?;
     }
     let found = cluster.events()?.into_iter().find(|(_, event)| event["code"] == "node-faulty");
     ensure!(found.is_none(), "{found:?}");

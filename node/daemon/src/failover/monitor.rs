@@ -52,7 +52,7 @@ struct Inner {
     /// The result of the last TCP probe to each member.
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
     /// See `Observations::is_saturated`.
-    saturated: [AtomicBool; 2],
+    saturated: AtomicBool,
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -146,13 +146,13 @@ impl PeerMonitor {
         })
     }
 
-    pub fn is_saturated(&self) -> [bool; 2] {
-        self.0.saturated.each_ref().map(|it| it.load(Ordering::Relaxed))
+    pub fn is_saturated(&self) -> bool {
+        self.0.saturated.load(Ordering::Relaxed)
     }
 
     /// Called by the network checks.
-    pub fn set_saturated(&self, directions: [bool; 2]) {
-        self.0.saturated.iter().zip(directions).for_each(|(it, value)| it.store(value, Ordering::Relaxed));
+    pub fn set_saturated(&self, saturated: bool) {
+        self.0.saturated.store(saturated, Ordering::Relaxed);
     }
 
     pub fn echoes(&self) -> Arc<BTreeMap<NodeId, Symptoms>> {

@@ -145,7 +145,7 @@ mod tests {
             may_lead: true,
             symptoms: 1,
             peers,
-            sends_at_capacity: true,
+            is_saturated: true,
         };
         let reporting = Probe { takes_reports: true, report: Some(report), ..probe.clone() };
         assert_eq!(Probe::decode(&golden::same("mesh/probe.v6.bin", &reporting.encode())), Some(reporting));

@@ -146,7 +146,8 @@ impl Checks {
     async fn round(&mut self) {
         self.round += 1;
         let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
-        self.ctx.monitor.set_saturated(self.congestion.round(has_loss, || self.network.cluster_traffic()));
+        let saturated = self.congestion.round(has_loss, || self.network.cluster_traffic());
+        self.ctx.monitor.set_saturated(saturated.contains(&true));
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();

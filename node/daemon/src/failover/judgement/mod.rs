@@ -105,8 +105,8 @@ pub struct Observations<'a> {
     pub is_available: bool,
     /// This node owns segments, and holds its lease.
     pub serves: bool,
-    /// This node's device is saturated: inbound, and outbound.
-    pub is_saturated: [bool; 2],
+    /// This node's device is saturated.
+    pub is_saturated: bool,
     /// The time by which this node's lease exceeds the profile's.
     pub growth_ms: u64,
 }
@@ -203,15 +203,11 @@ impl Judge {
     /// Measures this node and its links. Returns the leader of the highest term that has one.
     fn update_report(&mut self, seen: Observations<'_>) -> Option<NodeId> {
         let (me, round, log) = (self.me, self.round, seen.log);
-        let [receives_at_capacity, sends_at_capacity] = seen.is_saturated;
         self.peers.retain(|node, _| seen.members.get(*node).is_some());
         let mut entries = BTreeMap::new();
         for node in seen.members.iter().map(|member| member.id).filter(|node| *node != me) {
             let peer = self.peers.entry(node).or_default();
-            if receives_at_capacity {
-                peer.link.on_saturation();
-            }
-            peer.on_round(me, seen.echoes.get(&node).copied(), seen.down.contains(&node), round);
+            peer.on_round((me, node), seen, round);
             entries.extend(Some((node.0, peer.symptoms().0)).filter(|(_, bits)| *bits != 0));
         }
         // A node without TCP does not learn of an election, and one that is out of reach may not know its own end.
@@ -230,7 +226,7 @@ impl Judge {
             may_lead: log.may_campaign && seen.is_available,
             symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
             peers: entries,
-            sends_at_capacity,
+            is_saturated: seen.is_saturated,
         };
         leader
     }

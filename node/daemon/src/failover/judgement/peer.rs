@@ -3,7 +3,7 @@
 use raft::state::NodeId;
 
 use super::link::Link;
-use super::{Finding, SYMPTOM_ROUNDS, Symptoms};
+use super::{Finding, Observations, SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
@@ -51,18 +51,21 @@ impl Peer {
     }
 
     /// Combines the measurements of both ends. TCP counts as failed until the first `echo` has succeeded.
-    pub fn on_round(&mut self, me: NodeId, echo: Option<Symptoms>, is_down: bool, round: u64) {
-        if self.report(round).is_some_and(|report| report.sends_at_capacity) {
+    pub fn on_round(&mut self, (me, peer): (NodeId, NodeId), seen: Observations<'_>, round: u64) {
+        let mut echo = seen.echoes.get(&peer).copied().unwrap_or(Symptoms::TCP_OUT);
+        self.is_connected_since_probe &= echo == Symptoms::NONE;
+        // A takeover would move the load too. If the log stalls as well, that is a symptom of its own.
+        if seen.is_saturated || self.report(round).is_some_and(|report| report.is_saturated) {
             self.link.on_saturation();
+            echo = echo.only(Symptoms::TCP_OUT);
         }
-        self.is_connected_since_probe &= echo == Some(Symptoms::NONE);
-        let mut symptoms = self.link.symptoms(round) | echo.unwrap_or(Symptoms::TCP_OUT);
+        let mut symptoms = self.link.symptoms(round) | echo;
         if let Some(report) = self.report(round) {
             let theirs = Symptoms(report.peers.get(&me.0).copied().unwrap_or(0));
             MEASURED.into_iter().for_each(|kind| symptoms |= theirs.only(kind).reversed());
             symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN);
         }
-        self.symptoms = symptoms | Symptoms::DOWN.when(is_down);
+        self.symptoms = symptoms | Symptoms::DOWN.when(seen.down.contains(&peer));
     }
 
     /// Returns the symptoms by which the peer is judged.

@@ -106,7 +106,7 @@ impl Judges {
                 down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
                 is_available: true,
                 serves: false,
-                is_saturated: [false; 2],
+                is_saturated: false,
                 growth_ms: 0,
             };
             (me, judge.on_round(seen))
